@@ -38,6 +38,7 @@ if FORM == "container":
 # Valid bodies, to which one generated field at a time is added.
 VALID = {
     "/v1/sandboxes": SPEC,
+    "/v1/builds": {"dockerfile": "FROM scratch", "images": ["app"]},
     "/sandbox/reserve": SPEC,
     "/v1/sandboxes/{sandbox}/exec": {"command": ["true"]},
     "/v1/sandboxes/{sandbox}/exec/stream": {"command": ["true"]},

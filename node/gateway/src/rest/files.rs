@@ -85,7 +85,7 @@ fn parse_mode(mode: Option<&str>) -> Result<Option<u32>, ApiError> {
 /// The bytes of a file.
 #[derive(ToSchema)]
 #[schema(value_type = String, format = Binary)]
-struct FileContent(#[expect(dead_code, reason = "it only describes a streamed body")] Vec<u8>);
+pub(super) struct FileContent(#[expect(dead_code, reason = "it only describes a streamed body")] Vec<u8>);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]

@@ -4,12 +4,15 @@
 
 #![allow(unused_qualifications, reason = "`utoipa::path` generates them for its parameters")]
 
+mod blobs;
+mod builds;
 mod call;
 mod cluster;
 mod commands;
 mod events;
 mod files;
 mod fleet;
+mod images;
 mod inspect;
 mod lifecycle;
 mod openapi;
@@ -45,6 +48,9 @@ pub(crate) fn routes(others: OpenApiRouter<Gateway>) -> Router<Gateway> {
         .merge(files::routes())
         .merge(volumes::routes())
         .merge(templates::routes())
+        .merge(blobs::routes())
+        .merge(images::routes())
+        .merge(builds::routes())
         .merge(events::routes())
         .merge(fleet::routes())
         .merge(cluster::routes())

@@ -21,12 +21,19 @@ const ERRORS: [(&str, &str, &str); 8] = [
 ];
 
 /// The name, description and example of each path parameter.
-const PATH_PARAMETERS: [(&str, &str, &str); 6] = [
+const PATH_PARAMETERS: [(&str, &str, &str); 9] = [
     ("sandbox", "The sandbox's name or id.", "web"),
     ("process", "The process's id or name.", "1"),
     ("volume", "The volume's name.", "data"),
     ("snapshot", "The snapshot's name.", "golden"),
     ("template", "The template's name.", "base"),
+    ("image", "`NAME` or `NAME:TAG`, with each slash written as `%2F`.", "app:1"),
+    (
+        "digest",
+        "The blob's digest.",
+        "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
+    ),
+    ("build", "The build's id.", "6f1c0d52-8a3e-4b7f-9c21-5d4e7a90b1c3"),
     ("agent", "The agent's id.", "agent-1"),
 ];
 
@@ -36,7 +43,7 @@ pub(super) fn document(api: &OpenApi) -> Value {
         "title": "Sandkeeper",
         "version": sandkeeper_proto::PRODUCT_VERSION,
         "description": format!(
-            "Sandboxes, commands, files, volumes, templates, events and jobs.\n\n\
+            "Sandboxes, commands, files, volumes, templates, images, builds, events and jobs.\n\n\
              Times are RFC 3339, and durations are seconds. Unknown fields and query parameters are rejected. \
              A JSON body has at most {MAX_BODY_BYTES} bytes and must arrive within 60 s, and the cluster accepts \
              at most 1 MiB of it. Responses may gain fields, and enumerations may gain values."

@@ -104,6 +104,8 @@ pub(super) struct Sandbox {
     /// The idle policy has suspended or stopped the sandbox.
     idle_timed_out: bool,
     image: String,
+    /// If `image` is a cluster image, the digest that every generation runs.
+    image_digest: String,
     command: Vec<String>,
     args: Vec<String>,
     envs: BTreeMap<String, String>,
@@ -177,6 +179,7 @@ impl From<v1::Sandbox> for Sandbox {
             claimed: wire.claimed,
             idle_timed_out: wire.idle_timed_out,
             image: wire.image,
+            image_digest: wire.image_digest,
             command: wire.command,
             args: wire.args,
             envs: wire.envs,

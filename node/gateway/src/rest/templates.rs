@@ -28,6 +28,8 @@ struct Template {
     namespace: String,
     name: String,
     spec: SandboxSpec,
+    /// If `spec.image` is a cluster image, the digest that the sandboxes run.
+    image_digest: String,
     secret_env_names: Vec<String>,
     /// The values of `spec.envs` are empty, because the caller is a viewer.
     envs_redacted: bool,
@@ -75,6 +77,7 @@ impl From<v1::Template> for Template {
             namespace: wire.namespace,
             name: wire.name,
             spec: wire.spec.unwrap_or_default().into(),
+            image_digest: wire.image_digest,
             secret_env_names: wire.secret_env_names,
             envs_redacted: wire.envs_redacted,
             warm_min: wire.warm_min,

@@ -3,6 +3,7 @@
 mod cluster;
 mod commands;
 mod events;
+mod images;
 mod objects;
 mod openapi;
 mod untrusted_text;
