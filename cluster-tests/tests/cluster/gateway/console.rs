@@ -1,8 +1,9 @@
-//! The console in headless Chromium. The checks are in `cluster-tests/gateway/python/test_console.py`.
+//! The console in headless Chromium. The checks are in `cluster-tests/gateway/python/test_console*.py`.
 
-use cluster_tests::Cluster;
+use cluster_tests::{Cluster, ClusterOptions, Security};
 
 use super::harness::{Gateways, Scripts};
+use crate::builds::harness::{BASE, options, start};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium, and Python with the pinned packages"]
@@ -16,5 +17,16 @@ async fn the_console_works_in_a_browser() {
     Scripts::new(&cluster, &gateways)
         .env("SANDKEEPER_TEST_PIDS", pids.join(","))
         .pytest(&["test_console.py"])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, crun, Chromium, and Python with the pinned packages"]
+async fn the_console_shows_templates_images_builds_and_volumes() {
+    let cluster = start(ClusterOptions { security: Security::default(), ..options(1, 1) }).await;
+    let gateways = Gateways::start(&cluster, 1).await;
+    Scripts::new(&cluster, &gateways)
+        .env("SANDKEEPER_TEST_IMAGE", BASE)
+        .pytest(&["test_console_images.py"])
         .await;
 }

@@ -39,6 +39,8 @@ const ASSETS: &[(&str, &str)] = embed![
     "tasks.js",
     "views/actions.js",
     "views/agents.js",
+    "views/builds.js",
+    "views/collection.js",
     "views/command.js",
     "views/events.js",
     "views/list.js",
@@ -48,6 +50,8 @@ const ASSETS: &[(&str, &str)] = embed![
     "views/sandbox.js",
     "views/shell.js",
     "views/sign-in.js",
+    "views/storage.js",
+    "views/templates.js",
     "widgets.js",
 ];
 

@@ -9,6 +9,13 @@ export function listLink(filters = {}) {
     return `#/sandboxes${query && `?${query}`}`;
 }
 
+/** @param {{ id: string, namespace: string }} build */
+export const buildLink = ({ id, namespace }) =>
+    `#/builds/${encodeURIComponent(id)}?${new URLSearchParams({ namespace })}`;
+
+/** @param {string} page @param {string} search */
+export const searchLink = (page, search) => `#/${page}${search && `?${new URLSearchParams({ search })}`}`;
+
 /** The parts of the current address. */
 export function currentRoute() {
     const [, page = "", id = "", query] = /^#\/(\w+)(?:\/([\w-]+))?(?:\?(.*))?$/.exec(location.hash) ?? [];

@@ -145,7 +145,7 @@ function templates({ templates: all = [] }) {
             {
                 title: `${stuck.length} templates are backing off`,
                 detail: some(stuck.map((template) => template.name)),
-                href: "#/",
+                href: "#/templates",
             },
         ];
     }

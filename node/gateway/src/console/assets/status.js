@@ -2,7 +2,7 @@
 
 /** @import { Api, Query } from "./api.js" */
 /** @import { Agent, Capacity, Cluster, Sandbox, SandboxPage, Template } from "./types.js" */
-import { Changes, Repeater } from "./tasks.js";
+import { Changes, Repeater, listPause } from "./tasks.js";
 
 const POLL_PAUSE = 2000;
 /** A sandbox is overdue once it has waited this many milliseconds for capacity. */
@@ -34,7 +34,7 @@ export class Status {
     /** @param {Api} api @param {boolean} seesFleet @param {AbortSignal} signal */
     constructor(api, seesFleet, signal) {
         /** @template T @param {string} path @param {Query} query @param {(response: T) => void} store */
-        const poll = (path, query, store) => {
+        const poll = (path, query, store, pause = () => POLL_PAUSE) => {
             /** @param {AbortSignal} run */
             const read = async (run) => {
                 // Without a quorum, these reads would only occupy the browser's connections until their deadline.
@@ -48,7 +48,7 @@ export class Status {
                 this.errors.set(path, error);
                 this.changes.notify();
             };
-            return new Repeater(read, { pause: POLL_PAUSE, signal, failed });
+            return new Repeater(read, { pause, signal, failed });
         };
         poll("cluster", {}, (/** @type {Cluster} */ cluster) => this.#setCluster(cluster));
         poll(
@@ -60,6 +60,7 @@ export class Status {
             "templates",
             { namespace: "*" },
             (/** @type {{ templates: Template[] }} */ list) => (this.templates = list.templates),
+            () => listPause(this.templates?.length ?? 0),
         );
         if (seesFleet) {
             poll("agents", {}, (/** @type {{ agents: Agent[] }} */ list) => (this.agents = list.agents));

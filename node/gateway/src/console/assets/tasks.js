@@ -18,6 +18,9 @@ function sleep(milliseconds, signal) {
     });
 }
 
+/** The milliseconds between two reads of a list. A long list is read less often. @param {number} rows */
+export const listPause = (rows) => Math.min(2000 + 10 * rows, 30_000);
+
 /** Runs work again and again, with a pause after each run, until a signal is aborted. */
 export class Repeater {
     #run = new AbortController();
@@ -25,7 +28,7 @@ export class Repeater {
 
     /**
      * @param {(signal: AbortSignal) => Promise<void>} work
-     * @param {{ pause: number, signal: AbortSignal, failed: (error: unknown) => void }} options
+     * @param {{ pause: number | (() => number), signal: AbortSignal, failed: (error: unknown) => void }} options
      */
     constructor(work, { pause, signal, failed }) {
         document.addEventListener("visibilitychange", () => this.restart(), { signal });
@@ -39,7 +42,7 @@ export class Repeater {
                 } catch (error) {
                     if (!this.#run.signal.aborted) failed(error);
                 }
-                await sleep(pause, this.#pause.signal);
+                await sleep(typeof pause === "number" ? pause : pause(), this.#pause.signal);
             }
         })();
     }

@@ -61,7 +61,56 @@ export interface Capacity {
 export interface Template {
     namespace: string;
     name: string;
+    spec: { image: string; labels: Record<string, string> };
+    image_digest: string;
+    create_time: string | null;
     pool: { target: number; ready: number; starting: number; hits: number; misses: number; problem: string };
+}
+
+export interface Image {
+    namespace: string;
+    name: string;
+    digest: string;
+    size_bytes: number;
+    create_time: string | null;
+    shared: boolean;
+}
+
+export interface Build {
+    id: string;
+    namespace: string;
+    status: string;
+    images: string[];
+    templates: string[];
+    labels: Record<string, string>;
+    digest: string;
+    failure: { message: string; line: number; exit_code: number | null } | null;
+    reason: string;
+    agent_id: string;
+    create_time: string;
+    finish_time: string | null;
+}
+
+export interface BuildLog {
+    build: Build;
+    entries: { kind: string | null; text: string }[];
+    next_offset: number;
+    end: boolean;
+}
+
+export interface Volume {
+    id: string;
+    namespace: string;
+    name: string;
+    kind: string | null;
+    size_bytes: number;
+    used_bytes: number;
+    create_time: string | null;
+    holder: string;
+    holder_id: string;
+    agent_id: string;
+    pinned: boolean;
+    checkpoint_time: string | null;
 }
 
 export interface Sandbox {
@@ -78,6 +127,7 @@ export interface Sandbox {
     create_time: string | null;
     expire_time: string | null;
     image: string;
+    image_digest: string;
     template: string;
     command: string[];
     args: string[];

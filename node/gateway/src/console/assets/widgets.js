@@ -29,6 +29,22 @@ export const phaseBadge = (phase) => badge(PHASES[phase] ?? "neutral", words(pha
 /** @param {string} text */
 export const muted = (text) => h("span", { class: "muted" }, text);
 
+/** @param {string} text */
+export const rowName = (text) => h("strong", {}, text);
+
+/** One line of limited width. @param {string} text */
+export const clipped = (text) => h("span", { class: "clip", title: text }, text);
+
+/** The first digits of a digest. @param {string} text */
+export const digest = (text) =>
+    text ? h("code", { title: text }, text.replace("sha256:", "").slice(0, 12)) : "–";
+
+/** The rows of a description list that have a value. @param {[string, Child | Child[]][]} rows */
+export const definitions = (rows) =>
+    rows
+        .filter(([, value]) => value)
+        .map(([name, value]) => h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, value)));
+
 /** @param {(Child | Child[])[]} content */
 export const empty = (...content) => h("p", { class: "empty" }, ...content);
 

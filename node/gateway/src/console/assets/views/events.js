@@ -64,7 +64,7 @@ function subject({ reason, sandbox_id, namespace, name, agent_id, volume, snapsh
     if (sandbox_id) return h("a", { href: sandboxLink(sandbox_id), title: namespace }, name || sandbox_id);
     if (agent_id) return h("a", { href: listLink({ agent_id }) }, agent_id);
     // Only its reason names the subject of such an event.
-    return /^(?:template|token) ([\w-]+)/.exec(reason)?.[1];
+    return /^(?:template|token|image|build) ([\w./:-]*\w)/.exec(reason)?.[1];
 }
 
 /** @param {ClusterEvent} event */

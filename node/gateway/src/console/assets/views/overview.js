@@ -5,13 +5,14 @@
 /** @import { Template } from "../types.js" */
 import { h, update } from "../dom.js";
 import { number } from "../format.js";
-import { badge, card, empty, muted, table } from "../widgets.js";
+import { card, empty, muted, table } from "../widgets.js";
 import { agentsCard } from "./agents.js";
 import { eventTable } from "./events.js";
 import { membersCard } from "./members.js";
+import { POOL_COLUMNS, byUrgency } from "./templates.js";
 
 const LATEST_EVENTS = 6;
-const SHOWN_TEMPLATES = 50;
+const SHOWN_TEMPLATES = 10;
 
 /** @param {Session} session @param {AbortSignal} signal */
 export function overviewPage(session, signal) {
@@ -34,7 +35,7 @@ export function overviewPage(session, signal) {
         h(
             "div",
             { class: "halves" },
-            card("Templates", templates),
+            card("Templates", templates, h("a", { href: "#/templates" }, "All templates")),
             card("Latest events", events, h("a", { href: "#/events" }, "All events")),
         ),
     ];
@@ -72,24 +73,14 @@ function templateTable(templates, withNamespace) {
     if (!templates) return empty("Loading…");
     if (templates.length === 0)
         return empty("No templates. Create one with ", h("code", {}, "sandkeeper template create"), ".");
-    const sorted = templates.toSorted((a, b) => Number(!a.pool.problem) - Number(!b.pool.problem));
+    const sorted = byUrgency(templates);
     return [
         table(sorted.slice(0, SHOWN_TEMPLATES), ({ namespace, name }) => `${namespace}/${name}`, [
             ["Name", ({ name }) => h("strong", {}, name)],
             withNamespace && ["Namespace", ({ namespace }) => namespace, "optional"],
-            ["Pool", ({ pool }) => poolBadge(pool)],
-            ["Ready", ({ pool }) => `${pool.ready} / ${pool.target}`, "number"],
-            ["Hits", ({ pool }) => number(pool.hits), "number optional"],
-            ["Misses", ({ pool }) => number(pool.misses), "number optional"],
+            ...POOL_COLUMNS,
         ]),
         sorted.length > SHOWN_TEMPLATES &&
             empty(`${number(sorted.length - SHOWN_TEMPLATES)} more are not shown.`),
     ];
-}
-
-/** @param {Template["pool"]} pool */
-function poolBadge({ problem, ready, target }) {
-    if (problem) return badge("warning", "Backing off");
-    if (target === 0) return badge("neutral", "Cold");
-    return ready < target ? badge("busy", "Filling") : badge("good", "Warm");
 }

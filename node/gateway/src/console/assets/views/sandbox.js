@@ -1,6 +1,5 @@
 // The page of one sandbox.
 
-/** @import { Child } from "../dom.js" */
 /** @import { Session } from "../session.js" */
 /** @import { ClusterEvent, Explanation, Sandbox } from "../types.js" */
 import { sandboxPath } from "../api.js";
@@ -8,7 +7,7 @@ import { h, update } from "../dom.js";
 import { age, bytes, clock, cpus, message, number } from "../format.js";
 import { listLink } from "../links.js";
 import { Repeater } from "../tasks.js";
-import { card, chips, empty, muted, phaseBadge } from "../widgets.js";
+import { card, chips, definitions, digest, empty, muted, phaseBadge } from "../widgets.js";
 import { actions } from "./actions.js";
 import { commandCard } from "./command.js";
 import { eventTable } from "./events.js";
@@ -103,13 +102,13 @@ function detailsOf(sandbox) {
     /** @param {string} word */
     const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
     const command = [...sandbox.command, ...sandbox.args].map(quoted).join(" ");
-    /** @type {[string, Child | Child[]][]} */
-    const rows = [
+    return definitions([
         ["ID", h("code", {}, sandbox.id)],
         ["Namespace", sandbox.namespace],
         ["Agent", agent_id && h("a", { href: listLink({ agent_id }) }, agent_id)],
         ["Template", sandbox.template && `${sandbox.template}${sandbox.warm ? " (warm instance)" : ""}`],
         ["Image", sandbox.image],
+        ["Image digest", sandbox.image_digest && digest(sandbox.image_digest)],
         ["Command", command && h("code", { class: "line" }, command)],
         ["Exit code", exit_code !== null && String(exit_code)],
         ["CPUs", resources.cpu_millis ? cpus(resources.cpu_millis) : ""],
@@ -123,8 +122,5 @@ function detailsOf(sandbox) {
         ["Restarts", restart_count > 0 && number(restart_count)],
         ["Created", create_time && [clock(create_time), muted(` · ${age(create_time)} ago`)]],
         ["Expires", expire_time && clock(expire_time)],
-    ];
-    return rows
-        .filter(([, value]) => value)
-        .map(([name, value]) => h("div", { "data-key": name }, h("dt", {}, name), h("dd", {}, value)));
+    ]);
 }

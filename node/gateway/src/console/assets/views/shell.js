@@ -6,12 +6,23 @@ import { words } from "../format.js";
 import { currentRoute } from "../links.js";
 import { problemsOf } from "../problems.js";
 import { badge, button, muted } from "../widgets.js";
+import { buildPage, buildsPage } from "./builds.js";
 import { eventsPage } from "./events.js";
 import { listPage } from "./list.js";
 import { overviewPage } from "./overview.js";
 import { sandboxPage } from "./sandbox.js";
+import { imagesPage, volumesPage } from "./storage.js";
+import { templatesPage } from "./templates.js";
 
-const TABS = { "": "Overview", sandboxes: "Sandboxes", events: "Events" };
+const TABS = {
+    "": "Overview",
+    sandboxes: "Sandboxes",
+    templates: "Templates",
+    images: "Images",
+    builds: "Builds",
+    volumes: "Volumes",
+    events: "Events",
+};
 
 /** @param {Session} session @param {() => void} signOut @param {AbortSignal} signal */
 export function shell(session, signOut, signal) {
@@ -61,7 +72,7 @@ export function shell(session, signOut, signal) {
     const navigate = () => {
         visit.abort();
         visit = new AbortController();
-        const { page, id, query } = currentRoute();
+        const { page } = currentRoute();
         const tabs = Object.entries(TABS);
         update(
             navigation,
@@ -70,16 +81,26 @@ export function shell(session, signOut, signal) {
             ),
         );
         document.title = `${tabs.find(([name]) => name === page)?.[1] ?? "Overview"} · Sandkeeper`;
-        if (page === "sandboxes" && id) content.replaceChildren(...sandboxPage(session, id, visit.signal));
-        else if (page === "sandboxes") content.replaceChildren(...listPage(session, query, visit.signal));
-        else if (page === "events") content.replaceChildren(...eventsPage(session, visit.signal));
-        else content.replaceChildren(...overviewPage(session, visit.signal));
+        content.replaceChildren(...currentPage(session, visit.signal));
         content.focus({ preventScroll: true });
         scrollTo(0, 0);
     };
     addEventListener("hashchange", navigate, { signal });
     signal.addEventListener("abort", () => visit.abort());
     navigate();
+}
+
+/** @param {Session} session @param {AbortSignal} signal */
+function currentPage(session, signal) {
+    const { page, id, query } = currentRoute();
+    if (page === "sandboxes") return id ? sandboxPage(session, id, signal) : listPage(session, query, signal);
+    if (page === "builds" && id) return buildPage(session, id, query.get("namespace") ?? "", signal);
+    if (page === "builds") return buildsPage(session, signal);
+    if (page === "templates") return templatesPage(session, signal);
+    if (page === "images") return imagesPage(session, signal);
+    if (page === "volumes") return volumesPage(session, signal);
+    if (page === "events") return eventsPage(session, signal);
+    return overviewPage(session, signal);
 }
 
 /** @param {Session} session */
