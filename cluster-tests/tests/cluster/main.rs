@@ -7,7 +7,9 @@
 mod agents;
 mod bad_input;
 mod bad_start;
+mod builds;
 mod clocks;
+mod cluster_images;
 mod conformance;
 mod connections;
 mod containers;

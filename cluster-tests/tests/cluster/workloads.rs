@@ -6,13 +6,14 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::{Cluster, ClusterOptions, shell};
 use sandkeeper_client::v1;
 use test_containerd::Containerd;
+
+use crate::builds::harness::{debian_root, run};
 
 const IMAGE: &str = "sandkeeper.test/debian:latest";
 /// debootstrap does not resolve virtual packages, so Chromium's session bus is named.
@@ -68,26 +69,17 @@ const WORKLOADS: [(&str, &str, &str); 9] = [
     ("setuid", "ping -c1 127.0.0.1 | grep -o '1 received'", "1 received"),
 ];
 
-fn run(command: &mut Command) {
-    assert!(command.status().unwrap().success(), "{command:?} failed");
-}
-
-fn debian_root(work: &Path) -> PathBuf {
-    if let Some(root) = std::env::var_os("SANDKEEPER_TEST_DEBIAN_ROOT") {
-        return fs::canonicalize(root).unwrap();
-    }
-    let (root, include) = (work.join("root"), format!("--include={PACKAGES}"));
-    run(Command::new("debootstrap").args(["--variant=minbase", &include, "bookworm"]).arg(&root));
-    root
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "long form: needs root, containerd, crun, runsc, and debootstrap or a Debian root"]
 async fn manual_real_workloads_run_in_a_debian_container() {
     let (containerd, work) = (Containerd::new(), tempfile::tempdir().unwrap());
     // Container root must reach containerd's state directory.
     fs::set_permissions(containerd.folder(), Permissions::from_mode(0o711)).unwrap();
-    run(Command::new("sh").args(["-ec", PACK]).arg(debian_root(work.path())).arg(IMAGE).current_dir(&work));
+    run(Command::new("sh")
+        .args(["-ec", PACK])
+        .arg(debian_root(work.path(), PACKAGES))
+        .arg(IMAGE)
+        .current_dir(&work));
     containerd.import(&work.path().join("image.tar"));
     let archive = work.path().join("image.tar");
     let address = format!("--containerd-address={}", containerd.address().display());

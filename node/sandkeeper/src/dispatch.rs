@@ -17,7 +17,7 @@ use crate::cmd::version_check::{
     explain_unimplemented,
 };
 use crate::cmd::workload::{attach, cp, exec, files, logs, port_forward, process, run, stats};
-use crate::cmd::{bench, cluster, completion, inspect, template, volume};
+use crate::cmd::{bench, cluster, completion, image, inspect, template, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
 use crate::output::{self, note};
@@ -122,7 +122,10 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Fork(args) => {
                 fork::run(args, &context).await.map_err(|error| explain_unimplemented("fork", error))
             }
-            Command::Template(args) => template::run(args, &context).await.map_err(explain_no_templates),
+            Command::Image(args) => Box::pin(image::run(args, &context)).await,
+            Command::Template(args) => {
+                Box::pin(template::run(args, &context)).await.map_err(explain_no_templates)
+            }
             Command::Volume(args) => {
                 volume::run(args, &context).await.map_err(|error| explain_unimplemented("volume", error))
             }

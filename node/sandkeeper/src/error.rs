@@ -112,12 +112,15 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 "Run `sandkeeper whoami` to see your role, namespace and grants. An admin can create another token.",
             ),
             Code::ResourceExhausted if refusal.reason.as_deref() == Some("QUOTA_EXCEEDED") => Some(
-                "Check the usage with `sandkeeper quota get`. Remove sandboxes or volumes, or ask an admin to raise the \
-                 quota.",
+                "Check the usage with `sandkeeper quota get`. Remove sandboxes, volumes or images (`sandkeeper image \
+                 prune`), or ask an admin to raise the quota.",
             ),
             Code::NotFound => Some(match refusal.reason.as_deref() {
                 Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
                 Some("TEMPLATE_NOT_FOUND") => "List the templates with `sandkeeper template list -A`.",
+                Some("IMAGE_NOT_FOUND") => "List the images with `sandkeeper image list -A`.",
+                Some("BUILD_NOT_FOUND") => "List the builds with `sandkeeper image builds list -A`.",
+                Some("BLOB_NOT_FOUND") => "An unused upload may have been pruned. Run the command again.",
                 Some("TOKEN_NOT_FOUND") => "List the tokens with `sandkeeper token list`.",
                 Some("SSH_KEY_NOT_FOUND") => "List the keys with `sandkeeper ssh-key list -A`.",
                 Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",

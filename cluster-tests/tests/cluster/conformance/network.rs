@@ -14,12 +14,12 @@ use super::subject::Subject;
 /// The address of the world that `web` may reach.
 pub const ALLOWED: &str = "203.0.113.2";
 /// Another address of the world.
-const FORBIDDEN: &str = "203.0.113.3";
+pub const FORBIDDEN: &str = "203.0.113.3";
 
 /// A namespace beside the host, with a web server on port 80.
 pub struct World {
     _server: Child,
-    _pages: tempfile::TempDir,
+    pages: tempfile::TempDir,
 }
 
 impl World {
@@ -38,7 +38,12 @@ impl World {
         std::fs::write(pages.path().join("index.html"), "world").unwrap();
         let mut server = Command::new("nsenter");
         server.args(["--net=/run/netns/world", "busybox", "httpd", "-f"]).current_dir(pages.path());
-        Self { _server: server.kill_on_drop(true).spawn().unwrap(), _pages: pages }
+        Self { _server: server.kill_on_drop(true).spawn().unwrap(), pages }
+    }
+
+    /// The directory that the server serves.
+    pub fn pages(&self) -> &std::path::Path {
+        self.pages.path()
     }
 
     /// The flags that give an agent's sandboxes egress.

@@ -1,11 +1,13 @@
-//! Streams an image archive into the store.
+//! Reads the files of an image archive as a stream.
 
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
 use flate2::read::MultiGzDecoder;
+use oci_spec::image::MediaType;
 use tar::{Entry, EntryType};
 use tokio::runtime::Handle;
 
@@ -13,7 +15,7 @@ use super::store::{Committed, Expected, Opened, Store};
 use super::{ImageError, Progress, Stage};
 
 /// The read size, in bytes.
-const PIECE: usize = 256 * 1024;
+pub(super) const PIECE: usize = 256 * 1024;
 /// The largest list of images that is read.
 const MAX_LIST: u64 = 8 * 1024 * 1024;
 
@@ -26,8 +28,22 @@ const XZ: &[u8] = &[0xfd, b'7', b'z', b'X', b'Z'];
 pub(super) struct Blob {
     pub(super) digest: String,
     pub(super) size: u64,
-    pub(super) gzip: bool,
+    /// Its media type, if it is a layer.
+    pub(super) layer_type: MediaType,
 }
+
+/// A file of the archive that is about to be stored.
+pub(super) struct Member<'a> {
+    pub(super) name: &'a str,
+    pub(super) size: u64,
+    /// The digest that its name states.
+    pub(super) digest: Option<String>,
+    /// Where it can be read again, if the archive is an uncompressed file.
+    pub(super) position: Option<(Arc<File>, u64)>,
+}
+
+/// Stores the data of a member, and returns its digest.
+type Keep<'a> = dyn FnMut(&Member<'_>, &mut dyn Read) -> Result<String, Failure> + 'a;
 
 /// The contents of an archive.
 #[derive(Debug, Default)]
@@ -62,39 +78,34 @@ impl Read for Counted<'_> {
     }
 }
 
-fn bad(what: impl std::fmt::Display) -> ImageError {
+pub(super) fn bad(what: impl std::fmt::Display) -> ImageError {
     ImageError::Archive(what.to_string())
 }
 
-/// Reads `path`, or standard input if it is `-`. Blocks; `runtime` drives the writes.
-pub(super) fn read(
-    path: &Path,
-    store: &Store,
-    runtime: &Handle,
-    progress: &Progress,
-) -> Result<Contents, ImageError> {
+/// Reads `path`, or standard input if it is `-`. Blocks.
+pub(super) fn read(path: &Path, progress: &Progress, keep: &mut Keep<'_>) -> Result<Contents, ImageError> {
     let unreadable = |error: io::Error| bad(format!("cannot read {}: {error}", path.display()));
-    let (inner, total): (Box<dyn Read>, u64) = if path == Path::new("-") {
-        (Box::new(io::stdin()), 0)
+    let (inner, total, file): (Box<dyn Read>, _, _) = if path == Path::new("-") {
+        (Box::new(io::stdin()), 0, None)
     } else {
-        let file = File::open(path).map_err(unreadable)?;
-        let total = file.metadata().map_err(unreadable)?.len();
-        (Box::new(file), total)
+        let file = Arc::new(File::open(path).map_err(unreadable)?);
+        let metadata = file.metadata().map_err(unreadable)?;
+        (Box::new(Arc::clone(&file)), metadata.len(), metadata.is_file().then_some(file))
     };
     progress.set(Stage::Fetching { done: 0, total });
     let mut reader = BufReader::with_capacity(PIECE, Counted { inner, progress });
     let begin = reader.fill_buf().map_err(unreadable)?;
-    let plain: Box<dyn Read + '_> = if begin.starts_with(GZIP) {
-        Box::new(MultiGzDecoder::new(reader))
-    } else if begin.starts_with(ZSTD) || begin.starts_with(XZ) {
-        let tool = if begin.starts_with(ZSTD) { "zstd -dc" } else { "xz -dc" };
+    let (plain, file): (Box<dyn Read + '_>, _) = if begin.starts_with(GZIP) {
+        (Box::new(MultiGzDecoder::new(reader)), None)
+    } else if begin.starts_with(ZSTD) {
+        (Box::new(zstd::Decoder::with_buffer(reader).map_err(unreadable)?), None)
+    } else if begin.starts_with(XZ) {
         let path = path.display();
         return Err(bad(format!(
-            "{path} uses an unsupported compression format; decompress it first: `{tool} {path} | \
-             sandkeeper agent image import -`"
+            "{path} uses an unsupported compression format; pipe `xz -dc {path}` into this command, with - as the file"
         )));
     } else {
-        Box::new(reader)
+        (Box::new(reader), file)
     };
     let mut archive = tar::Archive::new(plain);
     let mut contents = Contents::default();
@@ -109,11 +120,20 @@ pub(super) fn read(
                 contents.docker = Some(list(&mut entry).map_err(damaged)?)
             }
             (EntryType::Regular, _) if is_blob(&name) => {
-                let blob = keep(&mut entry, &name, store, runtime).map_err(|error| match error {
-                    Failure::Read(error) => damaged(error),
-                    Failure::Other(error) => error,
-                })?;
-                contents.blobs.insert(name, blob);
+                // The name of a blob is its digest, unless it has an extension, as Bazel's layers do.
+                let digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
+                let digest = digest.filter(|digest| !digest.contains('.'));
+                let (size, position) =
+                    (entry.size(), file.clone().map(|file| (file, entry.raw_file_position())));
+                let mut magic = Vec::new();
+                (&mut entry).take(ZSTD.len() as u64).read_to_end(&mut magic).map_err(damaged)?;
+                let member = Member { name: &name, size, digest, position };
+                let digest =
+                    keep(&member, &mut magic.as_slice().chain(&mut entry)).map_err(|error| match error {
+                        Failure::Read(error) => damaged(error),
+                        Failure::Other(error) => error,
+                    })?;
+                contents.blobs.insert(name, Blob { digest, size, layer_type: layer_type(&magic) });
             }
             (EntryType::Symlink, _) => {
                 if let Some(target) = entry.link_name().map_err(damaged)? {
@@ -126,6 +146,14 @@ pub(super) fn read(
         }
     }
     Ok(contents)
+}
+
+fn layer_type(magic: &[u8]) -> MediaType {
+    match magic {
+        ZSTD => MediaType::ImageLayerZstd,
+        _ if magic.starts_with(GZIP) => MediaType::ImageLayerGzip,
+        _ => MediaType::ImageLayer,
+    }
 }
 
 /// Matches OCI layout blobs, and the layers and configurations of `docker save`, crane, ko and kaniko.
@@ -157,7 +185,7 @@ fn list(entry: &mut Entry<'_, impl Read>) -> io::Result<Vec<u8>> {
     Ok(text)
 }
 
-enum Failure {
+pub(super) enum Failure {
     Read(io::Error),
     Other(ImageError),
 }
@@ -168,40 +196,41 @@ impl From<ImageError> for Failure {
     }
 }
 
-/// Writes one file of the archive into the store.
-fn keep(
-    entry: &mut Entry<'_, impl Read>,
-    name: &str,
+/// Passes all of `data` to `write`.
+pub(super) fn each_piece(
+    data: &mut dyn Read,
+    mut write: impl FnMut(&[u8]) -> Result<(), ImageError>,
+) -> Result<(), Failure> {
+    let mut buffer = vec![0; PIECE];
+    loop {
+        match data.read(&mut buffer).map_err(Failure::Read)? {
+            0 => return Ok(()),
+            read => write(&buffer[..read])?,
+        }
+    }
+}
+
+/// Writes one file of the archive into the store. Blocks; `runtime` drives the writes.
+pub(super) fn keep(
+    member: &Member<'_>,
+    data: &mut dyn Read,
     store: &Store,
     runtime: &Handle,
-) -> Result<Blob, Failure> {
-    let size = entry.size();
-    // The name of a blob is its digest, unless it has an extension, as Bazel's layers do.
-    let expected_digest = name.strip_prefix("blobs/").map(|digest| digest.replacen('/', ":", 1));
-    let expected_digest = expected_digest.filter(|digest| !digest.contains('.'));
-    let mut magic = Vec::new();
-    entry.take(GZIP.len() as u64).read_to_end(&mut magic).map_err(Failure::Read)?;
-    let (gzip, mut entry) = (magic == GZIP, magic.as_slice().chain(entry));
-    let expected = Expected { digest: expected_digest.clone().unwrap_or_default(), size };
+) -> Result<String, Failure> {
+    let Member { name, size, .. } = *member;
+    let expected = Expected { digest: member.digest.clone().unwrap_or_default(), size };
     let reference = format!("sandkeeper-import-{}", uuid::Uuid::new_v4());
     let opened = runtime.block_on(store.writer(&reference, expected))?;
-    let mut writer = match (opened, expected_digest) {
+    let mut writer = match (opened, member.digest.clone()) {
         (Opened::Writer(writer), _) => writer,
-        (Opened::There, Some(digest)) => return Ok(Blob { digest, size, gzip }),
+        (Opened::There, Some(digest)) => return Ok(digest),
         _ => return Err(bad(format!("the store did not accept {name}")).into()),
     };
     // A blob that another namespace has appears complete. It is rewritten, which verifies the archive's copy.
     writer.restart();
-    let mut buffer = vec![0; PIECE];
-    loop {
-        let read = entry.read(&mut buffer).map_err(Failure::Read)?;
-        if read == 0 {
-            break;
-        }
-        runtime.block_on(writer.write(&buffer[..read]))?;
-    }
+    each_piece(data, |piece| runtime.block_on(writer.write(piece)))?;
     match runtime.block_on(writer.commit())? {
-        Committed::As(digest) => Ok(Blob { digest, size, gzip }),
+        Committed::As(digest) => Ok(digest),
         Committed::Mismatch(why) => {
             Err(bad(format!("the archive is damaged: {name} does not match its digest or size ({why})"))
                 .into())

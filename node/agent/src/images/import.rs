@@ -12,7 +12,7 @@ use oci_spec::image::{
 use serde::Deserialize;
 use tokio::runtime::Handle;
 
-use super::archive::{self, Blob, Contents};
+use super::archive::{self, Blob, Contents, bad};
 use super::manifest::{Document, digest};
 use super::platform::Machine;
 use super::store::Store;
@@ -34,13 +34,16 @@ struct Saved {
 }
 
 /// An image in the archive, and its names there.
-struct Found {
-    target: Target,
-    names: Vec<String>,
+pub(super) struct Found<T = Target> {
+    pub(super) target: T,
+    pub(super) names: Vec<String>,
 }
 
-fn bad(what: impl std::fmt::Display) -> ImageError {
-    ImageError::Archive(what.to_string())
+/// An archive's list of images.
+pub(super) enum Listing {
+    Layout(Box<ImageIndex>),
+    /// The images of `docker save`, each with an equivalent OCI manifest.
+    Docker(Vec<Found<ImageManifest>>),
 }
 
 impl Images {
@@ -72,18 +75,13 @@ impl Images {
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let (file, into, reporter) = (path.to_owned(), store.clone(), progress.clone());
         let runtime = Handle::current();
-        let read =
-            tokio::task::spawn_blocking(move || archive::read(&file, &into, &runtime, &reporter)).await;
-        let contents = read.map_err(bad)??;
-        let found = match (&contents.index, &contents.docker) {
-            (Some(index), _) => of_layout(index)?,
-            (None, Some(docker)) => of_docker(docker, &contents, store).await?,
-            (None, None) => {
-                return Err(bad(format!(
-                    "{} is not an image archive: it has neither index.json nor manifest.json",
-                    path.display()
-                )));
-            }
+        let read = tokio::task::spawn_blocking(move || {
+            archive::read(&file, &reporter, &mut |member, data| archive::keep(member, data, &into, &runtime))
+        });
+        let contents = read.await.map_err(bad)??;
+        let found = match listing(path, &contents)? {
+            Listing::Layout(index) => of_layout(&index),
+            Listing::Docker(images) => keep_manifests(images, store).await?,
         };
         let named = names(found, name)?;
         let mut images = Vec::new();
@@ -102,8 +100,34 @@ impl Images {
     }
 }
 
+/// Parses the list of images in the archive at `path`.
+pub(super) fn listing(path: &Path, contents: &Contents) -> Result<Listing, ImageError> {
+    let invalid =
+        |file: &str, error: serde_json::Error| bad(format!("cannot parse {file} in the archive: {error}"));
+    match (&contents.index, &contents.docker) {
+        (Some(index), _) => {
+            serde_json::from_slice(index).map(Listing::Layout).map_err(|error| invalid("index.json", error))
+        }
+        (None, Some(docker)) => {
+            let saved: Vec<Saved> =
+                serde_json::from_slice(docker).map_err(|error| invalid("manifest.json", error))?;
+            let found = |saved: Saved| {
+                Ok(Found { target: manifest(&saved, contents)?, names: saved.repo_tags.unwrap_or_default() })
+            };
+            saved.into_iter().map(found).collect::<Result<_, _>>().map(Listing::Docker)
+        }
+        (None, None) => Err(bad(format!(
+            "{} is not an image archive: it has neither index.json nor manifest.json",
+            path.display()
+        ))),
+    }
+}
+
 /// Gives each image its names.
-fn names(found: Vec<Found>, name: Option<ImageName>) -> Result<Vec<(ImageName, Target)>, ImageError> {
+pub(super) fn names<T: Clone>(
+    found: Vec<Found<T>>,
+    name: Option<ImageName>,
+) -> Result<Vec<(ImageName, T)>, ImageError> {
     if found.is_empty() {
         return Err(bad("the archive contains no image"));
     }
@@ -129,9 +153,7 @@ fn names(found: Vec<Found>, name: Option<ImageName>) -> Result<Vec<(ImageName, T
 }
 
 /// The images of an `index.json`.
-fn of_layout(index: &[u8]) -> Result<Vec<Found>, ImageError> {
-    let index: ImageIndex = serde_json::from_slice(index)
-        .map_err(|error| bad(format!("cannot parse index.json in the archive: {error}")))?;
+fn of_layout(index: &ImageIndex) -> Vec<Found> {
     // A multi-platform image may have one entry per platform, all with the same name. Only the best one is imported.
     let machine = Machine::this();
     let mut best = HashMap::new();
@@ -148,7 +170,7 @@ fn of_layout(index: &[u8]) -> Result<Vec<Found>, ImageError> {
             || best.get(&names_of(entry)).is_none_or(|(_, best)| *best == entry.platform())
     };
     let wanted = index.manifests().iter().filter(is_wanted);
-    Ok(wanted.map(|entry| Found { target: target(entry), names: names_of(entry) }).collect())
+    wanted.map(|entry| Found { target: target(entry), names: names_of(entry) }).collect()
 }
 
 fn target(descriptor: &Descriptor) -> Target {
@@ -161,23 +183,19 @@ fn target(descriptor: &Descriptor) -> Target {
 }
 
 /// A bare tag is not a name: every image would become `docker.io/library/latest`.
-fn names_of(entry: &Descriptor) -> Vec<String> {
+pub(super) fn names_of(entry: &Descriptor) -> Vec<String> {
     let annotation = |key| entry.annotations().as_ref().and_then(|annotations| annotations.get(key));
     let full = annotation(FULL_NAME);
     let name = full.or_else(|| annotation(REF_NAME).filter(|name| name.contains(['/', ':'])));
     name.into_iter().cloned().collect()
 }
 
-/// The images of a `manifest.json`, each with an equivalent OCI manifest.
-async fn of_docker(docker: &[u8], contents: &Contents, store: &Store) -> Result<Vec<Found>, ImageError> {
-    let saved: Vec<Saved> = serde_json::from_slice(docker)
-        .map_err(|error| bad(format!("cannot parse manifest.json in the archive: {error}")))?;
+async fn keep_manifests(images: Vec<Found<ImageManifest>>, store: &Store) -> Result<Vec<Found>, ImageError> {
     let mut found = Vec::new();
-    for saved in saved {
-        let manifest = manifest(&saved, contents)?;
+    for Found { target: manifest, names } in images {
         let bytes = serde_json::to_vec(&manifest).map_err(bad)?;
         let target = store.keep(&Document::Manifest(manifest), &digest(&bytes), &bytes).await?;
-        found.push(Found { target, names: saved.repo_tags.unwrap_or_default() });
+        found.push(Found { target, names });
     }
     Ok(found)
 }
@@ -189,7 +207,7 @@ fn manifest(saved: &Saved, contents: &Contents) -> Result<ImageManifest, ImageEr
         .iter()
         .map(|path| {
             let blob = blob(path)?;
-            descriptor(blob, if blob.gzip { MediaType::ImageLayerGzip } else { MediaType::ImageLayer })
+            descriptor(blob, blob.layer_type.clone())
         })
         .collect();
     ImageManifestBuilder::default()
@@ -236,7 +254,7 @@ mod tests {
 
     #[test]
     fn images_are_named_by_the_archive_or_the_user() {
-        let called = |found, name: Option<&str>| {
+        let called = |found: Vec<Found>, name: Option<&str>| {
             let named = names(found, name.map(|name| ImageName::parse(name).unwrap()));
             named.map(|named| named.iter().map(|(name, _)| name.to_string()).collect::<Vec<_>>())
         };
@@ -259,7 +277,7 @@ mod tests {
                 "digest": format!("sha256:{}", "ab".repeat(32)), "size": 1, "annotations": {key: name},
             });
             let index = serde_json::json!({"schemaVersion": 2, "manifests": [manifest]});
-            of_layout(index.to_string().as_bytes()).unwrap().remove(0).names
+            of_layout(&serde_json::from_value(index).unwrap()).remove(0).names
         };
         assert_eq!(index(FULL_NAME, "docker.io/library/a:1"), ["docker.io/library/a:1"]);
         assert_eq!(index(REF_NAME, "ghcr.io/a/b"), ["ghcr.io/a/b"]);

@@ -69,6 +69,9 @@ async fn no_other_request_with_a_newer_field_is_sent() {
         5,
         client.events(v1::ListEventsRequest { filter: Some(filter), ..Default::default() }).await,
     );
+    assert_needs(12, client.list_images(v1::ListImagesRequest::default()).await);
+    assert_needs(12, client.download_blob(v1::DownloadBlobRequest::default()).await);
+    assert_needs(12, Box::pin(client.start_build(v1::StartBuildRequest::default())).await);
     let session = v1::SessionKind::Shell.into();
     for (version, task) in [
         (8, ExecTask::ReadFiles(v1::ReadFiles { user: "ann".into(), ..Default::default() })),

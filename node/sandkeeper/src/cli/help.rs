@@ -11,7 +11,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         &["update", "stop", "start", "suspend", "resume", "reset", "fork", "wait", "explain"],
     ),
     ("Inside a sandbox", &["attach", "process", "cp", "files", "port-forward", "stats"]),
-    ("Templates, volumes and events", &["template", "volume", "history", "watch"]),
+    ("Images, templates, volumes and events", &["image", "template", "volume", "history", "watch"]),
     ("Access", &["whoami", "token", "ssh-key", "quota", "tls"]),
     ("Cluster operations", &["cluster", "agents", "capacity", "inspect", "bench"]),
     ("Servers", &["server", "agent", "gateway", "mcp"]),

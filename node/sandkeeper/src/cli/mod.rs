@@ -144,6 +144,8 @@ pub enum Command {
     Files(cmd::workload::files::FilesArgs),
     History(cmd::events::history::HistoryArgs),
     Watch(cmd::events::watch::WatchArgs),
+    #[command(alias = "images")]
+    Image(cmd::image::ImageArgs),
     #[command(alias = "templates")]
     Template(cmd::template::TemplateArgs),
     #[command(alias = "volumes")]

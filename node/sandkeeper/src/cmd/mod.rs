@@ -2,12 +2,15 @@
 
 pub mod access;
 pub mod bench;
+mod blocking;
 pub mod cluster;
 pub mod completion;
 pub mod daemon;
+mod destination;
 mod durations;
 pub mod events;
 pub mod fleet;
+pub mod image;
 pub mod inspect;
 pub mod man;
 pub mod mcp;

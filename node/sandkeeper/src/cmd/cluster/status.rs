@@ -143,13 +143,21 @@ fn pending_upgrade(answers: &[Status]) -> Option<String> {
 fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
     let restored = status.restored.as_ref()?;
     if restored.confirmed {
-        return (restored.inherited_checkpoints > 0).then(|| {
+        let checkpoints = (restored.inherited_checkpoints > 0).then(|| {
             format!(
                 "\nThe checkpoints of {} volumes and snapshots are still objects of the cluster that this one was restored \
                  from ({}). Keep those objects until `sandkeeper volume adopt` has copied them.",
                 restored.inherited_checkpoints, restored.from_cluster_id
             )
         });
+        let blobs = (restored.inherited_blobs > 0).then(|| {
+            format!(
+                "\n{} blobs of images are still objects of the cluster that this one was restored from ({}). Keep those \
+                 objects until the leader has copied them.",
+                restored.inherited_blobs, restored.from_cluster_id
+            )
+        });
+        return checkpoints.into_iter().chain(blobs).reduce(|first, second| first + &second);
     }
     let agents = if status.predecessor_id == restored.from_cluster_id {
         "its agents switch over automatically"

@@ -31,7 +31,7 @@ const PACKAGED_DATA_DIR: &str = "/var/lib/sandkeeper/agent";
 /// agent's user. Where there is none, they manage containerd's "sandkeeper" namespace. The agent does not need to be running.
 ///
 /// An agent pulls missing images automatically. Use `pull` or `import` to load an image in advance; new sandboxes that
-/// use the image then prefer this agent.
+/// use the image then prefer this agent. To give an image to all agents, use `sandkeeper image import`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper agent image list --data-dir /var/lib/sandkeeper/agent\n  \
@@ -354,7 +354,7 @@ async fn import(
     let progress = Progress::default();
     let what = text_file::name(file);
     let step = step(&what, "reading", &progress);
-    let imported = with_steps(step, images.import(file, name, &progress)).await.map_err(failed)?;
+    let imported = with_steps(step, Box::pin(images.import(file, name, &progress))).await.map_err(failed)?;
     imported.iter().try_for_each(|image| changes.brought(image))
 }
 

@@ -116,6 +116,7 @@ pub(in crate::cmd) fn specification(
     };
     vec![
         ("image", sandbox.image.clone()),
+        ("image digest", sandbox.image_digest.clone()),
         ("runtime class", sandbox.runtime_class.clone()),
         ("command", command(&sandbox.command, &sandbox.args)),
         ("env", environment(sandbox)),

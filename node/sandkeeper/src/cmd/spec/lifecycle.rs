@@ -87,13 +87,28 @@ pub enum IdleAction {
 
 /// How a sandbox is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Network {
+pub enum Network {
     /// No network
     None,
     /// Share the agent's network; the sandbox's ports are host ports
     Host,
     /// Use a separate network, and publish the sandbox's ports on host ports
     Bridge,
+}
+
+/// The API's value for `--network`.
+pub fn network_mode(network: Option<Network>) -> v1::NetworkMode {
+    match network {
+        None => v1::NetworkMode::Unspecified,
+        Some(Network::None) => v1::NetworkMode::None,
+        Some(Network::Host) => v1::NetworkMode::Host,
+        Some(Network::Bridge) => v1::NetworkMode::Bridge,
+    }
+}
+
+/// The rules of `--no-egress` and `--egress-allow`, if either is set.
+pub fn egress(no_egress: bool, allow: Vec<String>) -> Option<v1::Egress> {
+    (no_egress || !allow.is_empty()).then_some(v1::Egress { allow })
 }
 
 impl LifecycleArgs {
@@ -107,18 +122,11 @@ impl LifecycleArgs {
         request.exposed_ports = self.ports.iter().map(|(_, port)| *port).collect();
         let fixed = |(host_port, port): &(Option<i32>, i32)| Some((*port, (*host_port)?));
         request.host_ports = self.ports.iter().filter_map(fixed).collect::<BTreeMap<_, _>>();
-        request.network = match self.network {
-            None => v1::NetworkMode::Unspecified,
-            Some(Network::None) => v1::NetworkMode::None,
-            Some(Network::Host) => v1::NetworkMode::Host,
-            Some(Network::Bridge) => v1::NetworkMode::Bridge,
-        }
-        .into();
+        request.network = network_mode(self.network).into();
         request.read_only_root = self.read_only;
         request.no_init = self.no_init;
         request.allow_setuid = self.allow_setuid;
-        let restricts_egress = self.no_egress || !self.egress_allow.is_empty();
-        request.egress = restricts_egress.then_some(v1::Egress { allow: self.egress_allow });
+        request.egress = egress(self.no_egress, self.egress_allow);
         let action = match self.idle_action {
             None => v1::IdleAction::Unspecified,
             Some(IdleAction::Suspend) => v1::IdleAction::Suspend,

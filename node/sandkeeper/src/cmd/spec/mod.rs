@@ -150,10 +150,6 @@ pub fn given(
     life: LifecycleArgs,
     mounts: MountArgs,
 ) -> Result<v1::CreateSandboxRequest, CliError> {
-    let resources = v1::Resources {
-        cpu_millis: args.cpu.map(|millis| amount("--cpu", millis)).transpose()?,
-        memory_bytes: args.memory.map(|bytes| amount("--memory", bytes)).transpose()?,
-    };
     let (template_namespace, template) = args.template.unwrap_or_default();
     let mut request = v1::CreateSandboxRequest {
         template,
@@ -164,7 +160,7 @@ pub fn given(
         args: Vec::new(),
         envs: args.envs.into_iter().collect(),
         working_dir: args.working_dir,
-        resources: (resources != v1::Resources::default()).then_some(resources),
+        resources: resources(args.cpu, args.memory)?,
         pool_ref: args.pool,
         labels: preview_origins::add(
             public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
@@ -200,6 +196,15 @@ pub fn origin(sandbox: &v1::Sandbox) -> String {
     } else {
         format!("{name} started cold from template {template}.")
     }
+}
+
+/// The limits of `--cpu` and `--memory`, if either is set.
+pub fn resources(cpu: Option<u64>, memory: Option<u64>) -> Result<Option<v1::Resources>, CliError> {
+    let resources = v1::Resources {
+        cpu_millis: cpu.map(|millis| amount("--cpu", millis)).transpose()?,
+        memory_bytes: memory.map(|bytes| amount("--memory", bytes)).transpose()?,
+    };
+    Ok((resources != v1::Resources::default()).then_some(resources))
 }
 
 fn amount(flag: &str, value: u64) -> Result<i64, CliError> {

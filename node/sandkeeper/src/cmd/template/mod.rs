@@ -1,8 +1,11 @@
 //! `sandkeeper template`.
 
+mod build;
+pub mod install;
 mod update;
 mod view;
 
+use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
 
@@ -41,10 +44,27 @@ enum TemplateCommand {
     /// idle timeout apply from the claim. Warm instances hold capacity and count towards the quota.
     #[command(after_help = "Examples:\n  \
         sandkeeper template create python --image python:3 --warm-min 2 --warm-max 20 -- :pause\n  \
+        sandkeeper template create app --build . --warm-min 2 -- :pause\n  \
         sandkeeper template create api --image registry/api:1 --port 8080 --ready-http 8080/healthz --warm-min 1\n  \
         sandkeeper template create dev --image debian:12 --home --ttl 8h --warm-min 5 -- :pause")]
     #[command(mut_args = hide_unsupported)]
     Create(Box<CreateArgs>),
+    /// Build a built-in template
+    ///
+    /// The build downloads packages, so its agent needs --network-nat. If the template exists, its specification is
+    /// replaced when the build succeeds.
+    #[command(after_help = "Examples:\n  sandkeeper template install base --warm-min 2\n  \
+        sandkeeper template install base --base-image ./debian.tar --build-arg APT_MIRROR=http://apt.example.com/debian")]
+    Install {
+        /// Built-in template
+        #[arg(value_parser = install::names())]
+        name: String,
+        /// Number of warm instances that are always kept [default: 0, or unchanged]
+        #[arg(long, value_name = "N")]
+        warm_min: Option<u32>,
+        #[command(flatten)]
+        flags: Box<install::InstallFlags>,
+    },
     /// List templates with the state of their warm pools
     #[command(visible_alias = "ls")]
     #[command(after_help = "Examples:\n  sandkeeper template list\n  sandkeeper template list -A -o json")]
@@ -67,6 +87,7 @@ enum TemplateCommand {
     /// template do not change.
     #[command(after_help = "Examples:\n  sandkeeper template update python --warm-min 10 --warm-max 50\n  \
         sandkeeper template update python --image python:3.13 --env LEVEL=debug\n  \
+        sandkeeper template update app --build .\n  \
         sandkeeper template update python --unset-env LEVEL --unset memory --unset egress")]
     #[command(mut_args = hide_unsupported)]
     Update(Box<update::UpdateArgs>),
@@ -105,6 +126,8 @@ struct CreateArgs {
     secrets: SecretArgs,
     #[command(flatten)]
     id: RequestId,
+    #[command(flatten)]
+    build: build::TemplateBuildArgs,
 }
 
 /// These flags are still parsed, so that the server can say why a template does not take them.
@@ -119,23 +142,16 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
     let named = |name| v1::TemplateRef { namespace: context.namespace(), name };
     match args.command {
         TemplateCommand::Create(args) => {
-            let CreateArgs { name, warm_min, warm_max, no_memory_snapshot, spec, life, mounts, secrets, id } =
-                *args;
-            // The API reads 0 as the default.
-            if warm_max.is_some_and(|warm_max| warm_max < warm_min) {
-                return Err(CliError::Usage("--warm-max must be at least --warm-min".to_owned()));
-            }
-            let given = v1::CreateSandboxRequest { no_memory_snapshot, ..spec::given(spec, life, mounts)? };
-            let request = v1::CreateTemplateRequest {
-                request_id: id.request_id,
-                r#ref: Some(named(name)),
-                spec: Some(v1::CreateSandboxRequest { secret_envs: secrets.read().await?, ..given }),
-                warm_min,
-                warm_max: warm_max.unwrap_or_default(),
-            };
-            let answer = Box::pin(client.create_template(request)).await?;
-            output
-                .response(&answer, |answer| view::rows(answer.template.as_slice(), false, human::now_nanos()))
+            let created = Box::pin(create(*args, context)).await?;
+            output.response(&created, |created| {
+                view::rows(created.template.as_slice(), false, human::now_nanos())
+            })
+        }
+        TemplateCommand::Install { name, warm_min, flags } => {
+            let mut request = flags.prepare(&name, client, &context.namespace()).await?;
+            request.warm_min = warm_min;
+            let built = build::run(name, request, context).await?;
+            output.response(&built, |built| view::rows(built.template.as_slice(), false, human::now_nanos()))
         }
         TemplateCommand::List { all_namespaces } => {
             let request = v1::ListTemplatesRequest {
@@ -166,4 +182,33 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
             output.response(&client.delete_template(request).await?, |_| deleted)
         }
     }
+}
+
+async fn create(args: CreateArgs, context: &Context) -> Result<v1::CreateTemplateResponse, CliError> {
+    let CreateArgs { name, warm_min, warm_max, no_memory_snapshot, spec, life, mounts, secrets, id, build } =
+        args;
+    // The API reads 0 as the default.
+    if warm_max.is_some_and(|warm_max| warm_max < warm_min) {
+        return Err(CliError::Usage("--warm-max must be at least --warm-min".to_owned()));
+    }
+    let (namespace, warm_max) = (context.namespace(), warm_max.unwrap_or_default());
+    let given = v1::CreateSandboxRequest { no_memory_snapshot, ..spec::given(spec, life, mounts)? };
+    let spec = Some(v1::CreateSandboxRequest { secret_envs: secrets.read().await?, ..given });
+    if !build.is_given() {
+        let r#ref = Some(v1::TemplateRef { namespace, name });
+        let request =
+            v1::CreateTemplateRequest { request_id: id.request_id, r#ref, spec, warm_min, warm_max };
+        return Ok(Box::pin(context.client.create_template(request)).await?);
+    }
+    if !id.request_id.is_empty() {
+        return Err(CliError::Usage("--request-id cannot be used with --build".to_owned()));
+    }
+    if build::exists(&context.client, &namespace, &name).await? {
+        let update = format!("sandkeeper template update {} --build DIR", context.naming(&name));
+        return Err(anyhow!("template {name} already exists; rebuild it with `{update}`").into());
+    }
+    let mut request = build.prepare(context).await?;
+    (request.template_spec, request.warm_min, request.warm_max) = (spec, Some(warm_min), warm_max);
+    let v1::GetTemplateResponse { header, template } = build::run(name, request, context).await?;
+    Ok(v1::CreateTemplateResponse { header, template })
 }

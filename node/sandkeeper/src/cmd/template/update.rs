@@ -4,6 +4,7 @@ use anyhow::anyhow;
 use clap::Args;
 use sandkeeper_client::v1;
 
+use super::build::{self, TemplateBuildArgs};
 use crate::cmd::spec::lifecycle::LifecycleArgs;
 use crate::cmd::spec::mounts::MountArgs;
 use crate::cmd::spec::secret_env::SecretArgs;
@@ -29,7 +30,7 @@ pub struct UpdateArgs {
     #[arg(long, value_name = "KEY")]
     unset: Vec<String>,
     /// Fail unless the template is still at this revision
-    #[arg(long, value_name = "REVISION")]
+    #[arg(long, value_name = "REVISION", conflicts_with = "build")]
     expected_revision: Option<u64>,
     /// Boot every virtual machine of this template, instead of restoring it from a golden memory snapshot
     #[arg(long)]
@@ -42,6 +43,8 @@ pub struct UpdateArgs {
     mounts: MountArgs,
     #[command(flatten)]
     secrets: SecretArgs,
+    #[command(flatten)]
+    build: TemplateBuildArgs,
 }
 
 /// The changes to a specification. Removals apply first.
@@ -58,7 +61,7 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
     given.no_memory_snapshot |= args.no_memory_snapshot;
     given.secret_envs = args.secrets.read().await?;
     let changes = Changes { unset: args.unset, unset_envs: args.unset_envs, given };
-    let changes_spec = changes != Changes::default();
+    let changes_spec = changes != Changes::default() || args.build.is_given();
     let fields = [
         ("spec", changes_spec),
         ("warm_min", args.warm_min.is_some()),
@@ -83,6 +86,10 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
     if changes_spec {
         let found = context.client.get_template(target, v1::ReadOptions::default()).await?;
         let template = found.template.unwrap_or_default();
+        if args.build.is_given() {
+            let pool = (args.warm_min, args.warm_max);
+            return Box::pin(rebuild(template, changes, pool, args.build, context)).await;
+        }
         if request.expected_revision == 0 {
             request.expected_revision = template.revision;
         }
@@ -90,6 +97,32 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
         (request.spec, request.keep_secret_envs) = (Some(spec), kept_secrets);
     }
     Ok(context.client.update_template(request).await?)
+}
+
+/// Builds a new image. The cluster applies it together with the changes, and keeps the template's secrets.
+async fn rebuild(
+    template: v1::Template,
+    changes: Changes,
+    (warm_min, warm_max): (Option<u32>, Option<u32>),
+    args: TemplateBuildArgs,
+    context: &Context,
+) -> Result<v1::UpdateTemplateResponse, CliError> {
+    let (spec, kept) = changes.apply(template.clone())?;
+    let is_removed = |name: &&String| !kept.contains(name) && !spec.secret_envs.contains_key(*name);
+    if let Some(name) = template.secret_env_names.iter().find(is_removed) {
+        return Err(CliError::Usage(format!(
+            "--build cannot remove the secret {name}; remove it in a separate update"
+        )));
+    }
+    let mut request = args.prepare(context).await?;
+    request.template_spec = Some(v1::CreateSandboxRequest { image: String::new(), ..spec });
+    if warm_min.or(warm_max).is_some() {
+        let warm_min = warm_min.unwrap_or(template.warm_min);
+        (request.warm_min, request.warm_max) =
+            (Some(warm_min), warm_max.unwrap_or(template.warm_max.max(warm_min)));
+    }
+    let v1::GetTemplateResponse { header, template } = build::run(template.name, request, context).await?;
+    Ok(v1::UpdateTemplateResponse { header, template })
 }
 
 impl Changes {

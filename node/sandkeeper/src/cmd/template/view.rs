@@ -89,6 +89,7 @@ fn owned_volume(volume: Option<&v1::OwnedVolume>) -> String {
 fn as_sandbox(template: &v1::Template, spec: v1::CreateSandboxRequest) -> v1::Sandbox {
     v1::Sandbox {
         image: spec.image,
+        image_digest: template.image_digest.clone(),
         runtime_class: spec.runtime_class,
         command: spec.command,
         args: spec.args,

@@ -1,6 +1,5 @@
 //! `sandkeeper cluster backup`, `restore` and `confirm-restore`.
 
-mod destination;
 mod stored;
 
 use std::path::{Path, PathBuf};
@@ -11,9 +10,10 @@ use sandkeeper_control::backup::{self, BackupInfo, RestoredInfo};
 use serde::Serialize;
 use tokio::io::AsyncWriteExt as _;
 
-use self::destination::Destination;
 pub use self::stored::list;
+use crate::cmd::blocking::blocking;
 use crate::cmd::daemon::server::new_node_name;
+use crate::cmd::destination::Destination;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
@@ -96,7 +96,7 @@ impl ShownBackup {
 
 /// Downloads a backup, verifies it by reading it back from disk, and delivers it to `file`.
 pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<(), CliError> {
-    let destination = Destination::of(&file)?;
+    let destination = Destination::of(&file, "the backup")?;
     let is_stream = destination.is_stream();
     let started = human::now_nanos();
     let stream = with_progress("waiting for a control node to take a snapshot", client.backup()).await?;
@@ -111,7 +111,10 @@ pub async fn back_up(file: PathBuf, client: Client, output: Output) -> Result<()
     let verified = with_progress("verifying the backup", blocking(move || Ok(backup::verify(&downloaded)?)));
     let mut shown = ShownBackup::of(&file, &interrupt.unless(verified).await?);
     interrupt
-        .unless(with_progress("writing the backup", blocking(move || destination.deliver(part))))
+        .unless(with_progress(
+            "writing the backup",
+            blocking(move || destination.deliver(part, "the backup")),
+        ))
         .await?;
     shown.volumes_usable_until = shown.volume_store.is_some().then_some(usable_until);
     if is_stream {
@@ -212,15 +215,6 @@ pub async fn confirm(context: &Context) -> Result<(), CliError> {
          period. Starts and recovery have resumed."
             .to_owned()
     })
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Result<T, CliError> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(done) => Ok(done?),
-        Err(error) => Err(Error::new(error).into()),
-    }
 }
 
 #[cfg(test)]

@@ -200,11 +200,11 @@ impl Layout {
     }
 
     /// Checks whether the host can run containers, and gives the agents one image store. Blocks.
-    pub fn prepare_containers(&mut self) -> Result<(), CliError> {
+    pub fn prepare_containers(&mut self, required: bool) -> Result<(), CliError> {
         self.isolation.check(
             &self.root,
             &self.runtime_classes,
-            self.userns || !self.runtime_classes.is_empty(),
+            required || self.userns || !self.runtime_classes.is_empty(),
         )?;
         let has_store = self.root.join(images::DIRECTORY).exists();
         let is_new = || !self.agents.iter().any(|agent| self.root.join(agent).exists());

@@ -18,6 +18,7 @@ use std::io::ErrorKind;
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Instant;
 
 use anyhow::anyhow;
 use clap::Args;
@@ -33,6 +34,7 @@ use super::agent::{QemuArgs, Runtime};
 use super::gateway::SshArgs;
 use super::settings::Origins;
 use super::traces::TraceArgs;
+use crate::cmd::template::install::{self, InstallFlags};
 use crate::error::CliError;
 use crate::interrupt::Hangup;
 use crate::logging::{self, filter};
@@ -54,7 +56,7 @@ use crate::output::{Pipe, note};
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
-    sandkeeper dev --network-nat\n  sandkeeper dev --runtime oci --runtime-class gvisor=runsc\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
+    sandkeeper dev --network-nat --install base\n  sandkeeper dev --runtime oci --runtime-class gvisor=runsc\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
     sandkeeper dev --ssh-template box --ssh-open-signup\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
@@ -97,6 +99,9 @@ pub struct DevArgs {
     /// Require TLS and credentials, and write an admin's settings to client.env in the data directory
     #[arg(long)]
     secure: bool,
+    /// Build these built-in templates at start, unless they exist; comma-separated. Downloads need --network-nat
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = install::names(), conflicts_with = "demo")]
+    install: Vec<String>,
     /// Run a scripted demo that checks each step, then exit
     #[arg(long)]
     demo: bool,
@@ -111,6 +116,8 @@ pub struct DevArgs {
     virtual_machines: QemuArgs,
     #[command(flatten)]
     traces: TraceArgs,
+    #[command(flatten)]
+    install_flags: Box<InstallFlags>,
 }
 
 /// The number of agents in a benchmark cluster.
@@ -134,6 +141,8 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         data_dir: None,
         base_port: None,
         secure,
+        install: Vec::new(),
+        install_flags: Box::default(),
         demo: false,
         log_level: "warn".to_owned(),
         volumes: VolumeSettings::default(),
@@ -164,6 +173,7 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
         let message = "--demo needs at least 3 nodes, 2 agents, 3 slots, and the process runtime";
         return Err(CliError::Usage(message.to_owned()));
     }
+    check_install(&args)?;
     check_runtime(&args)?;
     if args.ssh.config(&Origins::default())?.is_some() && args.demo {
         return Err(CliError::Usage("--demo starts no gateway, so it cannot serve SSH".to_owned()));
@@ -173,7 +183,7 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     let mut interrupts = Interrupts::new()?;
     let mut layout = Layout::new(&args)?;
     if !args.demo {
-        tokio::task::block_in_place(|| layout.prepare_containers())?;
+        tokio::task::block_in_place(|| layout.prepare_containers(!args.install.is_empty()))?;
     }
     let mut cluster = Cluster::new(layout)?;
     let mut transcript = Transcript::new();
@@ -198,6 +208,17 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     };
     told.and(stopped)?;
     if args.demo { transcript.end(&cluster) } else { Ok(()) }
+}
+
+fn check_install(args: &DevArgs) -> Result<(), CliError> {
+    let problem = if args.install.is_empty() {
+        (*args.install_flags != InstallFlags::default())
+            .then_some("flags such as --base-image and --build-arg need --install")
+    } else {
+        (args.agents == 0 || args.runtime.is_some_and(|runtime| runtime != Runtime::Oci))
+            .then_some("--install needs an agent with the runtime oci, which builds the templates")
+    };
+    problem.map_or(Ok(()), |problem| Err(CliError::Usage(problem.to_owned())))
 }
 
 /// Fails immediately if this host lacks something that the agents need.
@@ -252,7 +273,9 @@ async fn session(args: &DevArgs, cluster: &mut Cluster, transcript: &mut Transcr
     }
     note(cluster.layout().announcement());
     let took = cluster.start().await? + cluster.start_gateway().await?;
-    Pipe::Stdout.write(format!("{}\n", cluster.welcome(took).await?)).await?;
+    let installing = Instant::now();
+    Box::pin(args.install_flags.install_missing(&args.install, &cluster.client)).await?;
+    Pipe::Stdout.write(format!("{}\n", cluster.welcome(took + installing.elapsed()).await?)).await?;
     loop {
         note(cluster.unexpected_exit().await?);
     }

@@ -1,4 +1,4 @@
-//! Where `cluster backup` writes. Nothing arrives there before the whole backup is verified.
+//! Where `cluster backup` and `image export` write. Nothing arrives there before the whole download is verified.
 
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
@@ -13,7 +13,7 @@ use crate::error::CliError;
 /// The names of standard output.
 const STDOUT: [&str; 4] = ["-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1"];
 
-/// The destination of a backup.
+/// The destination of a download.
 pub(super) enum Destination {
     NewFile(PathBuf),
     Pipe(PathBuf),
@@ -21,8 +21,9 @@ pub(super) enum Destination {
 }
 
 impl Destination {
-    pub(super) fn of(path: &Path) -> Result<Self, CliError> {
-        let refused = |why: &str| Err(CliError::Usage(format!("cannot write the backup: {why}")));
+    /// `what` names the content in errors.
+    pub(super) fn of(path: &Path, what: &str) -> Result<Self, CliError> {
+        let refused = |why: &str| Err(CliError::Usage(format!("cannot write {what}: {why}")));
         if STDOUT.iter().any(|name| path == Path::new(name)) {
             if io::stdout().is_terminal() {
                 return refused("standard output is a terminal; redirect it, or name a file");
@@ -52,28 +53,28 @@ impl Destination {
         part.tempfile_in(parent_dir(file)).with_context(|| format!("cannot write {}", file.display()))
     }
 
-    /// Renames or copies the verified download. Blocks. A reader that exits early is an error, as the backup is lost.
-    pub(super) fn deliver(self, part: NamedTempFile) -> Result<()> {
-        let failed = |path: &Path| format!("cannot write the backup to {}", path.display());
+    /// Renames or copies the verified download. Blocks. A reader that exits early is an error, as the data is lost.
+    pub(super) fn deliver(self, part: NamedTempFile, what: &str) -> Result<()> {
+        let failed = |path: &Path| format!("cannot write {what} to {}", path.display());
         match self {
             Self::NewFile(file) => {
                 part.persist_noclobber(&file).with_context(|| failed(&file))?;
                 let synced = File::open(parent_dir(&file)).and_then(|dir| dir.sync_all());
-                synced.context("cannot sync the backup to disk")
+                synced.with_context(|| format!("cannot sync {what} to disk"))
             }
             // `into_file` removes the name first, so nothing is left if the process is killed while it waits.
             Self::Pipe(pipe) => {
-                let mut backup = part.into_file();
+                let mut data = part.into_file();
                 let opened = File::options().write(true).open(&pipe);
                 opened
-                    .and_then(|mut to| io::copy(&mut backup, &mut to))
+                    .and_then(|mut to| io::copy(&mut data, &mut to))
                     .map(drop)
                     .with_context(|| failed(&pipe))
             }
             Self::Stdout => {
                 let mut to = io::stdout();
                 let copied = io::copy(&mut part.into_file(), &mut to).and_then(|_| to.flush());
-                copied.context("cannot write the backup to standard output")
+                copied.with_context(|| format!("cannot write {what} to standard output"))
             }
         }
     }

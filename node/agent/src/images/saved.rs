@@ -1,0 +1,171 @@
+//! Reads an image archive without a store, so that its blobs can be uploaded to a cluster.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs::File;
+use std::io::{self, BufReader, Read, Seek as _, Write as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::Arc;
+
+use oci_spec::image::{Descriptor, ImageIndex, ImageIndexBuilder, MediaType, SCHEMA_VERSION};
+
+use super::archive::{self, Failure, Member, PIECE, bad};
+use super::error::ImageError;
+use super::import::{Found, Listing, listing, names, names_of};
+use super::manifest::{Digesting, Document, MAX_DOCUMENT, digest};
+use super::name::ImageName;
+use super::progress::Progress;
+
+/// The verified images of an archive, for all platforms.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct SavedImages {
+    /// Each name, with the digest of its manifest or index.
+    pub names: Vec<(ImageName, String)>,
+    /// The blobs of these images, by digest.
+    pub blobs: BTreeMap<String, SavedBlob>,
+}
+
+/// A blob as a range of a file.
+#[derive(Clone, Debug)]
+pub struct SavedBlob {
+    /// The archive, or an unnamed temporary file.
+    pub file: Arc<File>,
+    /// The position of the first byte.
+    pub offset: u64,
+    /// The number of bytes.
+    pub size: u64,
+}
+
+impl SavedImages {
+    /// Reads an archive (`-`: standard input). Unless it is an uncompressed file, its blobs are copied to `TMPDIR`. The
+    /// images get the archive's names, or `name` if there is only one. Blocks.
+    ///
+    /// # Errors
+    /// If the archive is invalid, damaged or incomplete, or does not name its images.
+    pub fn read(path: &Path, name: Option<&str>, progress: &Progress) -> Result<Self, ImageError> {
+        let name = name.map(ImageName::parse).transpose()?;
+        let spool = Arc::new(tempfile::tempfile().map_err(|error| unwritable(&error))?);
+        let mut all = Blobs { spool, by_digest: HashMap::new() };
+        let contents = archive::read(path, progress, &mut |member, data| all.add(member, data))?;
+        let found = match listing(path, &contents)? {
+            Listing::Layout(index) => all.of_layout(&index)?,
+            Listing::Docker(images) => images
+                .into_iter()
+                .map(|Found { target, names }| Ok(Found { target: all.add_document(&target)?, names }))
+                .collect::<Result<_, ImageError>>()?,
+        };
+        let (names, mut blobs) = (names(found, name)?, BTreeMap::new());
+        for (name, digest) in &names {
+            if !all.collect(digest, &mut blobs)? {
+                return Err(bad(format!("the archive is missing content of {name}")));
+            }
+        }
+        Ok(Self { names, blobs })
+    }
+}
+
+/// All blobs of an archive, and the documents that were generated for it.
+struct Blobs {
+    spool: Arc<File>,
+    by_digest: HashMap<String, SavedBlob>,
+}
+
+fn unwritable(error: &io::Error) -> ImageError {
+    bad(format!("cannot write a temporary file: {error}; TMPDIR sets the directory"))
+}
+
+impl Blobs {
+    fn add(&mut self, member: &Member<'_>, data: &mut dyn Read) -> Result<String, Failure> {
+        let Member { name, size, .. } = *member;
+        if member.digest.as_ref().is_some_and(|digest| !digest.starts_with("sha256:")) {
+            return Err(bad(format!("cannot import {name}: a cluster stores only SHA-256 blobs")).into());
+        }
+        let mut data = BufReader::with_capacity(PIECE, Digesting::like("", data));
+        let blob = if let Some((file, offset)) = member.position.clone() {
+            SavedBlob { file, offset, size: io::copy(&mut data, &mut io::sink()).map_err(Failure::Read)? }
+        } else {
+            let mut blob = self.append(&[])?;
+            archive::each_piece(&mut data, |piece| self.append(piece).map(|more| blob.size += more.size))?;
+            blob
+        };
+        let digest = data.into_inner().finish();
+        if blob.size != size || member.digest.as_ref().is_some_and(|expected| *expected != digest) {
+            return Err(
+                bad(format!("the archive is damaged: {name} does not match its digest or size")).into()
+            );
+        }
+        self.by_digest.insert(digest.clone(), blob);
+        Ok(digest)
+    }
+
+    fn append(&self, bytes: &[u8]) -> Result<SavedBlob, ImageError> {
+        let mut spool = &*self.spool;
+        let written = spool.stream_position().and_then(|offset| spool.write_all(bytes).map(|()| offset));
+        let offset = written.map_err(|error| unwritable(&error))?;
+        Ok(SavedBlob { file: Arc::clone(&self.spool), offset, size: bytes.len() as u64 })
+    }
+
+    /// Adds a generated document, and returns its digest.
+    fn add_document(&mut self, document: &impl serde::Serialize) -> Result<String, ImageError> {
+        let bytes = serde_json::to_vec(document).map_err(bad)?;
+        let (digest, blob) = (digest(&bytes), self.append(&bytes)?);
+        self.by_digest.insert(digest.clone(), blob);
+        Ok(digest)
+    }
+
+    /// The images of an `index.json`. Entries of one name for different platforms are joined in an index.
+    fn of_layout(&mut self, index: &ImageIndex) -> Result<Vec<Found<String>>, ImageError> {
+        let mut by_name = BTreeMap::<_, Vec<Descriptor>>::new();
+        for entry in index.manifests() {
+            // Annotations have no fixed order, so they would give each import another digest.
+            let mut plain = entry.clone();
+            plain.set_annotations(None);
+            by_name.entry(names_of(entry)).or_default().push(plain);
+        }
+        let mut found = Vec::new();
+        for (names, entries) in by_name {
+            if entries.iter().all(|entry| entry.platform() == entries[0].platform()) {
+                let targets = entries.iter().map(|entry| entry.digest().to_string());
+                found.extend(targets.map(|target| Found { target, names: names.clone() }));
+            } else {
+                let index = ImageIndexBuilder::default()
+                    .schema_version(SCHEMA_VERSION)
+                    .media_type(MediaType::ImageIndex);
+                let target = self.add_document(&index.manifests(entries).build().map_err(bad)?)?;
+                found.push(Found { target, names });
+            }
+        }
+        Ok(found)
+    }
+
+    /// Adds an image's blobs to `used`, and returns whether one of its manifests is complete. An archive often has only
+    /// one platform of an index.
+    fn collect(&self, root: &str, used: &mut BTreeMap<String, SavedBlob>) -> Result<bool, ImageError> {
+        let find = |digest: String| self.by_digest.get(&digest).cloned().map(|blob| (digest, blob));
+        let (mut left, mut seen, mut is_complete) = (vec![root.to_owned()], HashSet::new(), false);
+        while let Some(digest) = left.pop() {
+            let Some((digest, blob)) = find(digest).filter(|(digest, _)| seen.insert(digest.clone())) else {
+                continue;
+            };
+            let mut bytes = vec![0; MAX_DOCUMENT.min(blob.size as usize)];
+            blob.file.read_exact_at(&mut bytes, blob.offset).map_err(bad)?;
+            match Document::parse(&bytes) {
+                Ok(Document::Index(index)) => {
+                    left.extend(index.manifests().iter().map(|child| child.digest().to_string()))
+                }
+                Ok(Document::Manifest(manifest)) => {
+                    let parts = manifest.layers().iter().chain([manifest.config()]);
+                    let parts: Option<Vec<_>> = parts.map(|part| find(part.digest().to_string())).collect();
+                    let Some(parts) = parts else { continue };
+                    used.extend(parts);
+                    is_complete = true;
+                }
+                Err(why) if digest == root => return Err(bad(format!("cannot import {root}: {why}"))),
+                Err(_) => continue,
+            }
+            used.insert(digest, blob);
+        }
+        Ok(is_complete)
+    }
+}

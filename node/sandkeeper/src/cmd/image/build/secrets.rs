@@ -1,0 +1,122 @@
+//! Build secrets and registry logins.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::env;
+use std::io::Read as _;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use sandkeeper_agent::images::{ImageName, docker_login};
+use sandkeeper_client::{Client, v1};
+
+use crate::error::CliError;
+use crate::output::note;
+use crate::text_file;
+
+/// The cluster's limit for all secrets of a build.
+const MAX_BYTES: u64 = 64 * 1024;
+
+#[derive(Debug, PartialEq)]
+enum Source<'a> {
+    File(&'a str),
+    Variable(&'a str),
+}
+
+/// Parses the syntax of `docker build --secret`. Returns the ID and the source.
+fn parse(text: &str) -> Option<(&str, Source<'_>)> {
+    let (mut id, mut kind, mut file, mut variable) = (None, None, None, None);
+    for part in text.split(',') {
+        let (key, value) = part.split_once('=').filter(|(_, value)| !value.is_empty())?;
+        let field = match key {
+            "id" => &mut id,
+            "type" => &mut kind,
+            "src" | "source" => &mut file,
+            "env" => &mut variable,
+            _ => return None,
+        };
+        *field = Some(value);
+    }
+    let id = id?;
+    let source = match (kind, file, variable) {
+        (None | Some("env"), None, name) | (Some("env"), name, None) => Source::Variable(name.unwrap_or(id)),
+        (None | Some("file"), path, None) => Source::File(path.unwrap_or(id)),
+        _ => return None,
+    };
+    Some((id, source))
+}
+
+/// Reads the secret of one `--secret`. The error does not quote the flag, which may wrongly hold the value. Blocks.
+pub fn read(flag: &str) -> anyhow::Result<(String, Vec<u8>)> {
+    let (id, source) =
+        parse(flag).context("invalid --secret: expected id=ID,src=FILE or id=ID,env=VARIABLE")?;
+    let failed = || format!("cannot read the secret {id}");
+    let value = match source {
+        Source::Variable(name) => {
+            env::var_os(name).context("its environment variable is not set").with_context(failed)?.into_vec()
+        }
+        Source::File(path) => {
+            let (file, mut value) = (text_file::open(Path::new(path)).with_context(failed)?, Vec::new());
+            file.take(MAX_BYTES + 1).read_to_end(&mut value).with_context(failed)?;
+            value
+        }
+    };
+    ensure!(value.len() as u64 <= MAX_BYTES, "the secret {id} is larger than the limit of 64 KiB");
+    Ok((id.to_owned(), value))
+}
+
+/// The user's Docker logins for the registries that the build pulls from.
+pub async fn logins(
+    recipe: &v1::BuildRecipe,
+    client: &Client,
+    namespace: &str,
+) -> Result<BTreeMap<String, v1::RegistryLogin>, CliError> {
+    let mut hosts = BTreeSet::new();
+    for name in sandkeeper_builder::base_images(recipe).context("invalid Dockerfile")? {
+        // The build reports an invalid name, with its line.
+        let Ok(parsed) = ImageName::parse(&name) else { continue };
+        match client
+            .get_image(v1::ImageRef { namespace: namespace.to_owned(), name }, v1::ReadOptions::default())
+            .await
+        {
+            Ok(_) => {}
+            Err(error) if error.refusal().is_some() => _ = hosts.insert(parsed.registry().to_owned()),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    let mut logins = BTreeMap::new();
+    for host in hosts {
+        match docker_login(&host).await {
+            Ok(Some((username, password))) => {
+                note(format!("Using your Docker login for {host}."));
+                logins.insert(host, v1::RegistryLogin { username, password });
+            }
+            Ok(None) => {}
+            Err(why) => note(format!("warning: building without your login: {why}")),
+        }
+    }
+    Ok(logins)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_have_the_syntax_of_docker() {
+        for (text, source) in [
+            ("id=a,src=f", Source::File("f")),
+            ("type=file,source=f,id=a", Source::File("f")),
+            ("id=a,env=V", Source::Variable("V")),
+            ("id=a,type=env,src=V", Source::Variable("V")),
+            ("id=a", Source::Variable("a")),
+        ] {
+            assert_eq!(parse(text), Some(("a", source)), "{text}");
+        }
+        for text in ["", "hunter2", "src=f", "id=", "id=a,src=f,env=V", "id=a,value=hunter2", "id=a,type=ssh"]
+        {
+            let error = read(text).unwrap_err().to_string();
+            assert!(error.starts_with("invalid --secret") && !error.contains("hunter2"), "{text}: {error}");
+        }
+    }
+}

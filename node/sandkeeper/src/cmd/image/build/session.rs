@@ -1,0 +1,99 @@
+//! Starts a build, follows its log, and cancels it.
+
+use anyhow::anyhow;
+use sandkeeper_client::v1::{self, BuildStatus};
+use sandkeeper_client::{Client, ClientError};
+
+use crate::cmd::image::view;
+use crate::error::CliError;
+use crate::interrupt::Interrupt;
+use crate::output::note;
+
+/// Starts a build. Registry logins were not asked for, so they are dropped if the cluster cannot keep secrets.
+pub async fn start(
+    client: &Client,
+    mut request: Box<v1::StartBuildRequest>,
+) -> Result<v1::StartBuildResponse, ClientError> {
+    loop {
+        let started = Box::pin(client.start_build((*request).clone())).await;
+        let lacks_key = started.as_ref().is_err_and(|error| error.reason() == Some("NO_SECRETS_KEY"));
+        if request.secrets.take_if(|secrets| lacks_key && secrets.files.is_empty()).is_none() {
+            return started;
+        }
+        note("warning: building without your Docker logins, because the control nodes have no secrets key");
+    }
+}
+
+/// Runs a build, with its log on standard error. Fails if the build does.
+pub async fn run(
+    client: &Client,
+    request: Box<v1::StartBuildRequest>,
+) -> Result<v1::GetBuildResponse, CliError> {
+    let target = request.r#ref.clone().unwrap_or_default();
+    start(client, request).await?;
+    show(client, target).await
+}
+
+/// Like [`run`], and cancels the build on Ctrl-C or SIGTERM.
+pub async fn run_until_interrupted(
+    client: &Client,
+    request: Box<v1::StartBuildRequest>,
+) -> Result<v1::GetBuildResponse, CliError> {
+    let target = request.r#ref.clone().unwrap_or_default();
+    let mut interrupt = Interrupt::listen()?;
+    // A signal waits for this call, so that the cancellation cannot overtake it.
+    start(client, request).await?;
+    let signal = tokio::select! {
+        built = show(client, target.clone()) => return built,
+        signal = interrupt.received() => signal,
+    };
+    let build = interrupt.unless(cancel(client, target)).await?.build.unwrap_or_default();
+    let outcome =
+        if build.status() == BuildStatus::Succeeded { "had already succeeded" } else { "was cancelled" };
+    note(format!("Build {} {outcome}.", build.build_id));
+    Err(CliError::Exit(128 + signal))
+}
+
+/// Cancels a build unless it has finished, and returns it.
+pub async fn cancel(client: &Client, target: v1::BuildRef) -> Result<v1::GetBuildResponse, ClientError> {
+    client.cancel_build(target.clone()).await?;
+    client.get_build(target, v1::ReadOptions::default()).await
+}
+
+async fn show(client: &Client, target: v1::BuildRef) -> Result<v1::GetBuildResponse, CliError> {
+    let v1::BuildRef { namespace, build_id } = target.clone();
+    note(format!("Started build {build_id}."));
+    let print = |entry: &v1::BuildLogEntry| {
+        note(view::log_line(entry));
+        Ok(())
+    };
+    let built = Box::pin(follow(client, target, print)).await;
+    if matches!(built, Err(CliError::Client(_))) {
+        note(format!(
+            "The build may still be running. Follow it with `sandkeeper image builds logs -f {build_id} -n {namespace}`."
+        ));
+    }
+    built
+}
+
+/// Prints a build's log until it has finished. Fails if the build does.
+pub async fn follow(
+    client: &Client,
+    target: v1::BuildRef,
+    print: impl Fn(&v1::BuildLogEntry) -> Result<(), CliError>,
+) -> Result<v1::GetBuildResponse, CliError> {
+    let (mut log, mut header, mut build) = (client.follow_build(target), None, v1::Build::default());
+    while let Some(part) = log.next().await? {
+        part.entries.iter().try_for_each(&print)?;
+        let before = std::mem::replace(&mut build, part.build.unwrap_or_default());
+        if build.status() == BuildStatus::Waiting && !build.reason.is_empty() && build.reason != before.reason
+        {
+            note(format!("The build is waiting: {}", build.reason));
+        }
+        header = part.header;
+    }
+    if build.status() != BuildStatus::Succeeded {
+        return Err(anyhow!("the build failed: {}", build.failure.unwrap_or_default().message).into());
+    }
+    Ok(v1::GetBuildResponse { header, build: Some(build) })
+}

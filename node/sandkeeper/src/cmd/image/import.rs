@@ -1,0 +1,48 @@
+//! `sandkeeper image import`.
+
+use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
+
+use sandkeeper_agent::images::{Progress, SavedImages, Stage};
+use sandkeeper_client::{Client, v1, versions};
+
+use super::upload::upload;
+use crate::cmd::blocking::blocking;
+use crate::error::CliError;
+use crate::output::with_bar;
+use crate::text_file;
+
+/// Verifies an archive, uploads its blobs, and then names its images.
+pub async fn import(
+    client: &Client,
+    namespace: &str,
+    file: PathBuf,
+    name: Option<String>,
+) -> Result<v1::ListImagesResponse, CliError> {
+    if file == Path::new("-") && io::stdin().is_terminal() {
+        return Err(CliError::Usage(
+            "standard input is a terminal; pipe an archive into it, or name a file".to_owned(),
+        ));
+    }
+    // Fail before the archive is read, which may take minutes.
+    client.require_version(versions::IMAGES, "importing an image into the cluster").await?;
+    let (what, progress) = (format!("reading {}", text_file::name(&file)), Progress::default());
+    let stage = progress.subscribe();
+    let bytes = || match *stage.borrow() {
+        Stage::Fetching { done, total } => (done, total),
+        _ => (0, 0),
+    };
+    let read = blocking(move || Ok(SavedImages::read(&file, name.as_deref(), &progress)?));
+    let saved = with_bar(&what, bytes, read).await?;
+    upload(client, namespace, "uploading layers", saved.blobs).await?;
+    let mut imported = v1::ListImagesResponse::default();
+    for (name, digest) in saved.names {
+        let target = v1::ImageRef { namespace: namespace.to_owned(), name: name.to_string() };
+        let put = client
+            .put_image(v1::PutImageRequest { r#ref: Some(target), digest, ..Default::default() })
+            .await?;
+        imported.header = put.header;
+        imported.images.extend(put.image);
+    }
+    Ok(imported)
+}

@@ -1,0 +1,72 @@
+//! Builds the built-in templates, for `template install` and `dev --install`.
+
+use anyhow::Context as _;
+use clap::Args;
+use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser};
+use sandkeeper_client::{Client, v1};
+use sandkeeper_gateway::builtin;
+
+use super::build::exists;
+use crate::cmd::image::build::flags::BuildFlags;
+use crate::cmd::image::build::session;
+use crate::cmd::image::import::import;
+use crate::error::CliError;
+use crate::output::note;
+
+/// The name of an image that `--base-image` imports.
+const IMPORTED_BASE: &str = "template-base";
+
+/// A parser for the name of a built-in template.
+pub fn names() -> PossibleValuesParser {
+    builtin::TEMPLATES
+        .iter()
+        .map(|template| PossibleValue::new(template.name).help(template.description))
+        .into()
+}
+
+#[derive(Args, Debug, Default, PartialEq)]
+#[command(next_help_heading = "Build")]
+pub struct InstallFlags {
+    /// Debian-based image to build on. A path that starts with / or . is an archive, which is imported as template-base
+    #[arg(long, value_name = "IMAGE", value_parser = NonEmptyStringValueParser::new())]
+    base_image: Option<String>,
+    #[command(flatten)]
+    flags: BuildFlags,
+}
+
+impl InstallFlags {
+    /// Imports the base image if it is an archive, and returns the request that builds the template.
+    pub async fn prepare(
+        &self,
+        name: &str,
+        client: &Client,
+        namespace: &str,
+    ) -> Result<Box<v1::StartBuildRequest>, CliError> {
+        let template =
+            builtin::find(name).with_context(|| format!("there is no built-in template {name}"))?;
+        let (args, mut base) = (self.flags.args()?, self.base_image.clone());
+        if let Some(path) = base.take_if(|base| base.starts_with(['/', '.'])) {
+            let imported =
+                Box::pin(import(client, namespace, path.into(), Some(IMPORTED_BASE.to_owned()))).await?;
+            base = imported.images.first().map(|image| format!("{IMPORTED_BASE}@{}", image.digest));
+        }
+        let mut request = Box::new(template.build_request(base.as_deref(), args));
+        Box::pin(self.flags.clone().fill(&mut request, client, namespace)).await?;
+        Ok(request)
+    }
+
+    /// Installs those of the templates that the default namespace lacks.
+    pub async fn install_missing(&self, names: &[String], client: &Client) -> Result<(), CliError> {
+        for name in names {
+            if exists(client, "default", name).await? {
+                note(format!(
+                    "Template {name} is already installed. `sandkeeper template install {name}` rebuilds it."
+                ));
+            } else {
+                note(format!("Installing template {name}."));
+                session::run(client, self.prepare(name, client, "default").await?).await?;
+            }
+        }
+        Ok(())
+    }
+}
