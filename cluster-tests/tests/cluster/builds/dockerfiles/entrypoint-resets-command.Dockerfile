@@ -1,0 +1,2 @@
+FROM localhost:1/busybox:1
+ENTRYPOINT exec sleep 1
