@@ -171,7 +171,6 @@ def test_network_rules():
         (lambda: Sandbox.create(network={"allow_public_traffic": True}), "sandkeeper/public-ports"),
         (lambda: Sandbox.create(network={"allow_out": ["example.test"]}), "domain names are not supported"),
         (lambda: Sandbox.delete_snapshot("base"), "sandkeeper template delete"),
-        (lambda: Template.build(Template().from_image("none"), "built"), "sandkeeper template create"),
         (lambda: Secret.create("name", "value"), "--secret-env"),
     ],
 )

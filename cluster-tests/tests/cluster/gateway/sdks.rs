@@ -7,8 +7,16 @@ use cluster_tests::ClusterOptions;
 use super::harness::{Containers, Scripts};
 
 /// The files that another test runs, against a cluster that it prepares or disturbs.
-const RUN_ELSEWHERE: &[&str] =
-    &["test_failover.py", "test_console.py", "test_grants.py", "test_previews.py", "test_ssh.py"];
+const RUN_ELSEWHERE: &[&str] = &[
+    "test_failover.py",
+    "test_console.py",
+    "test_grants.py",
+    "test_previews.py",
+    "test_ssh.py",
+    "test_templates.py",
+    "test_base_template.py",
+    "templates.test.mjs",
+];
 
 /// The selected files of a directory.
 fn files(directory: &str, is_test: impl Fn(&str) -> bool) -> Vec<String> {

@@ -19,6 +19,7 @@ const TIME_LIMIT: Duration = Duration::from_mins(6);
 pub struct Scripts {
     variables: Vec<(String, OsString)>,
     folder: PathBuf,
+    time_limit: Duration,
 }
 
 impl Scripts {
@@ -26,7 +27,7 @@ impl Scripts {
     pub fn new(cluster: &Cluster, gateways: &Gateways) -> Self {
         let urls: Vec<_> = (0..gateways.processes.len()).map(|index| gateways.url(index)).collect();
         let servers: Vec<_> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
-        Self { variables: Vec::new(), folder: cluster.folder().to_owned() }
+        Self { variables: Vec::new(), folder: cluster.folder().to_owned(), time_limit: TIME_LIMIT }
             .env("E2B_API_KEY", &gateways.token)
             .env("E2B_API_URL", &urls[0])
             .env("E2B_SANDBOX_URL", &urls[0])
@@ -42,6 +43,11 @@ impl Scripts {
     pub fn env(mut self, name: &str, value: impl AsRef<OsStr>) -> Self {
         self.variables.push((name.to_owned(), value.as_ref().to_owned()));
         self
+    }
+
+    /// Replaces the time limit of a run.
+    pub fn within(self, time_limit: Duration) -> Self {
+        Self { time_limit, ..self }
     }
 
     /// `cluster-tests/gateway/`.
@@ -84,7 +90,7 @@ impl Scripts {
         // A file keeps the output of a run that hangs.
         let log = self.folder.join(format!("{directory}-{}.log", uuid::Uuid::new_v4()));
         let mut process = Process::start(command, &log);
-        eventually_for(TIME_LIMIT, &format!("{directory} {arguments:?} has ended"), || {
+        eventually_for(self.time_limit, &format!("{directory} {arguments:?} has ended"), || {
             std::future::ready(
                 process.has_ended().then_some(()).ok_or_else(|| format!("see {}", log.display())),
             )
