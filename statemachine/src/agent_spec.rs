@@ -9,6 +9,7 @@ use crate::encoding::tags;
 use crate::ids::{AgentId, Incarnation, Label};
 use crate::network::{NetworkMode, PortRange};
 use crate::resources::{Capacity, DEFAULT_VM_MEMORY_BYTES, Resources};
+use crate::shared_spec::Shape;
 use crate::text_map::Labels;
 use crate::version::{TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 
@@ -44,6 +45,13 @@ pub struct AgentSpec {
 }
 
 impl AgentSpec {
+    /// Whether it has the pool, labels and capabilities for sandboxes of this shape.
+    pub fn could_run(&self, shape: &Shape) -> bool {
+        self.pool == shape.pool
+            && self.labels.includes(&shape.agent_selector)
+            && self.effective_capabilities().missing(shape).is_none()
+    }
+
     /// The resources allocated on this agent for a request of `resources`. A virtual machine always reserves memory.
     pub fn taken_by(&self, resources: Resources) -> Resources {
         if resources.memory_bytes == 0 && self.runs_virtual_machines() {

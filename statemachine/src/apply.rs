@@ -4,6 +4,7 @@
 //! allocation that is not held): it means a corrupt history or a bug, and the node must stop rather than guess.
 
 mod access;
+mod catalog;
 mod jobs;
 mod requests;
 mod status;
@@ -156,6 +157,7 @@ impl State {
             EventKind::Access(event) => self.apply_to_access(event, time),
             EventKind::Template(event) => self.apply_to_template(event, time),
             EventKind::SandboxClaimed(claim) => self.apply_claim(event, claim, time),
+            EventKind::Catalog(event) => self.apply_to_catalog(event, time),
             EventKind::Job(event) => self.apply_to_job(header, event, time),
             kind => self.apply_to_sandbox(header, kind, time),
         }
@@ -173,6 +175,7 @@ impl State {
                 cluster.predecessor = None;
                 self.release_all_instances();
                 self.fail_all_jobs(time);
+                self.fail_all_builds(time);
                 self.discard_pinned_memory();
             }
             EventKind::RestoreConfirmed => {

@@ -70,6 +70,7 @@ impl Missing<'_> {
             Self::Feature(name @ (C::JOBS | C::SETUID | C::EGRESS_RULES)) => {
                 (name, "set an image, and use an agent with `--runtime oci`")
             }
+            Self::Feature(name @ C::BUILDS) => (name, CONTAINER_AGENT),
             Self::Feature(name) => (name, "upgrade the agents"),
         };
         MissingCapability { name: name.to_owned(), remedy: remedy.to_owned() }
@@ -109,6 +110,10 @@ impl Capabilities {
     pub const IDLE_TIMEOUT: &str = "idle-timeout";
     /// The agent runs jobs.
     pub const JOBS: &str = "jobs";
+    /// The agent fetches images from the cluster.
+    pub const CLUSTER_IMAGES: &str = "cluster-images";
+    /// The agent builds images.
+    pub const BUILDS: &str = "builds";
     /// Every sandbox of the agent is a virtual machine.
     pub const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -188,6 +193,10 @@ impl Capabilities {
             _ if shape.isolation.is_some() && !has(Self::IMAGES) => Some(Missing::Isolation),
             _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
             _ if shape.job.is_some() && !has(Self::JOBS) => Some(Missing::Feature(Self::JOBS)),
+            _ if shape.build.is_some() && !has(Self::BUILDS) => Some(Missing::Feature(Self::BUILDS)),
+            _ if shape.cluster_image.is_some() && !has(Self::CLUSTER_IMAGES) => {
+                Some(Missing::Feature(Self::CLUSTER_IMAGES))
+            }
             _ => self.missing_for_options(shape).map(Missing::Feature),
         }
     }

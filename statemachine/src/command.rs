@@ -1,10 +1,13 @@
 //! Commands from callers, agents and the leader's reconcilers. They may be rejected, and are never stored.
 
+mod catalog;
+
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+pub use self::catalog::{BlobAction, CatalogAction, CatalogCommand, NewBuild};
 use crate::access::{AccessCommand, SshCommand};
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
@@ -18,7 +21,9 @@ use crate::job::{JobInput, JobResult};
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
-use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{
+    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+};
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
 /// A command and its sender.
@@ -51,6 +56,7 @@ impl Request {
             Command::SuspendSandbox(_) | Command::ResumeSandbox(_) | Command::Template(_) => {
                 TEMPLATES_SINCE.max(version_of_tags(self))
             }
+            Command::Catalog(_) => IMAGES_SINCE.max(version_of_tags(self)),
             Command::Job(_) => JOBS_SINCE.max(version_of_tags(self)),
             _ => version_of_tags(self),
         };
@@ -259,6 +265,8 @@ pub enum Command {
     Template(Box<TemplateCommand>),
     /// Submit, finish or delete a job.
     Job(Box<JobCommand>),
+    /// Change blobs, cluster images or builds.
+    Catalog(Box<CatalogCommand>),
 }
 
 impl Command {
@@ -273,6 +281,7 @@ impl Command {
             }
             Self::Template(command) => command.action == TemplateAction::Delete,
             Self::Job(command) => matches!(**command, JobCommand::Delete { .. }),
+            Self::Catalog(command) => command.action.is_release(),
             Self::Access(command) => matches!(**command, AccessCommand::Ssh(SshCommand::Remove { .. })),
             _ => false,
         }
@@ -294,6 +303,7 @@ impl Command {
             }
             Self::Template(command) => matches!(command.action, TemplateAction::Create { .. }),
             Self::Job(command) => matches!(**command, JobCommand::Submit { .. }),
+            Self::Catalog(command) => command.action.is_new_work(),
             // A new environment restarts the sandbox, as a reset does.
             Self::UpdateSandbox { update, .. } => update.envs.is_some(),
             Self::CreateCluster { .. }
@@ -534,6 +544,7 @@ impl Command {
             Self::Volume(command) => command.remembered_in().cloned(),
             Self::Template(command) => Some(command.name.namespace.clone()),
             Self::Job(command) => command.namespace().cloned(),
+            Self::Catalog(command) => Some(command.namespace.clone()),
             Self::Access(command) => command.namespace().cloned(),
             _ => None,
         }
@@ -547,6 +558,10 @@ impl Command {
     pub fn digest(&self) -> [u8; 16] {
         let digest = match self {
             Self::CreateInStream { create, .. } => digest_of(create),
+            // An index may have gained blobs between two attempts.
+            Self::Catalog(command) if let CatalogAction::Tag(name, content) = &command.action => {
+                digest_of(&("tag", name, content.digest))
+            }
             Self::TerminateWithoutVolumes { target, grace } => {
                 digest_of(&Self::TerminateSandbox { target: target.clone(), grace: *grace })
             }

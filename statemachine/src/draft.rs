@@ -1,5 +1,6 @@
 //! A draft: an entry under construction, and the working copy of the state that it is decided on.
 
+mod catalog;
 mod consequences;
 mod jobs;
 

@@ -14,13 +14,16 @@ use crate::encoding::{tags, version_of_tags};
 use crate::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
+use crate::image::CatalogEvent;
 use crate::job::JobEvent;
 use crate::named_template::TemplateEvent;
 use crate::network::Connection;
 use crate::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
-use crate::version::{BOXES_SINCE, DRAINS_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE};
+use crate::version::{
+    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+};
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
 /// One fact. Its revision and time follow from its place in the entry.
@@ -275,6 +278,8 @@ pub enum EventKind {
     },
     /// A sandbox that is being saved is to continue afterwards.
     SandboxResuming,
+    /// Something happened to blobs, cluster images or builds.
+    Catalog(Box<CatalogEvent>),
 }
 
 impl EventKind {
@@ -319,6 +324,7 @@ impl EventKind {
                 TEMPLATES_SINCE
             }
             Self::Job(_) => JOBS_SINCE,
+            Self::Catalog(_) => IMAGES_SINCE,
             Self::AgentRegistered(_)
             | Self::AgentLost
             | Self::AgentReturned

@@ -21,6 +21,8 @@ mod encoding;
 mod entry;
 mod event;
 mod ids;
+mod image;
+mod image_name;
 mod job;
 mod job_limits;
 mod lifecycle;
@@ -53,8 +55,8 @@ pub use agent_spec::AgentSpec;
 pub use apply::Applied;
 pub use capabilities::{Capabilities, MissingCapability};
 pub use command::{
-    CallerId, Command, CreateSandbox, Expiry, JobCommand, Report, ReportedState, Request, SandboxRef,
-    StartMode, StreamPosition, Target,
+    BlobAction, CallerId, CatalogAction, CatalogCommand, Command, CreateSandbox, Expiry, JobCommand,
+    NewBuild, Report, ReportedState, Request, SandboxRef, StartMode, StreamPosition, Target,
 };
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
@@ -73,6 +75,11 @@ pub use ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
 };
+pub use image::{
+    BLOB_GRACE, BlobState, Build, BuildFailure, BuildInput, BuildProgress, BuildResult, CatalogChange,
+    CatalogEvent, ImageContent, Item, ItemKey, MAX_BLOB_BYTES, MAX_BLOBS, StoredBlob, UPLOAD_LEASE,
+};
+pub use image_name::{BlobDigest, ClusterImage, ImageName};
 pub use job::{Blob, JobEvent, JobFile, JobInput, JobResult, Verdict};
 pub use job_limits::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
 pub use lifecycle::{Check, Lifecycle, Probe};
@@ -93,16 +100,17 @@ pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
-    Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, Hashed, Held,
-    Impossible, Job, JobProgress, JobQueue, MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolStatus,
-    Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord,
-    State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, Volume, VolumeKey, VolumeSnapshot,
+    Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, FoundImage,
+    Hashed, Held, Impossible, Job, JobProgress, JobQueue, MemorySnapshot, NameIndex, NamedTemplate, Phase,
+    Pin, PoolStatus, Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox,
+    SandboxRecord, State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, Volume, VolumeKey,
+    VolumeSnapshot,
 };
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
-    BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, JOBS_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE,
-    SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_SETTINGS_SINCE,
+    REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,

@@ -136,9 +136,9 @@ pub const MAX_SSH_SIGNUPS: usize = 10_000;
 /// The bytes of an SSH key's comment.
 pub const MAX_SSH_COMMENT_BYTES: usize = 256;
 /// Templates. The leader looks at each of them five times a second.
-pub const MAX_TEMPLATES: usize = 4_096;
-/// The templates of a namespace, for callers who are limited to it.
-pub const MAX_TEMPLATES_OF_NAMESPACE: usize = 256;
+pub const MAX_TEMPLATES: usize = 16_384;
+/// The templates of a namespace, for callers who are limited to it. Evaluation tools build one for each task.
+pub const MAX_TEMPLATES_OF_NAMESPACE: usize = 4_096;
 /// The bytes of a template's name. The names of its instances have a suffix.
 pub const MAX_TEMPLATE_NAME_BYTES: usize = 48;
 /// The warm instances of one template.

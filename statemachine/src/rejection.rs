@@ -8,6 +8,7 @@ use uuid::Uuid;
 
 use crate::access::SshKeyId;
 use crate::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
+use crate::image_name::BlobDigest;
 use crate::limits::{
     MAX_AGENTS, MAX_KEPT_BYTES, MAX_REQUESTS, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES,
     STREAM_WINDOW, Violation,
@@ -180,7 +181,7 @@ pub enum Rejection {
     },
     /// The command needs checkpoints, and the cluster has nowhere to keep them.
     #[error(
-        "the cluster has no volume store, so it cannot keep checkpoints; start the control nodes with --volume-store URL"
+        "the cluster has no volume store, so it cannot keep checkpoints or images; start the control nodes with --volume-store URL"
     )]
     NoVolumeStore,
     /// A limit on volumes or snapshots is reached.
@@ -207,7 +208,7 @@ pub enum Rejection {
     #[error("token {0} already exists; revoke it first or choose another name")]
     TokenExists(Label),
     /// There is no such template.
-    #[error("there is no template {0}")]
+    #[error("there is no template {0}{hint}", hint = install_hint(.0))]
     TemplateNotFound(SandboxName),
     /// The name of a new template is taken.
     #[error("template {0} already exists; update it or choose another name")]
@@ -239,6 +240,15 @@ pub enum Rejection {
          registered your key, add it on a machine that has the private key"
     )]
     SshKeyExists(SshKeyId),
+    /// The namespace has no such blob.
+    #[error("there is no blob {0} in this namespace; upload it first")]
+    BlobNotFound(BlobDigest),
+    /// There is no such cluster image.
+    #[error("there is no image {0}; `sandkeeper image list` shows the images")]
+    ImageNotFound(String),
+    /// There is no such build.
+    #[error("there is no build {0}; a finished build is deleted after 7 days")]
+    BuildNotFound(Uuid),
 }
 
 impl Rejection {
@@ -289,7 +299,21 @@ impl Rejection {
             Self::TooManyJobs => "TOO_MANY_JOBS",
             Self::SshKeyNotFound(_) => "SSH_KEY_NOT_FOUND",
             Self::SshKeyExists(_) => "SSH_KEY_EXISTS",
+            Self::BlobNotFound(_) => "BLOB_NOT_FOUND",
+            Self::ImageNotFound(_) => "IMAGE_NOT_FOUND",
+            Self::BuildNotFound(_) => "BUILD_NOT_FOUND",
         }
+    }
+}
+
+/// The templates that `sandkeeper template install` builds.
+const BUILT_IN_TEMPLATES: [&str; 1] = ["base"];
+
+fn install_hint(SandboxName { name, .. }: &SandboxName) -> String {
+    if BUILT_IN_TEMPLATES.contains(&name.as_str()) {
+        format!("; build it with `sandkeeper template install {name}`")
+    } else {
+        String::new()
     }
 }
 

@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 use crate::access::Isolation;
 use crate::encoding::tags;
 use crate::ids::{Label, Revision, SandboxName};
+use crate::image_name::ClusterImage;
 use crate::network::Network;
 use crate::options::{OptionNeeds, SandboxOptions};
 use crate::resources::Resources;
@@ -56,6 +57,12 @@ pub struct SharedSpec {
     /// Set if it runs a job. The decider fills this in.
     #[serde(with = "tags::Job")]
     pub job: Option<()>,
+    /// Set if `image` names a cluster image. The decider fills this in.
+    #[serde(with = "tags::ClusterImage")]
+    pub cluster_image: Option<Box<ClusterImage>>,
+    /// Set if it runs a build. The decider fills this in.
+    #[serde(with = "tags::Build")]
+    pub build: Option<()>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -119,6 +126,8 @@ impl Default for SharedSpec {
             options: None,
             origin: None,
             job: None,
+            cluster_image: None,
+            build: None,
             agent_selector: Labels::new(),
         }
     }
@@ -184,6 +193,8 @@ impl SharedSpec {
             secrets: self.secrets.as_ref().map(drop),
             needs: self.options().needs(),
             job: self.job,
+            cluster_image: self.cluster_image.as_ref().map(drop),
+            build: self.build,
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -220,6 +231,12 @@ pub struct Shape {
     /// See [`SharedSpec::job`].
     #[serde(with = "tags::Job")]
     pub job: Option<()>,
+    /// Set if it has a cluster image.
+    #[serde(with = "tags::ClusterImage")]
+    pub cluster_image: Option<()>,
+    /// See [`SharedSpec::build`].
+    #[serde(with = "tags::Build")]
+    pub build: Option<()>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }

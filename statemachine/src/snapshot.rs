@@ -10,8 +10,9 @@ use crate::encoding::{decode, encode_into};
 use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
-    AccessRecord, Agent, Cluster, Drain, Impossible, Interner, Job, NamedTemplate, RequestKey, RequestRecord,
-    RequestResult, Sandbox, State, StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed, store_digest,
+    AccessRecord, Agent, CatalogRecord, Cluster, Drain, Impossible, Interner, Job, NamedTemplate, RequestKey,
+    RequestRecord, RequestResult, Sandbox, State, StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed,
+    store_digest,
 };
 use crate::version::CLUSTER_VERSION;
 
@@ -40,6 +41,7 @@ enum Chunk {
     Access(Vec<AccessRecord>),
     Templates(Vec<NamedTemplate>),
     Jobs(Vec<Job>),
+    Catalog(Vec<CatalogRecord>),
 }
 
 impl Chunk {
@@ -59,7 +61,8 @@ impl Chunk {
             Self::Access(_) => 10,
             Self::Templates(_) => 11,
             Self::Jobs(_) => 12,
-            Self::End(_) => 13,
+            Self::Catalog(_) => 13,
+            Self::End(_) => 14,
         }
     }
 
@@ -96,6 +99,7 @@ impl Chunk {
             Self::Access(records) => records.iter().for_each(|record| sum.add(record.digest())),
             Self::Templates(all) => all.iter().for_each(|template| sum.add(template.digest())),
             Self::Jobs(jobs) => jobs.iter().for_each(|job| sum.add(job.digest())),
+            Self::Catalog(records) => records.iter().for_each(|record| sum.add(record.digest())),
             Self::End(_) => {}
         }
         Some(sum)
@@ -193,6 +197,7 @@ impl State {
             .chain(batches(self.access.records(), RECORDS_A_CHUNK).map(Chunk::Access))
             .chain(batches(self.templates().cloned(), RECORDS_A_CHUNK).map(Chunk::Templates))
             .chain(batches(self.jobs().cloned(), JOBS_A_CHUNK).map(Chunk::Jobs))
+            .chain(batches(self.catalog_records().cloned(), RECORDS_A_CHUNK).map(Chunk::Catalog))
             .chain(std::iter::once(end))
             .map(|chunk| {
                 let mut encoded = Vec::new();
@@ -324,6 +329,9 @@ impl State {
                 for job in jobs {
                     self.job(&job.id).is_none().then(|| self.put_job(job))?;
                 }
+            }
+            Chunk::Catalog(records) => {
+                records.into_iter().all(|record| self.put_catalog_record(record).is_none()).then_some(())?;
             }
             Chunk::Head(_) | Chunk::End(_) => return None,
         }

@@ -20,6 +20,11 @@ pub struct TextMap(
 pub type Labels = TextMap;
 
 impl TextMap {
+    /// Whether it has every pair of `other`.
+    pub fn includes(&self, other: &Self) -> bool {
+        other.iter().all(|(name, text)| self.get(name) == Some(text))
+    }
+
     /// The approximate memory use of the strings, in bytes.
     pub fn text_bytes(&self) -> usize {
         self.iter().map(|(name, text)| name.len() + text.len()).sum()

@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 11;
+pub const CLUSTER_VERSION: u32 = 12;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -44,3 +44,6 @@ pub const DERIVED_ACCESS_SINCE: u32 = 11;
 
 /// The first version in which a rejection names the capability that agents lack.
 pub(crate) const MISSING_CAPABILITY_SINCE: u32 = 11;
+
+/// The first version that has blobs, cluster images and builds.
+pub const IMAGES_SINCE: u32 = 12;

@@ -43,7 +43,7 @@ impl State {
             (EventKind::BatchCreated { sandboxes }, _) => {
                 RequestResult::Batch(Box::new(self.batch_of(sandboxes)))
             }
-            (EventKind::Access(_), _) => RequestResult::Done,
+            (EventKind::Access(_) | EventKind::Catalog(_), _) => RequestResult::Done,
             (EventKind::Template(event), _) => RequestResult::Template(event.name.clone()),
             (EventKind::AgentRemoved { released }, _) => {
                 RequestResult::AgentRemoved { agent: subject_agent(header).clone(), released: *released }

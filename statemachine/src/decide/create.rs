@@ -47,6 +47,8 @@ impl Draft {
         create: &CreateSandbox,
         context: &mut dyn DecisionContext,
     ) -> Result<SandboxId, Rejection> {
+        let resolved = self.with_cluster_image(create);
+        let create = resolved.as_ref().unwrap_or(create);
         let Some(requests) = &create.volumes else {
             return self.make_with_mounts(cause, create, Vec::new(), context);
         };
@@ -57,6 +59,16 @@ impl Draft {
             let mounts = draft.prepare_mounts(cause, &spec, requests, context)?;
             draft.make_with_mounts(cause, create, mounts, context)
         })
+    }
+
+    /// The create with the cluster image that it names. None: it names none, or its template has already resolved it.
+    fn with_cluster_image(&self, create: &CreateSandbox) -> Option<CreateSandbox> {
+        let spec = Some(&create.spec.template)
+            .filter(|spec| spec.cluster_image.is_none() && spec.build.is_none())?;
+        let image = self.state().resolve_image(&create.spec.name.namespace, &spec.image)?;
+        let mut create = create.clone();
+        create.spec.template_mut().cluster_image = Some(image);
+        Some(create)
     }
 
     pub(super) fn require_free_name(&self, name: &SandboxName) -> Result<(), Rejection> {
@@ -108,7 +120,7 @@ impl Draft {
         let agent = if ahead > 0 || known_shortage.is_some() {
             None // queued sandboxes go first
         } else {
-            let preferred = Preference::of(context, &spec.template.image);
+            let preferred = Preference::of(context, &spec.template);
             place(self.state(), &shape, preferred, None)
         };
         if agent.is_none() && spec.template.is_warm() {

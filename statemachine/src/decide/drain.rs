@@ -205,7 +205,7 @@ impl Draft {
             return None;
         }
         left.checks = left.checks.checked_sub(self.state().ready_count(&shape.pool))?;
-        let preferred = Preference::of(context, &sandbox.spec.template.image);
+        let preferred = Preference::of(context, &sandbox.spec.template);
         place(self.state(), shape, preferred, Some(agent)).map(|agent| agent.spec.agent_id.clone())
     }
 }

@@ -31,7 +31,8 @@ impl Draft {
         match command {
             JobCommand::Submit { sandbox, input, retention } => {
                 check_job(input, *retention).map_err(Rejection::Invalid)?;
-                let create = sandbox_for(sandbox, input, context);
+                let mut create = one_off(sandbox, "job", input.time_limit, context);
+                create.spec.template_mut().job = Some(());
                 self.attempt(|draft| draft.submit_job(cause, &create, input, *retention, context))
             }
             JobCommand::Finish { id, result } => Ok(self.finish_job(cause, id, result)),
@@ -39,7 +40,7 @@ impl Draft {
                 let job = self.state().job(id).filter(|job| job.name.namespace == *namespace);
                 let name = job.ok_or_else(|| Rejection::JobNotFound(id.to_string()))?.name.clone();
                 self.push_job(cause, id, &name, JobEvent::Deleted, "deleted by the caller");
-                self.terminate_job_sandbox(cause, id, "its job was deleted");
+                self.terminate_one_off(cause, id, "its job was deleted");
                 Ok(Outcome::Done)
             }
         }
@@ -98,11 +99,11 @@ impl Draft {
             output.0.truncate(limit);
         }
         self.push_job_result(cause, &job, result);
-        self.terminate_job_sandbox(cause, id, "its job has finished");
+        self.terminate_one_off(cause, id, "its job has finished");
         Outcome::Done
     }
 
-    fn terminate_job_sandbox(&mut self, cause: &mut Cause, id: &SandboxId, reason: &str) {
+    pub(super) fn terminate_one_off(&mut self, cause: &mut Cause, id: &SandboxId, reason: &str) {
         let sandbox = self.state().sandbox(id).filter(|sandbox| sandbox.status.phase != Phase::Terminating);
         if let Some(sandbox) = sandbox.cloned() {
             self.terminate(cause, &sandbox, Some(0), reason);
@@ -124,17 +125,21 @@ impl Draft {
     }
 }
 
-/// The create for a job's sandbox. The sandbox is never restarted, and expires if the job is stuck.
-fn sandbox_for(asked: &CreateSandbox, input: &JobInput, context: &mut dyn DecisionContext) -> CreateSandbox {
-    let lifetime = asked.wait.unwrap_or(0).saturating_add(input.time_limit + START_MARGIN);
+/// The create for the sandbox of a job or build. It is never restarted, and expires if its work is stuck.
+pub(super) fn one_off(
+    asked: &CreateSandbox,
+    kind: &str,
+    time_limit: i64,
+    context: &mut dyn DecisionContext,
+) -> CreateSandbox {
+    let lifetime = asked.wait.unwrap_or(0).saturating_add(time_limit).saturating_add(START_MARGIN);
     let expiry = Some(Expiry::After(lifetime.clamp(1, MAX_DURATION_NANOS)));
     let mut create = CreateSandbox { expiry, failure_policy: FailurePolicy::Manual, ..asked.clone() };
     if let Some(from) = &mut create.from_template {
         from.sets_failure_policy = true;
     }
-    let name = format!("job-{:012x}", context.new_uuid().as_u128() & 0xffff_ffff_ffff);
+    let name = format!("{kind}-{:012x}", context.new_uuid().as_u128() & 0xffff_ffff_ffff);
     create.spec.name.name = name.parse::<Label>().expect("hexadecimal digits are valid in a name");
     create.spec.mode = Mode::Strong;
-    create.spec.template_mut().job = Some(());
     create
 }

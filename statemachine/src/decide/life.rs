@@ -195,7 +195,7 @@ impl Draft {
         let (shape, state) = (sandbox.spec.template.shape(), self.state());
         let Some(holder) = sandbox.holder().and_then(|agent| state.agent(agent)) else { return false };
         // Try the indexed lookup first: there may be as many shapes as waiting sandboxes.
-        place(state, &shape, Preference::of(context, &sandbox.spec.template.image), None).is_none()
+        place(state, &shape, Preference::of(context, &sandbox.spec.template), None).is_none()
             && any_fits_after(state, holder, sandbox, state.shapes_without_a_place(&shape.pool))
     }
 

@@ -7,6 +7,7 @@ mod access;
 mod adopt;
 mod agent;
 mod batch;
+mod catalog;
 mod cluster;
 mod command_size;
 mod create;
@@ -297,6 +298,7 @@ impl Draft {
             Command::ResumeSandbox(target) => self.resume_sandbox(cause, target, false, context),
             Command::Template(command) => self.decide_template(cause, command, context),
             Command::Job(command) => self.decide_job(cause, command, context),
+            Command::Catalog(command) => self.decide_catalog(cause, command, context),
         }
     }
 
@@ -375,6 +377,7 @@ fn is_callers(command: &Command) -> bool {
         | Command::RemoveAgent { .. } => true,
         Command::Volume(command) => command.remembered_in().is_some(),
         Command::Job(command) => command.namespace().is_some(),
+        Command::Catalog(command) => command.action.is_remembered(),
         Command::Access(command) => {
             matches!(**command, AccessCommand::RevokeToken(_) | AccessCommand::Ssh(SshCommand::Remove { .. }))
         }
@@ -416,7 +419,7 @@ fn room_for(command: &Command, remembered: usize) -> bool {
         Command::CreateSandbox(_) | Command::CreateInStream { .. } | Command::ForkSandbox { .. } => {
             remembered < MAX_REQUESTS
         }
-        Command::Job(_) if command.is_new_work() => remembered < MAX_REQUESTS,
+        Command::Job(_) | Command::Catalog(_) if command.is_new_work() => remembered < MAX_REQUESTS,
         Command::CreateSandboxes(creates) => remembered + creates.len() <= MAX_REQUESTS,
         _ => remembered < MAX_REQUESTS + RESERVED_REQUESTS,
     }

@@ -216,7 +216,7 @@ impl Draft {
             self.unpin_refused(cause, sandbox);
         }
         let unreleased = (!has_volumes).then_some(generation);
-        let preferred = Preference::of(context, &sandbox.spec.template.image).after(sandbox.status.refusals);
+        let preferred = Preference::of(context, &sandbox.spec.template).after(sandbox.status.refusals);
         let refused_by = sandbox.status.agent.as_ref();
         let elsewhere = place(self.state(), &sandbox.spec.template.shape(), preferred, refused_by);
         let elsewhere = elsewhere.map(|agent| agent.spec.agent_id.clone());

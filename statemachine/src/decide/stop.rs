@@ -115,7 +115,7 @@ impl Draft {
     ) -> Result<(), Rejection> {
         let (state, template) = (self.state(), &sandbox.spec.template);
         let shape = template.shape();
-        let preferred = Preference::of(context, &template.image);
+        let preferred = Preference::of(context, template);
         if state.queue_length(&shape) == 0 && place(state, &shape, preferred, None).is_some() {
             return Ok(());
         }

@@ -55,7 +55,7 @@ impl Draft {
             // A sandbox that an agent has just refused is not offered to it again until the next housekeeping.
             let refused = sandbox.status.refusals > 0 && sandbox.status.queued > since;
             let refused_by = sandbox.status.agent.as_ref().filter(|_| refused);
-            let preferred = Preference::of(context, &sandbox.spec.template.image);
+            let preferred = Preference::of(context, &sandbox.spec.template);
             place_on(draft.state(), freed, &sandbox.spec.template.shape(), preferred, refused_by)
                 .map(|agent| agent.spec.agent_id.clone())
         });
@@ -74,8 +74,7 @@ impl Draft {
         let passed_over = usize::try_from(turn).unwrap_or(0) % heads.max(1);
         self.allocate_waiting(&pools, passed_over, |draft, sandbox| {
             checks = checks.checked_sub(draft.state().ready_count(&sandbox.spec.template.pool))?;
-            let preferred =
-                Preference::of(context, &sandbox.spec.template.image).after(sandbox.status.refusals);
+            let preferred = Preference::of(context, &sandbox.spec.template).after(sandbox.status.refusals);
             place(draft.state(), &sandbox.spec.template.shape(), preferred, None)
                 .map(|agent| agent.spec.agent_id.clone())
         });

@@ -1,5 +1,5 @@
-//! Events that follow from every change of a sandbox: its volumes follow its allocations, its job fails with it, and a
-//! stop completes.
+//! Events that follow from every change of a sandbox: its volumes follow its allocations, its job or build fails with
+//! it, and a stop completes.
 //!
 //! They are added in one place, so no decision can release a generation and leave its volumes attached.
 
@@ -18,6 +18,7 @@ impl Draft {
             self.follow_holder(&mut cause.consequence(), sandbox, &mount.volume);
         }
         self.fail_job_with_sandbox(cause, &sandbox.id);
+        self.fail_build_with_sandbox(cause, &sandbox.id);
         if self.state.count_in(Phase::Stopping) > 0
             && let Some(now) = self.state.sandbox(&sandbox.id)
             && now.status.phase == Phase::Stopping

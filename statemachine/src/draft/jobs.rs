@@ -40,27 +40,31 @@ impl Draft {
     /// Fails the unfinished job of a sandbox that can no longer run it, or that would run it again.
     pub(super) fn fail_job_with_sandbox(&mut self, cause: &Cause, id: &SandboxId) {
         let Some(job) = self.state.job(id).filter(|job| job.input().is_some()).cloned() else { return };
-        let status = self.state.sandbox(id).map(|sandbox| &sandbox.status);
-        let Some(status) = status else {
-            return self.push_job_result(
-                &mut cause.consequence(),
-                &job,
-                JobResult::failed("its sandbox was removed"),
-            );
-        };
+        let Some(why) = self.why_work_is_lost(id) else { return };
+        let mut result = JobResult::failed(why);
+        if let Some(status) = self.state.sandbox(id).map(|sandbox| &sandbox.status)
+            && status.phase == Phase::Failed
+            && status.ever_ran
+            && status.reason.starts_with(OUT_OF_MEMORY)
+        {
+            result.verdict = Verdict::MemoryLimit;
+        }
+        self.push_job_result(&mut cause.consequence(), &job, result);
+    }
+
+    /// Why a sandbox can no longer finish its job or build. None: it can.
+    pub(super) fn why_work_is_lost(&self, id: &SandboxId) -> Option<String> {
+        let Some(sandbox) = self.state.sandbox(id) else { return Some("its sandbox was removed".to_owned()) };
+        let status = &sandbox.status;
         let what = match status.phase {
             Phase::Running if status.is_suspended() => "was suspended",
             Phase::Pending if status.ever_ran => "was restarted",
-            Phase::Pending | Phase::Allocated | Phase::Running => return,
+            Phase::Pending | Phase::Allocated | Phase::Running => return None,
             Phase::Failed => "failed",
             Phase::Lost => "is lost",
             Phase::Terminating => "was terminated",
             Phase::Stopping | Phase::Stopped => "was stopped",
         };
-        let mut result = JobResult::failed(format!("its sandbox {what}: {}", status.reason));
-        if status.phase == Phase::Failed && status.ever_ran && status.reason.starts_with(OUT_OF_MEMORY) {
-            result.verdict = Verdict::MemoryLimit;
-        }
-        self.push_job_result(&mut cause.consequence(), &job, result);
+        Some(format!("its sandbox {what}: {}", status.reason))
     }
 }

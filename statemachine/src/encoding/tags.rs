@@ -74,6 +74,10 @@ pub(crate) type Resumed = Tag<11, 20>;
 pub(crate) type Verified = Tag<11, 30>;
 /// [`crate::Shortage::missing`].
 pub(crate) type MissingCapability = Tag<11, 40>;
+/// [`crate::SharedSpec::cluster_image`].
+pub(crate) type ClusterImage = Tag<12, 1>;
+/// [`crate::SharedSpec::build`].
+pub(crate) type Build = Tag<12, 2>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -23,7 +23,7 @@ use crate::context::{DecisionContext, Placement};
 use crate::encoding::tags;
 use crate::ids::AgentId;
 use crate::resources::Resources;
-use crate::shared_spec::Shape;
+use crate::shared_spec::{Shape, SharedSpec};
 use crate::state::{Agent, Sandbox, State};
 use crate::version::MISSING_CAPABILITY_SINCE;
 
@@ -244,8 +244,10 @@ pub(crate) struct Preference<'a> {
 }
 
 impl<'a> Preference<'a> {
-    /// For a sandbox of this image.
-    pub(crate) fn of(context: &'a dyn DecisionContext, image: &str) -> Self {
+    /// For a sandbox of this spec.
+    pub(crate) fn of(context: &'a dyn DecisionContext, spec: &SharedSpec) -> Self {
+        let of_cluster = spec.cluster_image.as_ref().map(|image| image.name_on_agents());
+        let image = of_cluster.as_ref().unwrap_or(&spec.image);
         Self { with_image: context.agents_with_image(image), strategy: context.strategy(), passed_over: 0 }
     }
 

@@ -74,6 +74,7 @@ impl State {
             access: self.access,
             templates: self.templates,
             jobs: self.jobs,
+            catalogs: self.catalogs,
             request_ends: self.request_ends,
             stream_ends: self.stream_ends,
             remembered_more: self.remembered_more,

@@ -10,12 +10,14 @@
 mod access;
 mod agent;
 mod bare;
+mod catalog;
 mod cluster;
 mod copies;
 #[cfg(debug_assertions)]
 mod corrupt;
 pub(crate) mod digest;
 mod drain;
+mod garbage;
 mod hashed;
 mod index;
 mod interner;
@@ -42,6 +44,8 @@ pub(crate) use access::{AccessRecord, AccessTable};
 pub use agent::{Agent, AgentStatus};
 pub(crate) use bare::packed;
 pub use bare::{Impossible, NameIndex};
+pub(crate) use catalog::CatalogRecord;
+pub use catalog::FoundImage;
 pub use cluster::{Cluster, Restored};
 pub use copies::CopyVerdict;
 pub use drain::Drain;
@@ -73,6 +77,7 @@ use crate::ids::StreamKey;
 use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp};
 use crate::resources::Capacity;
 use crate::shared_spec::Shape;
+use catalog::Catalogs;
 use digest::{KeptSum, RecordSum};
 use jobs::JobTable;
 use request_table::RequestTable;
@@ -97,6 +102,7 @@ pub struct State {
     pub(crate) access: AccessTable,
     templates: OrdMap<SandboxName, Arc<NamedTemplate>>,
     jobs: JobTable,
+    catalogs: Catalogs,
     // Indexes, kept by index.rs.
     names: OrdMap<NameKey, SandboxId>,
     leaving: OrdSet<(SandboxName, SandboxId)>,
@@ -181,6 +187,7 @@ impl State {
             self.access.add_to(&mut sum);
             self.templates().for_each(|template| sum.add(template.digest()));
             self.jobs().for_each(|job| sum.add(job.digest()));
+            self.catalog_records().for_each(|record| sum.add(record.digest()));
             sum
         })
     }

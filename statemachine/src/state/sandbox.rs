@@ -306,7 +306,8 @@ impl Sandbox {
     pub(crate) fn event_weight(&self) -> usize {
         let template = &self.spec.template;
         // The failure of a job repeats the reason. A machine volume may lose its memory, and be emptied.
-        let extras = usize::from(template.job.is_some()) + usize::from(template.machine_mount().is_some());
+        let extras = usize::from(template.job.or(template.build).is_some())
+            + usize::from(template.machine_mount().is_some());
         1 + template.mounts().len() + 2 * extras
     }
 

@@ -30,7 +30,10 @@ impl State {
     /// What a namespace uses.
     pub fn usage(&self, namespace: &Label) -> Usage {
         let of_sandboxes = self.usage.get(namespace).copied().unwrap_or_default();
-        Usage { storage_bytes: self.stored_in(namespace).bytes, ..of_sandboxes }
+        Usage {
+            storage_bytes: self.stored_in(namespace).bytes.saturating_add(self.blob_bytes(namespace)),
+            ..of_sandboxes
+        }
     }
 
     /// `waiting` and `kept_bytes` are wrapping differences.

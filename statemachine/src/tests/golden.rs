@@ -214,6 +214,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::Job(_) => 39,
         EventKind::SandboxSaved { .. } => 40,
         EventKind::SandboxResuming => 41,
+        EventKind::Catalog(_) => 42,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::access::{AccessCommand, Principal, Role, SshCommand};
 use crate::actor::Actor;
-use crate::command::{Command, Request, SandboxRef};
+use crate::command::{CatalogAction, Command, Request, SandboxRef};
 use crate::draft::Draft;
 use crate::ids::Label;
 use crate::rejection::Rejection;
@@ -44,6 +44,16 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         | Command::ForkSandbox { target, .. } => Needs::Writer(namespace_of(&target.sandbox)),
         Command::Template(command) => Needs::Writer(&command.name.namespace),
         Command::Job(command) => command.namespace().map_or(Needs::ControlPlane, Needs::Writer),
+        Command::Catalog(command) => match command.action {
+            CatalogAction::Share(_) | CatalogAction::Unshare(_) => Needs::Admin,
+            CatalogAction::FinishBuild { .. } => Needs::ControlPlane,
+            CatalogAction::Blob(_)
+            | CatalogAction::Tag(..)
+            | CatalogAction::Untag(_)
+            | CatalogAction::Collect { .. }
+            | CatalogAction::StartBuild(_)
+            | CatalogAction::CancelBuild(_) => Needs::Writer(&command.namespace),
+        },
         Command::ExplainSandbox(sandbox) => Needs::Reader(namespace_of(sandbox)),
         Command::OpenStream { stream, .. } | Command::KeepStream { stream, .. } => {
             Needs::Writer(&stream.namespace)
@@ -132,9 +142,14 @@ impl Needs<'_> {
 }
 
 impl Request {
-    /// Whether it is a client's request, which another node may forward. Leader and agent commands are never forwarded.
+    /// Whether it is a client's request, which another node may forward. Other commands are forwarded only if they are
+    /// about blobs, which every node transfers.
     pub fn is_forwardable(&self) -> bool {
-        matches!(self.actor, Actor::Client(_) | Actor::Principal(_))
+        let is_transfer = match &self.command {
+            Command::Catalog(command) => matches!(command.action, CatalogAction::Blob(_)),
+            _ => false,
+        };
+        (is_transfer || matches!(self.actor, Actor::Client(_) | Actor::Principal(_)))
             && !matches!(needs(&self.command), Needs::ControlPlane)
     }
 }

@@ -119,6 +119,7 @@ impl Draft {
         let mounts =
             instance.spec.template.volumes.as_ref().map(|mounts| mounts.iter().map(renamed).collect());
         spec.template_mut().volumes = mounts;
+        spec.template_mut().cluster_image.clone_from(&instance.spec.template.cluster_image);
         let subject = Subject::of_sandbox(&instance.id, &spec.name, instance.status.agent.clone());
         let claim = SandboxCreated {
             spec,

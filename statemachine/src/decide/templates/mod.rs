@@ -72,6 +72,37 @@ impl Draft {
         Ok(self.answer_template(name))
     }
 
+    /// Creates or updates a template whose specification has passed [`Self::checked_spec`]. An update keeps the secret
+    /// variables that it does not set, because no caller can read them.
+    pub(super) fn put_checked_template(
+        &mut self,
+        cause: &mut Cause,
+        name: &TemplateName,
+        mut spec: TemplateSpec,
+        warm: Option<WarmRange>,
+    ) -> Result<(), Rejection> {
+        let warm = warm.map(check_range).transpose()?;
+        let change = if let Some(old) = self.state().template(name) {
+            if old.spec.instance.template.isolation > spec.instance.template.isolation {
+                spec = with_kept_isolation(spec, old);
+            }
+            let secrets = old.spec.instance.template.sealed().map(|(name, _)| SmolStr::new(name));
+            let keep: Vec<_> =
+                secrets.filter(|name| spec.instance.template.envs.get(name).is_none()).collect();
+            spec = with_kept_secrets(spec, old, &keep)?;
+            check_create(&create_of(&spec, name.clone())).map_err(Rejection::Invalid)?;
+            TemplateChange::Updated {
+                spec: (spec != *old.spec).then(|| spec.into()),
+                warm: warm.unwrap_or(old.warm),
+            }
+        } else {
+            self.check_new_template(name)?;
+            TemplateChange::Created { spec: spec.into(), warm: warm.unwrap_or_default() }
+        };
+        self.push_template(cause, name, change);
+        Ok(())
+    }
+
     /// The template as it is now, or [`Outcome::Done`] if it no longer exists.
     pub(super) fn answer_template(&self, name: &TemplateName) -> Outcome {
         self.state().template(name).map_or(Outcome::Done, |template| Outcome::Template {
@@ -119,8 +150,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Checks a specification as a create would, and records its runtime class and the caller's isolation.
-    fn checked_spec(
+    /// Checks a specification as a create would, and records its image, its runtime class and the caller's isolation.
+    pub(super) fn checked_spec(
         &mut self,
         name: &TemplateName,
         mut spec: TemplateSpec,
@@ -131,6 +162,14 @@ impl Draft {
         super::command_size::check_command_version(&create.spec.template, self.state().cluster_version())?;
         let mut resolved = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         self.confine(&mut resolved)?;
+        // A template whose image has lost its name keeps the content.
+        let old = self.state().template(name).map(|old| &old.spec.instance.template);
+        let kept = || old.filter(|old| old.image == resolved.template.image)?.cluster_image.clone();
+        if let Some(image) =
+            self.state().resolve_image(&name.namespace, &resolved.template.image).or_else(kept)
+        {
+            resolved.template_mut().cluster_image = Some(image);
+        }
         if let Some(volumes) = &create.volumes {
             // A trial that is always undone.
             let trial: Result<(), _> = self

@@ -91,6 +91,10 @@ impl Draft {
                         .to_owned(),
                 ));
             }
+            if self.state().blob_uploads().next().is_some() {
+                let text = "blobs are being uploaded to the recorded store; wait for pushes and builds";
+                return Err(Rejection::FailedPrecondition(text.to_owned()));
+            }
             let kind = EventKind::VolumeStoreConfigured { url: url.to_owned() };
             self.push(cause, Subject::default(), 0, kind, String::new());
         }

@@ -1,5 +1,6 @@
-//! Templates, warm pools, suspension and jobs.
+//! Templates, warm pools, suspension, jobs, images and builds.
 
+mod catalog;
 mod claims;
 mod golden;
 mod jobs;

@@ -1,0 +1,164 @@
+//! Uploading, keeping and releasing blobs.
+
+use std::collections::BTreeSet;
+
+use uuid::Uuid;
+
+use crate::command::BlobAction;
+use crate::draft::{Cause, Draft};
+use crate::ids::Label;
+use crate::image::{BlobState, CatalogChange, Item, ItemKey, MAX_BLOB_BYTES, MAX_BLOBS, StoredBlob};
+use crate::image_name::BlobDigest;
+use crate::rejection::Rejection;
+
+impl Draft {
+    /// May fail after it has added events.
+    pub(super) fn decide_blob(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        action: &BlobAction,
+    ) -> Result<(), Rejection> {
+        let state = self.state();
+        let cluster = state.volume_store().and(state.cluster()).ok_or(Rejection::NoVolumeStore)?.id;
+        let is_open = |object: &Uuid| state.catalog_record(namespace, &ItemKey::Upload(*object)).is_some();
+        let expired =
+            || Rejection::FailedPrecondition("the upload has expired; upload the blob again".to_owned());
+        let stored = |digest: &BlobDigest, object: &Uuid| {
+            state.blob(namespace, *digest).filter(|blob| blob.object == *object)
+        };
+        match action {
+            BlobAction::Reserve { bytes, .. } | BlobAction::Commit { bytes, .. }
+                if *bytes > MAX_BLOB_BYTES =>
+            {
+                let rule = format!("a blob may have at most {} GiB", MAX_BLOB_BYTES >> 30);
+                return Err(Rejection::invalid("size_bytes", rule));
+            }
+            BlobAction::Reserve { object, renew: true, .. } if !is_open(object) => return Err(expired()),
+            BlobAction::Reserve { object, bytes, .. } => {
+                let change = CatalogChange::Put(Item::Upload { object: *object, reserved_bytes: *bytes });
+                self.push_catalog(
+                    cause,
+                    namespace,
+                    change,
+                    format!("upload {object}: {bytes} bytes reserved"),
+                );
+            }
+            &BlobAction::Commit { object, digest, bytes, ref alias } => {
+                if state.blob(namespace, digest).is_some_and(|blob| blob.state != BlobState::Damaged) {
+                    self.close_upload(cause, namespace, object);
+                    self.require_blobs(cause, namespace, [digest])?;
+                } else if is_open(&object) {
+                    let blob =
+                        StoredBlob { digest, size_bytes: bytes, cluster, object, state: BlobState::Live };
+                    self.put_blob(cause, namespace, blob, "was uploaded");
+                } else {
+                    return Err(expired());
+                }
+                if let Some(alias) = alias {
+                    let change = CatalogChange::Put(Item::Alias(alias.clone(), digest));
+                    self.push_catalog(cause, namespace, change, format!("blob {digest} has an alias"));
+                }
+            }
+            BlobAction::Abort(object) => self.close_upload(cause, namespace, *object),
+            BlobAction::Keep(names) => {
+                let mut keys = BTreeSet::new();
+                for name in names.iter().take(MAX_BLOBS) {
+                    keys.extend(state.intact_blob(namespace, name).map(|blob| ItemKey::Blob(blob.digest)));
+                    keys.extend(
+                        state
+                            .catalog_record(namespace, &ItemKey::Alias(name.clone()))
+                            .map(|alias| alias.item.key()),
+                    );
+                }
+                self.push_kept(cause, namespace, Vec::from_iter(keys));
+            }
+            BlobAction::ReportDamage(digest, object) => {
+                if let Some(blob) = stored(digest, object).filter(|blob| blob.state != BlobState::Damaged) {
+                    let blob = StoredBlob { state: BlobState::Damaged, ..blob };
+                    self.put_blob(
+                        cause,
+                        namespace,
+                        blob,
+                        "is damaged; import, push or build its images again",
+                    );
+                }
+            }
+            BlobAction::Adopt(digest, object) => {
+                if let Some(blob) = stored(digest, object).filter(|blob| blob.cluster != cluster) {
+                    let state = if blob.state == BlobState::Damaged { BlobState::Live } else { blob.state };
+                    self.put_blob(
+                        cause,
+                        namespace,
+                        StoredBlob { cluster, state, ..blob },
+                        "was copied to this cluster",
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps blobs that a new image or build refers to. Fails if one is missing.
+    pub(super) fn require_blobs(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        digests: impl IntoIterator<Item = BlobDigest>,
+    ) -> Result<(), Rejection> {
+        let key = |digest| {
+            self.state()
+                .blob(namespace, digest)
+                .map(|_| ItemKey::Blob(digest))
+                .ok_or(Rejection::BlobNotFound(digest))
+        };
+        let keys = digests.into_iter().map(key).collect::<Result<_, _>>()?;
+        self.push_kept(cause, namespace, keys);
+        Ok(())
+    }
+
+    /// Releases those of these blobs that nothing refers to any more.
+    pub(super) fn release_blobs(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        blobs: &BTreeSet<BlobDigest>,
+    ) {
+        if blobs.is_empty() {
+            return;
+        }
+        let unused: Vec<_> = blobs.difference(&self.state().referenced_blobs(namespace)).copied().collect();
+        if !unused.is_empty() {
+            let reason = format!("blobs released: {}", unused.len());
+            self.push_catalog(cause, namespace, CatalogChange::Released(unused), reason);
+        }
+    }
+
+    fn push_kept(&mut self, cause: &mut Cause, namespace: &Label, keys: Vec<ItemKey>) {
+        if !keys.is_empty() {
+            let reason = format!("blobs kept: {}", keys.len());
+            self.push_catalog(cause, namespace, CatalogChange::Kept(keys), reason);
+        }
+    }
+
+    fn put_blob(&mut self, cause: &mut Cause, namespace: &Label, blob: StoredBlob, what: &str) {
+        self.push_catalog(
+            cause,
+            namespace,
+            CatalogChange::Put(Item::Blob(blob)),
+            format!("blob {} {what}", blob.digest),
+        );
+    }
+
+    fn close_upload(&mut self, cause: &mut Cause, namespace: &Label, object: Uuid) {
+        let key = ItemKey::Upload(object);
+        if self.state().catalog_record(namespace, &key).is_some() {
+            self.push_catalog(
+                cause,
+                namespace,
+                CatalogChange::Removed(vec![key]),
+                format!("upload {object} was discarded"),
+            );
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Naming and sharing images, and collecting garbage.
+
+mod blobs;
+mod builds;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::command::{CatalogAction, CatalogCommand};
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::ids::Label;
+use crate::image::{BuildFailure, CatalogChange, ImageContent, Item, ItemKey, MAX_BLOBS, MAX_CATALOG_BYTES};
+use crate::image_name::{BlobDigest, ImageName};
+use crate::rejection::Rejection;
+
+/// One collection stops after about this many items and released blobs, so that it fits into an entry.
+const COLLECTED_AT_ONCE: usize = 1_000;
+
+impl Draft {
+    pub(super) fn decide_catalog(
+        &mut self,
+        cause: &mut Cause,
+        CatalogCommand { namespace, action }: &CatalogCommand,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let (before, own) = self.state().catalog_memory(namespace);
+        self.attempt(|draft| {
+            draft.change_catalog(cause, namespace, action, context)?;
+            let (after, _) = draft.state().catalog_memory(namespace);
+            if action.is_new_work() && after > before {
+                let what = "bytes of records of blobs, images and builds";
+                if after > MAX_CATALOG_BYTES {
+                    return Err(Rejection::FailedPrecondition(format!(
+                        "the limit of {MAX_CATALOG_BYTES} {what} is reached; delete images, and run `sandkeeper image prune`"
+                    )));
+                }
+                draft.check_share(what, after, MAX_CATALOG_BYTES, |_| own)?;
+            }
+            Ok(Outcome::Done)
+        })
+    }
+
+    /// May fail after it has added events.
+    fn change_catalog(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        action: &CatalogAction,
+        context: &mut dyn DecisionContext,
+    ) -> Result<(), Rejection> {
+        match action {
+            CatalogAction::Blob(action) => self.decide_blob(cause, namespace, action)?,
+            CatalogAction::Tag(name, content) => {
+                if self.put_image(cause, namespace, content, std::slice::from_ref(name))? {
+                    self.collect(cause, namespace, None);
+                }
+            }
+            CatalogAction::Untag(name) => {
+                self.own_image(namespace, name)?;
+                let change = CatalogChange::Removed(vec![ItemKey::Tag(name.clone())]);
+                self.push_catalog(cause, namespace, change, format!("image {name}"));
+                self.collect(cause, namespace, None);
+            }
+            CatalogAction::Share(name) => {
+                let digest = self.own_image(namespace, name)?;
+                self.unshare(cause, name);
+                let change = CatalogChange::Put(Item::SharedTag(name.clone(), digest));
+                self.push_catalog(cause, namespace, change, format!("shared image {name}: {digest}"));
+            }
+            CatalogAction::Unshare(name) => {
+                let missing = || Rejection::ImageNotFound(format!("{name} among the shared images"));
+                let owner = self.unshare(cause, name).ok_or_else(missing)?;
+                self.collect(cause, &owner, None);
+            }
+            CatalogAction::Collect { older_than } => self.collect(cause, namespace, *older_than),
+            CatalogAction::StartBuild(new) => self.start_build(cause, namespace, new, context)?,
+            CatalogAction::CancelBuild(id) => {
+                self.finish_build(
+                    cause,
+                    namespace,
+                    *id,
+                    Err(BuildFailure::new("the build was cancelled")),
+                    None,
+                )?;
+            }
+            CatalogAction::FinishBuild { id, image, log } => {
+                self.finish_build(cause, namespace, *id, image.clone(), *log)?
+            }
+        }
+        Ok(())
+    }
+
+    fn own_image(&self, namespace: &Label, name: &ImageName) -> Result<BlobDigest, Rejection> {
+        let found = self.state().image_at(namespace, &ItemKey::Tag(name.clone()));
+        found
+            .map(|image| image.content.digest)
+            .ok_or_else(|| Rejection::ImageNotFound(format!("{name} in namespace {namespace}")))
+    }
+
+    /// Returns the namespace that had shared the name.
+    fn unshare(&mut self, cause: &mut Cause, name: &ImageName) -> Option<Label> {
+        let owner = self.state().shared_image(name)?.namespace.clone();
+        let change = CatalogChange::Removed(vec![ItemKey::SharedTag(name.clone())]);
+        self.push_catalog(cause, &owner, change, format!("shared image {name}"));
+        Some(owner)
+    }
+
+    /// Records an image with its names. Returns whether another image has lost a name.
+    fn put_image(
+        &mut self,
+        cause: &mut Cause,
+        namespace: &Label,
+        content: &ImageContent,
+        names: &[ImageName],
+    ) -> Result<bool, Rejection> {
+        let digest = content.digest;
+        // An index may gain platforms, but must never lose one that a sandbox runs.
+        let known =
+            self.state().image_at(namespace, &ItemKey::Image(digest)).map(|image| &image.content.blobs);
+        let blobs: BTreeSet<_> = content.blobs.iter().chain(known.into_iter().flatten()).copied().collect();
+        if known.is_none_or(|known| known.len() < blobs.len()) {
+            if blobs.len() > MAX_BLOBS {
+                return Err(Rejection::invalid(
+                    "digest",
+                    format!("an image may have at most {MAX_BLOBS} blobs"),
+                ));
+            }
+            self.require_blobs(cause, namespace, blobs.iter().copied())?;
+            let content =
+                ImageContent { digest, media_type: content.media_type.clone(), blobs: Vec::from_iter(blobs) };
+            self.push_catalog(
+                cause,
+                namespace,
+                CatalogChange::Put(Item::Image(Arc::new(content))),
+                format!("image {digest}"),
+            );
+        }
+        let mut replaces = false;
+        for name in names {
+            replaces |= self.own_image(namespace, name).is_ok_and(|old| old != digest);
+            let change = CatalogChange::Put(Item::Tag(name.clone(), digest));
+            self.push_catalog(cause, namespace, change, format!("image {name}: {digest}"));
+        }
+        Ok(replaces)
+    }
+
+    fn collect(&mut self, cause: &mut Cause, namespace: &Label, older_than: Option<i64>) {
+        let state = self.state();
+        let (mut builds, mut others, mut blobs) = (Vec::new(), Vec::new(), BTreeSet::<BlobDigest>::new());
+        for item in state.garbage(namespace, &state.images_in_use(), self.next_time(), older_than) {
+            match item {
+                _ if builds.len() + others.len() + blobs.len() >= COLLECTED_AT_ONCE => break,
+                Item::Image(image) => blobs.extend(&image.blobs),
+                Item::Build(build) => blobs.extend(build.blobs()),
+                _ => {}
+            }
+            let keys = if matches!(item, Item::Build(_)) { &mut builds } else { &mut others };
+            keys.push(item.key());
+        }
+        for (keys, what) in [(builds, "finished builds"), (others, "unused images, blobs and uploads")] {
+            if !keys.is_empty() {
+                let reason = format!("{what} removed: {}", keys.len());
+                self.push_catalog(cause, namespace, CatalogChange::Removed(keys), reason);
+            }
+        }
+        self.release_blobs(cause, namespace, &blobs);
+    }
+}
