@@ -99,9 +99,17 @@ impl Backend {
 
     /// Reads a non-empty part of an object.
     pub async fn get_range(&self, name: &str, range: Range<u64>) -> Result<Buffer, Error> {
+        self.get_range_into(self.buffers.take().await?, name, range).await
+    }
+
+    pub async fn get_range_into(
+        &self,
+        buffer: Buffer,
+        name: &str,
+        range: Range<u64>,
+    ) -> Result<Buffer, Error> {
         let (path, length) = (Path::from(name), range.end - range.start);
         let truncated = || Error::damaged(name, "it is truncated");
-        let buffer = self.buffers.take().await?;
         match self.read(name, length, self.fill(buffer, &path, range.clone())).await {
             Ok(buffer) if buffer.bytes.len() as u64 == length => Ok(buffer),
             Ok(_) => Err(truncated()),

@@ -10,7 +10,12 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::error::Error;
 
+/// The size of every part of a blob but the last. This is a stored format.
+pub const BLOB_PART_BYTES: usize = 2 << 20;
+
 const BUFFERS: usize = 8;
+/// The most unused buffers that a pool keeps.
+const IDLE: usize = 32;
 
 /// Enough for a pack of the largest blocks. Pages that are never written take no memory.
 const CAPACITY: usize = 9 << 20;
@@ -19,6 +24,7 @@ const CAPACITY: usize = 9 << 20;
 pub(crate) struct Pool {
     permits: Arc<Semaphore>,
     idle: Arc<Mutex<Vec<Vec<u8>>>>,
+    capacity: usize,
 }
 
 /// A buffer that returns to its pool when it is dropped.
@@ -30,13 +36,18 @@ pub(crate) struct Buffer {
 
 impl Pool {
     pub fn new() -> Self {
-        Self { permits: Arc::new(Semaphore::new(BUFFERS)), idle: Arc::default() }
+        Self { permits: Arc::new(Semaphore::new(BUFFERS)), idle: Arc::default(), capacity: CAPACITY }
+    }
+
+    /// A pool that never waits, for a caller that bounds its own transfers.
+    pub fn unlimited(capacity: usize) -> Self {
+        Self { permits: Arc::new(Semaphore::new(Semaphore::MAX_PERMITS)), idle: Arc::default(), capacity }
     }
 
     /// Waits for an empty buffer, in order of arrival. A holder keeps one for a single request, which has a deadline.
     pub async fn take(&self) -> Result<Buffer, Error> {
         let permit = self.permits.clone().acquire_owned().await.map_err(|_| Error::Shutdown)?;
-        let bytes = self.idle.lock().pop().unwrap_or_else(|| Vec::with_capacity(CAPACITY));
+        let bytes = self.idle.lock().pop().unwrap_or_else(|| Vec::with_capacity(self.capacity));
         Ok(Buffer { bytes, pool: self.clone(), _permit: permit })
     }
 }
@@ -50,6 +61,9 @@ impl AsRef<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         self.bytes.clear();
-        self.pool.idle.lock().push(std::mem::take(&mut self.bytes));
+        let mut idle = self.pool.idle.lock();
+        if idle.len() < IDLE {
+            idle.push(std::mem::take(&mut self.bytes));
+        }
     }
 }

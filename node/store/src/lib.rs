@@ -8,11 +8,12 @@
 //! This crate does not know which checkpoints are in use. The caller records them, and names them to
 //! [`Store::collect`].
 //!
-//! [`BackupStore`] keeps backups of the cluster state in the same kinds of store.
+//! The store also holds blobs ([`BlobRef`]). [`BackupStore`] keeps backups of the cluster state in the same kinds of store.
 
 mod adopt;
 mod backend;
 mod backups;
+mod blobs;
 mod buffers;
 mod checkpoint;
 mod collect;
@@ -40,6 +41,8 @@ mod upload;
 mod verify;
 
 pub use backups::{BackupId, BackupStore, BackupStoreError};
+pub use blobs::{BlobPart, BlobRef};
+pub use buffers::BLOB_PART_BYTES;
 pub use checkpoint::{Checkpoint, CheckpointRef, Target};
 pub use collect::{Collection, Roots};
 pub use error::Error;

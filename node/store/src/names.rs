@@ -4,6 +4,7 @@
 //! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/manifest
 //! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/label
 //! clusters/<cluster>/volumes/<owner>/<sequence>-<random>/<random>.pack
+//! clusters/<cluster>/volumes/<blob>/0-0000000000000000/<number>.pack
 //! clusters/<cluster>/garbage/<Unix milliseconds>-<random>
 //! clusters/<cluster>/markers/<hash of the recorded URL>
 //! ```

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use crate::backend::Backend;
-use crate::buffers::Pool;
+use crate::buffers::{BLOB_PART_BYTES, Pool};
 use crate::checkpoint::{Checkpoint, CheckpointRef};
 use crate::error::{Error, blocking};
 use crate::manifest::Manifest;
@@ -24,6 +24,7 @@ use crate::{connect, directory, envelope};
 #[derive(Clone)]
 pub struct Store {
     pub(crate) backend: Backend,
+    pub(crate) blob_buffers: Pool,
 }
 
 impl fmt::Debug for Store {
@@ -55,7 +56,10 @@ impl Store {
     async fn connect(url: &StoreUrl, environment: Vec<(String, String)>) -> Result<Self, Error> {
         let url = Arc::new(url.clone());
         blocking(move || match connect::client(&url.location, &environment) {
-            Ok(client) => Ok(Self { backend: Backend { url, client, buffers: Pool::new() } }),
+            Ok(client) => Ok(Self {
+                backend: Backend { url, client, buffers: Pool::new() },
+                blob_buffers: Pool::unlimited(BLOB_PART_BYTES + blake3::OUT_LEN),
+            }),
             Err(error) => Err(Error::Invalid(format!("cannot open the volume store {url}: {error}"))),
         })
         .await

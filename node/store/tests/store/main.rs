@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod blobs;
 mod collection;
 mod damage;
 mod directory;
@@ -38,6 +39,7 @@ macro_rules! scenarios {
 }
 
 scenarios! {
+    blobs::a_blob_is_verified_and_copied_part_by_part,
     transfers::a_sparse_image_round_trips,
     transfers::only_changed_blocks_are_uploaded,
     transfers::a_hint_limits_reading_but_not_holes,
