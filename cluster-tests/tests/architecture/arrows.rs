@@ -20,12 +20,13 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 23] = [
+const ARROWS: [(&str, &[&str]); 24] = [
     (
         "sandkeeper",
         &[
             "agent",
             "archive",
+            "builder",
             "client",
             "control",
             "enrolment",
@@ -45,6 +46,7 @@ const ARROWS: [(&str, &[&str]); 23] = [
         "agent",
         &[
             "archive",
+            "builder",
             "containerd-api",
             "enrolment",
             "failpoints",
@@ -59,6 +61,7 @@ const ARROWS: [(&str, &[&str]); 23] = [
         ],
     ),
     ("archive", &[]),
+    ("builder", &["proto"]),
     ("client", &["pki", "proto", "transport"]),
     ("containerd-api", &[]),
     ("control", &["failpoints", "macros", "pki", "proto", "statemachine", "store", "telemetry", "transport"]),

@@ -40,6 +40,7 @@ fn only_transport_builds_endpoints_servers_and_listeners() {
         constructors_in("sandkeeper-control", &[]),
         constructors_in("sandkeeper-client", &[]),
         constructors_in("sandkeeper-agent", &["session"]),
+        constructors_in("sandkeeper-agent", &["cluster_client"]),
     ]
     .concat();
     assert!(elsewhere.is_empty(), "use sandkeeper-transport instead:\n{}", elsewhere.join("\n"));

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
-use crate::agents::{AgentGate, members};
+use crate::agents::{AgentGate, members, prefetch};
 use crate::api::convert::Retention;
 use crate::api::{self, Api};
 use crate::api_runtime::ApiRuntime;
@@ -294,12 +294,15 @@ impl Parts {
         );
         let (members, following) = members::follow(raft.replica(), stop_api.clone());
         tasks.spawn_on(fatal.essential("the member list task", following), threads);
+        let (template_images, following) = prefetch::follow(raft.replica().clone(), stop_api.clone());
+        tasks.spawn_on(fatal.essential("the prefetch task", following), threads);
         let gate = AgentGate {
             sessions: sessions.clone(),
             commands: commands.clone(),
             leads: raft.leadership(),
             replica: raft.replica().clone(),
             members,
+            template_images,
             knowledge: knowledge.clone(),
             metrics: Arc::clone(&metrics),
             node: config.name.clone(),

@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
 use sandkeeper_statemachine::{
-    Check, Checkpoint, Connection, InvalidName, NetworkMode, Probe, Resources, SandboxOptions, VolumeKind,
+    Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, InvalidName,
+    Label, NetworkMode, Probe, Request, Resources, SandboxOptions, SharedSpec, StoredBlob, VolumeKind,
 };
-use sandkeeper_store::CheckpointRef;
+use sandkeeper_store::{BlobRef, CheckpointRef};
 
 pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// The main command that agents provide themselves. It only waits.
@@ -101,6 +102,25 @@ pub(crate) fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
 /// How the store names a checkpoint.
 pub(crate) fn stored(checkpoint: &Checkpoint) -> CheckpointRef {
     CheckpointRef { name: checkpoint.name.clone(), digest: checkpoint.digest.clone() }
+}
+
+/// A blob as the store names it.
+pub(crate) fn blob_ref(blob: StoredBlob) -> BlobRef {
+    BlobRef { cluster: blob.cluster, id: blob.object }
+}
+
+pub(crate) fn cluster_image(image: &ClusterImage) -> v1::ClusterImage {
+    v1::ClusterImage { namespace: image.namespace.to_string(), digest: image.digest.to_string() }
+}
+
+/// Empty unless the spec has a cluster image.
+pub(crate) fn image_digest(spec: &SharedSpec) -> String {
+    spec.cluster_image.as_ref().map(|image| image.digest.to_string()).unwrap_or_default()
+}
+
+/// A request about a catalog that needs no id.
+pub(crate) fn catalog_request(actor: Actor, namespace: Label, action: CatalogAction) -> Request {
+    Request { actor, id: None, command: Command::Catalog(Box::new(CatalogCommand { namespace, action })) }
 }
 
 /// Encodes a checkpoint.

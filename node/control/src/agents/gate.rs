@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use super::prefetch::TemplateImages;
 use crate::applier::WorkerContext;
 use crate::clock::Clocks;
 use crate::commands::Commands;
@@ -30,6 +31,8 @@ pub struct AgentGate {
     pub replica: Replica,
     /// The API addresses of all control nodes.
     pub members: watch::Receiver<Vec<String>>,
+    /// The images that agents should fetch ahead.
+    pub template_images: watch::Receiver<TemplateImages>,
     /// What placement may use beyond the state.
     pub knowledge: LeaderKnowledge,
     /// Counts calls to agents.

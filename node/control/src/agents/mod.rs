@@ -9,6 +9,7 @@ mod goodbye;
 mod hello;
 pub mod members;
 mod pace;
+pub mod prefetch;
 mod service;
 mod session;
 

@@ -13,7 +13,7 @@ use tracing::{debug, info, warn};
 
 use super::gate::AgentGate;
 use super::goodbye::{farewell, goodbye, older_ledger, superseded};
-use super::pace;
+use super::{pace, prefetch};
 use crate::applier::{Verdict, Worker};
 use crate::decider::ReporterId;
 use crate::raft::LeaderTerm;
@@ -30,6 +30,8 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     lead(&mut worker, &mut sequence, &mut leads, &session, &gate);
     let mut members = gate.members.clone();
     members.mark_changed();
+    let (mut template_images, mut prefetched) = (gate.template_images.clone(), Vec::new());
+    template_images.mark_changed();
     let mut ticks = interval(pace::SHORTEST);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sent_pace = pace::SHORTEST;
@@ -67,6 +69,9 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                     break None;
                 }
                 send_members(&session, members.borrow_and_update().clone(), sent_pace);
+            }
+            Ok(()) = template_images.changed() => {
+                prefetch::send(&session, &template_images.borrow_and_update(), &mut prefetched);
             }
             marked = session.dirty.take(), if worker.is_some() => {
                 if let Some(worker) = worker.as_mut().filter(|worker| worker.leads(&leads)) {

@@ -6,6 +6,8 @@
 //! | `status`, `call`, `oversized` | errors as gRPC statuses; deadlines and actors |
 //! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
 //! | `sandbox`, `template`, `job`, `volume`, `event`, `fleet`, `cluster` | the service of that name |
+//! | `catalog` | blobs, cluster images and builds |
+//! | `runner` | the leader's reconciler for jobs and builds |
 //! | `task` | logs, commands, processes, files and ports: the calls that are relayed to a sandbox's agent |
 //! | `access` | tokens, quotas, certificates and SSH keys |
 //! | `serve` | the server, its limits, health and reflection |
@@ -15,12 +17,14 @@
 
 mod access;
 mod call;
+mod catalog;
 mod cluster;
 pub mod convert;
 mod event;
 mod fleet;
 mod job;
 mod oversized;
+mod runner;
 mod sandbox;
 mod scope;
 mod seal;
@@ -40,8 +44,8 @@ use std::time::Duration;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, Command, JobCommand, Outcome, Request, Revision, SshCommand, State, TemplateAction,
-    VolumeCommand, VolumeId,
+    AccessCommand, CatalogAction, Command, JobCommand, Outcome, Request, Revision, SshCommand, State,
+    TemplateAction, VolumeCommand, VolumeId,
 };
 use sandkeeper_telemetry::trace::Span;
 use sandkeeper_transport::shares::Pool;
@@ -96,6 +100,7 @@ struct Inner {
     pages: Pages,
     watchers: Pool,
     create_streams: Pool,
+    transfers: catalog::Transfers,
     /// Bounds the calls that read the volume store at length.
     store_readers: Arc<Semaphore>,
     /// Whether a majority confirms the leader. It is checked continuously.
@@ -152,6 +157,7 @@ impl Api {
             parts,
             started: Instant::now(),
             pages: Pages::default(),
+            transfers: catalog::Transfers::default(),
             watchers: Pool::new(MAX_WATCHERS, "watches of this node", "add control nodes"),
             create_streams: Pool::new(MAX_CREATE_STREAMS, "create streams of this node", "add control nodes"),
             store_readers: Arc::new(Semaphore::new(volume::verify::MAX_CALLS)),
@@ -313,6 +319,16 @@ fn kind_of(command: &Command) -> &'static str {
         Command::Job(command) => match **command {
             JobCommand::Submit { .. } => "submit_job",
             JobCommand::Delete { .. } => "delete_job",
+            _ => "internal",
+        },
+        Command::Catalog(command) => match command.action {
+            CatalogAction::Blob(_) => "change_blob",
+            CatalogAction::Tag(..) => "put_image",
+            CatalogAction::Untag(_) => "delete_image",
+            CatalogAction::Share(_) | CatalogAction::Unshare(_) => "share_image",
+            CatalogAction::Collect { .. } => "prune_images",
+            CatalogAction::StartBuild(_) => "start_build",
+            CatalogAction::CancelBuild(_) => "cancel_build",
             _ => "internal",
         },
         Command::ForkSandbox { .. } => "fork_sandbox",

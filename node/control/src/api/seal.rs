@@ -1,6 +1,7 @@
 //! Checks the secrets of a request and replaces them with sealed text, before the request becomes a command.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::check_program;
@@ -13,6 +14,7 @@ use super::call::Call;
 use super::convert::target::only_sandbox_ref;
 use super::convert::{Fields, MAX_REQUEST_BYTES, invalid};
 use super::status::{Problem, rejected};
+use crate::secrets::Keys;
 
 type Variables = BTreeMap<String, String>;
 
@@ -36,6 +38,13 @@ impl Api {
     pub(super) fn seal_job(&self, wire: &mut v1::SubmitJobRequest) -> Result<(), Status> {
         let secrets = &mut wire.sandbox.get_or_insert_default().secret_envs;
         self.seal("sandbox.secret_envs", secrets, &wire.namespace, &wire.request_id)
+    }
+
+    pub(super) fn seal_build(&self, wire: &mut v1::StartBuildRequest) -> Result<(), Status> {
+        let (Some(spec), build) = (&mut wire.template_spec, wire.r#ref.get_or_insert_default()) else {
+            return Ok(());
+        };
+        self.seal("template_spec.secret_envs", &mut spec.secret_envs, &build.namespace, &build.build_id)
     }
 
     pub(super) fn seal_batch(&self, wire: &mut v1::BatchCreateSandboxesRequest) -> Result<(), Status> {
@@ -103,7 +112,7 @@ impl Api {
             fields.refuse(field, violation.description);
         }
         fields.done().map_err(|rejection| rejected(&rejection))?;
-        let keys = self.parts().secrets.keys().ok_or_else(|| self.no_key())?;
+        let keys = self.secret_keys()?;
         let default = Label::default_name();
         let namespace = if namespace.is_empty() { default.as_str() } else { namespace };
         // A request without an id cannot be retried, so its secrets need not match any others.
@@ -112,6 +121,10 @@ impl Api {
             *value = keys.seal(namespace, &request, name, value);
         }
         Ok(())
+    }
+
+    pub(super) fn secret_keys(&self) -> Result<Arc<Keys>, Status> {
+        self.parts().secrets.keys().ok_or_else(|| self.no_key())
     }
 
     fn no_key(&self) -> Status {

@@ -99,6 +99,9 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::TokenNotFound(_)
         | Rejection::TemplateNotFound(_)
         | Rejection::JobNotFound(_)
+        | Rejection::BlobNotFound(_)
+        | Rejection::ImageNotFound(_)
+        | Rejection::BuildNotFound(_)
         | Rejection::SshKeyNotFound(_)
         | Rejection::SnapshotNotFound(_) => Code::NotFound,
         Rejection::Unauthenticated(_) => Code::Unauthenticated,
@@ -215,6 +218,8 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
             problem.with("template", name).with("expected_revision", expected).with("actual_revision", actual)
         }
         Rejection::JobNotFound(id) => problem.with("job_id", id),
+        Rejection::BlobNotFound(digest) => problem.with("digest", digest),
+        Rejection::BuildNotFound(id) => problem.with("build_id", id),
         Rejection::SshKeyNotFound(id) | Rejection::SshKeyExists(id) => problem.with("key_id", id),
         Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
         Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
@@ -224,6 +229,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         | Rejection::NoVolumeStore
         | Rejection::TooManyVolumes(_)
         | Rejection::TooManyJobs
+        | Rejection::ImageNotFound(_)
         | Rejection::QueueFull
         | Rejection::TooManyRequests
         | Rejection::TooMuchKept

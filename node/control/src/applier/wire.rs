@@ -13,7 +13,9 @@ use uuid::Uuid;
 use super::reconcile::{Actual, Heard, Unmanaged};
 use super::volumes;
 use crate::secrets::memory_keys;
-use crate::wire::{allocated, duration, egress, mode_of, named, resources, wire_options, wire_probe};
+use crate::wire::{
+    allocated, cluster_image, duration, egress, mode_of, named, resources, wire_options, wire_probe,
+};
 
 pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
     v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
@@ -63,6 +65,8 @@ pub(super) fn create_command(
         options: wire_options(spec.template.options()),
         idle_timeout_millis: idle_timeout_millis(sandbox),
         restore,
+        cluster_image: spec.template.cluster_image.as_deref().map(cluster_image).map(Box::new),
+        build: spec.template.build.is_some(),
     }
 }
 

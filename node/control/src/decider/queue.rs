@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use sandkeeper_statemachine::limits::MAX_SSH_COMMENT_BYTES;
 use sandkeeper_statemachine::{
-    Command, CreateSandbox, JobCommand, Request, RequestId, Role, SandboxId, TemplateAction, Term, TextMap,
+    BlobAction, CatalogAction, Command, CreateSandbox, JobCommand, Request, RequestId, Role, SandboxId,
+    TemplateAction, Term, TextMap,
 };
 use sandkeeper_telemetry::trace::{Span, TraceContext};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -203,6 +204,24 @@ fn weight_of(request: &Request) -> usize {
         Command::Job(command) => match &**command {
             JobCommand::Submit { sandbox, input, .. } => size_of_create(sandbox) + input.bytes(),
             JobCommand::Finish { result, .. } => result.stdout.0.len() + result.stderr.0.len(),
+            _ => 0,
+        },
+        Command::Catalog(command) => match &command.action {
+            CatalogAction::Blob(BlobAction::Keep(names)) => names.iter().map(|name| name.len() + 24).sum(),
+            CatalogAction::Tag(_, image) | CatalogAction::FinishBuild { image: Ok(image), .. } => {
+                size_of_val(&image.blobs[..])
+            }
+            CatalogAction::StartBuild(new) => {
+                let spec = &new.sandbox.spec;
+                let template = new
+                    .input
+                    .template
+                    .as_ref()
+                    .map(|template| template.instance.named(spec.name.clone(), spec.request_id.clone()));
+                template.map_or(0, |spec| spec.text_bytes() as usize)
+                    + new.input.secrets.as_ref().map_or(0, String::len)
+                    + size_of_create(&new.sandbox)
+            }
             _ => 0,
         },
         Command::RegisterAgent(spec) => size_of_texts(&spec.labels),

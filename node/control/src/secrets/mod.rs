@@ -21,8 +21,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
+pub(crate) use self::keys::Keys;
+use self::keys::OpenError;
 pub(crate) use self::keys::is_sealed;
-use self::keys::{Keys, OpenError};
 use crate::config::Config;
 
 /// How often the key file is read again.
@@ -100,6 +101,11 @@ impl Secrets {
     /// The id of the key that encrypts. Empty if there is none.
     pub(crate) fn key_id(&self) -> String {
         self.keys().and_then(|keys| keys.ids().next().map(str::to_owned)).unwrap_or_default()
+    }
+
+    /// Decrypts one secret. None: this node lacks its key, or it is damaged.
+    pub(crate) fn open(&self, namespace: &str, name: &str, sealed: &str) -> Option<String> {
+        self.keys()?.open(namespace, name, sealed).ok()
     }
 
     /// Decrypts all secrets of a sandbox. The error is the reason why it cannot start.

@@ -16,7 +16,7 @@ use crate::clock::LeaderClock;
 const FIRST_RUN: Duration = Duration::from_secs(60);
 
 /// The cluster id and the store's URL. `None` without a store, or while a restore is unconfirmed.
-fn collectable(state: &State) -> Option<(Uuid, String)> {
+pub(super) fn collectable(state: &State) -> Option<(Uuid, String)> {
     let url = state.volume_store().filter(|_| state.unconfirmed_restore().is_none())?;
     Some((state.cluster()?.id, url.to_owned()))
 }
@@ -76,7 +76,9 @@ impl StoreTasks {
             return Err("the volume store was replaced during the run".to_owned());
         }
         let repairs = state.damaged_references().filter_map(|found| Some((found.damage?.repair, 1)));
-        let open_uploads = state.open_uploads().chain(repairs).collect();
+        let blobs =
+            state.blobs().map(|(_, blob)| blob.object).chain(state.blob_uploads()).map(|object| (object, 0));
+        let open_uploads = state.open_uploads().chain(repairs).chain(blobs).collect();
         Ok(Roots { checkpoints: referenced(state).collect(), open_uploads })
     }
 }

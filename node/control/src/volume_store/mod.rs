@@ -2,6 +2,7 @@
 //! checking for damage, and searching it after a restore.
 
 mod availability;
+mod blobs;
 mod collect;
 mod inspect;
 mod mark;
@@ -61,7 +62,9 @@ impl StoreTasks {
                 && view.state.cluster().is_some()
             {
                 let is_recorded = view.state.volume_store() == Some(&url.to_string());
-                break is_recorded && view.state.referenced_checkpoints().next().is_some();
+                break is_recorded
+                    && (view.state.referenced_checkpoints().next().is_some()
+                        || view.state.blobs().next().is_some());
             }
             sleep(RETRY).await;
         };
@@ -88,6 +91,8 @@ impl StoreTasks {
                         self.keep_marked(),
                         self.collect_periodically(term),
                         Box::pin(self.scrub_periodically()),
+                        Box::pin(self.collect_catalogs(term)),
+                        Box::pin(self.adopt_blobs(term)),
                         Box::pin(self.search_after_restore(term)),
                         self.check_for_drains()
                     );

@@ -3,11 +3,13 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use sandkeeper_statemachine::BlobState;
 use sandkeeper_store::{Store, StoreUrl};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::{RECHECK, StoreTasks, referenced};
+use crate::wire::blob_ref;
 
 /// How often a pending replacement looks for open uploads. Looking can visit every volume.
 const POLL: Duration = Duration::from_millis(500);
@@ -30,19 +32,30 @@ impl StoreTasks {
         }
     }
 
-    /// Succeeds if the store has every manifest and pack that the state refers to.
+    /// Succeeds if the store has every manifest, pack and blob that the state refers to.
     pub(super) async fn check_replacement(&self, url: &StoreUrl) -> Result<(), String> {
         let store = Store::open(url).await.map_err(|error| error.to_string())?;
         let mut checked = HashSet::new();
         for _ in 0..PASSES {
             let state = self.raft.replica().state();
             let new: Vec<_> = referenced(&state).filter(|found| checked.insert(found.name.clone())).collect();
+            let blobs: Vec<_> = state
+                .blobs()
+                .map(|(_, blob)| blob)
+                .filter(|blob| blob.state != BlobState::Damaged && checked.insert(blob.object.to_string()))
+                .collect();
             drop(state);
-            if new.is_empty() {
+            if new.is_empty() && blobs.is_empty() {
                 return Ok(());
+            }
+            for blob in blobs {
+                store
+                    .require_blob(blob_ref(blob), blob.size_bytes)
+                    .await
+                    .map_err(|error| error.to_string())?;
             }
             store.require_complete(new).await.map_err(|error| error.to_string())?;
         }
-        Err("new checkpoints were recorded during the check".to_owned())
+        Err("new checkpoints or blobs were recorded during the check".to_owned())
     }
 }

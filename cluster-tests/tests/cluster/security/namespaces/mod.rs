@@ -167,6 +167,8 @@ async fn probe_all(cluster: &Cluster, raw: &Raw, own: &'static str, victim: &Ten
             // The sandbox has no ports, which only its agent checks.
             "ForwardPort" => Some("DENIED_IN_SANDBOX"),
             "GetJob" | "DeleteJob" => Some("JOB_NOT_FOUND"),
+            "GetBuild" | "ReadBuildLog" | "CancelBuild" => Some("BUILD_NOT_FOUND"),
+            "StartBuild" => Some("NO_CAPACITY"),
             // The snapshot was taken from another volume.
             "RevertVolume" => Some("FAILED_PRECONDITION"),
             "RemoveSshKey" => Some("SSH_KEY_NOT_FOUND"),
@@ -226,7 +228,9 @@ async fn viewers_see_no_environment_value_and_change_nothing() {
             }
             let reply = call(&raw, &method, &requests, head).await;
             let reads = matches!(effect, Effect::Reads | Effect::ShowsEnvs);
-            assert_eq!(reply.reason(), DENIED.filter(|_| !reads), "{name}: {reply:?}");
+            let expected =
+                if name == "GetBuild" { Some("BUILD_NOT_FOUND") } else { DENIED.filter(|_| !reads) };
+            assert_eq!(reply.reason(), expected, "{name}: {reply:?}");
             assert!(!reply.text().contains("victim-value"), "{name}: {reply:?}");
             assert_eq!(
                 reply.text().contains("envsRedacted"),

@@ -1,5 +1,6 @@
 //! A valid request for each RPC that a user may call, and the fields through which a request can name something.
 
+use cluster_tests::SyntheticImage;
 use prost_reflect::{FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -26,6 +27,8 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
     let new = Uuid::new_v4().to_string();
     let create = |name: &str| json!({"name": format!("{name}-{new}"), "image": "image"});
     let file = |path: &str| json!({"sandbox": job, "path": path});
+    let (app, digest, build) =
+        (json!({"name": format!("{prefix}-app")}), image(prefix).digest(), json!({"ref": {"build_id": new}}));
     let one = |request: Value| vec![request];
     vec![
         ("GetTrust", Reads, one(json!({}))),
@@ -105,6 +108,25 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ("AddSshKey", Creates, one(json!({"public_key": ssh_key(prefix)}))),
         ("ListSshKeys", Reads, one(json!({}))),
         ("RemoveSshKey", Changes, one(json!({"id": "0000000000000000"}))),
+        ("GetImage", Reads, one(json!({"ref": app}))),
+        ("ListImages", Reads, one(json!({}))),
+        ("DownloadBlob", Enters, one(json!({"digest": digest}))),
+        ("KeepBlobs", Changes, one(json!({"names": [digest]}))),
+        ("UploadBlob", Creates, one(json!({"start": {}, "last": true}))),
+        ("PutImage", Changes, one(json!({"ref": app, "digest": digest}))),
+        ("DeleteImage", Changes, one(json!({"ref": app}))),
+        ("PruneImages", Changes, one(json!({}))),
+        (
+            "StartBuild",
+            Creates,
+            one(
+                json!({"recipe": {"dockerfile": "FROM x"}, "images": [new], "sandbox": {"pool_ref": "nowhere"}}),
+            ),
+        ),
+        ("GetBuild", Reads, one(build.clone())),
+        ("ListBuilds", Reads, one(json!({}))),
+        ("ReadBuildLog", Enters, one(build.clone())),
+        ("CancelBuild", Changes, one(build)),
         ("GetJobQueue", Reads, one(json!({}))),
         ("GetJob", Enters, one(json!({"job_id": new}))),
         ("DeleteJob", Changes, one(json!({"job_id": new}))),
@@ -124,6 +146,11 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
     ]
 }
 
+/// An image that is derived from a name.
+pub fn image(name: &str) -> SyntheticImage {
+    SyntheticImage::new(vec![name.into()])
+}
+
 /// An Ed25519 public key that is derived from a name. Its comment is a marker.
 pub fn ssh_key(name: &str) -> String {
     let unique = if name == "absent" { Uuid::new_v4().simple().to_string() } else { format!("{name:A<32}") };
@@ -140,6 +167,8 @@ pub enum Named {
     Volume,
     Snapshot,
     Template,
+    Image,
+    Blob,
     Agent,
     RequestId,
     StreamClient,
@@ -170,13 +199,15 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         )
         | (_, "from_snapshot" | "snapshot") => Named::Snapshot,
         ("TemplateRef", "name") | (_, "template") => Named::Template,
+        ("ImageRef", "name") | (_, "repository") => Named::Image,
+        (_, "digest" | "context") | ("KeepBlobsRequest", "names") => Named::Blob,
         (_, "agent_id") => Named::Agent,
         (_, "request_id") => Named::RequestId,
         (_, "client_id") => Named::StreamClient,
         ("ListSandboxesRequest", "page_token") => Named::SandboxPage,
         ("ListVolumesRequest", "page_token") => Named::VolumePage,
         ("ListVolumeSnapshotsRequest", "page_token") => Named::SnapshotPage,
-        ("ListTemplatesRequest", "page_token") => Named::TemplatePage,
+        ("ListTemplatesRequest" | "ListImagesRequest", "page_token") => Named::TemplatePage,
         ("RemoveSshKeyRequest", "id") | ("ListSshKeysRequest", "page_token") => Named::SshKey,
         ("StreamLogsRequest", "position") => Named::LogPosition,
         // The server ignores this output field, and a cluster id belongs to no namespace.
@@ -187,9 +218,16 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // A key that another namespace has is rejected, without the name of that namespace.
         | ("AddSshKeyRequest", "public_key" | "signature")
         | ("UpdateTemplateRequest", "keep_secret_envs")
+        // These are new names, or have a meaning only within the request's namespace.
+        | ("StartBuildRequest", "images" | "templates")
+        | ("UploadBlobStart", "alias")
+        | ("BuildRef", "build_id")
+        | ("ListBuildsRequest", "page_token")
+        | ("UploadBlobRequest", "data")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
+        | ("BuildRecipe", "dockerfile" | "target")
         | ("JobFile", "content")
         | ("GetJobQueueRequest", "pool")
         | ("PollWatcherRequest" | "RemoveWatcherRequest" | "WatcherRef", "watcher_id")
@@ -221,10 +259,17 @@ pub fn slots(message: &MessageDescriptor) -> Vec<Slot> {
             _ => Vec::new(),
         };
         // The specification of a template must not name anything but snapshots.
-        found.retain(|slot| field.name() != "spec" || slot.named == Named::Snapshot);
+        found.retain(|slot| !field.name().ends_with("spec") || slot.named == Named::Snapshot);
         // The sandbox of a job has no name, namespace or request id of its own.
         if field.full_name() == "sandkeeper.v1.SubmitJobRequest.sandbox" {
             found.retain(|slot| matches!(slot.named, Named::Snapshot | Named::Volume | Named::Template));
+        }
+        // The server rejects the task, and every name in the sandbox.
+        if matches!(
+            field.full_name(),
+            "sandkeeper.v1.ExecTask.build" | "sandkeeper.v1.StartBuildRequest.sandbox"
+        ) {
+            found.clear();
         }
         for slot in &mut found {
             slot.path.insert(0, field.clone());

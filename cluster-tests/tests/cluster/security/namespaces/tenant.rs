@@ -11,7 +11,7 @@ use sandkeeper_client::v1;
 use uuid::Uuid;
 
 use super::dynamic::POOL;
-use super::requests::{Named, ssh_key};
+use super::requests::{Named, image, ssh_key};
 
 /// A value for each kind of field that names something.
 pub type Values = BTreeMap<Named, String>;
@@ -102,6 +102,12 @@ impl Tenant {
         let template = v1::CreateTemplateRequest { r#ref: base, spec: Some(spec), ..Default::default() };
         Box::pin(client.create_template(template)).await.unwrap();
 
+        let (content, app) =
+            (image(namespace), v1::ImageRef { namespace: namespace.into(), name: name("app") });
+        Box::pin(content.upload(&client, namespace)).await.unwrap();
+        let put = v1::PutImageRequest { r#ref: Some(app), digest: content.digest(), ..Default::default() };
+        client.put_image(put).await.unwrap();
+
         let mut stream = client.create_stream(namespace);
         stream
             .send(v1::CreateSandboxRequest { request_id: String::new(), ..marked("streamed") })
@@ -169,14 +175,15 @@ impl Tenant {
     /// The texts that reveal something of it. Without `names`, only those that no other namespace can have too.
     pub fn markers(&self, names: bool) -> Vec<String> {
         let texts = ["value", "image", "label"].into_iter();
-        let texts = texts
-            .chain(["job", "dev", "old", "streamed", "data", "snap", "base"].into_iter().filter(|_| names));
+        let texts = texts.chain(
+            ["job", "dev", "old", "streamed", "data", "snap", "base", "app"].into_iter().filter(|_| names),
+        );
         let texts = texts.map(|text| format!("{}-{text}", self.namespace));
         let namespace = [format!("\"{}\"", self.namespace), format!("{}/", self.namespace)];
         texts
             .chain(namespace)
             .chain(self.sandbox_ids.clone())
-            .chain([self.job_id.clone(), self.ssh_key_id.clone()])
+            .chain([self.job_id.clone(), self.ssh_key_id.clone(), image(self.namespace).digest()])
             .collect()
     }
 
@@ -198,6 +205,8 @@ impl Tenant {
                 (Named::Volume, format!("{prefix}-data")),
                 (Named::Snapshot, format!("{prefix}-snap")),
                 (Named::Template, format!("{prefix}-base")),
+                (Named::Image, format!("{prefix}-app")),
+                (Named::Blob, image(prefix).digest()),
                 (Named::TemplatePage, format!("{prefix}/a")),
                 (Named::SshKey, if prefix == namespace { &self.ssh_key_id } else { &unused_key_id }.clone()),
                 (Named::Agent, "a0".to_owned()),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::cluster_service_server::ClusterService;
-use sandkeeper_statemachine::Revision;
+use sandkeeper_statemachine::{Revision, State};
 use sandkeeper_transport::address::Address;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Request, Response, Status};
@@ -194,12 +194,11 @@ impl ClusterService for Api {
             agents_connected: parts.sessions.count() as u64,
             uptime_seconds: self.inner.started.elapsed().as_secs(),
             restored: cluster.and_then(|cluster| cluster.restored).map(|restored| {
-                let inherited = if scope.namespace().is_none() {
-                    inherited(&parts.raft.replica().state()).count()
-                } else {
-                    0
-                };
-                convert::restored(restored, inherited as u64)
+                let state =
+                    if scope.namespace().is_none() { parts.raft.replica().state() } else { State::new() };
+                let own = cluster.map(|cluster| cluster.id);
+                let blobs = state.blobs().filter(|(_, blob)| Some(blob.cluster) != own).count();
+                convert::restored(restored, inherited(&state).count() as u64, blobs as u64)
             }),
             predecessor_id: predecessor.map(|id| id.to_string()).unwrap_or_default(),
             history_missing_entries: status.fetching.missing_entries,

@@ -42,13 +42,14 @@ pub(crate) fn digests(name: String, found: Result<Digests, String>) -> v1::verif
 }
 
 /// Encodes the origin of a restored cluster.
-pub(crate) fn restored(restored: Restored, inherited_checkpoints: u64) -> v1::Restore {
+pub(crate) fn restored(restored: Restored, inherited_checkpoints: u64, inherited_blobs: u64) -> v1::Restore {
     v1::Restore {
         from_cluster_id: restored.from.to_string(),
         revision: restored.revision,
         time: restored.time.0,
         confirmed: restored.confirmed,
         inherited_checkpoints,
+        inherited_blobs,
     }
 }
 

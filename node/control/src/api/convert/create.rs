@@ -76,6 +76,8 @@ pub(super) fn what(
             options: options.stored(),
             origin: None,
             job: None,
+            cluster_image: None,
+            build: None,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),

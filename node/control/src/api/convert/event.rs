@@ -2,8 +2,8 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessEvent, AgentId, Event, EventKind, JobEvent, Label, Rejection, Revision, SandboxId, SshEvent,
-    TemplateChange, Timestamp, VolumeName,
+    AccessEvent, AgentId, CatalogChange, Event, EventKind, Item, ItemKey, JobEvent, Label, Rejection,
+    Revision, SandboxId, SshEvent, TemplateChange, Timestamp, VolumeName,
 };
 
 use super::{Fields, sandbox, volume_event};
@@ -157,6 +157,17 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             TemplateChange::Deleted => v1::EventType::TemplateDeleted,
             TemplateChange::InstanceFailed(_) | TemplateChange::Blocked(_) => v1::EventType::TemplateBackoff,
             _ => v1::EventType::Unspecified,
+        },
+        EventKind::Catalog(event) => match &event.change {
+            CatalogChange::Put(Item::Tag(..) | Item::SharedTag(..)) => v1::EventType::ImageTagged,
+            CatalogChange::Put(Item::Build(_)) => v1::EventType::BuildStarted,
+            CatalogChange::BuildFinished(..) => v1::EventType::BuildFinished,
+            CatalogChange::Removed(keys) => match keys.first() {
+                Some(ItemKey::Tag(_) | ItemKey::SharedTag(_)) => v1::EventType::ImageUntagged,
+                Some(ItemKey::Build(_)) => v1::EventType::BuildDeleted,
+                _ => v1::EventType::BlobsChanged,
+            },
+            _ => v1::EventType::BlobsChanged,
         },
         EventKind::Job(event) => match event {
             JobEvent::Submitted { .. } => v1::EventType::JobSubmitted,

@@ -45,7 +45,8 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
         Task::File(file) => check_file_operation(fields, "start.task.file.", "start.task.file.", file),
         Task::Connect(connect) => _ = fields.port("start.task.connect.port", connect.port),
         Task::Job(_) => fields.refuse("start.task.job", "is reserved for the leader; use SubmitJob"),
-        Task::ListProcesses(_) | Task::Stats(_) => {}
+        Task::Build(_) => fields.refuse("start.task.build", "is reserved for the leader; use StartBuild"),
+        Task::ListProcesses(_) | Task::Stats(_) | Task::BuildLog(_) => {}
     })?;
     Ok(v1::ExecTask { task: Some(task) })
 }

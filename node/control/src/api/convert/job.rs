@@ -75,7 +75,7 @@ fn input(wire: v1::JobTask) -> JobInput {
 }
 
 /// A malformed duration becomes a value that no limit allows.
-fn nanos_or(wire: Option<WireDuration>, default: i64) -> i64 {
+pub(super) fn nanos_or(wire: Option<WireDuration>, default: i64) -> i64 {
     wire.map_or(default, |wire| nanos_of(&wire).unwrap_or(-1))
 }
 

@@ -7,12 +7,14 @@
 //! Architecture invariant: no clock and no randomness, except for server-generated request ids.
 
 pub(crate) mod access;
+pub(crate) mod build;
 pub(crate) mod cluster;
 pub(crate) mod create;
 pub(crate) mod event;
 pub(crate) mod exec;
 mod fields;
 pub(crate) mod fleet;
+pub(crate) mod image;
 pub(crate) mod job;
 pub(crate) mod lifecycle;
 pub(crate) mod list;

@@ -468,6 +468,7 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
             .map(|mount| volume::mount(mount, &spec.name.namespace))
             .collect(),
         options: wire_options(spec.template.options()),
+        image_digest: crate::wire::image_digest(&spec.template),
         phase: 0,
         agent_id: String::new(),
         generation: 0,

@@ -96,7 +96,7 @@ pub(crate) fn delete(
     command((&wire.request_id, wire.r#ref.as_ref()), actor, retention, |_| TemplateAction::Delete)
 }
 
-fn spec(fields: &mut Fields, wire: Option<v1::CreateSandboxRequest>) -> TemplateSpec {
+pub(super) fn spec(fields: &mut Fields, wire: Option<v1::CreateSandboxRequest>) -> TemplateSpec {
     fields.require(wire.is_some(), "spec", "must be set");
     let wire = wire.unwrap_or_default();
     let mut own = Fields::default();
@@ -145,6 +145,7 @@ pub(crate) fn template(template: &NamedTemplate, pool: PoolStatus) -> v1::Templa
         warm_max: template.warm.max,
         create_timestamp: template.created.0,
         revision: template.revision,
+        image_digest: crate::wire::image_digest(&template.spec.instance.template),
         pool: Some(v1::WarmPoolStatus {
             target: pool.target,
             ready: pool.ready,
@@ -215,7 +216,7 @@ fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
 }
 
 /// A decoded `ListTemplatesRequest`.
-pub(crate) struct TemplateQuery(Paging<TemplateName>);
+pub(crate) struct TemplateQuery(Paging<TemplateName>, TextMap);
 
 impl TemplateQuery {
     pub(crate) fn decode(wire: &v1::ListTemplatesRequest) -> Result<Self, Rejection> {
@@ -225,7 +226,7 @@ impl TemplateQuery {
             let (namespace, name) = token.split_once('/')?;
             Some(TemplateName { namespace: namespace.parse().ok()?, name: name.parse().ok()? })
         });
-        fields.done().map(|()| Self(paging))
+        fields.done().map(|()| Self(paging, wire.labels.clone().into()))
     }
 
     /// The page, and the token of the next one.
@@ -233,7 +234,7 @@ impl TemplateQuery {
         let start = self.0.start(|namespace, name| TemplateName { namespace, name });
         let found = state.templates_from(start).take_while(|found| self.0.includes(&found.name.namespace));
         let (mut page, mut bytes) = (Vec::<v1::Template>::new(), 0);
-        for found in found {
+        for found in found.filter(|found| found.spec.labels.includes(&self.1)) {
             if let Some(last) = page.last().filter(|_| page.len() == self.0.size || bytes > PAGE_BYTES) {
                 let token = format!("{}/{}", last.namespace, last.name);
                 return (page, token);

@@ -138,6 +138,15 @@ impl Scope {
         }
     }
 
+    /// Removes the messages of failed builds if the caller must not read logs.
+    pub(super) fn redact_builds<'a>(&self, builds: impl IntoIterator<Item = &'a mut v1::Build>) {
+        for failure in
+            builds.into_iter().filter_map(|build| build.failure.as_mut()).filter(|_| self.hides_values())
+        {
+            failure.message.clear();
+        }
+    }
+
     /// Removes the length of the queue from a rejection, because it counts the sandboxes of all namespaces.
     pub(super) fn redact_rejection(&self, rejection: &mut Rejection) {
         match rejection {

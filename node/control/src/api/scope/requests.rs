@@ -78,6 +78,23 @@ namespaced! {
     DeleteJobRequest: namespace;
     GetJobQueueRequest: namespace;
 
+    UploadBlobStart: namespace;
+    DownloadBlobRequest: namespace;
+    KeepBlobsRequest: namespace;
+    ImageRef: namespace;
+    ListImagesRequest: namespace;
+    PruneImagesRequest: namespace;
+    BuildRef: namespace;
+    ListBuildsRequest: namespace;
+    PutImageRequest: r#ref;
+    GetImageRequest: r#ref;
+    DeleteImageRequest: r#ref;
+    ShareImageRequest: r#ref;
+    StartBuildRequest: r#ref;
+    GetBuildRequest: r#ref;
+    ReadBuildLogRequest: r#ref;
+    CancelBuildRequest: r#ref;
+
     AddSshKeyRequest: namespace;
     ListSshKeysRequest: namespace;
     RemoveSshKeyRequest: namespace;

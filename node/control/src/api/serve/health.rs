@@ -12,7 +12,7 @@ use tonic_health::server::HealthReporter;
 use crate::api::{Api, WITHOUT_LEADER};
 
 /// The services visible to clients and agents. Health is reported for each, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 13] = [
+pub const PUBLIC_SERVICES: [&str; 16] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
@@ -26,6 +26,9 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.FileService",
     "sandkeeper.v1.JobService",
     "sandkeeper.v1.SshKeyService",
+    "sandkeeper.v1.BlobService",
+    "sandkeeper.v1.ImageService",
+    "sandkeeper.v1.BuildService",
 ];
 
 /// The peer protocol, which reflection omits.

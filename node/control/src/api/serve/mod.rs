@@ -11,10 +11,13 @@ use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
 use sandkeeper_proto::v1::access_service_server::AccessServiceServer;
 use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
+use sandkeeper_proto::v1::blob_service_server::BlobServiceServer;
+use sandkeeper_proto::v1::build_service_server::BuildServiceServer;
 use sandkeeper_proto::v1::certificate_service_server::CertificateServiceServer;
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
 use sandkeeper_proto::v1::file_service_server::FileServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
+use sandkeeper_proto::v1::image_service_server::ImageServiceServer;
 use sandkeeper_proto::v1::job_service_server::JobServiceServer;
 use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
@@ -110,6 +113,9 @@ pub async fn serve<A: AgentService>(
         .add_service(TemplateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SshKeyServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(JobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(BuildServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(ImageServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(BlobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClusterServiceServer::new(api).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(MAX_MESSAGE_BYTES))

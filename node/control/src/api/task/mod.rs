@@ -61,8 +61,8 @@ impl Api {
         task: Task,
     ) -> Result<RunningTask, Status> {
         sandbox.confine(&call.scope())?;
-        // Statistics are measured from outside.
-        let enters = !matches!(task, Task::Stats(_));
+        // The agent serves these itself.
+        let enters = !matches!(task, Task::Stats(_) | Task::BuildLog(_));
         let task =
             exec_task(Some(v1::ExecTask { task: Some(task) })).map_err(|rejection| rejected(&rejection))?;
         let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(|rejection| rejected(&rejection))?;

@@ -105,6 +105,7 @@ impl RunningTask {
                         merged.watcher_id = result.watcher_id;
                     }
                     merged.stats = result.stats.or(merged.stats);
+                    merged.build_log = result.build_log.or(merged.build_log);
                     merged.truncated |= result.truncated;
                     if bytes > MAX_RESULT_BYTES
                         || merged.processes.len() + merged.files.len() + merged.file_events.len()

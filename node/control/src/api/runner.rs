@@ -1,6 +1,6 @@
-//! The leader's reconciler for jobs. It sends each job to the agent of its running sandbox, and records the result.
+//! The leader's reconciler for jobs and builds. It sends each to the agent of its running sandbox, and records the result.
 //!
-//! An agent runs a job once, however often it is sent. The runner therefore repeats after any failure, and a new leader
+//! An agent runs each once, however often it is sent. The runner therefore repeats after any failure, and a new leader
 //! starts over from the state.
 
 use std::collections::HashMap;
@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind, open_tunnel};
 use sandkeeper_statemachine::{
     Actor, AgentId, Command, JobCommand, JobResult, Phase, Request, SandboxId, State, Term,
@@ -16,14 +17,16 @@ use sandkeeper_statemachine::{
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tonic::{Code, Status};
 
 use crate::api::Api;
 use crate::api::call::DEFAULT_DEADLINE;
 use crate::api::convert::job as convert;
 use crate::raft::LeaderTerm;
 use crate::sessions::Relayed;
+use crate::wire::catalog_request;
 
-/// The pool of running jobs, of which one namespace gets 560. Each takes one of the leader's tunnels.
+/// The pool of running jobs and builds, of which one namespace gets 560. Each takes one of the leader's tunnels.
 const MAX_RUNNING_JOBS: usize = 1_280;
 /// The delays between attempts for one job.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
@@ -32,7 +35,7 @@ const LAST_RETRY: Duration = Duration::from_secs(2);
 const REST_FACTOR: u32 = 20;
 
 impl Api {
-    /// Runs jobs in each term in which this node leads, until it stops.
+    /// Runs jobs and builds in each term in which this node leads, until it stops.
     pub(in crate::api) async fn run_jobs(self) {
         let mut leads = self.parts().raft.leadership();
         loop {
@@ -51,7 +54,7 @@ impl Api {
         }
     }
 
-    /// Keeps one attempt going for each unfinished job whose sandbox runs.
+    /// Keeps one attempt going for each unfinished job or build whose sandbox runs.
     async fn reconcile_jobs(&self, term: Term) {
         let replica = self.parts().raft.replica();
         let mut views = replica.subscribe();
@@ -71,11 +74,16 @@ impl Api {
                 Some(_) = attempts.next() => continue,
             }
             let began = Instant::now();
-            let state = replica.look(|view| view.state.has_unfinished_jobs().then(|| view.state.clone()));
+            let has_work =
+                |state: &State| state.has_unfinished_jobs() || state.build_sandboxes().next().is_some();
+            let state = replica.look(|view| has_work(&view.state).then(|| view.state.clone()));
             let state = state.unwrap_or_default();
-            started.retain(|id, _| state.job(id).is_some_and(|job| job.input().is_some()));
+            started.retain(|id, _| {
+                state.job(id).is_some_and(|job| job.input().is_some()) || state.build_in(id).is_some()
+            });
             let mut ready: Vec<_> = state
                 .job_sandboxes(None)
+                .chain(state.build_sandboxes())
                 .filter(|sandbox| {
                     sandbox.status.phase == Phase::Running && !started.contains_key(&sandbox.id)
                 })
@@ -96,64 +104,76 @@ impl Api {
         }
     }
 
-    /// Tries until the job's result is recorded.
+    /// Tries until the result is recorded.
     async fn complete_job(&self, term: Term, id: SandboxId, claim: Claim) {
         let mut delay = FIRST_RETRY;
         while let Err(error) = self.attempt_job(term, &id, &claim).await {
-            tracing::debug!(job = %id, error, "cannot complete a job; trying again");
+            tracing::debug!(sandbox = %id, error = error.message(), "cannot complete a job or build; trying again");
             sleep(delay).await;
             delay = LAST_RETRY.min(delay * 2);
         }
     }
 
-    async fn attempt_job(&self, term: Term, id: &SandboxId, claim: &Claim) -> Result<(), String> {
-        // A deposed leader must not start a job that has since been deleted.
-        let deadline = Instant::now() + DEFAULT_DEADLINE;
-        let view = self.parts().raft.read_index(deadline).await.map_err(|error| error.to_string())?;
-        let Some((agent, task)) = task_of(&view.state, id) else { return Ok(()) };
-        drop(view);
-        let result = self.result_of(&agent, id, task, claim, deadline).await?;
-        let command = Command::Job(Box::new(JobCommand::Finish { id: id.clone(), result }));
-        let request = Request { actor: Actor::Agent(agent), id: None, command };
+    async fn attempt_job(&self, term: Term, id: &SandboxId, claim: &Claim) -> Result<(), Status> {
+        // A deposed leader must not start work that has since been cancelled.
+        let state = self.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state;
+        let Some(agent) = state.sandbox(id).and_then(|sandbox| sandbox.holder()).cloned() else {
+            return Ok(());
+        };
+        let request = if let Some((namespace, build)) = state.build_in(id).cloned() {
+            let result = async {
+                let task = self.build_task(&state, &namespace, &build).await?;
+                drop(state);
+                let result = self.result_of(&agent, id, Task::Build(Box::new(task)), claim).await?;
+                Ok(*result.build.unwrap_or_default())
+            };
+            let action = self.finish_build(&namespace, build.id, Box::pin(result).await).await?;
+            catalog_request(Actor::Agent(agent), namespace, action)
+        } else {
+            let Some(input) = state.job(id).and_then(|job| job.input()) else { return Ok(()) };
+            let task = Task::Job(convert::task(input));
+            drop(state);
+            let result = match self.result_of(&agent, id, task, claim).await {
+                Err(status) if status.code() != Code::Unavailable => JobResult::failed(status.message()),
+                result => convert::result(result?.job.unwrap_or_default()),
+            };
+            let command = Command::Job(Box::new(JobCommand::Finish { id: id.clone(), result }));
+            Request { actor: Actor::Agent(agent), id: None, command }
+        };
         let recorded = self.parts().commands.submit_in_term(term, request, Instant::now() + DEFAULT_DEADLINE);
-        recorded.await.map(drop).map_err(|error| error.to_string())
+        recorded.await.map(drop).map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    /// Waits for the agent's result. The expiry of the job's sandbox bounds the wait.
+    /// Waits for the agent's result. The expiry of the sandbox bounds the wait. Every error but UNAVAILABLE is final.
     async fn result_of(
         &self,
         agent: &AgentId,
         id: &SandboxId,
-        task: v1::JobTask,
+        task: Task,
         claim: &Claim,
-        dial_by: Instant,
-    ) -> Result<JobResult, String> {
-        let kind = open_tunnel::Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) });
+    ) -> Result<v1::TaskResult, Status> {
+        let (kind, dial_by) =
+            (open_tunnel::Kind::Exec(v1::ExecTask { task: Some(task) }), Instant::now() + DEFAULT_DEADLINE);
         let opened = self.parts().sessions.open_tunnel(agent, id.to_string(), kind, claim, dial_by).await;
-        let mut tunnel = opened.map_err(|why| format!("{why:?}"))?;
+        let mut tunnel = opened.map_err(|why| Status::unavailable(format!("{why:?}")))?;
         loop {
-            match tunnel.up.recv().await.ok_or("the agent closed the tunnel")? {
-                Ok(Relayed::Output(Output::Result(v1::TaskResult { job: Some(result), .. }))) => {
-                    return Ok(convert::result(result));
+            match tunnel.up.recv().await.ok_or_else(|| Status::unavailable("the agent closed the tunnel"))? {
+                Ok(Relayed::Output(Output::Result(result)))
+                    if result.job.is_some() || result.build.is_some() =>
+                {
+                    return Ok(result);
                 }
                 Ok(_) => {}
                 Err(failure) => {
-                    let is_final = matches!(
-                        failure.kind(),
-                        TunnelFailureKind::NotSupported | TunnelFailureKind::CanNotStart
-                    );
-                    return if is_final {
-                        Ok(JobResult::failed(failure.reason))
-                    } else {
-                        Err(failure.reason)
+                    let code = match failure.kind() {
+                        TunnelFailureKind::NotSupported | TunnelFailureKind::CanNotStart => {
+                            Code::FailedPrecondition
+                        }
+                        _ => Code::Unavailable,
                     };
+                    return Err(Status::new(code, failure.reason));
                 }
             }
         }
     }
-}
-
-/// The agent and the task of a job. None: the job is over.
-fn task_of(state: &State, id: &SandboxId) -> Option<(AgentId, v1::JobTask)> {
-    Some((state.sandbox(id)?.holder()?.clone(), convert::task(state.job(id)?.input()?)))
 }

@@ -1,7 +1,5 @@
 //! `JobService`.
 
-pub(super) mod runner;
-
 use std::time::Duration;
 
 use sandkeeper_proto::v1;

@@ -1,0 +1,256 @@
+//! `BuildService`, and the task and result of a build for the leader's runner.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures::{StreamExt, stream};
+use prost::Message;
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::build_service_server::BuildService;
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_statemachine::{Build, BuildFailure, CatalogAction, Label, Phase, Rejection, State};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, timeout};
+use tonic::{Code, Request, Response, Status};
+use uuid::Uuid;
+
+use super::{Answer, valid};
+use crate::api::Api;
+use crate::api::call::{Call, DEFAULT_DEADLINE};
+use crate::api::convert::build::{self as convert, BuildQuery};
+use crate::api::convert::image::NewBlob;
+use crate::api::convert::{MAX_REQUEST_BYTES, invalid};
+use crate::api::status::{fault, shutting_down};
+use crate::replica::View;
+
+/// The name under which a build's secrets are encrypted.
+const SECRETS: &str = "build secrets";
+/// How long a read of the log waits for news.
+const LOG_WAIT: Duration = Duration::from_secs(2);
+/// An agent's limit for a log, with a margin.
+const MAX_LOG_BYTES: u64 = 9 << 20;
+const LOG_PAGE_BYTES: usize = 512 * 1024;
+
+fn find(state: &State, namespace: &Label, id: Uuid) -> Result<Arc<Build>, Status> {
+    valid(state.build(namespace, id).cloned().ok_or(Rejection::BuildNotFound(id)))
+}
+
+#[sandkeeper_macros::service]
+impl BuildService for Api {
+    async fn start_build(&self, request: Request<v1::StartBuildRequest>) -> Answer<v1::StartBuildResponse> {
+        let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        self.seal_build(&mut wire)?;
+        let (namespace, mut new) = valid(convert::start(&wire))?;
+        let id = new.id;
+        if let Some(secrets) = wire.secrets.take().filter(|secrets| secrets.encoded_len() > 0) {
+            let (keys, text) = (self.secret_keys()?, BASE64_STANDARD.encode(secrets.encode_to_vec()));
+            new.input.secrets = Some(keys.seal(namespace.as_str(), &id.to_string(), SECRETS, &text));
+        }
+        if let Some(spec) = &mut wire.template_spec {
+            spec.secret_envs.clear();
+        }
+        let encoded = wire.encode_to_vec();
+        let blob = NewBlob {
+            namespace: namespace.clone(),
+            digest: None,
+            size: Some(encoded.len() as u64),
+            alias: None,
+        };
+        new.request =
+            self.upload(call.actor.clone(), blob, stream::iter([Ok(encoded.into())]).boxed()).await?.0;
+        self.change_catalog(&call.actor, &namespace, CatalogAction::StartBuild(new)).await?;
+        let read = self.read(None, call.deadline).await?;
+        let build = Some(convert::build(&read.state, &namespace, &*find(&read.state, &namespace, id)?));
+        Ok(Response::new(v1::StartBuildResponse { header: Some(self.header(&read)), build }))
+    }
+
+    async fn get_build(&self, request: Request<v1::GetBuildRequest>) -> Answer<v1::GetBuildResponse> {
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let (namespace, id) = valid(convert::build_ref(wire.r#ref))?;
+        let read = self.read(wire.read, call.deadline).await?;
+        let mut build = Some(convert::build(&read.state, &namespace, &*find(&read.state, &namespace, id)?));
+        call.scope().redact_builds(&mut build);
+        Ok(Response::new(v1::GetBuildResponse { header: Some(self.header(&read)), build }))
+    }
+
+    async fn list_builds(&self, request: Request<v1::ListBuildsRequest>) -> Answer<v1::ListBuildsResponse> {
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let query = valid(BuildQuery::decode(&wire))?;
+        let read = self.read(wire.read, call.deadline).await?;
+        let (mut builds, next_page_token) = query.page(&read.state);
+        call.scope().redact_builds(&mut builds);
+        Ok(Response::new(v1::ListBuildsResponse {
+            header: Some(self.header(&read)),
+            builds,
+            next_page_token,
+        }))
+    }
+
+    async fn read_build_log(
+        &self,
+        request: Request<v1::ReadBuildLogRequest>,
+    ) -> Answer<v1::ReadBuildLogResponse> {
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let (namespace, id) = valid(convert::build_ref(wire.r#ref))?;
+        let mut read = self.read(None, call.deadline).await?;
+        let mut build = find(&read.state, &namespace, id)?;
+        let (mut entries, mut end) = (Vec::new(), false);
+        if build.input().is_some() {
+            let wait = LOG_WAIT.min(call.deadline.saturating_duration_since(Instant::now()) / 3);
+            // Holding a state forces copy-on-write.
+            read.state = State::new();
+            entries = self.unless_stopped(self.live_log(&call, &build, wire.offset, wait, wire.wait)).await?;
+            read.state = self.parts().raft.replica().state();
+            build = find(&read.state, &namespace, id)?;
+        }
+        if build.result().is_some() && entries.is_empty() {
+            (entries, end) = self.stored_log(&read.state, &namespace, &build, wire.offset).await?;
+        }
+        let build = Some(convert::build(&read.state, &namespace, &build));
+        Ok(Response::new(v1::ReadBuildLogResponse { header: Some(self.header(&read)), build, entries, end }))
+    }
+
+    async fn cancel_build(
+        &self,
+        request: Request<v1::CancelBuildRequest>,
+    ) -> Answer<v1::CancelBuildResponse> {
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let (namespace, id) = valid(convert::build_ref(wire.r#ref))?;
+        self.change_catalog(&call.actor, &namespace, CatalogAction::CancelBuild(id)).await?;
+        Ok(Response::new(v1::CancelBuildResponse {
+            header: Some(self.header(&self.read(None, call.deadline).await?)),
+        }))
+    }
+}
+
+impl Api {
+    /// The next entries of an unfinished build. There are none while its agent is unreachable.
+    async fn live_log(
+        &self,
+        call: &Call,
+        build: &Build,
+        offset: u64,
+        wait: Duration,
+        waits: bool,
+    ) -> Vec<v1::BuildLogEntry> {
+        let (replica, id, until) = (self.parts().raft.replica(), &build.sandbox, Instant::now() + wait);
+        let phase = |view: &View| {
+            view.state.build_in(id).and(view.state.sandbox(id)).map(|sandbox| sandbox.status.phase)
+        };
+        let before = replica.look(|view| phase(view));
+        if before == Some(Phase::Running) {
+            let sandbox = Some(v1::SandboxRef { sandbox_id: id.to_string(), ..v1::SandboxRef::default() });
+            let task = Task::BuildLog(v1::BuildLogTask {
+                offset,
+                wait_millis: if waits { wait.as_millis() as u64 } else { 0 },
+            });
+            match timeout(2 * wait, Box::pin(self.run_task(call, sandbox, task))).await {
+                Ok(Ok(v1::TaskResult { build_log: Some(log), .. })) if !log.entries.is_empty() => {
+                    return log.entries;
+                }
+                Ok(Err(status)) => {
+                    tracing::debug!(build = %build.id, %status, "cannot read the log of a running build")
+                }
+                _ => {}
+            }
+        }
+        if waits && before.is_some() {
+            self.parts()
+                .waiters
+                .until(id, replica, until, |view: &View| (phase(view) != before).then_some(()))
+                .await;
+        }
+        Vec::new()
+    }
+
+    /// A page of a finished build's log, and whether it is the last.
+    async fn stored_log(
+        &self,
+        state: &State,
+        namespace: &Label,
+        build: &Build,
+        offset: u64,
+    ) -> Result<(Vec<v1::BuildLogEntry>, bool), Status> {
+        let Some(digest) = build.result().and_then(|result| result.log) else {
+            return Ok((Vec::new(), true));
+        };
+        let _permit = self.begin_transfer(namespace).await?;
+        let encoded = self.read_blob(state, namespace, digest, MAX_LOG_BYTES).await?;
+        let page = spawn_blocking(move || {
+            let log =
+                v1::BuildLog::decode(&encoded[..]).map_err(|_| fault("the build's log cannot be decoded"))?;
+            let (mut rest, mut page, mut bytes) =
+                (log.entries.into_iter().skip(offset as usize), Vec::new(), 0);
+            while bytes < LOG_PAGE_BYTES
+                && let Some(entry) = rest.next()
+            {
+                bytes += entry.encoded_len();
+                page.push(entry);
+            }
+            Ok((page, rest.len() == 0))
+        });
+        page.await.map_err(|_| shutting_down())?
+    }
+
+    /// What the agent of an unfinished build needs.
+    pub(in crate::api) async fn build_task(
+        &self,
+        state: &State,
+        namespace: &Label,
+        build: &Build,
+    ) -> Result<v1::BuildTask, Status> {
+        let input = build.input().ok_or_else(|| fault("the build has finished"))?;
+        let encoded = self.read_blob(state, namespace, build.request, MAX_REQUEST_BYTES as u64).await?;
+        let request = v1::StartBuildRequest::decode(&encoded[..])
+            .map_err(|_| fault("the build's request cannot be decoded"))?;
+        let open = |sealed: &String| {
+            let text = self.parts().secrets.open(namespace.as_str(), SECRETS, sealed);
+            let secrets =
+                text.and_then(|text| v1::BuildSecrets::decode(&BASE64_STANDARD.decode(text).ok()?[..]).ok());
+            secrets.ok_or_else(|| {
+                Status::failed_precondition(
+                    "cannot decrypt the build's secrets; give every control node the same secrets key",
+                )
+            })
+        };
+        let secrets = input.secrets.as_ref().map(open).transpose()?;
+        Ok(v1::BuildTask {
+            recipe: request.recipe,
+            secrets,
+            timeout_millis: input.timeout.unsigned_abs() / 1_000_000,
+        })
+    }
+
+    /// The command that records an agent's result, or the error that took its place. Fails if another attempt may help.
+    pub(in crate::api) async fn finish_build(
+        &self,
+        namespace: &Label,
+        id: Uuid,
+        result: Result<v1::BuildResult, Status>,
+    ) -> Result<CatalogAction, Status> {
+        let log = result.as_ref().ok().and_then(|result| result.log.parse().ok());
+        let image = async {
+            let result = result?;
+            if let Some(failure) = result.failure {
+                return Ok(Err(convert::failure(failure)));
+            }
+            let digest = valid(result.digest.parse().map_err(|rule: &str| invalid("digest", rule)))?;
+            let state = self.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state;
+            self.image_content(&state, namespace, digest).await.map(Ok)
+        };
+        let image = match image.await {
+            Ok(image) => image,
+            Err(status)
+                if matches!(
+                    status.code(),
+                    Code::Unavailable | Code::DeadlineExceeded | Code::ResourceExhausted
+                ) =>
+            {
+                return Err(status);
+            }
+            Err(status) => Err(BuildFailure::new(status.message())),
+        };
+        Ok(CatalogAction::FinishBuild { id, image, log })
+    }
+}

@@ -1,0 +1,104 @@
+//! `BlobService`, `ImageService` and `BuildService`.
+//!
+//! Any node streams blobs between its callers and the volume store. Only their records go through Raft.
+
+mod blobs;
+mod builds;
+mod download;
+mod images;
+mod manifest;
+mod upload;
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sandkeeper_statemachine::{Actor, CatalogAction, Label, Rejection, State};
+use sandkeeper_store::Store;
+use sandkeeper_transport::shares::{Claim, Permit, Pool};
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Response, Status};
+
+use super::Api;
+use super::call::DEFAULT_DEADLINE;
+use super::status::{Problem, rejected};
+use crate::wire::catalog_request;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+/// The uploads and downloads of one node, of which one namespace gets 56. Each holds up to 10 MiB.
+const MAX_TRANSFERS: usize = 128;
+/// How long a transfer waits for its turn, or for a new cluster's marker in the store.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+const START_RETRY: Duration = Duration::from_millis(50);
+/// How long the other side of a transfer may stall.
+const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// What the transfers of a node share.
+pub(super) struct Transfers {
+    pool: Pool,
+    /// The recorded URL, and a client that has found the cluster's marker there.
+    store: Mutex<Option<(String, Store)>>,
+}
+
+impl Default for Transfers {
+    fn default() -> Self {
+        let pool = Pool::new(MAX_TRANSFERS, "blob transfers of this node", "add control nodes");
+        Self { pool, store: Mutex::default() }
+    }
+}
+
+impl Api {
+    async fn change_catalog(
+        &self,
+        actor: &Actor,
+        namespace: &Label,
+        action: CatalogAction,
+    ) -> Result<(), Status> {
+        let request = catalog_request(actor.clone(), namespace.clone(), action);
+        self.submit(request, Instant::now() + DEFAULT_DEADLINE).await.map(drop)
+    }
+
+    async fn begin_transfer(&self, namespace: &Label) -> Result<Permit, Status> {
+        let (claim, deadline) = (Claim::namespace(namespace.as_str()), Instant::now() + START_TIMEOUT);
+        loop {
+            match self.inner.transfers.pool.take(&claim) {
+                Ok(permit) => return Ok(permit),
+                Err(_) if Instant::now() < deadline => sleep(START_RETRY).await,
+                Err(full) => {
+                    let problem = Problem::new(Code::Unavailable, "TOO_MANY_TRANSFERS", full.to_string());
+                    return Err(problem.retry_after(Duration::from_secs(1)).status());
+                }
+            }
+        }
+    }
+
+    /// The recorded store. Without the marker, this node may see another directory than the leader does.
+    async fn blob_store(&self, state: &State) -> Result<Store, Status> {
+        let (url, cluster) =
+            state.volume_store().zip(state.cluster()).ok_or_else(|| rejected(&Rejection::NoVolumeStore))?;
+        if let Some((_, store)) = self.inner.transfers.store.lock().as_ref().filter(|(known, _)| known == url)
+        {
+            return Ok(store.clone());
+        }
+        let parsed = url.parse().map_err(store_unavailable)?;
+        let store = Store::open_existing(&parsed).await.map_err(store_unavailable)?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        while let Err(error) = store.require_marker(cluster.id, url).await {
+            if Instant::now() > deadline {
+                return Err(store_unavailable(error));
+            }
+            sleep(START_RETRY).await;
+        }
+        *self.inner.transfers.store.lock() = Some((url.to_owned(), store.clone()));
+        Ok(store)
+    }
+}
+
+fn store_unavailable(error: impl std::fmt::Display) -> Status {
+    Problem::new(Code::Unavailable, "STORE_UNAVAILABLE", format!("{error}")).status()
+}
+
+/// Converts a rejection of a request into its status.
+fn valid<T>(decoded: Result<T, Rejection>) -> Result<T, Status> {
+    decoded.map_err(|rejection| rejected(&rejection))
+}

@@ -1,0 +1,196 @@
+//! Builds: decoding their requests, encoding them, and pages of them.
+
+use std::cmp::Reverse;
+
+use prost::Message;
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{
+    BlobDigest, Build, BuildFailure, BuildInput, BuildProgress, CreateSandbox, Label, Labels, NewBuild,
+    Phase, Rejection, RequestId, State, WarmRange,
+};
+use uuid::Uuid;
+
+use super::job::nanos_or;
+use super::paging::{PageSizes, Paging};
+use super::{Fields, create, template};
+
+const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 100 };
+const SECOND: i64 = 1_000_000_000;
+const HOUR: i64 = 3_600 * SECOND;
+/// The image of a build's sandbox, and of its templates until it has finished.
+const NO_IMAGE: &str = "scratch";
+
+pub(crate) fn build_ref(wire: Option<v1::BuildRef>) -> Result<(Label, Uuid), Rejection> {
+    let (mut fields, wire) = (Fields::default(), wire.unwrap_or_default());
+    let namespace = fields.label_or_default("ref.namespace", &wire.namespace);
+    let id = wire.build_id.parse();
+    fields.require(id.is_ok(), "ref.build_id", "must be a UUID");
+    fields.done().map(|()| (namespace, id.unwrap_or_default()))
+}
+
+/// Decodes a start whose template's secrets are sealed. The caller adds the request's blob and the build's secrets.
+pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<(Label, Box<NewBuild>), Rejection> {
+    let mut wanted = wire.r#ref.clone().unwrap_or_default();
+    if wanted.build_id.is_empty() {
+        wanted.build_id = Uuid::new_v4().to_string();
+    }
+    let ((namespace, id), mut fields) = (build_ref(Some(wanted))?, Fields::default());
+    fields.size(wire);
+    let (empty, labels) = (v1::BuildRecipe::default(), Labels::from(wire.labels.clone()));
+    let recipe = wire.recipe.as_ref().unwrap_or(&empty);
+    fields.require(!recipe.dockerfile.is_empty(), "recipe.dockerfile", "must be set");
+    for (field, unit, found, most) in [
+        ("recipe.dockerfile", "bytes", recipe.dockerfile.len(), 512 * 1024),
+        ("recipe.named_contexts", "contexts", recipe.named_contexts.len(), 256),
+        ("secrets", "bytes", wire.secrets.as_ref().map_or(0, Message::encoded_len), 64 * 1024),
+        ("images", "names", wire.images.len(), 16),
+        ("templates", "names", wire.templates.len(), 16),
+        ("labels", "bytes", wire.labels.iter().map(|(key, value)| key.len() + value.len()).sum(), 4 * 1024),
+    ] {
+        fields.require(found <= most, field, format!("must have at most {most} {unit}, has {found}"));
+    }
+    fields.require(
+        wire.images.len() + wire.templates.len() > 0,
+        "images",
+        "must have a name, unless templates has one",
+    );
+    let mut input = BuildInput::default();
+    input.contexts.extend(fields.optional::<BlobDigest>("recipe.context", &recipe.context));
+    input.contexts.extend(
+        recipe
+            .named_contexts
+            .values()
+            .filter_map(|digest| fields.parsed::<BlobDigest>("recipe.named_contexts", digest)),
+    );
+    input.timeout = nanos_or(wire.timeout, HOUR);
+    fields.require(
+        (SECOND..=4 * HOUR).contains(&input.timeout),
+        "timeout",
+        "must be from 1 second to 4 hours",
+    );
+    input.warm =
+        wire.warm_min.map(|min| WarmRange { min, max: if wire.warm_max == 0 { min } else { wire.warm_max } });
+    fields.require(input.warm.is_some() || wire.warm_max == 0, "warm_max", "requires warm_min");
+    if wire.templates.is_empty() {
+        fields.require(
+            wire.template_spec.is_none() && input.warm.is_none(),
+            "templates",
+            "must be set for template_spec and warm_min",
+        );
+    } else {
+        let spec = v1::CreateSandboxRequest {
+            image: NO_IMAGE.to_owned(),
+            ..wire.template_spec.clone().unwrap_or_default()
+        };
+        let mut own = Fields::default();
+        input.template = Some(template::spec(&mut own, Some(spec)));
+        fields.take_in("template_", own);
+    }
+    let new = NewBuild {
+        id,
+        sandbox: sandbox(&mut fields, wire.sandbox.clone().unwrap_or_default(), id),
+        request: BlobDigest::default(),
+        images: wire.images.iter().filter_map(|name| fields.parsed("images", name)).collect(),
+        templates: wire.templates.iter().filter_map(|name| fields.parsed("templates", name)).collect(),
+        labels,
+        input,
+    };
+    fields.done().map(|()| (namespace, Box::new(new)))
+}
+
+fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) -> CreateSandbox {
+    use std::mem::take;
+    let allowed = v1::CreateSandboxRequest {
+        name: "build".to_owned(),
+        image: NO_IMAGE.to_owned(),
+        wait_for_capacity: true,
+        resources: wire.resources.take(),
+        pool_ref: take(&mut wire.pool_ref),
+        agent_selector: take(&mut wire.agent_selector),
+        network: take(&mut wire.network),
+        egress: wire.egress.take(),
+        runtime_class: take(&mut wire.runtime_class),
+        capacity_timeout: wire.capacity_timeout.take(),
+        options: wire.options.take(),
+        ..v1::CreateSandboxRequest::default()
+    };
+    wire.wait_for_capacity = false;
+    let rule = "may set only resources, pool_ref, agent_selector, network, egress, runtime_class, capacity_timeout and options";
+    fields.require(wire.encoded_len() == 0, "sandbox", rule);
+    let mut own = Fields::default();
+    let create = create::what(&mut own, allowed, RequestId::Uuid(id));
+    own.require(create.wait <= Some(HOUR), "capacity_timeout", "must be at most 1 hour");
+    fields.take_in("sandbox.", own);
+    create
+}
+
+pub(crate) fn failure(wire: v1::BuildFailure) -> BuildFailure {
+    let mut failure = BuildFailure::new(wire.message);
+    (failure.line, failure.exit_code) = (wire.line, wire.exit_code);
+    failure
+}
+
+pub(crate) fn build(state: &State, namespace: &Label, build: &Build) -> v1::Build {
+    let sandbox = state.sandbox(&build.sandbox).map(|sandbox| &sandbox.status);
+    let waiting = sandbox.filter(|status| status.phase == Phase::Pending && build.input().is_some());
+    let image = build.result().map(|result| result.image.as_ref());
+    let agent = build
+        .result()
+        .map_or(sandbox.and_then(|status| status.agent.as_ref()), |result| result.agent.as_ref());
+    let status = match image {
+        Some(Ok(_)) => v1::BuildStatus::Succeeded,
+        Some(Err(_)) => v1::BuildStatus::Failed,
+        None if waiting.is_some() => v1::BuildStatus::Waiting,
+        None => v1::BuildStatus::Running,
+    };
+    v1::Build {
+        namespace: namespace.to_string(),
+        build_id: build.id.to_string(),
+        status: status.into(),
+        images: build.images.iter().map(ToString::to_string).collect(),
+        templates: build.templates.iter().map(ToString::to_string).collect(),
+        labels: (&build.labels).into(),
+        digest: image.and_then(Result::ok).map(ToString::to_string).unwrap_or_default(),
+        failure: image.and_then(Result::err).map(|failure| v1::BuildFailure {
+            message: failure.message.clone(),
+            line: failure.line,
+            exit_code: failure.exit_code,
+        }),
+        reason: waiting.map(|status| status.reason.clone()).unwrap_or_default(),
+        sandbox_id: build.sandbox.to_string(),
+        agent_id: agent.map(ToString::to_string).unwrap_or_default(),
+        create_time: build.created.0,
+        finish_time: if let BuildProgress::Finished(time, _) = build.progress { time.0 } else { 0 },
+        request: build.request.to_string(),
+    }
+}
+
+/// A decoded `ListBuildsRequest`. A position is a create time, which is unique.
+pub(crate) struct BuildQuery(Paging<i64>, Labels);
+
+impl BuildQuery {
+    pub(crate) fn decode(wire: &v1::ListBuildsRequest) -> Result<Self, Rejection> {
+        let mut fields = Fields::default();
+        let size = PAGE_SIZES.choose(&mut fields, wire.page_size);
+        let paging =
+            Paging::decode(&mut fields, &wire.namespace, size, &wire.page_token, |token| token.parse().ok());
+        fields.done().map(|()| Self(paging, wire.labels.clone().into()))
+    }
+
+    /// The page, and the token of the next one.
+    pub(crate) fn page(&self, state: &State) -> (Vec<v1::Build>, String) {
+        let Self(paging, labels) = self;
+        let namespaces = state.catalog_namespaces().filter(|namespace| paging.includes(namespace));
+        let all =
+            namespaces.flat_map(|namespace| state.builds(namespace).map(move |build| (namespace, build)));
+        let mut found: Vec<_> = all
+            .filter(|(_, build)| {
+                paging.after.is_none_or(|after| build.created.0 < after) && build.labels.includes(labels)
+            })
+            .collect();
+        found.sort_unstable_by_key(|(_, build)| Reverse(build.created));
+        paging.cut(found.into_iter().map(|(namespace, found)| build(state, namespace, found)), |last| {
+            last.create_time.to_string()
+        })
+    }
+}

@@ -1,0 +1,180 @@
+//! Blobs and cluster images: decoding their requests, encoding them, and pages of them.
+
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{
+    Actor, BlobDigest, CallerId, CatalogAction, FoundImage, ImageContent, ImageName, Label, MAX_BLOBS,
+    Rejection, Request, State,
+};
+use smol_str::SmolStr;
+
+use super::job::nanos_or;
+use super::paging::{PageSizes, Paging};
+use super::{Fields, Retention};
+use crate::wire::catalog_request;
+
+const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 500 };
+const MAX_ALIAS_BYTES: usize = 200;
+/// What a prune spares by default, in nanoseconds.
+const PRUNE_MARGIN: i64 = 600_000_000_000;
+
+/// A decoded `UploadBlobStart`.
+pub(crate) struct NewBlob {
+    pub namespace: Label,
+    pub digest: Option<BlobDigest>,
+    pub size: Option<u64>,
+    pub alias: Option<SmolStr>,
+}
+
+pub(crate) fn new_blob(wire: &v1::UploadBlobStart) -> Result<NewBlob, Rejection> {
+    let mut fields = Fields::default();
+    let is_alias = wire.alias.len() <= MAX_ALIAS_BYTES && wire.alias.parse::<BlobDigest>().is_err();
+    fields.require(
+        is_alias,
+        "start.alias",
+        format!("must have at most {MAX_ALIAS_BYTES} bytes, and not be a digest"),
+    );
+    let new = NewBlob {
+        namespace: fields.label_or_default("start.namespace", &wire.namespace),
+        digest: fields.optional("start.digest", &wire.digest),
+        size: wire.size_bytes,
+        alias: (!wire.alias.is_empty()).then(|| wire.alias.as_str().into()),
+    };
+    fields.done().map(|()| new)
+}
+
+pub(crate) fn blob_name(wire: &v1::DownloadBlobRequest) -> Result<(Label, BlobDigest), Rejection> {
+    let mut fields = Fields::default();
+    let name = (
+        fields.label_or_default("namespace", &wire.namespace),
+        fields.parsed("digest", &wire.digest).unwrap_or_default(),
+    );
+    fields.done().map(|()| name)
+}
+
+pub(crate) fn kept_blobs(wire: &v1::KeepBlobsRequest) -> Result<(Label, Vec<SmolStr>), Rejection> {
+    let mut fields = Fields::default();
+    let namespace = fields.label_or_default("namespace", &wire.namespace);
+    let fits = wire.names.len() <= MAX_BLOBS && wire.names.iter().all(|name| name.len() <= MAX_ALIAS_BYTES);
+    fields.require(
+        fits,
+        "names",
+        format!("must have at most {MAX_BLOBS} names of at most {MAX_ALIAS_BYTES} bytes"),
+    );
+    fields.done().map(|()| (namespace, wire.names.iter().map(SmolStr::new).collect()))
+}
+
+/// The namespace of a prune, and its age limit in nanoseconds.
+pub(crate) fn prune(wire: &v1::PruneImagesRequest) -> Result<(Label, i64), Rejection> {
+    let mut fields = Fields::default();
+    let (namespace, age) =
+        (fields.label_or_default("namespace", &wire.namespace), nanos_or(wire.older_than, PRUNE_MARGIN));
+    fields.require(age >= 0, "older_than", "must not be negative");
+    fields.done().map(|()| (namespace, age))
+}
+
+/// Checks a reference that may have a digest, and returns its namespace.
+pub(crate) fn lookup(wire: &v1::ImageRef) -> Result<Label, Rejection> {
+    let mut fields = Fields::default();
+    let namespace = fields.label_or_default("ref.namespace", &wire.namespace);
+    match wire.name.split_once('@') {
+        Some((_, digest)) => _ = fields.parsed::<BlobDigest>("ref.name", digest),
+        None => _ = fields.parsed::<ImageName>("ref.name", &wire.name),
+    }
+    fields.done().map(|()| namespace)
+}
+
+/// What the requests that change an image's name have in common.
+pub(crate) struct NameChange {
+    id: CallerId,
+    pub namespace: Label,
+    pub name: ImageName,
+}
+
+impl NameChange {
+    pub(crate) fn decode(
+        request_id: &str,
+        wire: Option<&v1::ImageRef>,
+        retention: &Retention,
+    ) -> Result<Self, Rejection> {
+        let mut fields = Fields::default();
+        let (namespace, name) = wire.map_or(("", ""), |wire| (&wire.namespace, &wire.name));
+        let change = Self {
+            id: retention.caller_id(&mut fields, request_id),
+            namespace: fields.label_or_default("ref.namespace", namespace),
+            name: fields.parsed("ref.name", name).unwrap_or_default(),
+        };
+        fields.done().map(|()| change)
+    }
+
+    pub(crate) fn request(self, actor: Actor, action: impl FnOnce(ImageName) -> CatalogAction) -> Request {
+        Request { id: Some(self.id), ..catalog_request(actor, self.namespace, action(self.name)) }
+    }
+}
+
+/// Encodes an image without a name.
+pub(crate) fn content(state: &State, namespace: &Label, content: &ImageContent) -> v1::Image {
+    v1::Image {
+        namespace: namespace.to_string(),
+        name: String::new(),
+        digest: content.digest.to_string(),
+        media_type: content.media_type.to_string(),
+        size_bytes: content
+            .blobs
+            .iter()
+            .filter_map(|digest| state.blob(namespace, *digest))
+            .map(|blob| blob.size_bytes)
+            .sum(),
+        create_time: 0,
+        shared: false,
+    }
+}
+
+pub(crate) fn image(state: &State, found: FoundImage<'_>) -> v1::Image {
+    let name = found.name.map(ToString::to_string).unwrap_or_default();
+    v1::Image {
+        name,
+        create_time: found.time.0,
+        shared: found.is_shared,
+        ..content(state, found.namespace, found.content)
+    }
+}
+
+/// A decoded `ListImagesRequest`.
+pub(crate) struct ImageQuery {
+    /// The position of a shared image has no namespace.
+    paging: Paging<(Option<Label>, ImageName)>,
+    repository: Option<ImageName>,
+}
+
+impl ImageQuery {
+    pub(crate) fn decode(wire: &v1::ListImagesRequest) -> Result<Self, Rejection> {
+        let mut fields = Fields::default();
+        let size = PAGE_SIZES.choose(&mut fields, wire.page_size);
+        let paging = Paging::decode(&mut fields, &wire.namespace, size, &wire.page_token, |token| {
+            let (namespace, name) = token.split_once('/')?;
+            Some((namespace.parse().ok(), name.parse().ok()?))
+        });
+        let repository = fields.optional("repository", &wire.repository);
+        fields.done().map(|()| Self { paging, repository })
+    }
+
+    /// The page, and the token of the next one.
+    pub(crate) fn page(&self, state: &State) -> (Vec<v1::Image>, String) {
+        let (first, after) = self.paging.after.clone().unwrap_or_default();
+        let shared = state.shared_images().filter(|image| first.is_none() && image.name > Some(&after));
+        let namespaces = state.catalog_namespaces().filter(|namespace| self.paging.includes(namespace));
+        let own = namespaces.filter(|namespace| Some(*namespace) >= first.as_ref()).flat_map(|namespace| {
+            state.images_after(
+                namespace,
+                if Some(namespace) == first.as_ref() { after.clone() } else { ImageName::default() },
+            )
+        });
+        let wanted = self.repository.as_ref().map(ImageName::repository);
+        let found = shared
+            .chain(own)
+            .filter(|image| wanted.is_none() || image.name.map(ImageName::repository) == wanted);
+        self.paging.cut(found.map(|found| image(state, found)), |last| {
+            format!("{}/{}", if last.shared { "" } else { &last.namespace }, last.name)
+        })
+    }
+}

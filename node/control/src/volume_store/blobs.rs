@@ -1,0 +1,105 @@
+//! The leader's work on blobs: removing unused records, and copying a restored cluster's blobs under its own id.
+
+use sandkeeper_statemachine::{Actor, BlobAction, CatalogAction, Label, State, Term};
+use sandkeeper_store::Store;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use tracing::{error, info, warn};
+
+use super::collect::collectable;
+use super::{Failure, READ_DEADLINE, RECHECK, StoreTasks};
+use crate::replica::WaitError;
+use crate::wire::{blob_ref, catalog_request};
+
+/// The most collections in each namespace before a pause. Each removes up to a thousand items.
+const ROUNDS: usize = 16;
+
+impl StoreTasks {
+    /// Runs until it is dropped. The store's collector then deletes the objects of the removed blobs.
+    pub(super) async fn collect_catalogs(&self, term: Term) {
+        loop {
+            sleep(self.config.volume_gc_interval.min(RECHECK)).await;
+            if let Err(error) = self.remove_unused(term).await {
+                warn!(%error, "cannot remove unused images and blobs; the next run tries again");
+            }
+        }
+    }
+
+    async fn remove_unused(&self, term: Term) -> Result<(), Failure> {
+        for _ in 0..ROUNDS {
+            let state = self.raft.replica().state();
+            if state.catalog_namespaces().next().is_none() || state.unconfirmed_restore().is_some() {
+                break;
+            }
+            let now = self.clocks.of(term, state.last_time()).now();
+            let found: Vec<_> =
+                spawn_blocking(move || state.namespaces_with_garbage(now).cloned().collect()).await?;
+            if found.is_empty() {
+                break;
+            }
+            for namespace in found {
+                self.change_catalog(term, namespace, CatalogAction::Collect { older_than: None }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until a restore is confirmed, and returns once every blob that can be read is under this cluster's id.
+    pub(super) async fn adopt_blobs(&self, term: Term) {
+        let replica = self.raft.replica();
+        while replica.look(|view| view.state.cluster().is_some_and(|cluster| cluster.restored.is_some())) {
+            let confirmed =
+                replica.wait_for(Instant::now() + RECHECK, |view| view.state.unconfirmed_restore().is_none());
+            let state = match confirmed.await {
+                Ok(view) => view.state.clone(),
+                Err(WaitError::Timeout { .. }) => continue,
+                Err(WaitError::Stopped) => return,
+            };
+            let Err(error) = self.copy_blobs(term, state).await else { return };
+            error!(%error, "cannot copy the blobs of the old cluster; retrying");
+            sleep(self.config.volume_gc_interval.min(RECHECK)).await;
+        }
+    }
+
+    async fn copy_blobs(&self, term: Term, state: State) -> Result<(), Failure> {
+        let Some((cluster, url)) = collectable(&state) else { return Ok(()) };
+        let foreign: Vec<_> = state
+            .blobs()
+            .filter(|(_, blob)| blob.cluster != cluster)
+            .map(|(namespace, blob)| (namespace.clone(), blob))
+            .collect();
+        drop(state);
+        if foreign.is_empty() {
+            return Ok(());
+        }
+        let store = Store::open_existing(&url.parse()?).await?;
+        info!(count = foreign.len(), "copying the blobs of the old cluster");
+        for (namespace, blob) in foreign {
+            let action = match store.adopt_blob(blob_ref(blob), blob.size_bytes, cluster).await {
+                Ok(()) => BlobAction::Adopt(blob.digest, blob.object),
+                Err(error) if error.is_damage() => {
+                    error!(%namespace, digest = %blob.digest, %error, "a blob is damaged");
+                    BlobAction::ReportDamage(blob.digest, blob.object)
+                }
+                Err(error) => return Err(error.into()),
+            };
+            if self.raft.replica().look(|view| view.state.volume_store() != Some(&url)) {
+                return Err("the volume store was replaced during the copy".into());
+            }
+            self.change_catalog(term, namespace, CatalogAction::Blob(action)).await?;
+        }
+        info!("copied the blobs of the old cluster");
+        Ok(())
+    }
+
+    async fn change_catalog(
+        &self,
+        term: Term,
+        namespace: Label,
+        action: CatalogAction,
+    ) -> Result<(), Failure> {
+        let request = catalog_request(Actor::Leader, namespace, action);
+        let decided = self.commands.submit_in_term(term, request, Instant::now() + READ_DEADLINE).await;
+        decided.map(drop).map_err(|error| error.to_string().into())
+    }
+}
