@@ -33,13 +33,18 @@ impl Cluster {
 
     /// Runs a [command](Cluster::command) with all rights.
     pub async fn try_cli(&self, line: &str) -> Ended {
+        Box::pin(run_command(self.admin_command(line))).await
+    }
+
+    /// A [command](Cluster::command) with all rights.
+    pub fn admin_command(&self, line: &str) -> Command {
         let mut command = self.command(line);
         if self.admin.is_some() {
             command.env("SANDKEEPER_CA_FILE", self.ca_file());
             command.env("SANDKEEPER_CERT_FILE", self.tls_dir_of_admin().join("tls.crt"));
             command.env("SANDKEEPER_KEY_FILE", self.tls_dir_of_admin().join("tls.key"));
         }
-        Box::pin(run_command(command)).await
+        command
     }
 
     /// Like [`Cluster::try_cli`], but asserts that the command succeeds, and returns its standard output.

@@ -13,6 +13,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::boottime::BootTime;
+use crate::cluster_client::ClusterClient;
 use crate::config::AgentConfig;
 use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
@@ -71,6 +72,12 @@ pub(crate) async fn drive<R: Runtime>(
         used: state.table.used(),
         leased: state.table.is_leased(),
     });
+    if let Some(images) = runtime.images() {
+        images.connect(ClusterClient::new(
+            control_nodes.directory.subscribe(),
+            control_nodes.connections.dialer(),
+        ));
+    }
     let (sender, mailbox) = mpsc::channel(mailbox::CAPACITY);
     let sessions = Arc::new(Sessions::new(
         &config,
@@ -105,6 +112,7 @@ pub(crate) async fn drive<R: Runtime>(
         tasks.spawn(lease.keep(token.clone()));
     }
     if let Some(images) = runtime.images() {
+        tasks.spawn(images.clone().keep_prefetching(token.clone()));
         tasks.spawn(images.keep_list(token.clone()));
     }
     let mut agent = Loop { executor, runtime: Arc::clone(&runtime), mailbox, exited };
@@ -285,6 +293,12 @@ impl<R: Runtime> Loop<R> {
             }
             Some(Body::Ping(ping)) => {
                 self.executor.pong(session, &ping);
+                Ok(())
+            }
+            Some(Body::Prefetch(prefetch)) => {
+                if let Some(images) = self.runtime.images() {
+                    images.prefetch(prefetch.images);
+                }
                 Ok(())
             }
             Some(Body::OpenTunnel(request)) => {

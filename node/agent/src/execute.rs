@@ -80,6 +80,7 @@ pub(crate) struct Executor<R> {
     deliveries: HashMap<String, TaskTracker>,
     tracked: HashMap<String, Tracked>,
     jobs: HashMap<String, Job>,
+    build_logs: HashMap<String, sandkeeper_builder::Log>,
     marks: Marks,
     meter: Meter,
     volumes: Option<VolumeSync>,
@@ -125,6 +126,7 @@ impl<R: Runtime> Executor<R> {
             deliveries: HashMap::new(),
             tracked: HashMap::new(),
             jobs: HashMap::new(),
+            build_logs: HashMap::new(),
             marks: parts.marks,
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
@@ -192,6 +194,7 @@ impl<R: Runtime> Executor<R> {
                 self.tracked.remove(&sandbox_id);
                 self.repeated_probes.remove(&sandbox_id);
                 self.jobs.remove(&sandbox_id);
+                self.build_logs.remove(&sandbox_id);
             }
             Action::Create(order) => {
                 // The previous generation's log has ended.

@@ -22,6 +22,9 @@ pub struct Overlay {
     pub volatile: bool,
     /// It is mounted in a user namespace, which cannot set `trusted.*` attributes.
     pub rootless: bool,
+    /// A renamed directory is copied, so that the writable layer can be exported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_redirects: bool,
 }
 
 impl Overlay {
@@ -34,12 +37,13 @@ impl Overlay {
         let numbers: Vec<String> = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
         // An index or metadata-only copies would tie the writable layer to this host's copy of the image.
         let options = format!(
-            "lowerdir={},upperdir={},workdir={},index=off,metacopy=off{}{}",
+            "lowerdir={},upperdir={},workdir={},index=off,metacopy=off{}{}{}",
             numbers.join(":"),
             upper.as_raw_fd(),
             work.as_raw_fd(),
             if self.volatile { ",volatile" } else { "" },
             if self.rootless { ",userxattr" } else { "" },
+            if self.no_redirects { ",redirect_dir=nofollow" } else { "" },
         );
         std::env::set_current_dir("/proc/self/fd")?;
         let mounted = mount(Some("overlay"), target, Some("overlay"), MsFlags::MS_NODEV, Some(&*options));

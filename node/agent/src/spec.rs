@@ -36,6 +36,12 @@ pub struct SandboxSpec {
     pub create_timestamp: i64,
     /// The image; the runtime `process` only records it.
     pub image: String,
+    /// The store's name of the cluster image that `image` stands for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster_image: Option<String>,
+    /// It has no files, and runs only the steps of a build.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub build: bool,
     /// The program and its first arguments.
     pub command: Vec<String>,
     /// More arguments.
@@ -155,6 +161,18 @@ impl SandboxSpec {
     /// The capacity that it needs.
     pub fn needs(&self) -> Capacity {
         Capacity { slots: 1, cpu_millis: self.cpu_millis, memory_bytes: self.memory_bytes }
+    }
+
+    /// The name of its image in the store.
+    pub fn stored_image(&self) -> &str {
+        self.cluster_image.as_deref().unwrap_or(&self.image)
+    }
+
+    /// Puts the user's name of a cluster image into a message that has the store's.
+    pub fn for_user(&self, message: &str) -> String {
+        self.cluster_image
+            .as_ref()
+            .map_or_else(|| message.to_owned(), |stored| message.replace(stored, &self.image))
     }
 
     /// The caller's variables, including the secret ones.

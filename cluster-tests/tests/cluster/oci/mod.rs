@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 
 /// The processes whose command line or environment contains `text`, each with its name and directory.
-fn processes_with(text: &str) -> Vec<(String, PathBuf)> {
+pub fn processes_with(text: &str) -> Vec<(String, PathBuf)> {
     let read = |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
     let all = fs::read_dir("/proc").unwrap().map(|entry| entry.unwrap().path());
     all.filter(|process| ["cmdline", "environ"].iter().any(|file| read(process.join(file)).contains(text)))

@@ -11,6 +11,8 @@ use test_containerd::{Archive, Containerd, Registry, kill_and_thaw};
 use test_networks::alone;
 
 use super::processes_with;
+use crate::builds::harness::{BASE, build, import};
+use crate::builds::isolation::steps_run_in_the_sandbox;
 use crate::conformance::network::{ALLOWED, World, page};
 
 const NOBODY: u32 = 65_534;
@@ -177,6 +179,40 @@ fn dev_isolates_images_with_egress_and_across_a_restart() {
         assert_eq!(dev.cluster.cli(&format!("exec probe -- wget -qO- {ALLOWED}")).await, "world");
         dev.cluster.client().forward_port(by_name("web"), 80).await.unwrap();
         agent.terminate();
+        dev.end().await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, newuidmap, pasta, nft, iproute2 and docker-registry"]
+fn dev_builds_images() {
+    alone(async || {
+        let mut dev = Dev::prepare("nobody:200000:65536").await;
+        dev.start(&["--nodes=1", "--agents=1", "--network-nat", "--network-dns", ALLOWED]).await;
+        import(&dev.cluster, "default", &Archive::busybox().named(BASE)).await;
+        steps_run_in_the_sandbox(&dev.cluster, "").await;
+        dev.end().await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, iproute2 and docker-registry"]
+fn a_failed_build_names_what_the_host_lacks() {
+    alone(async || {
+        let mut dev = Dev::prepare("").await;
+        // This is a node in the test's own tmpfs.
+        fs::remove_file("/dev/net/tun").unwrap();
+        dev.start(&["--nodes=1", "--agents=1"]).await;
+        let cluster = &dev.cluster;
+        import(cluster, "default", &Archive::busybox().named(BASE)).await;
+        let built = build(cluster, "-t app", "RUN echo built >/note").await;
+        assert_eq!(built.code, Some(0), "{built:#?}");
+        assert_eq!(cluster.cli("run --image app -- cat /note").await, "built\n");
+        for steps in ["RUN chown app /tmp", "USER app\nRUN true"] {
+            build(cluster, "-t app", steps).await.failed_saying(&["/etc/subuid"]);
+        }
+        let offline = build(cluster, "-t app", &format!("RUN nc -w 1 {ALLOWED} 80 -e true")).await;
+        offline.failed_saying(&["--network-nat", "pasta"]);
         dev.end().await;
     });
 }

@@ -28,7 +28,7 @@ async fn report_progress<R: Runtime>(
         let waits_for = runtime.waits_for(sandbox_id);
         if waits_for != reported {
             reported.clone_from(&waits_for);
-            let waits_for = waits_for.unwrap_or_default();
+            let waits_for = order.spec.for_user(&waits_for.unwrap_or_default());
             let waits = Input::Waits { sandbox_id: sandbox_id.clone(), generation, waits_for };
             // This is only informational, so it may be dropped.
             let _ = mailbox.try_send(Message::Runtime(waits));
@@ -54,7 +54,11 @@ impl<R: Runtime> Executor<R> {
             if created.is_err() {
                 span.fail("start_failed");
             }
-            let failure = |reason, elsewhere| StartFailure { reason, elsewhere, memory_lost: false };
+            let failure = |reason: String, elsewhere| StartFailure {
+                reason: order.spec.for_user(&reason),
+                elsewhere,
+                memory_lost: false,
+            };
             let result = match created {
                 Ok(()) => Ok(()),
                 Err(CreateError::Start(reason)) => Err(failure(reason, false)),

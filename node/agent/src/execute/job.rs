@@ -1,7 +1,8 @@
-//! Starts the job of a sandbox when the first tunnel asks for it.
+//! Starts the job or build of a sandbox when the first tunnel asks for it.
 
 use std::sync::Arc;
 
+use sandkeeper_builder::Log;
 use sandkeeper_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
@@ -9,9 +10,10 @@ use tokio_util::sync::DropGuard;
 use super::Executor;
 use crate::job::{self, PendingResult};
 use crate::runtime::Runtime;
+use crate::spec::SandboxSpec;
 use crate::table::Phase;
 
-/// The job of a sandbox. It is kept until the sandbox is removed.
+/// The job or build of a sandbox. It is kept until the sandbox is removed.
 #[derive(Debug)]
 pub(super) struct Job {
     result: PendingResult,
@@ -21,6 +23,31 @@ pub(super) struct Job {
 impl<R: Runtime> Executor<R> {
     /// The result of a sandbox's job, which is started if necessary. `None`: the sandbox cannot start it now.
     pub(super) fn job(&mut self, sandbox_id: &str, task: v1::JobTask) -> Option<PendingResult> {
+        self.once(sandbox_id, |runtime, spec, publish| async move {
+            job::run(&*runtime, &spec, &task, publish).await
+        })
+    }
+
+    /// Like [`Self::job`], for a build.
+    pub(super) fn build(&mut self, sandbox_id: &str, task: v1::BuildTask) -> Option<PendingResult> {
+        let log = self.build_log(sandbox_id)?;
+        self.once(sandbox_id, |runtime, spec, publish| async move {
+            let build = Some(Box::new(job::build::run(&*runtime, spec, task, log).await));
+            publish.send_replace(Some(v1::TaskResult { build, ..v1::TaskResult::default() }));
+        })
+    }
+
+    /// The log of a sandbox's build, which need not have started. `None`: the sandbox is unknown.
+    pub(super) fn build_log(&mut self, sandbox_id: &str) -> Option<Log> {
+        self.state.table.get(sandbox_id)?;
+        Some(self.build_logs.entry(sandbox_id.to_owned()).or_default().clone())
+    }
+
+    fn once<F: Future<Output = ()> + Send + 'static>(
+        &mut self,
+        sandbox_id: &str,
+        run: impl FnOnce(Arc<R>, Arc<SandboxSpec>, watch::Sender<Option<v1::TaskResult>>) -> F,
+    ) -> Option<PendingResult> {
         if let Some(job) = self.jobs.get(sandbox_id) {
             return Some(job.result.clone());
         }
@@ -37,8 +64,9 @@ impl<R: Runtime> Executor<R> {
             sandbox_id.to_owned(),
             Job { result: result.clone(), _cancel: stop.clone().drop_guard() },
         );
+        let work = run(runtime, spec, publish);
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(job::run(&*runtime, &spec, &task, publish)).await;
+            stop.run_until_cancelled(work).await;
             drop(in_use);
         });
         Some(result)

@@ -1,4 +1,4 @@
-//! Opens tunnels for logs, commands and jobs.
+//! Opens tunnels for logs, commands, jobs and builds.
 
 use std::sync::Arc;
 
@@ -21,6 +21,7 @@ impl<R: Runtime> Executor<R> {
 
     /// Opens the tunnel that a control node asked for.
     pub(crate) fn open_tunnel(&mut self, session: u64, request: v1::OpenTunnel) {
+        use v1::exec_task::Task;
         use v1::open_tunnel::Kind;
         let Some(link) = self.links.get(&session) else { return };
         let (server, connections) = (link.server, link.tunnels.clone());
@@ -28,15 +29,21 @@ impl<R: Runtime> Executor<R> {
         let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
         // The leader bounds its tunnels for jobs. They last long, and must not crowd out those of users.
         let is_job =
-            matches!(&kind, Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(_)) })));
+            matches!(&kind, Some(Kind::Exec(v1::ExecTask { task: Some(Task::Job(_) | Task::Build(_)) })));
         let namespace = self.state.table.get(&sandbox_id).map_or("", |sandbox| &sandbox.order.spec.namespace);
         let claim = if for_operator { Claim::operator(Some(namespace)) } else { Claim::namespace(namespace) };
         let permit = (!is_job).then(|| self.tunnels.take(&claim)).transpose();
         let buffer = tunnel::input::InputBuffer::new(self.tunnel_input.clone(), claim);
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
-            Some(Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Job(task)) })) => {
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::Job(task)) })) => {
                 self.job(&sandbox_id, task).map_or(Purpose::NotRunning, Purpose::Job)
+            }
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::Build(task)) })) => {
+                self.build(&sandbox_id, *task).map_or(Purpose::NotRunning, Purpose::Job)
+            }
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::BuildLog(task)) })) => {
+                self.build_log(&sandbox_id).map_or(Purpose::NotRunning, |log| Purpose::BuildLog(log, task))
             }
             Some(Kind::Exec(task)) => Purpose::of_task(
                 Arc::clone(&self.runtime),

@@ -21,6 +21,14 @@ const SPACE_PER_BYTE: u64 = 4;
 /// The most images whose last use is recorded. The others are ranked by pull time.
 const REMEMBERED: usize = 4096;
 
+/// Whether a pull may evict other images.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Urgency {
+    Needed,
+    /// It uses only space that is not kept free.
+    Prefetch,
+}
+
 /// Reservations and image use on the store's disk.
 #[derive(Debug, Default)]
 pub(super) struct DiskSpace {
@@ -92,6 +100,7 @@ impl Inner {
         &self,
         name: &ImageName,
         fetched: u64,
+        urgency: Urgency,
     ) -> Result<Reservation, ImageError> {
         let _alone = self.disk_space.looking.lock().await;
         let needed = fetched.saturating_mul(SPACE_PER_BYTE);
@@ -103,6 +112,12 @@ impl Inner {
             let wished = taken.saturating_add(kept_free(total)).saturating_sub(free);
             if wished == 0 || (only_needed && lacking == 0) {
                 break;
+            }
+            let (needed_mib, free_mib) = (needed.div_ceil(MIB), free / MIB);
+            let no_room =
+                ImageError::NoRoom { name: name.to_string(), needed_mib, free_mib, path: path.clone() };
+            if urgency == Urgency::Prefetch {
+                return Err(no_room);
             }
             // Root images go first, because they can be rebuilt without a download.
             if let Some(cache) = self.root_images.get().cloned() {
@@ -126,8 +141,7 @@ impl Inner {
                 if lacking == 0 {
                     break;
                 }
-                let (needed_mib, free_mib) = (needed.div_ceil(MIB), free / MIB);
-                return Err(ImageError::NoRoom { name: name.to_string(), needed_mib, free_mib, path });
+                return Err(no_room);
             };
             match self.store.forget(&goes).await {
                 Ok(_) => {

@@ -125,7 +125,7 @@ pub(super) fn digest(bytes: &[u8]) -> String {
 }
 
 /// The digest of everything that `hash` was given.
-pub(super) fn digest_of(hash: Sha256) -> String {
+pub(crate) fn digest_of(hash: Sha256) -> String {
     format_digest("sha256", &hash.finalize())
 }
 

@@ -6,8 +6,10 @@
 //! Architecture invariants:
 //! - The store holds all state. It is queried each time, so other programs may add and remove images.
 //! - Content is always protected from garbage collection: by a lease until it has a name, and then by the name.
+//! - An image never uses the content of another namespace's images ([`scope`]).
 
 mod archive;
+mod builds;
 mod disk_space;
 mod error;
 mod free_space;
@@ -20,13 +22,17 @@ mod manifest;
 mod name;
 mod pin;
 mod platform;
+mod prefetch;
 mod progress;
 mod pull;
 mod registry;
 mod resolve;
 mod root;
+mod saved;
+mod scope;
 mod single_flight;
 mod slots;
+mod source;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -42,27 +48,33 @@ use containerd_api::types::Descriptor;
 use jiff::SignedDuration;
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
+use sandkeeper_proto::v1;
 use sandkeeper_volumes::Reserve;
 use tokio::sync::watch;
 use tracing::Instrument;
 
-use self::disk_space::{DiskSpace, Reservation};
-use self::pull::Pull;
+use self::disk_space::{DiskSpace, Reservation, Urgency};
+use self::pull::{Pull, Request};
 use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
 use self::slots::Slots;
+use self::source::Source;
 use self::store::{Lease, PULLED, Store, UnpackError, containerd, local};
+use crate::cluster_client::ClusterClient;
 use crate::metrics::{Outcome, Timer};
 use crate::userns::IdMap;
 
+pub(crate) use builds::{Base, BuildStore};
 pub use error::{ContainerdFault, ImageError};
 pub use heartbeat_list::ImageList;
 pub use listed::ListedImage;
+pub(crate) use manifest::digest_of;
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
-pub use registry::{InvalidMirror, Mirror, RegistryConfig};
+pub use registry::{InvalidMirror, Mirror, RegistryConfig, docker_login};
 pub(crate) use root::RootImages;
+pub use saved::{SavedBlob, SavedImages};
 pub(crate) use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};
 pub(crate) use store::local::Layers;
 
@@ -124,6 +136,14 @@ pub struct Image {
     pub config: ImageConfiguration,
 }
 
+impl Image {
+    /// The image without files or settings.
+    pub(crate) fn scratch() -> Self {
+        let name = ImageName::parse("scratch").expect("the name is valid");
+        Self { name, digest: String::new(), chain_id: String::new(), config: ImageConfiguration::default() }
+    }
+}
+
 /// The images of one store. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct Images(Arc<Inner>);
@@ -137,11 +157,14 @@ struct Inner {
     disk_space: DiskSpace,
     reserve: Reserve,
     unpacking: Slots,
-    /// Resolved images by digest. A digest's content never changes, so entries stay valid.
+    /// Resolved images by scope and digest. A digest's content never changes, so entries stay valid.
     known: Mutex<HashMap<String, Arc<Resolved>>>,
     list: watch::Sender<Arc<ImageList>>,
     /// Set if the agent runs virtual machines.
     root_images: OnceLock<root::cache::Cache>,
+    /// Set while the agent runs.
+    cluster: OnceLock<ClusterClient>,
+    prefetch: watch::Sender<Vec<v1::ClusterImage>>,
 }
 
 impl Images {
@@ -152,7 +175,12 @@ impl Images {
 
     /// Like [`Self::new`], for containers whose ids are mapped by `ids`. Images leave `reserve` free.
     pub(crate) fn of_agent(client: Client, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
-        let store = containerd::Store { client, snapshotter: config.snapshotter.clone(), ids };
+        let store = containerd::Store {
+            client,
+            snapshotter: config.snapshotter.clone(),
+            ids,
+            scope: scope::Scope::default(),
+        };
         Self::of_store(Store::Containerd(store), config, reserve)
     }
 
@@ -169,6 +197,11 @@ impl Images {
             config,
             reserve,
         )
+    }
+
+    /// Sets the source of cluster images.
+    pub(crate) fn connect(&self, cluster: ClusterClient) {
+        self.0.cluster.get_or_init(|| cluster);
     }
 
     /// Locks the unpacked layers of an image. `None`: containerd has them.
@@ -196,6 +229,8 @@ impl Images {
             known: Mutex::default(),
             list: watch::Sender::default(),
             root_images: OnceLock::new(),
+            cluster: OnceLock::new(),
+            prefetch: watch::Sender::default(),
         }))
     }
 
@@ -222,20 +257,43 @@ impl Images {
         reference: &str,
     ) -> Result<Arc<Image>, Arc<ImageError>> {
         let name = ImageName::parse(reference)?;
-        let image = if let Some(image) = self.0.ready(&name).await? {
-            image
-        } else {
-            let (inner, wanted, namespace) = (Arc::clone(&self.0), name.clone(), namespace.to_owned());
-            let obtain = |progress| async move {
-                let timer = Timer::pull_of_image();
-                let obtained = Box::pin(inner.obtain(&namespace, &wanted, &progress)).await;
-                timer.finish(if obtained.is_ok() { Outcome::Ok } else { Outcome::Failed });
-                obtained
-            };
-            self.0.single_flight.run(name, obtain).await?
+        let obtain = || self.obtain_once(namespace, &name, Urgency::Needed);
+        let image = match obtain().await {
+            // The shared pull may have been a prefetch, which evicts nothing.
+            Err(error) if name.owner().is_some() && matches!(*error, ImageError::NoRoom { .. }) => {
+                obtain().await?
+            }
+            obtained => obtained?,
         };
         self.0.disk_space.note_use(&image);
         Ok(image)
+    }
+
+    /// Returns the image if it is ready, or else starts or joins its pull.
+    async fn obtain_once(
+        &self,
+        namespace: &str,
+        name: &ImageName,
+        urgency: Urgency,
+    ) -> Result<Arc<Image>, Arc<ImageError>> {
+        if let Some(image) = self.0.ready(name).await? {
+            return Ok(image);
+        }
+        let (inner, wanted, namespace) = (Arc::clone(&self.0), name.clone(), namespace.to_owned());
+        let obtain = |progress| async move {
+            let timer = Timer::pull_of_image();
+            let request = Request {
+                namespace: &namespace,
+                name: &wanted,
+                progress: &progress,
+                urgency,
+                registry: None,
+            };
+            let obtained = Box::pin(inner.obtain(request)).await;
+            timer.finish(if obtained.is_ok() { Outcome::Ok } else { Outcome::Failed });
+            obtained
+        };
+        self.0.single_flight.run(name.clone(), obtain).await
     }
 
     /// The pull progress of this image, for users. `None`: it is not being pulled.
@@ -248,7 +306,14 @@ impl Images {
     /// Pulls and unpacks the image, even if it is already present.
     pub async fn pull(&self, reference: &str, progress: &Progress) -> Result<Arc<Image>, ImageError> {
         let name = ImageName::parse(reference)?;
-        Box::pin(self.0.pull(NO_NAMESPACE, &name, progress, HashMap::new())).await
+        let request = Request {
+            namespace: NO_NAMESPACE,
+            name: &name,
+            progress,
+            urgency: Urgency::Needed,
+            registry: None,
+        };
+        Box::pin(self.0.pull(request, HashMap::new())).await
     }
 }
 
@@ -261,24 +326,17 @@ impl Inner {
         Ok(ready.then(|| resolved.image(name)))
     }
 
-    async fn obtain(
-        &self,
-        namespace: &str,
-        name: &ImageName,
-        progress: &Progress,
-    ) -> Result<Arc<Image>, ImageError> {
+    async fn obtain(&self, request: Request<'_>) -> Result<Arc<Image>, ImageError> {
+        let Request { namespace, name, progress, .. } = request;
         let work = async {
             match self.resolve(name).await? {
                 Some(resolved) if self.store.has_all(&resolved).await? => {
-                    let (store, lease) = self.store.leased(KEPT_FOR).await?;
+                    let (store, lease) = self.store.of(name).leased(KEPT_FOR).await?;
                     self.unpack(&store, namespace, name, &resolved, progress).await?;
                     lease.end().await;
                     Ok(resolved.image(name))
                 }
-                _ => {
-                    self.pull(namespace, name, progress, HashMap::from([PULLED.map(str::to_owned).into()]))
-                        .await
-                }
+                _ => self.pull(request, HashMap::from([PULLED.map(str::to_owned).into()])).await,
             }
         };
         let limited = async {
@@ -298,14 +356,13 @@ impl Inner {
     /// Pulls the image, and sets these labels on its name.
     async fn pull(
         &self,
-        namespace: &str,
-        name: &ImageName,
-        progress: &Progress,
+        request: Request<'_>,
         labels: HashMap<String, String>,
     ) -> Result<Arc<Image>, ImageError> {
+        let Request { namespace, name, progress, .. } = request;
         // If this is interrupted, the lease keeps the downloaded data for the next attempt.
-        let (store, lease) = self.store.leased(lease_time(self.config.pull_deadline)).await?;
-        let pulled = self.download(&store, &lease, namespace, name, progress).await;
+        let (store, lease) = self.store.of(name).leased(lease_time(self.config.pull_deadline)).await?;
+        let pulled = self.download(&store, &lease, request).await;
         if let Err(error @ ImageError::NoRoom { .. }) = pulled {
             // Nothing was downloaded, and the lease would block the eviction of other images.
             lease.end().await;
@@ -328,28 +385,39 @@ impl Inner {
         Ok(resolved.image(name))
     }
 
-    /// Downloads the image from the first mirror that can provide it, or else from its registry.
+    /// Downloads the image from the cluster, or from the first mirror that can provide it, or else from its registry.
     async fn download(
         &self,
         store: &Store,
         lease: &Lease,
-        namespace: &str,
-        name: &ImageName,
-        progress: &Progress,
+        request: Request<'_>,
     ) -> Result<(Descriptor, Reservation), ImageError> {
-        let from = |registry: Registry| async move {
-            let pull = Pull { images: self, store, lease, name, registry: &registry, progress, namespace };
+        let Request { namespace, name, progress, urgency, registry } = request;
+        let (mirrors, origin) = (
+            Registry::mirrors(name, &self.config.registries),
+            Registry::origin(name, &self.config.registries),
+        );
+        let from = |source| async move {
+            let pull = Pull { images: self, store, lease, name, source, progress, namespace, urgency };
             pull.run().instrument(tracing::warn_span!("pull", image = %name)).await
         };
+        if let Some(owner) = name.owner() {
+            let cluster = self.cluster.get().map(|cluster| Source::Cluster(cluster, owner));
+            let source = registry.map(Source::Registry).or(cluster).ok_or_else(|| ImageError::Refused {
+                name: name.to_string(),
+                why: "only a running agent can fetch a cluster image".to_owned(),
+            })?;
+            return from(source).await;
+        }
         let mut failures = Vec::new();
-        for mirror in Registry::mirrors(name, &self.config.registries) {
-            let host = mirror.host().to_owned();
-            let mut pulled = from(mirror).await;
+        for mirror in &mirrors {
+            let host = mirror.host();
+            let mut pulled = from(Source::Registry(mirror)).await;
             let Some(why) = pulled.as_mut().err().and_then(ImageError::source_failure) else { return pulled };
             tracing::warn!(image = %name, mirror = host, why = %why, "cannot pull from a mirror; trying the next source");
             failures.push(format!(" (mirror {host} also failed: {why})"));
         }
-        let mut pulled = from(Registry::origin(name, &self.config.registries)).await;
+        let mut pulled = from(Source::Registry(&origin)).await;
         if let Some(why) = pulled.as_mut().err().and_then(ImageError::source_failure) {
             why.extend(failures);
         }

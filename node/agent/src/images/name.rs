@@ -5,6 +5,10 @@ use std::fmt;
 use oci_spec::distribution::Reference;
 
 use super::ImageError;
+use super::scope::Scope;
+
+/// The host in the store's names of cluster images, `cluster.invalid/NAMESPACE@DIGEST`. It never resolves (RFC 2606).
+const CLUSTER: &str = "cluster.invalid";
 
 /// A fully qualified name, as containerd and its tools write it: registry, repository, and tag or digest.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -18,6 +22,30 @@ impl ImageName {
     pub fn parse(text: &str) -> Result<Self, ImageError> {
         let parsed = text.trim().parse();
         parsed.map(Self).map_err(|source| ImageError::Name { name: text.to_owned(), source })
+    }
+
+    /// The store's name for an image of a namespace. Heartbeats report it, and users never give it.
+    pub(crate) fn in_cluster(namespace: &str, digest: &str) -> Result<Self, ImageError> {
+        Self::parse(&format!("{CLUSTER}/{namespace}@{digest}"))
+    }
+
+    /// Rejects a user's name that could be taken for one of [`Self::in_cluster`].
+    pub(crate) fn check_unreserved(text: &str) -> Result<(), ImageError> {
+        let host = text.trim().split_once('/').and_then(|(host, _)| host.split(':').next());
+        if host.is_some_and(|host| host.trim_end_matches('.').eq_ignore_ascii_case(CLUSTER)) {
+            let why = format!("the host {CLUSTER} is reserved; use a name from `sandkeeper image list`");
+            return Err(ImageError::Refused { name: text.to_owned(), why });
+        }
+        Ok(())
+    }
+
+    /// The namespace that owns the image. `None`: it is public.
+    pub(crate) fn owner(&self) -> Option<&str> {
+        (self.registry() == CLUSTER).then(|| self.0.repository())
+    }
+
+    pub(super) fn scope(&self) -> Scope {
+        self.owner().map(Scope::of).unwrap_or_default()
     }
 
     /// The reference for registry requests.
@@ -50,6 +78,20 @@ impl fmt::Display for ImageName {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn users_cannot_spell_the_name_of_a_cluster_image() {
+        let name = ImageName::in_cluster("team--1", &format!("sha256:{}", "0".repeat(64))).unwrap();
+        assert_eq!(name.owner(), Some("team--1"));
+        for text in [&name.to_string(), " cluster.invalid/a", "Cluster.INVALID/a:1", "cluster.invalid.:443/a"]
+        {
+            assert!(ImageName::check_unreserved(text).is_err(), "{text}");
+        }
+        for text in ["cluster.invalid", "docker.io/cluster.invalid/a", "cluster.invalid.example/a"] {
+            assert!(ImageName::check_unreserved(text).is_ok(), "{text}");
+            assert_eq!(ImageName::parse(text).unwrap().owner(), None, "{text}");
+        }
+    }
 
     #[test]
     fn equivalent_names_are_normalized() {

@@ -1,18 +1,20 @@
-//! Pulls one image from a registry into the store.
+//! Pulls one image from a registry or the cluster into the store.
 
 use std::time::Duration;
 
 use containerd_api::types::Descriptor;
 use futures::{StreamExt, TryStreamExt, stream};
 use oci_spec::image::Descriptor as Blob;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::disk_space::Reservation;
+use super::disk_space::{Reservation, Urgency};
 use super::manifest::Document;
 use super::platform::{Machine, Search};
 use super::registry::{Registry, RegistryError};
 use super::resolve;
+use super::source::Source;
 use super::store::{Committed, Expected, Lease, Opened, Store};
 use super::{ImageError, ImageName, Inner, Progress, Stage};
 
@@ -25,6 +27,17 @@ const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most concurrent downloads of one image.
 const BLOBS_AT_ONCE: usize = 4;
 
+/// What to pull, and for whom.
+#[derive(Clone, Copy)]
+pub(super) struct Request<'a> {
+    pub(super) namespace: &'a str,
+    pub(super) name: &'a ImageName,
+    pub(super) progress: &'a Progress,
+    pub(super) urgency: Urgency,
+    /// Replaces the cluster as the source of a namespace's image.
+    pub(super) registry: Option<&'a Registry>,
+}
+
 /// One pull.
 pub(super) struct Pull<'a> {
     pub(super) images: &'a Inner,
@@ -33,8 +46,8 @@ pub(super) struct Pull<'a> {
     /// Protects the downloads from garbage collection.
     pub(super) lease: &'a Lease,
     pub(super) name: &'a ImageName,
-    /// The image's registry, or a mirror.
-    pub(super) registry: &'a Registry,
+    pub(super) source: Source<'a>,
+    pub(super) urgency: Urgency,
     pub(super) progress: &'a Progress,
     /// The namespace whose download slots it uses.
     pub(super) namespace: &'a str,
@@ -71,7 +84,7 @@ impl Pull<'_> {
     /// unpacked files.
     pub(super) async fn run(&self) -> Result<(Descriptor, Reservation), ImageError> {
         self.progress.set(Stage::Resolving);
-        let (target, mut document) = self.document(None).await?;
+        let (target, mut document) = self.document(self.name.digest()).await?;
         let mut search = Search::new(Machine::this());
         let manifest = loop {
             if let Some(manifest) = search.visit(document).map_err(|why| self.unusable(why))? {
@@ -81,7 +94,7 @@ impl Pull<'_> {
             document = self.document(Some(&digest)).await?.1;
         };
         // The cache may have another variant, from an archive that lacked this one.
-        self.images.known.lock().remove(&target.digest);
+        self.images.known.lock().remove(&self.name.scope().key(&target.digest));
         self.keep_layers(&target, manifest.config()).await?;
         let blobs: Vec<_> = [manifest.config()].into_iter().chain(manifest.layers()).collect();
         // Sizes from a registry are untrusted.
@@ -91,16 +104,45 @@ impl Pull<'_> {
                 missing = missing.saturating_add(blob.size());
             }
         }
-        let mut reservation = self.images.reserve_space(self.name, missing).await?;
+        let mut reservation = self.images.reserve_space(self.name, missing, self.urgency).await?;
         let total = blobs.iter().map(|blob| blob.size()).fold(0, u64::saturating_add);
         self.progress.set(Stage::Fetching { done: 0, total });
         let mut fetches = Vec::new();
         for blob in &blobs {
             fetches.push(self.blob(expected(blob)));
         }
-        stream::iter(fetches).buffer_unordered(BLOBS_AT_ONCE).try_collect::<()>().await?;
+        let (arrived, arrivals) = watch::channel(());
+        let fetch = async move {
+            stream::iter(fetches)
+                .buffer_unordered(BLOBS_AT_ONCE)
+                .map_ok(|()| arrived.send_replace(()))
+                .try_collect::<()>()
+                .await
+        };
+        tokio::try_join!(fetch, Box::pin(self.unpack_early(&target, arrivals)))?;
         reservation.fetched(missing);
         Ok((target, reservation))
+    }
+
+    /// Unpacks the lower layers while others are being downloaded, which lasts until `arrivals` is closed.
+    async fn unpack_early(
+        &self,
+        target: &Descriptor,
+        mut arrivals: watch::Receiver<()>,
+    ) -> Result<(), ImageError> {
+        let Some(image) = self.images.read(self.name, &target.digest).await? else { return Ok(()) };
+        for count in 1..image.layers.len() {
+            let digest = &image.layers[count - 1].blob.digest;
+            while self.store.size(digest).await?.is_none() && arrivals.changed().await.is_ok() {}
+            let _slot = self.images.unpacking.take(&self.images.config.snapshotter, self.namespace).await;
+            // The caller unpacks the rest, and reports a layer that cannot be unpacked.
+            if arrivals.has_changed().is_err()
+                || self.store.unpack_layers(&image.layers[..count], &Progress::default()).await.is_err()
+            {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// Adds layers that are already unpacked to the lease. They may be shared with an image that is removed to free
@@ -121,7 +163,8 @@ impl Pull<'_> {
 
     /// Downloads and stores the index or manifest with `digest`, or else the image's own.
     async fn document(&self, digest: Option<&str>) -> Result<(Descriptor, Document), ImageError> {
-        let (bytes, digest) = self.registry.document(digest).await.map_err(|error| self.gives_up(error))?;
+        let (bytes, digest) =
+            self.source.document(digest).await.map_err(|error| final_error(self.name, error))?;
         let document = Document::parse(&bytes).map_err(|why| self.unusable(why))?;
         let target = self.store.keep(&document, &digest, &bytes).await?;
         Ok((target, document))
@@ -129,11 +172,12 @@ impl Pull<'_> {
 
     /// Downloads a blob, retrying for as long as attempts make progress.
     async fn blob(&self, expected: Expected) -> Result<(), ImageError> {
-        let mut retries = self.registry.retries();
+        let mut retries = self.source.retries();
         let mut mismatches = 0;
         let mut furthest = 0;
         // Pulls from one registry resume each other's partial blobs. A slow registry must not block the others.
-        let mut reference = format!("sandkeeper-{}-{}", self.registry.host(), expected.digest);
+        let mut reference =
+            format!("sandkeeper-{}-{}", self.source.host(), self.name.scope().key(&expected.digest));
         // Since when the other writer has been stalled, and at which offset.
         let mut standstill: Option<(Instant, i64)> = None;
         loop {
@@ -143,7 +187,7 @@ impl Pull<'_> {
                 Err(stop) => stop,
             };
             if furthest > before {
-                retries = self.registry.retries();
+                retries = self.source.retries();
             }
             let registry_error = match stop {
                 AttemptError::Busy => {
@@ -166,7 +210,7 @@ impl Pull<'_> {
                     mismatches += 1;
                     let why = format!(
                         "{} sent content that does not match digest {}: {why}",
-                        self.registry.host(),
+                        self.source.host(),
                         expected.digest
                     );
                     if mismatches == MISMATCHES {
@@ -176,7 +220,7 @@ impl Pull<'_> {
                     }
                 }
             };
-            retries.wait(registry_error).await.map_err(|error| self.gives_up(error))?;
+            retries.wait(registry_error).await.map_err(|error| final_error(self.name, error))?;
         }
     }
 
@@ -187,7 +231,7 @@ impl Pull<'_> {
         reference: &str,
         furthest: &mut u64,
     ) -> Result<(), AttemptError> {
-        let _slot = self.images.downloads.take(self.registry.host(), self.namespace).await;
+        let _slot = self.images.downloads.take(self.source.host(), self.namespace).await;
         let mut writer = match self.store.writer(reference, expected.clone()).await? {
             Opened::There => {
                 self.count(expected.size, furthest);
@@ -198,7 +242,7 @@ impl Pull<'_> {
         };
         self.count(writer.offset(), furthest);
         if writer.offset() < expected.size {
-            let mut pieces = self.registry.blob(&expected.digest, writer.offset()).await?;
+            let mut pieces = self.source.blob(&expected.digest, writer.offset()).await?;
             if !pieces.continued {
                 writer.restart();
             }
@@ -218,7 +262,7 @@ impl Pull<'_> {
             }
             if writer.offset() < expected.size {
                 writer.flush().await?;
-                let why = format!("{} closed the connection in the middle of a layer", self.registry.host());
+                let why = format!("{} closed the connection in the middle of a layer", self.source.host());
                 return Err(RegistryError::Transient(why).into());
             }
         }
@@ -239,15 +283,16 @@ impl Pull<'_> {
     fn unusable(&self, why: String) -> ImageError {
         ImageError::Unusable { name: self.name.to_string(), why }
     }
+}
 
-    fn gives_up(&self, registry_error: RegistryError) -> ImageError {
-        let name = self.name.to_string();
-        match registry_error {
-            RegistryError::Permanent(why) => ImageError::Refused { name, why },
-            RegistryError::Unauthorized(why) => ImageError::NoAccess { name, why },
-            RegistryError::Transient(why) | RegistryError::Throttled(why, _) | RegistryError::Local(why) => {
-                ImageError::Interrupted { name, why }
-            }
+/// The error of a pull that gives up.
+pub(super) fn final_error(name: &ImageName, registry_error: RegistryError) -> ImageError {
+    let name = name.to_string();
+    match registry_error {
+        RegistryError::Permanent(why) => ImageError::Refused { name, why },
+        RegistryError::Unauthorized(why) => ImageError::NoAccess { name, why },
+        RegistryError::Transient(why) | RegistryError::Throttled(why, _) | RegistryError::Local(why) => {
+            ImageError::Interrupted { name, why }
         }
     }
 }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use containerd_api::types::Descriptor;
-use oci_spec::image::{ImageConfiguration, ImageManifest};
+use oci_spec::image::{Digest, ImageConfiguration, ImageManifest};
 
 use super::manifest::{self, Document};
 use super::platform::{Machine, Search};
+use super::scope::Scope;
 use super::store::{Layer, Store};
 use super::{Image, ImageError, ImageName, Inner};
 
@@ -20,6 +21,7 @@ const MAX_LAYERS: usize = 512;
 /// An image for this platform. The store has at least its manifest and configuration.
 #[derive(Debug)]
 pub(super) struct Resolved {
+    scope: Scope,
     /// The digest of its index or manifest.
     pub(super) digest: String,
     /// The digest of its configuration.
@@ -59,7 +61,9 @@ impl Inner {
             Some(target) => Some(target.digest),
             // The same image may be there under its tag.
             None => match name.digest() {
-                Some(digest) if self.store.is_named(digest).await? => Some(digest.to_owned()),
+                Some(digest) if name.owner().is_none() && self.store.is_named(digest).await? => {
+                    Some(digest.to_owned())
+                }
                 _ => None,
             },
         };
@@ -75,17 +79,17 @@ impl Inner {
         name: &ImageName,
         digest: &str,
     ) -> Result<Option<Arc<Resolved>>, ImageError> {
-        let known = || self.known.lock();
-        if let Some(resolved) = known().get(digest).cloned() {
+        let (known, key) = (|| self.known.lock(), name.scope().key(digest));
+        if let Some(resolved) = known().get(&key).cloned() {
             return Ok(Some(resolved));
         }
-        let Some(resolved) = self.read_documents(name, digest).await? else { return Ok(None) };
+        let Some(resolved) = Box::pin(self.read_documents(name, digest)).await? else { return Ok(None) };
         let resolved = Arc::new(resolved);
         let mut known = known();
         if known.len() == REMEMBERED {
             known.clear();
         }
-        known.insert(digest.to_owned(), Arc::clone(&resolved));
+        known.insert(key, Arc::clone(&resolved));
         Ok(Some(resolved))
     }
 
@@ -99,7 +103,7 @@ impl Inner {
         let (mut search, mut digest, mut incomplete) =
             (Search::new(Machine::this()), digest.to_owned(), false);
         loop {
-            if let Some(bytes) = self.store.document(&digest).await? {
+            if let Some(bytes) = self.store.of(name).document(&digest).await? {
                 let found = Document::parse(&bytes).and_then(|document| search.visit(document));
                 if let Some(manifest) = found.map_err(unusable)? {
                     return Ok(Some(manifest));
@@ -119,7 +123,7 @@ impl Inner {
         let unusable = |why: String| ImageError::Unusable { name: name.to_string(), why };
         let Some(manifest) = self.read_manifest(name, digest).await? else { return Ok(None) };
         let config_digest = manifest.config().digest().to_string();
-        let Some(config) = self.store.document(&config_digest).await? else { return Ok(None) };
+        let Some(config) = self.store.of(name).document(&config_digest).await? else { return Ok(None) };
         check_configuration(config.len() as u64).map_err(unusable)?;
         let config: ImageConfiguration = serde_json::from_slice(&config)
             .map_err(|error| unusable(format!("cannot parse the image configuration: {error}")))?;
@@ -133,6 +137,11 @@ impl Inner {
         if diff_ids.len() > MAX_LAYERS {
             return Err(unusable(format!("the image has {} layers (limit {MAX_LAYERS})", diff_ids.len())));
         }
+        // The first one becomes the key of a layer.
+        if diff_ids.iter().any(|id| id.parse::<Digest>().is_err()) {
+            return Err(unusable("the configuration lists a layer with an invalid digest".to_owned()));
+        }
+        let scope = name.scope();
         let layers = manifest.layers().iter().zip(diff_ids).zip(manifest::chain_ids(&config));
         let layers = layers.map(|((blob, diff_id), chain_id)| Layer {
             blob: Descriptor {
@@ -142,10 +151,10 @@ impl Inner {
                 ..Descriptor::default()
             },
             diff_id: diff_id.clone(),
-            chain_id: self.store.variant(chain_id),
+            chain_id: self.store.variant(scope.key(&chain_id)),
         });
         let layers = layers.collect();
-        Ok(Some(Resolved { digest: digest.to_owned(), config_digest, config, layers }))
+        Ok(Some(Resolved { scope, digest: digest.to_owned(), config_digest, config, layers }))
     }
 }
 
@@ -164,15 +173,19 @@ impl Store {
             if self.is_unpacked(&layer.chain_id).await? {
                 return Ok(true);
             }
-            if self.size(&layer.blob.digest).await?.is_none() {
+            if self.scoped(image.scope.clone()).size(&layer.blob.digest).await?.is_none() {
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    /// Whether any name points to this digest.
+    /// Whether a public name points to this digest.
     async fn is_named(&self, digest: &str) -> Result<bool, ImageError> {
-        Ok(!self.records(Some(digest)).await?.is_empty())
+        Ok(self
+            .records(Some(digest))
+            .await?
+            .iter()
+            .any(|record| ImageName::check_unreserved(&record.name).is_ok()))
     }
 }

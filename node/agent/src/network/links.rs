@@ -61,16 +61,31 @@ pub(super) fn connect(
         let inside = make_pair(&kernel, INSIDE, hub, outside).await?;
         // A reused address gets the same MAC address, so the bridge's cached entry stays valid.
         set_hardware(&kernel, inside, address).await?;
-        kernel.address().add(inside, address.into(), 32).execute().await?;
-        let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
-        let near = to.clone().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
-        kernel.route().add(near).execute().await?;
-        for network in routes {
-            let route = to.clone().destination_prefix(network.network(), network.prefix_len());
-            unless_there(kernel.route().add(route.gateway(gateway).build()).execute().await)?;
-        }
-        Ok(())
+        configure(&kernel, inside, address, gateway, routes).await
     })
+}
+
+/// In a sandbox's namespace: restores the address and routes of [`connect`].
+pub(super) fn restore(address: Ipv4Addr, gateway: Ipv4Addr, routes: &[Ipv4Net]) -> io::Result<()> {
+    talk(async |kernel| configure(&kernel, index(&kernel, INSIDE).await?, address, gateway, routes).await)
+}
+
+async fn configure(
+    kernel: &Handle,
+    inside: u32,
+    address: Ipv4Addr,
+    gateway: Ipv4Addr,
+    routes: &[Ipv4Net],
+) -> Result<(), Error> {
+    unless_there(kernel.address().add(inside, address.into(), 32).execute().await)?;
+    let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(inside);
+    let near = to.clone().destination_prefix(gateway, 32).scope(RouteScope::Link).build();
+    unless_there(kernel.route().add(near).execute().await)?;
+    for network in routes {
+        let route = to.clone().destination_prefix(network.network(), network.prefix_len());
+        unless_there(kernel.route().add(route.gateway(gateway).build()).execute().await)?;
+    }
+    Ok(())
 }
 
 /// In the bridge's namespace: creates the link to the host's network. Its peer is named `outside`, and will have the

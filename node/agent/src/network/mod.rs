@@ -14,6 +14,7 @@
 //! `network.json` and the forwarder's files. After a crash at any point, these files and the namespace names show what
 //! to resume and what to remove.
 
+mod builds;
 mod connections;
 mod dial;
 mod forwarder;

@@ -26,7 +26,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_proto::v1::SandboxStats;
+use sandkeeper_builder::Log;
+use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_util::either::Either;
 
@@ -44,6 +45,8 @@ use crate::logs::Clock;
 use crate::network::{Connection, NetworkFault};
 use crate::spec::SandboxSpec;
 use crate::table::{Order, Phase};
+
+const CANNOT_BUILD: &str = "only the oci runtime can build images";
 
 /// A failure of this host, not of a sandbox.
 #[derive(Debug, thiserror::Error)]
@@ -213,6 +216,16 @@ pub trait Runtime: Send + Sync + 'static {
     /// Starts to measure a running sandbox from outside, for a job.
     fn meter(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<Meter, ExecError>> + Send {
         async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
+    }
+
+    /// Runs a build in its running sandbox. Dropping the future cancels it. `Err`: why it did not start.
+    fn build(
+        &self,
+        _sandbox: Arc<SandboxSpec>,
+        _task: BuildTask,
+        _log: Log,
+    ) -> impl Future<Output = Result<BuildResult, String>> + Send {
+        async { Err(CANNOT_BUILD.to_owned()) }
     }
 
     /// A directory that is removed with the sandbox's generation. `None`: this runtime keeps none.

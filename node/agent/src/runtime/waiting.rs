@@ -36,7 +36,11 @@ impl Drop for Entry<'_> {
 impl Waiting {
     /// Registers a start that is about to begin, so that it can be given up.
     pub(super) fn announce(&self, spec: &SandboxSpec) {
-        let start = || Start { image: spec.image.clone(), step: None, given_up: CancellationToken::new() };
+        let start = || Start {
+            image: spec.stored_image().to_owned(),
+            step: None,
+            given_up: CancellationToken::new(),
+        };
         self.0.lock().entry(spec.sandbox_id.clone()).or_insert_with(start);
     }
 

@@ -30,6 +30,9 @@ pub struct ContainerSpec {
     pub supervisor: String,
     /// Its first process is the supervisor, which reports the workload's start on standard error.
     pub reports_start: bool,
+    /// gVisor leaves the sandbox's network alone. Only one container of a build can use it at a time.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub offline: bool,
     /// The image's stop signal.
     pub stop_signal: i32,
     /// The size at which the log is rotated, in bytes.

@@ -78,6 +78,10 @@ pub(crate) const FORWARD: &str = "shim-forward";
 pub(crate) const PROBE: &str = "shim-probe";
 /// The first argument of the helper that has an OCI runtime start a relay in a container.
 pub(crate) const RELAY: &str = "shim-relay";
+/// The first argument of the shim of a build's step.
+pub(crate) const STEP: &str = "shim-step";
+/// The stage of [`GUEST`] that runs [`crate::download`].
+pub(crate) const DOWNLOAD: &str = "download";
 /// The first argument of the helper that lists a sandbox's processes.
 const MARKED: &str = "shim-marked";
 /// The first argument of the helper that removes files of subordinate ids.
@@ -125,7 +129,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     }
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
-    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, MARKED, REMOVE];
+    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, MARKED, REMOVE];
     let stage = stage.to_str().filter(|stage| stages.contains(stage))?;
     let result = match (stage, args.next(), args.next(), args.next()) {
         (PROBE, None, ..) => second_stage::probe().map(|()| ExitCode::SUCCESS),
@@ -139,7 +143,11 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         (RELAY, Some(flag), Some(spec), None) if flag == "--spec" => {
             container::relay(Path::new(&spec)).map(|never| match never {})
         }
+        (STEP, Some(flag), Some(spec), None) if flag == "--spec" => {
+            container::step::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
+        }
         (ENTER, None, ..) => enter::run_outside().map(|()| ExitCode::SUCCESS),
+        (GUEST, Some(stage), None, None) if stage == DOWNLOAD => Ok(crate::download::run()),
         (GUEST, Some(stage), None, None) => supervisor::run(&stage),
         (SERVER, Some(_), None, None) => match fork_server::run() {
             Ok(Some(copy)) => return run(copy).or(Some(ExitCode::FAILURE)),

@@ -61,8 +61,10 @@ pub(crate) enum Purpose<R> {
     Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask),
     /// The statistics of a sandbox.
     Stats(Arc<R>, Arc<SandboxSpec>),
-    /// The result of a job.
+    /// The result of a job or a build.
     Job(PendingResult),
+    /// A part of a build's log.
+    BuildLog(sandkeeper_builder::Log, v1::BuildLogTask),
     /// A connection, statistics or a job, but the sandbox is not running.
     NotRunning,
     /// A request that this agent does not recognize.
@@ -195,6 +197,7 @@ pub(crate) async fn run<R: Runtime>(
             }
             Ok(Purpose::Stats(runtime, sandbox)) => stats::run(&tunnel.up, &*runtime, &sandbox).await,
             Ok(Purpose::Job(result)) => job::run(&mut tunnel, result).await,
+            Ok(Purpose::BuildLog(log, task)) => job::read_log(&mut tunnel, &log, &task).await,
             Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
             Ok(Purpose::Unknown) => Err(Failure::too_old()),
             Err(failure) => Err(failure),

@@ -29,6 +29,10 @@ const SETUID: &str = "setuid";
 const EGRESS_RULES: &str = "egress-rules";
 /// The agent runs jobs, and sandboxes whose command is [`sandkeeper_supervisor::PAUSE`].
 const JOBS: &str = "jobs";
+/// The agent fetches images from the cluster.
+const CLUSTER_IMAGES: &str = "cluster-images";
+/// The agent builds images.
+const BUILDS: &str = "builds";
 /// Each sandbox of the agent is a virtual machine.
 const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -57,6 +61,8 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
         matches!(runtime, RuntimeConfig::Process(_) | RuntimeConfig::Containerd(_) | RuntimeConfig::Oci(_))
             .then_some(JOBS),
     );
+    features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
+    features.extend(matches!(runtime, RuntimeConfig::Oci(_)).then_some(BUILDS));
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }
@@ -82,7 +88,10 @@ mod tests {
                 false,
             )
         };
-        assert_eq!(declared(&[]).features, ["images", "secrets", "setuid", "egress-rules", "jobs"]);
+        assert_eq!(
+            declared(&[]).features,
+            ["images", "secrets", "setuid", "egress-rules", "jobs", "cluster-images"]
+        );
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
         assert_eq!(declared(&["kata", "runc", "gvisor"]).runtime_classes, ["runc", "gvisor", "kata"]);
     }
@@ -96,7 +105,7 @@ mod tests {
         );
         assert_eq!(
             features(RuntimeConfig::Containerd(ContainerdConfig::default())),
-            ["images", "volumes", "disks", "secrets", "setuid", "egress-rules", "jobs"]
+            ["images", "volumes", "disks", "secrets", "setuid", "egress-rules", "jobs", "cluster-images"]
         );
     }
 

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
+use sandkeeper_supervisor::PAUSE;
 
 use crate::boottime::BootTime;
 use crate::capacity::Capacity;
+use crate::images::ImageName;
 use crate::lease::LeaseTerms;
 use crate::ledger::Incarnation;
 use crate::plan::{Body, Command, Update};
@@ -72,6 +74,7 @@ pub(crate) fn command(
         | Wire::HeartbeatAck(_)
         | Wire::OpenTunnel(_)
         | Wire::Ping(_)
+        | Wire::Prefetch(_)
         | Wire::Goodbye(_)
         | Wire::Members(_) => return None,
     };
@@ -129,6 +132,10 @@ fn order(
     let host_ports = create.host_ports.iter().map(|(inside, outside)| Ok((port(*inside)?, port(*outside)?)));
     let host_ports = host_ports.collect::<Result<_, String>>()?;
     let volumes = volumes::attached(create.volumes)?;
+    ImageName::check_unreserved(&create.image).map_err(|error| error.to_string())?;
+    let cluster_image =
+        create.cluster_image.map(|image| ImageName::in_cluster(&image.namespace, &image.digest));
+    let cluster_image = cluster_image.transpose().map_err(|error| error.to_string())?;
     Ok(Order {
         expires_at: create.expires_in_nanos.map(|nanos| now.after_nanos(nanos)),
         expire_time: create.expire_time,
@@ -145,7 +152,9 @@ fn order(
             name: create.name,
             create_timestamp: create.create_timestamp,
             image: create.image,
-            command: create.command,
+            cluster_image: cluster_image.as_ref().map(ImageName::to_string),
+            build: create.build,
+            command: if create.build { vec![PAUSE.to_owned()] } else { create.command },
             args: create.args,
             envs: create.envs,
             secret_envs: create.secret_envs.into(),
@@ -161,7 +170,8 @@ fn order(
             restore: create.restore.map(|memory| volumes::restore(memory, &volumes)).transpose()?,
             volumes,
             no_init: create.no_init,
-            allow_setuid: create.allow_setuid,
+            // Dockerfiles use sudo.
+            allow_setuid: create.allow_setuid || create.build,
             options: create.options,
             egress: create.egress.as_ref().map(egress).transpose()?,
         }),

@@ -132,6 +132,14 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
         name: spec.name.clone(),
         create_timestamp: spec.create_timestamp,
         image: spec.image.clone(),
+        cluster_image: spec.cluster_image.as_deref().and_then(|name| {
+            let name = crate::images::ImageName::parse(name).ok()?;
+            Some(Box::new(v1::ClusterImage {
+                namespace: name.owner()?.to_owned(),
+                digest: name.digest()?.to_owned(),
+            }))
+        }),
+        build: spec.build,
         command: spec.command.clone(),
         args: spec.args.clone(),
         envs: spec.envs.clone(),

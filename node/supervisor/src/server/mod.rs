@@ -300,7 +300,8 @@ impl Server {
                 let _ = self.listener.reserve();
                 vec![signalled?]
             }
-            Some(Task::Connect(_) | Task::Stats(_) | Task::Job(_)) | None => {
+            Some(Task::Connect(_) | Task::Stats(_) | Task::Job(_) | Task::Build(_) | Task::BuildLog(_))
+            | None => {
                 let reason = "the sandbox's supervisor does not support this request; restart the sandbox to upgrade it";
                 return Err(Failure::new(TunnelFailureKind::NotSupported, reason));
             }

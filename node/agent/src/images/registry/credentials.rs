@@ -98,6 +98,20 @@ pub(super) async fn find(host: &str, file: Option<&Path>) -> Result<Login, Strin
     login.map_err(|why| format!("cannot use the credentials for {host} in {}: {why}", path.display()))
 }
 
+/// The user name and password that `docker login` has stored for `host`, if any.
+///
+/// # Errors
+/// Why the stored login cannot be used.
+pub async fn docker_login(host: &str) -> Result<Option<(String, String)>, String> {
+    match find(host, None).await? {
+        Login::Anonymous => Ok(None),
+        Login::Password { user, password } => Ok(Some((user, password))),
+        Login::IdentityToken(_) | Login::RegistryToken(_) => {
+            Err(format!("the login for {host} is an OAuth token; log in with a password or an access token"))
+        }
+    }
+}
+
 /// `home_dir` also works for a systemd service of root, which has no `HOME`.
 fn default_file() -> Option<PathBuf> {
     let dir = std::env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty()).map(PathBuf::from);

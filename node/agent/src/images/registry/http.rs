@@ -67,11 +67,7 @@ impl Http {
 }
 
 fn new_client(loopback: bool) -> Result<Client, RegistryError> {
-    // The TLS provider is process-wide. One that is already installed is fine.
-    #[expect(deprecated, reason = "the post-quantum provider needs cmake and takes minutes to build")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
-    let builder = Client::builder()
-        .user_agent(format!("sandkeeper/{}", sandkeeper_proto::PRODUCT_VERSION))
+    let builder = crate::http_client::builder()
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
         .redirect(Policy::none());

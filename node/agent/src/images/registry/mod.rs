@@ -14,19 +14,24 @@ mod session;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use reqwest::header::{ACCEPT, HeaderMap, HeaderValue, RANGE};
 use reqwest::{Response, StatusCode};
+use sandkeeper_proto::v1;
 
 use self::config::canonical_host;
-use self::retries::Retries;
+use self::credentials::Login;
+pub(super) use self::retries::Retries;
 use self::session::Session;
 use super::ImageName;
 use super::manifest::{self, ACCEPTED, MAX_DOCUMENT};
 
 pub use config::{InvalidMirror, Mirror, RegistryConfig};
+pub use credentials::docker_login;
 pub(super) use error::RegistryError;
 
 /// One source of one image: its registry, or a mirror of it.
@@ -50,6 +55,20 @@ impl Registry {
         let (scheme, repository) = (plain_http(config, hosts.0), name.reference().repository().to_owned());
         let session = Session::new(hosts, scheme, repository, config.credentials.clone());
         Self { session, name: name.clone(), is_mirror: false }
+    }
+
+    /// The same registry with a tenant's login instead of the agent's. `None`: `logins` has none for it.
+    pub(super) fn with_login(
+        name: &ImageName,
+        config: &RegistryConfig,
+        logins: &BTreeMap<String, v1::RegistryLogin>,
+    ) -> Option<Self> {
+        let (_, login) =
+            logins.iter().find(|(host, _)| canonical_host(host) == canonical_host(name.registry()))?;
+        let mut registry = Self::origin(name, config);
+        registry.session.login =
+            Some(Login::Password { user: login.username.clone(), password: login.password.clone() });
+        Some(registry)
     }
 
     /// The mirrors of that registry, in order.

@@ -27,7 +27,7 @@ pub(in crate::images) struct Retries {
 }
 
 impl Retries {
-    pub(super) fn new(is_mirror: bool) -> Self {
+    pub(in crate::images) fn new(is_mirror: bool) -> Self {
         let pauses = ExponentialBuilder::default()
             .with_jitter()
             .with_min_delay(FIRST_PAUSE)

@@ -24,6 +24,8 @@ pub(super) struct Session {
     /// Unset until a loopback registry has responded, because it may use either scheme.
     scheme: OnceLock<&'static str>,
     credentials: Option<PathBuf>,
+    /// Used instead of `credentials`.
+    pub(super) login: Option<Login>,
     /// Held while a token is fetched, so that concurrent requests share it.
     grant: Mutex<Grant>,
 }
@@ -52,6 +54,7 @@ impl Session {
             repository,
             scheme,
             credentials,
+            login: None,
             grant: Mutex::default(),
         }
     }
@@ -132,8 +135,12 @@ impl Session {
         let mut grant = self.grant.lock().await;
         if grant.header.as_ref() == rejected {
             // A helper's credentials expire too, so they are looked up each time.
-            let login = credentials::find(&self.host, self.credentials.as_deref()).await;
-            let login = login.map_err(RegistryError::Local)?;
+            let login = match &self.login {
+                Some(login) => login.clone(),
+                None => credentials::find(&self.host, self.credentials.as_deref())
+                    .await
+                    .map_err(RegistryError::Local)?,
+            };
             let header = challenge.respond(&self.http, &self.host, &self.repository, &login).await?;
             *grant = Grant { login, header };
         }

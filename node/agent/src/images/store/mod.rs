@@ -17,7 +17,9 @@ pub(super) use self::types::{Committed, Expected, Layer, Opened, PULLED, UnpackE
 use self::writer::Writer;
 use super::error::ImageError;
 use super::manifest::{self, Document};
+use super::name::ImageName;
 use super::progress::{Progress, Stage};
+use super::scope::Scope;
 use crate::userns::IdMap;
 
 /// An image store.
@@ -59,6 +61,19 @@ impl Store {
         fn is_unpacked(chain_id) -> bool;
         /// The disk usage of an unpacked layer, in bytes. 0 if it is missing.
         fn usage(chain_id) -> u64;
+    }
+
+    /// The same store, with the blobs of `scope`.
+    pub(super) fn scoped(&self, scope: Scope) -> Self {
+        match self {
+            Self::Containerd(store) => Self::Containerd(containerd::Store { scope, ..store.clone() }),
+            Self::Local(store) => Self::Local(store.scoped(scope)),
+        }
+    }
+
+    /// The same store, with the blobs that the image `name` may use.
+    pub(super) fn of(&self, name: &ImageName) -> Self {
+        self.scoped(name.scope())
     }
 
     /// Discards a blob whose commit has failed. The local store has done that already.
@@ -132,7 +147,7 @@ impl Store {
     ) -> Result<Opened<Writer>, ImageError> {
         Ok(match self {
             Self::Containerd(store) => {
-                containerd::Writer::open(&store.client, reference, expected).await?.map(Writer::Containerd)
+                containerd::Writer::open(store, reference, expected).await?.map(Writer::Containerd)
             }
             Self::Local(store) => local::Writer::open(store, reference, expected).await?.map(Writer::Local),
         })
@@ -176,10 +191,9 @@ impl Store {
         }
     }
 
-    /// Unpacks the missing layers of the image with the configuration `config`, lowest first.
-    pub(super) async fn unpack(
+    /// Unpacks the missing layers, lowest first. Only the store's lease protects them.
+    pub(super) async fn unpack_layers(
         &self,
-        config: &str,
         layers: &[Layer],
         progress: &Progress,
     ) -> Result<(), UnpackError> {
@@ -195,11 +209,24 @@ impl Store {
                 Self::Local(store) => store.unpack_one(layer, below).await?,
             }
         }
+        Ok(())
+    }
+
+    /// Unpacks all layers of the image with the configuration `config`.
+    pub(super) async fn unpack(
+        &self,
+        config: &str,
+        layers: &[Layer],
+        progress: &Progress,
+    ) -> Result<(), UnpackError> {
+        self.unpack_layers(layers, progress).await?;
         if let Self::Containerd(store) = self {
             // From now on the name also protects the layers.
             let top = layers.last().map_or("", |layer| &layer.chain_id);
             let (label, snapshot) = manifest::snapshot_label(&store.snapshotter, top);
-            store.label(config, HashMap::from([(self.variant(label), snapshot)])).await?;
+            store
+                .label(config, HashMap::from([(self.variant(store.scope.append(&label, '/')), snapshot)]))
+                .await?;
         }
         Ok(())
     }

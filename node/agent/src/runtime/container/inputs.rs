@@ -46,7 +46,8 @@ pub(in crate::runtime) async fn obtain(
     let root = async {
         match spec.volume(VolumeKind::Disk) {
             Some(disk) => Box::pin(image_of_disk(sources, spec, disk)).await,
-            None => Ok((ensure(sources.waiting, sources.images, spec, &spec.image).await?, None)),
+            None if spec.build => Ok((Arc::new(Image::scratch()), None)),
+            None => Ok((ensure(sources.waiting, sources.images, spec, spec.stored_image()).await?, None)),
         }
     };
     let ((image, disk), binds) = tokio::try_join!(root, binds)?;
@@ -94,7 +95,7 @@ async fn image_of_disk(
     adopt(sources, volume, disk.upper()).await?;
     let (waiting, images) = (sources.waiting, sources.images);
     let image = match disk.image() {
-        None => ensure(waiting, images, spec, &spec.image).await?,
+        None => ensure(waiting, images, spec, spec.stored_image()).await?,
         Some(pinned) => ensure_pinned(waiting, images, spec, "the disk", pinned).await?,
     };
     let image = pin(images, &image).await?;

@@ -17,7 +17,7 @@ pub(super) use self::workload::{
 use super::SandboxVolumes;
 use super::waiting::Waiting;
 use crate::causes::with_causes;
-use crate::images::{Image, ImageError, Images};
+use crate::images::{Image, ImageError, ImageName, Images};
 use crate::spec::SandboxSpec;
 
 /// The image `name`, pulled if necessary. Fails once the start is given up.
@@ -44,6 +44,15 @@ pub(super) async fn ensure_pinned(
     user: &str,
     pinned: &str,
 ) -> Result<Arc<Image>, StartError> {
+    // Only the leader grants access to a cluster image. A volume's record does not.
+    if let Some(name) = ImageName::parse(pinned).ok().filter(|name| name.owner().is_some()) {
+        let digest = name.digest().unwrap_or(pinned);
+        let granted = sandbox.cluster_image.as_ref().filter(|granted| granted.ends_with(digest));
+        let granted = granted.ok_or_else(|| {
+            format!("{user} needs the cluster image {digest}, on which it was first started; give that image as NAME@{digest}")
+        })?;
+        return ensure(waiting, images, sandbox, granted).await;
+    }
     waiting.set_image(&sandbox.sandbox_id, pinned);
     ensure(waiting, images, sandbox, pinned).await.map_err(|error| match error {
         // Another agent may have imported it.

@@ -13,7 +13,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_proto::v1::SandboxStats;
+use sandkeeper_builder::Log;
+use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
 use tokio::sync::mpsc;
 
 use super::child_workload::{self, Shims};
@@ -39,7 +40,7 @@ pub struct NativeRuntime {
     /// `None`: it runs no sandboxes without an image.
     processes: Option<ProcessConfig>,
     /// `None`: it runs no images.
-    containers: Option<Containers>,
+    containers: Option<Arc<Containers>>,
 }
 
 /// How a sandbox is run.
@@ -71,7 +72,7 @@ impl NativeRuntime {
         if containers.is_err() {
             shims.release().await;
         }
-        Ok(Self { shims, processes, containers: Some(containers?) })
+        Ok(Self { shims, processes, containers: Some(Arc::new(containers?)) })
     }
 
     fn kind(&self, spec: &SandboxSpec) -> Result<Kind<'_>, String> {
@@ -115,6 +116,15 @@ impl Runtime for NativeRuntime {
 
     async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {
         Meter::start(&sandbox.sandbox_id, self.shims.subject(&sandbox.sandbox_id).await?).await
+    }
+
+    async fn build(
+        &self,
+        sandbox: Arc<SandboxSpec>,
+        task: BuildTask,
+        log: Log,
+    ) -> Result<BuildResult, String> {
+        self.containers.as_ref().ok_or(super::CANNOT_BUILD)?.build(sandbox, task, log).await
     }
 
     fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {

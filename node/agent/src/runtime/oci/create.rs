@@ -117,7 +117,8 @@ impl Containers {
             lower: overlay.lower.clone(),
             root: self.ids.host(0),
         };
-        init_layer::write(dir.path(), sandbox, image, &network, Some(files))
+        // A build's steps bind these files, which keeps them out of the layers.
+        init_layer::write(dir.path(), sandbox, image, &network, (!sandbox.build).then_some(files))
             .await
             .map_err(StartError::Here)?;
 
@@ -135,6 +136,7 @@ impl Containers {
             root: self.ids.host(0),
             supervisor,
             reports_start: false,
+            offline: sandbox.build,
             stop_signal: stop_signal(sandbox, &image.config),
             log_bytes: self.config.log_bytes,
         };
@@ -192,7 +194,7 @@ impl Containers {
     }
 
     /// Builds the OCI spec, without the supervisor, and gives the image's user its volumes.
-    async fn config_json(
+    pub(super) async fn config_json(
         &self,
         sandbox: &SandboxSpec,
         inputs: &Inputs,
@@ -208,8 +210,13 @@ impl Containers {
             init_layer::inspect(sandbox, image, container.overlay.lower.clone(), volumes, copies_up).await?;
         self.check_mapped(&user)?;
         inputs::hand_over(&inputs.binds, &user, self.ids).await?;
-        let cgroup =
-            &Path::new("/").join(self.own_group.clone().unwrap_or_default()).join(&sandbox.sandbox_id);
+        let mut cgroup =
+            Path::new("/").join(self.own_group.clone().unwrap_or_default()).join(&sandbox.sandbox_id);
+        if sandbox.build && flavor == Flavor::Runc {
+            // runc needs an empty group for each container. The sandbox's group limits them together.
+            cgroup.push(uuid::Uuid::new_v4().to_string());
+        }
+        let cgroup = &cgroup;
         let compiled_seccomp = self.compiled_seccomp.get().filter(|_| flavor == Flavor::Crun);
         let spec = oci_spec(&Parts {
             sandbox,
@@ -218,7 +225,11 @@ impl Containers {
             cgroup,
             network: None,
             volumes: &inputs.binds,
-            files: init_layer::binds(guards.dir(&sandbox.sandbox_id).path(), sandbox, layout.odd_etc),
+            files: init_layer::binds(
+                guards.dir(&sandbox.sandbox_id).path(),
+                sandbox,
+                layout.odd_etc || sandbox.build,
+            ),
             is_filtered: guards.networks.planned(sandbox).is_filtered,
             scratch: &layout.scratch,
             copies_up,

@@ -4,10 +4,12 @@
 //! DATA/sandboxes/<sandbox_id>/   the OCI bundle: config.json, first.json, and the OCI runtime's state/
 //! DATA/work/<sandbox_id>/        the writable layer
 //! DATA/images/                   the image store
+//! DATA/builds/                   the step cache of builds
 //! DATA/supervisors/              the copies of this program that containers run
 //! ```
 //! This module prepares a container, and its shim starts it. From then on it is a [`super::child_workload`].
 
+mod build;
 mod bundle;
 mod connect;
 mod create;
@@ -45,6 +47,7 @@ pub(super) struct Containers {
     shims: Arc<Shims>,
     config: OciConfig,
     pub(super) images: Images,
+    build_cache: Arc<sandkeeper_builder::Cache>,
     /// The OCI runtime of each class.
     programs: BTreeMap<String, OciProgram>,
     supervisors: Arc<Copies>,
@@ -85,7 +88,9 @@ impl Containers {
         }
         let images = Images::local(&guards.data_dir, config.images.clone(), ids, agent.volumes.disk_reserve);
         images.sweep().await?;
+        let data_dir = guards.data_dir.clone();
         Ok(Self {
+            build_cache: Arc::new(blocking(move || build::open_cache(&data_dir)).await?),
             supervisors: Arc::new(Copies::new(&guards.data_dir, guards.program(), &guards.boot_id)),
             seccomp: seccomp::profile(config.allow_socketcall)
                 .expect("the profile is complete: a test builds it"),
@@ -130,6 +135,7 @@ impl Containers {
             )
         });
         removed.await?;
+        self.trim_build_cache().await;
         Ok(self.images.sweep().await?)
     }
 }

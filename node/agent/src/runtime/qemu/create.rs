@@ -134,7 +134,7 @@ async fn obtain(runtime: &QemuRuntime, sandbox: &SandboxSpec) -> Result<Inputs, 
         return Ok(Inputs { image, volumes, files, manifest });
     }
     let root = async {
-        let mut image = images::ensure(&shims.waiting, store, sandbox, &sandbox.image).await?;
+        let mut image = images::ensure(&shims.waiting, store, sandbox, sandbox.stored_image()).await?;
         if sandbox.volume(VolumeKind::Machine).is_some() {
             image = images::pin(store, &image).await?;
         }

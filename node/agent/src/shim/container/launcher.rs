@@ -5,7 +5,7 @@
 
 use std::convert::Infallible;
 use std::fs::{self, File};
-use std::io::{self, PipeWriter};
+use std::io::{self, PipeWriter, Read as _, Write as _};
 use std::os::fd::{AsFd, AsRawFd as _};
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -24,14 +24,47 @@ use crate::shim::{SandboxDir, ShimSpec, StageError};
 use crate::{netns, overlay};
 
 /// The OCI runtime's files in the sandbox's directory.
-pub(super) const PID: &str = "runtime.pid";
-pub(super) const LOG: &str = "runtime.log";
+const PID: &str = "runtime.pid";
+const LOG: &str = "runtime.log";
+/// The launcher's exit code if it fails before the OCI runtime starts, which is the host's fault.
+pub(super) const UNABLE: i32 = 125;
+/// The most bytes of the OCI runtime's error message.
+const MAX_MESSAGE: u64 = 4_096;
 /// Where a host with version 1 control groups also mounts version 2. crun refuses some such hosts.
 const HYBRID_MOUNT: &str = "/sys/fs/cgroup/unified";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Starts the container. Its standard error is `stderr`, or else `stdout`.
-pub(super) fn run(
+pub(super) fn become_runtime(
+    dir: &SandboxDir,
+    spec: &ShimSpec,
+    container: &ContainerSpec,
+    stdout: &PipeWriter,
+    stderr: Option<&File>,
+) -> ! {
+    let Err(error) = run(dir, spec, container, stdout, stderr);
+    let _ = writeln!(io::stderr(), "{error}");
+    std::process::exit(UNABLE)
+}
+
+/// The id of the process that the OCI runtime has started.
+pub(super) fn first_pid(dir: &SandboxDir) -> io::Result<i32> {
+    fs::read_to_string(dir.path().join(PID))?.trim().parse().map_err(io::Error::other)
+}
+
+/// The last line that the OCI runtime has logged.
+pub(super) fn logged(dir: &SandboxDir) -> Option<String> {
+    last_line(File::open(dir.path().join(LOG)).ok()?)
+}
+
+pub(super) fn last_line(file: File) -> Option<String> {
+    let mut bytes = Vec::new();
+    // A pipe that has other writers ends with an error.
+    let _ = file.take(MAX_MESSAGE).read_to_end(&mut bytes);
+    String::from_utf8_lossy(&bytes).trim().lines().last().map(|line| line.replace(char::is_control, " "))
+}
+
+fn run(
     dir: &SandboxDir,
     spec: &ShimSpec,
     container: &ContainerSpec,
@@ -166,6 +199,7 @@ fn command(dir: &SandboxDir, spec: &ShimSpec, container: &ContainerSpec) -> Comm
     let options: &[&str] = match container.program.flavor {
         Flavor::Crun => &["--cgroup-manager=disabled"],
         // An overlay of gVisor's own would keep changes from a disk.
+        Flavor::Runsc if container.offline => &["--ignore-cgroups", "--overlay2=none", "--network=none"],
         Flavor::Runsc if spec.network.is_some() => {
             &["--ignore-cgroups", "--overlay2=none", "--network=sandbox"]
         }

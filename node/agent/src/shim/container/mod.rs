@@ -8,9 +8,10 @@
 
 mod launcher;
 mod probe;
+pub(super) mod step;
 
 use std::fs::{self, File};
-use std::io::{self, PipeReader, Read as _, Write as _};
+use std::io::{self, PipeReader};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::fchown;
 use std::sync::mpsc::{Receiver, channel};
@@ -33,12 +34,8 @@ use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent};
 use super::{Outcome, SandboxDir, ShimProcess, ShimSpec, StageError, output};
 
-/// The launcher's exit code if it fails before the OCI runtime starts, which is the host's fault.
-const UNABLE: i32 = 125;
 /// How long the last output may take to reach the log.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
-/// The most bytes of the OCI runtime's error message.
-const MAX_MESSAGE: u64 = 4_096;
 
 /// Runs a container until none of its processes is left. Also returns whether it ran out of memory.
 pub(super) fn run(
@@ -87,25 +84,14 @@ impl Launch {
             return Ok(Self { pid, output, errors });
         }
         drop(output);
-        let Err(error) = launcher::run(dir, spec, container, &stdout, errors.as_ref());
-        let _ = writeln!(io::stderr(), "{error}");
-        std::process::exit(UNABLE)
+        launcher::become_runtime(dir, spec, container, &stdout, errors.as_ref())
     }
 
     /// The last line that the launcher has printed, or else logged.
     fn message(self, dir: &SandboxDir) -> Option<String> {
         let errors = self.errors.unwrap_or_else(|| OwnedFd::from(self.output).into());
         fcntl(&errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok()?;
-        [Ok(errors), File::open(dir.path().join(launcher::LOG))].into_iter().flatten().find_map(|file| {
-            let mut bytes = Vec::new();
-            // A pipe that has other writers ends with an error.
-            let _ = file.take(MAX_MESSAGE).read_to_end(&mut bytes);
-            String::from_utf8_lossy(&bytes)
-                .trim()
-                .lines()
-                .last()
-                .map(|line| line.replace(char::is_control, " "))
-        })
+        launcher::last_line(errors).or_else(|| launcher::logged(dir))
     }
 }
 
@@ -134,9 +120,8 @@ impl Container<'_> {
 
     /// Takes the container over from the OCI runtime.
     fn adopt(&mut self, launch: Launch) -> Result<(), StageError> {
-        let pid = fs::read_to_string(self.dir.path().join(launcher::PID));
-        let pid = pid.and_then(|text| text.trim().parse().map_err(io::Error::other));
-        let pid: i32 = pid.map_err(StageError::of("cannot read the container's process id"))?;
+        let pid = launcher::first_pid(self.dir)
+            .map_err(StageError::of("cannot read the container's process id"))?;
         if let Some(first) = ShimProcess::of(pid).filter(|_| self.outcome_of(pid).is_none()) {
             self.dir.write_first_process(&first)?;
         }
@@ -184,7 +169,7 @@ impl Workload for Container<'_> {
                         .message(self.dir)
                         .unwrap_or_else(|| "the OCI runtime ended without a message".to_owned())
                 };
-                if outcome == Outcome::Exited(UNABLE) {
+                if outcome == Outcome::Exited(launcher::UNABLE) {
                     return Err(StageError::of("cannot set up the container")(io::Error::other(reason)));
                 }
                 return Ok(Some(Outcome::Failed(reason)));

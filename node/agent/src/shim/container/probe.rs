@@ -25,7 +25,14 @@ pub(crate) fn check_host(dir: &Path) -> io::Result<()> {
     remove()?;
     let [lower, upper, work] = ["lower", "upper", "work"].map(|name| scratch.join(name));
     [&lower, &upper, &work].into_iter().try_for_each(fs::create_dir_all)?;
-    let overlay = Overlay { lower: vec![lower], upper, work, volatile: true, rootless: is_rootless() };
+    let overlay = Overlay {
+        lower: vec![lower],
+        upper,
+        work,
+        volatile: true,
+        rootless: is_rootless(),
+        no_redirects: false,
+    };
     overlay.open_detached().map(drop).and(remove())
 }
 

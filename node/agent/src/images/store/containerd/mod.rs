@@ -27,6 +27,7 @@ pub(crate) use self::layers::{UNPACK, prepare_snapshot, writable_layer};
 pub(in crate::images) use self::writer::Writer;
 use crate::images::error::ContainerdFault;
 use crate::images::manifest::MAX_DOCUMENT;
+use crate::images::scope::Scope;
 use crate::userns::IdMap;
 
 /// Streams all containers. With a few hundred specs, a single response would exceed the message size limit.
@@ -47,6 +48,7 @@ pub(in crate::images) struct Store {
     pub(in crate::images) snapshotter: String,
     /// The map under which layers are unpacked.
     pub(in crate::images) ids: IdMap,
+    pub(in crate::images) scope: Scope,
 }
 
 /// Maps `NotFound` to `None`.
@@ -114,15 +116,23 @@ impl Store {
         Ok(response.map_err(ContainerdFault::of("remove an image"))?.is_some())
     }
 
-    /// The size of a blob in bytes, if it exists.
+    /// The size of a blob in bytes, if it exists in this scope.
     pub(in crate::images) async fn size(&self, digest: &str) -> Result<Option<u64>, ContainerdFault> {
+        let usable = self.info(digest).await?.filter(|info| self.scope.may_use(&info.labels));
+        Ok(usable.map(|info| info.size.unsigned_abs()))
+    }
+
+    async fn info(&self, digest: &str) -> Result<Option<BlobInfo>, ContainerdFault> {
         let response = found(self.client.content().info(InfoRequest { digest: digest.to_owned() }).await);
         let response = response.map_err(ContainerdFault::of("look up a blob"))?;
-        Ok(response.and_then(|response| response.info).map(|info| info.size.unsigned_abs()))
+        Ok(response.and_then(|response| response.info))
     }
 
     /// Reads a small blob. `None` if it is missing.
     pub(in crate::images) async fn document(&self, digest: &str) -> Result<Option<Vec<u8>>, ContainerdFault> {
+        if self.size(digest).await?.is_none() {
+            return Ok(None);
+        }
         let failed = || ContainerdFault::of("read a manifest");
         let request = ReadContentRequest { digest: digest.to_owned(), offset: 0, size: MAX_DOCUMENT as i64 };
         let Some(mut pieces) = found(self.client.content().read(request).await).map_err(failed())? else {

@@ -1,13 +1,13 @@
 //! Writes one blob into containerd's store, resuming an earlier attempt.
 
 use bytes::{Bytes, BytesMut};
-use containerd_api::Client;
 use containerd_api::services::content::v1::{WriteAction, WriteContentRequest, WriteContentResponse};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
+use super::Store;
 use crate::images::error::ContainerdFault;
 use crate::images::manifest::digest_of;
 use crate::images::store::types::{Committed, Expected, Opened};
@@ -18,10 +18,11 @@ const PIECE: usize = 1024 * 1024;
 /// A partial blob. Written data survives a drop, and the next writer resumes it.
 #[derive(Debug)]
 pub(in crate::images) struct Writer {
+    store: Store,
     requests: mpsc::Sender<WriteContentRequest>,
     responses: Streaming<WriteContentResponse>,
     expected: Expected,
-    /// Hashes the data if no digest is expected. containerd does not return the digest of an existing blob.
+    /// Hashes the data if containerd is not told the digest. It does not return that of an existing blob.
     hash: Option<Sha256>,
     offset: u64,
     gathered: BytesMut,
@@ -34,22 +35,28 @@ fn failed() -> impl FnOnce(Status) -> ContainerdFault {
 impl Writer {
     /// Opens the blob that is written under the name `reference`.
     pub(in crate::images) async fn open(
-        client: &Client,
+        store: &Store,
         reference: &str,
         expected: Expected,
     ) -> Result<Opened<Box<Self>>, ContainerdFault> {
+        // Given a digest that it has, containerd skips the data. The data is the proof that this scope may use the blob.
+        let tells_digest = !expected.digest.is_empty()
+            && store
+                .info(&expected.digest)
+                .await?
+                .map_or(store.scope.is_public(), |info| store.scope.may_use(&info.labels));
         let (requests, queue) = mpsc::channel(1);
         let first = WriteContentRequest {
             action: WriteAction::Stat.into(),
             r#ref: reference.to_owned(),
             total: expected.size.cast_signed(),
-            expected: expected.digest.clone(),
+            expected: if tells_digest { expected.digest.clone() } else { String::new() },
             ..WriteContentRequest::default()
         };
         // The channel has capacity for one message.
         let _ = requests.try_send(first);
         let responded = async {
-            let mut responses = client.content().write(ReceiverStream::new(queue)).await?.into_inner();
+            let mut responses = store.client.content().write(ReceiverStream::new(queue)).await?.into_inner();
             let state = responses.message().await?;
             Ok::<_, Status>((
                 responses,
@@ -59,12 +66,22 @@ impl Writer {
         match responded.await {
             Ok((responses, state)) => {
                 // Without a digest, existing data may belong to another blob.
-                let hash = expected.digest.is_empty().then(Sha256::new);
+                let hash = (!tells_digest).then(Sha256::new);
                 let offset = if hash.is_some() { 0 } else { state.offset.unsigned_abs() };
                 let gathered = BytesMut::new();
-                Ok(Opened::Writer(Box::new(Self { requests, responses, expected, hash, offset, gathered })))
+                Ok(Opened::Writer(Box::new(Self {
+                    store: store.clone(),
+                    requests,
+                    responses,
+                    expected,
+                    hash,
+                    offset,
+                    gathered,
+                })))
             }
-            Err(status) if status.code() == Code::AlreadyExists => Ok(Opened::There),
+            Err(status) if status.code() == Code::AlreadyExists => {
+                Ok(if store.size(&expected.digest).await?.is_some() { Opened::There } else { Opened::Busy })
+            }
             Err(status) if status.code() == Code::Unavailable && status.message().contains("locked") => {
                 Ok(Opened::Busy)
             }
@@ -114,11 +131,24 @@ impl Writer {
     /// Commits the blob. containerd verifies it.
     pub(in crate::images) async fn commit(mut self) -> Result<Committed, ContainerdFault> {
         self.flush().await?;
+        let computed = self.hash.clone().map(digest_of);
+        if let Some(digest) =
+            computed.as_deref().filter(|digest| !["", *digest].contains(&&*self.expected.digest))
+        {
+            return Ok(Committed::Mismatch(format!("it has the digest {digest}")));
+        }
         match self.ask(WriteAction::Commit, Bytes::new()).await {
             Ok(response) => Ok(Committed::As(response.digest)),
             // Another writer committed it first.
             Err(status) if status.code() == Code::AlreadyExists => {
-                Ok(Committed::As(self.hash.map_or(self.expected.digest, digest_of)))
+                let digest = computed.unwrap_or(self.expected.digest);
+                if self.store.size(&digest).await?.is_none() {
+                    if self.hash.is_none() {
+                        return Ok(Committed::Mismatch("containerd did not verify it".to_owned()));
+                    }
+                    self.store.label(&digest, [self.store.scope.label()].into()).await?;
+                }
+                Ok(Committed::As(digest))
             }
             Err(status) if status.code() == Code::FailedPrecondition => {
                 Ok(Committed::Mismatch(status.message().to_owned()))
@@ -131,7 +161,8 @@ impl Writer {
         let request = WriteContentRequest {
             action: action.into(),
             total: self.expected.size.cast_signed(),
-            expected: self.expected.digest.clone(),
+            expected: if self.hash.is_none() { self.expected.digest.clone() } else { String::new() },
+            labels: (!self.store.scope.is_public()).then(|| self.store.scope.label()).into_iter().collect(),
             offset: self.offset.cast_signed(),
             data,
             ..WriteContentRequest::default()

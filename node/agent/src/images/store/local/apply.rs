@@ -37,15 +37,17 @@ const ENTRY_BYTES: u64 = 4_096;
 const STEP_BYTES: u64 = 4 << 20;
 
 /// What a layer may use.
-pub(super) struct Limits<'a> {
+pub(in crate::images) struct Limits<'a> {
     /// The most unpacked bytes.
-    pub(super) bytes: u64,
+    pub(in crate::images) bytes: u64,
+    /// Otherwise it is a plain archive, which may have neither whiteouts nor `..` in its paths.
+    pub(in crate::images) is_layer: bool,
     /// Asked before up to this many more bytes are written.
-    pub(super) check: &'a dyn Fn(u64) -> io::Result<()>,
+    pub(in crate::images) check: &'a dyn Fn(u64) -> io::Result<()>,
 }
 
 /// Applies all of `tar` below `root`, and returns the unpacked size. An error comes with the words that name its entry.
-pub(super) fn apply(
+pub(in crate::images) fn apply(
     tar: &mut dyn Read,
     root: &File,
     ids: IdMap,
@@ -112,6 +114,9 @@ impl Applier<'_> {
         extensions: &Extensions,
     ) -> io::Result<()> {
         self.charge(ENTRY_BYTES)?;
+        if !self.limits.is_layer && entry.path()?.components().any(|part| part == Component::ParentDir) {
+            return Err(io::Error::other("its path contains `..`"));
+        }
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
         if entry.header().entry_type() == EntryType::XGlobalHeader {
             return Ok(());
@@ -124,6 +129,9 @@ impl Applier<'_> {
         let directory = self.create_directories(parent)?;
         let before = fs::metadata(directory.path())?;
         match name.as_bytes().strip_prefix(WHITEOUT) {
+            Some(_) if !self.limits.is_layer => {
+                return Err(io::Error::other("an image cannot contain a name that starts with `.wh.`"));
+            }
             Some(_) if name == OPAQUE => self.remove_lower(parent, true)?,
             Some(b"" | b"." | b"..") => return Err(io::Error::other("invalid whiteout")),
             Some(hidden) => self.remove_lower(&parent.join(OsStr::from_bytes(hidden)), false)?,
@@ -319,7 +327,7 @@ impl Applier<'_> {
         if self.bytes > self.limits.bytes {
             let limit = self.limits.bytes >> 20;
             return Err(io::Error::other(format!(
-                "it expands beyond {limit} MiB, the limit for a layer of its size"
+                "it expands beyond {limit} MiB, the limit for an archive of its size"
             )));
         }
         if self.bytes > self.checked {

@@ -15,7 +15,8 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::apply::{Limits, apply};
-use super::{BLOBS, EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
+use super::read_ahead::ReadAhead;
+use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
 use crate::blocking::blocking;
 use crate::files::{self, Durability};
 use crate::images::manifest::Digesting;
@@ -56,7 +57,7 @@ impl Layers {
     /// An overlay of these layers whose changes last.
     pub(crate) fn overlay(&self, upper: PathBuf, work: PathBuf) -> Overlay {
         let rootless = matches!(self.ids, IdMap::Rootless(_));
-        Overlay { lower: self.lower.clone(), upper, work, volatile: false, rootless }
+        Overlay { lower: self.lower.clone(), upper, work, volatile: false, rootless, no_redirects: false }
     }
 
     /// Creates an empty writable layer in `dir`, which need not survive a crash of the host. Blocks.
@@ -126,9 +127,10 @@ impl Store {
         let fault = |error| UnpackError::Store(self.fault(error));
         let lower = self.layers(below).map_err(fault)?;
         let root = lower.scratch_overlay(dir).and_then(|overlay| overlay.open_detached()).map_err(fault)?;
-        let blob = File::open(self.path(BLOBS, &layer.blob.digest)).map_err(fault)?;
+        let blob = File::open(self.blob_path(&layer.blob.digest)).map_err(fault)?;
         let limits = Limits {
             bytes: blob.metadata().map_err(fault)?.len() * MAX_EXPANSION + EXPANSION_ALLOWANCE,
+            is_layer: true,
             check: &|bytes| {
                 if cancelled.is_cancelled() {
                     Err(io::Error::other("cancelled"))
@@ -137,7 +139,8 @@ impl Store {
                 }
             },
         };
-        let mut tar = Digesting::like(&layer.diff_id, decompress(blob).map_err(fault)?);
+        let mut tar =
+            Digesting::like(&layer.diff_id, decompress(blob).and_then(ReadAhead::new).map_err(fault)?);
         match apply(&mut tar, &root, self.ids, &limits) {
             Ok(bytes) => layer.verify(&tar.finish()).map(|()| bytes),
             Err((_, error)) if is_of_host(&error) => Err(fault(error)),
@@ -173,7 +176,7 @@ fn names_below(layer: &Path) -> io::Result<Vec<String>> {
 }
 
 /// Detects the compression by content, because archives often state the wrong media type.
-fn decompress(blob: File) -> io::Result<Box<dyn Read>> {
+fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
     let mut blob = BufReader::with_capacity(256 * 1024, blob);
     Ok(match blob.fill_buf()? {
         [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(blob)),

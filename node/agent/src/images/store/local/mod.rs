@@ -7,6 +7,8 @@
 //! partial/                   blobs that are being downloaded
 //! tmp/                       layers that are being unpacked or deleted
 //! ```
+//! The name of a namespace's blob or layer ends with its scope.
+//!
 //! An entry is synced and then renamed into place, so it is complete if it exists. Whoever uses an entry holds a shared
 //! `flock` on it, which the garbage collector respects ([`collect`]), and which a crash releases.
 //!
@@ -16,6 +18,7 @@ mod apply;
 mod collect;
 mod layers;
 mod names;
+mod read_ahead;
 mod writer;
 
 use std::collections::HashMap;
@@ -29,6 +32,7 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use sandkeeper_volumes::Reserve;
 
+pub(in crate::images) use self::apply::{Limits, apply};
 pub(crate) use self::layers::Layers;
 pub(in crate::images) use self::writer::Writer;
 use crate::blocking::blocking;
@@ -36,6 +40,7 @@ use crate::files::{self, FileFault};
 use crate::images::error::ImageError;
 use crate::images::free_space::{LEFT_TO_OTHERS, MIB};
 use crate::images::manifest::{self, MAX_DOCUMENT};
+use crate::images::scope::Scope;
 use crate::userns::IdMap;
 
 const NAMES: &str = "names";
@@ -53,7 +58,8 @@ const INODES_LEFT: u64 = 4_096;
 pub(in crate::images) struct Store {
     dir: Arc<Path>,
     /// The map under which layers are unpacked.
-    pub(super) ids: IdMap,
+    pub(in crate::images) ids: IdMap,
+    scope: Scope,
     reserve: Reserve,
     /// The locks of its lease. `None`: it has no lease.
     held: Option<Arc<Mutex<HashMap<PathBuf, File>>>>,
@@ -62,7 +68,15 @@ pub(in crate::images) struct Store {
 impl Store {
     /// The store in `dir`, an absolute path. The first write creates it.
     pub(in crate::images) fn new(dir: &Path, ids: IdMap, reserve: Reserve) -> Self {
-        Self { dir: dir.into(), ids, reserve, held: None }
+        Self { dir: dir.into(), ids, scope: Scope::default(), reserve, held: None }
+    }
+
+    pub(in crate::images) fn scoped(&self, scope: Scope) -> Self {
+        Self { scope, ..self.clone() }
+    }
+
+    pub(in crate::images) fn blob_path(&self, digest: &str) -> PathBuf {
+        self.path(BLOBS, &self.scope.key(digest))
     }
 
     pub(in crate::images) fn directory(&self) -> &Path {
@@ -124,20 +138,20 @@ impl Store {
     }
 
     pub(super) fn size(&self, digest: &str) -> io::Result<Option<u64>> {
-        let path = self.path(BLOBS, digest);
+        let path = self.blob_path(digest);
         self.find(path.clone())?;
         Ok(found(fs::metadata(path))?.map(|blob| blob.len()))
     }
 
-    pub(super) fn document(&self, digest: &str) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = found(File::open(self.path(BLOBS, digest)))? else { return Ok(None) };
+    pub(in crate::images) fn document(&self, digest: &str) -> io::Result<Option<Vec<u8>>> {
+        let Some(file) = found(File::open(self.blob_path(digest)))? else { return Ok(None) };
         let mut bytes = Vec::new();
         file.take(MAX_DOCUMENT as u64).read_to_end(&mut bytes)?;
         Ok(Some(bytes))
     }
 
     /// Fails unless the disk can take `bytes` more.
-    fn check_space(&self, bytes: u64) -> io::Result<()> {
+    pub(in crate::images) fn check_space(&self, bytes: u64) -> io::Result<()> {
         let disk = statvfs(&*self.dir)?;
         let size = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
         let free = self.reserve.usable(size(disk.blocks_available()), size(disk.blocks()));

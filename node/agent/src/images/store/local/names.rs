@@ -26,7 +26,7 @@ pub(super) struct Named {
     evictable: bool,
     /// When it was written, in Unix nanoseconds.
     updated: u64,
-    /// The digests of all blobs that it references.
+    /// The keys of all blobs that it references.
     pub(super) blobs: BTreeSet<String>,
     /// The chain id of each platform's top layer.
     pub(super) layers: BTreeSet<String>,
@@ -115,6 +115,7 @@ impl Store {
                 Err(_) => {}
             }
         }
-        Ok((blobs, layers))
+        let keys = |digests: BTreeSet<String>| digests.iter().map(|digest| self.scope.key(digest)).collect();
+        Ok((keys(blobs), keys(layers)))
     }
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::{BLOBS, PARTIAL, Store, found, is_at};
+use super::{PARTIAL, Store, found, is_at};
 use crate::images::error::ImageError;
 use crate::images::manifest::Digesting;
 use crate::images::store::types::{Committed, Expected, Opened};
@@ -87,9 +87,11 @@ impl Writer {
                 return fs::remove_file(path).and(Err(full));
             }
             file.write_all_at(&bytes, offset)?;
-            file.set_len(end)
+            file.set_len(end).map(|()| bytes)
         };
-        self.store.run(write).await?;
+        // The allocator is slow to reuse a large buffer that another thread has freed.
+        self.buffer = self.store.run(write).await?;
+        self.buffer.clear();
         self.flushed = end;
         Ok(())
     }
@@ -107,7 +109,7 @@ impl Writer {
                 return Ok(Committed::Mismatch(format!("it has {size} bytes and the digest {digest}")));
             }
             file.sync_all()?;
-            let (_lock, blob) = (store.lock()?, store.path(BLOBS, &digest));
+            let (_lock, blob) = (store.lock()?, store.blob_path(&digest));
             // Replacing a blob would void the locks on it.
             if blob.exists() { fs::remove_file(path) } else { fs::rename(path, &blob) }?;
             file.unlock()?;

@@ -1,0 +1,56 @@
+//! The program that runs `ADD URL` inside a build's sandbox. It needs no file of an image.
+
+use std::error::Error;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use reqwest::header::LAST_MODIFIED;
+
+use crate::causes::with_causes;
+
+/// The variable with the URL.
+pub(crate) const URL: &str = "URL";
+/// The file that receives the content.
+pub(crate) const TARGET: &str = "/download";
+/// The trusted certificate authorities, if the host has any.
+pub(crate) const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Downloads the URL, or prints why it cannot.
+pub(crate) fn run() -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let Err(error) = runtime.map_err(Box::from).and_then(|runtime| runtime.block_on(download())) else {
+        return ExitCode::SUCCESS;
+    };
+    // The exit code reports the failure in any case.
+    let _ = writeln!(io::stderr(), "{}", with_causes(&*error));
+    ExitCode::FAILURE
+}
+
+async fn download() -> Result<(), Box<dyn Error>> {
+    let mut client =
+        crate::http_client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
+    if !Path::new(AUTHORITIES).exists() {
+        // Plain HTTP still works.
+        client = client.tls_certs_only([]);
+    }
+    // A URL may contain a password or a signature.
+    let response = client.build()?.get(std::env::var(URL)?).send().await;
+    let mut response = response.map_err(reqwest::Error::without_url)?;
+    if !response.status().is_success() {
+        return Err(format!("the server responded with status {}", response.status()).into());
+    }
+    let mut file = File::create(TARGET)?;
+    while let Some(chunk) = response.chunk().await.map_err(reqwest::Error::without_url)? {
+        file.write_all(&chunk)?;
+    }
+    let modified = response.headers().get(LAST_MODIFIED).and_then(|value| value.to_str().ok());
+    if let Some(time) = modified.and_then(|text| httpdate::parse_http_date(text).ok()) {
+        file.set_modified(time)?;
+    }
+    Ok(())
+}

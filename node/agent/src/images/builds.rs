@@ -1,0 +1,159 @@
+//! What a build needs from the image store: base images, unpacking, and disk space.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sandkeeper_builder::{BaseImage, Descriptor, Log};
+use sandkeeper_proto::v1;
+
+use super::disk_space::Urgency;
+use super::pull::{Request, final_error};
+use super::registry::Registry;
+use super::store::{Store, local};
+use super::{Image, ImageError, ImageName, Images, Layers, Progress, REPORT_INTERVAL};
+use crate::causes::with_causes;
+use crate::cluster_client::ClusterClient;
+
+/// The agent's own store, and the cluster behind it.
+#[derive(Debug)]
+pub(crate) struct BuildStore {
+    images: Images,
+    store: local::Store,
+    pub(crate) cluster: ClusterClient,
+}
+
+/// A base image, which is not evicted until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Base {
+    pub(crate) image: BaseImage,
+    /// The file of each layer's blob.
+    pub(crate) blobs: Vec<PathBuf>,
+    _layers: Layers,
+}
+
+impl Images {
+    /// `None`: containerd has the images, or the agent is not running.
+    pub(crate) fn for_builds(&self) -> Option<BuildStore> {
+        let Store::Local(store) = &self.0.store else { return None };
+        Some(BuildStore {
+            images: self.clone(),
+            store: store.clone(),
+            cluster: self.0.cluster.get()?.clone(),
+        })
+    }
+}
+
+impl BuildStore {
+    /// Obtains the cluster image `reference`, or else pulls it from its registry. The error is for users.
+    pub(crate) async fn base(
+        &self,
+        namespace: &str,
+        reference: &str,
+        logins: &BTreeMap<String, v1::RegistryLogin>,
+        log: &Log,
+    ) -> Result<Base, String> {
+        let text = |error: ImageError| with_causes(&error);
+        ImageName::check_unreserved(reference).map_err(text)?;
+        let found = self.cluster.image(namespace, reference).await;
+        let found =
+            found.map_err(|status| format!("cannot look up image {reference}: {}", status.message()))?;
+        let (name, registry) = match found {
+            Some(image) => (ImageName::in_cluster(&image.namespace, &image.digest).map_err(text)?, None),
+            None => self.locate(namespace, reference, logins).await.map_err(text)?,
+        };
+        let (progress, urgency) = (&Progress::default(), Urgency::Needed);
+        let obtained = async {
+            let image = match &registry {
+                Some(registry) => {
+                    let request =
+                        Request { namespace, name: &name, progress, urgency, registry: Some(registry) };
+                    Box::pin(self.images.0.obtain(request)).await?
+                }
+                None => self.images.ensure_for(namespace, &name.to_string()).await?,
+            };
+            Ok::<_, Arc<ImageError>>(self.open(&image).await?)
+        };
+        let (mut obtained, mut noted) = (std::pin::pin!(obtained), None);
+        loop {
+            if let Ok(base) = tokio::time::timeout(REPORT_INTERVAL, &mut obtained).await {
+                return base.map_err(|error| with_causes(&*error).replace(&name.to_string(), reference));
+            }
+            let stage =
+                self.images.0.single_flight.stage(&name).unwrap_or_else(|| *progress.subscribe().borrow());
+            if noted.replace(stage) != Some(stage) {
+                log.note(&format!("pulling image {reference}: {stage}"));
+            }
+        }
+    }
+
+    /// The name of a registry's image in the store. With a login, that is a name of the namespace, and the registry must
+    /// accept the login for every build.
+    async fn locate(
+        &self,
+        namespace: &str,
+        reference: &str,
+        logins: &BTreeMap<String, v1::RegistryLogin>,
+    ) -> Result<(ImageName, Option<Registry>), ImageError> {
+        let name = ImageName::parse(reference)?;
+        let Some(registry) = Registry::with_login(&name, &self.images.0.config.registries, logins) else {
+            return Ok((name, None));
+        };
+        let (_, digest) = registry.document(None).await.map_err(|error| final_error(&name, error))?;
+        Ok((ImageName::in_cluster(namespace, &digest)?, Some(registry)))
+    }
+
+    async fn open(&self, image: &Image) -> Result<Base, ImageError> {
+        let resolved = self.images.0.read(&image.name, &image.digest).await?;
+        let open = move |store: &local::Store| {
+            let removed = || io::Error::other("the image was removed meanwhile");
+            let resolved = resolved.ok_or_else(removed)?;
+            let unpacked = store.layers(resolved.chain_id())?;
+            let config = store.document(&resolved.config_digest)?.ok_or_else(removed)?;
+            let layers = resolved.layers.iter().map(|layer| Descriptor {
+                media_type: layer.blob.media_type.clone(),
+                digest: layer.blob.digest.clone(),
+                size: layer.blob.size.unsigned_abs(),
+            });
+            let image = BaseImage { config, layers: layers.collect(), lower: unpacked.lower.clone() };
+            let blobs = image.layers.iter().map(|layer| store.blob_path(&layer.digest)).collect();
+            Ok(Base { image, blobs, _layers: unpacked })
+        };
+        self.store.scoped(image.name.scope()).run(open).await
+    }
+
+    /// The root file system of an image without files. Blocks.
+    pub(crate) fn empty_layers(&self) -> io::Result<Layers> {
+        self.store.layers("")
+    }
+
+    /// Evicts unused images if the disk is short of space.
+    pub(crate) async fn make_space(&self) {
+        // If that is not enough, the build fails when it writes.
+        drop(self.images.0.reserve_space(&Image::scratch().name, 0, Urgency::Needed).await);
+    }
+
+    /// Fails unless the disk can take `bytes` more. Blocks.
+    pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
+        self.store.check_space(bytes)
+    }
+
+    /// See [`sandkeeper_builder::Host::unpack`]. `check` is asked before more bytes are written. Blocks.
+    pub(crate) fn unpack(
+        &self,
+        tar: &mut dyn Read,
+        root: &File,
+        max_bytes: u64,
+        check: &dyn Fn(u64) -> io::Result<()>,
+    ) -> io::Result<u64> {
+        let limits = local::Limits { bytes: max_bytes, is_layer: false, check };
+        local::apply(tar, root, self.store.ids, &limits).map_err(|(entry, error)| {
+            match entry.strip_prefix(", ") {
+                Some(entry) => io::Error::new(error.kind(), format!("{entry}: {error}")),
+                None => error,
+            }
+        })
+    }
+}

@@ -1,0 +1,70 @@
+//! Where a pull gets its content: from a registry, or from the cluster.
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use tonic::{Code, Status};
+
+use super::manifest::{self, MAX_DOCUMENT};
+use super::registry::{Pieces, Registry, RegistryError, Retries};
+use crate::cluster_client::ClusterClient;
+
+/// One source of one image.
+#[derive(Clone, Copy)]
+pub(super) enum Source<'a> {
+    Registry(&'a Registry),
+    /// The blobs of a namespace.
+    Cluster(&'a ClusterClient, &'a str),
+}
+
+impl<'a> Source<'a> {
+    /// Its name in messages.
+    pub(super) fn host(self) -> &'a str {
+        match self {
+            Self::Registry(registry) => registry.host(),
+            Self::Cluster(..) => "the cluster",
+        }
+    }
+
+    pub(super) fn retries(self) -> Retries {
+        match self {
+            Self::Registry(registry) => registry.retries(),
+            Self::Cluster(..) => Retries::new(false),
+        }
+    }
+
+    /// See [`Registry::document`].
+    pub(super) async fn document(self, digest: Option<&str>) -> Result<(Vec<u8>, String), RegistryError> {
+        if let Self::Registry(registry) = self {
+            return registry.document(digest).await;
+        }
+        let digest = digest.unwrap_or_default();
+        let (mut pieces, mut bytes) = (self.blob(digest, 0).await?.stream, Vec::new());
+        while bytes.len() <= MAX_DOCUMENT
+            && let Some(piece) = pieces.try_next().await?
+        {
+            bytes.extend_from_slice(&piece);
+        }
+        if manifest::digest(&bytes) != digest {
+            let why = format!("the cluster sent a manifest that does not match digest {digest}");
+            return Err(RegistryError::Local(why));
+        }
+        Ok((bytes, digest.to_owned()))
+    }
+
+    /// See [`Registry::blob`].
+    pub(super) async fn blob(self, digest: &str, offset: u64) -> Result<Pieces, RegistryError> {
+        match self {
+            Self::Registry(registry) => registry.blob(digest, offset).await,
+            Self::Cluster(client, namespace) => {
+                let stream =
+                    client.download(namespace, digest, offset).map_err(|status| final_error(&status));
+                Ok(Pieces { continued: true, stream: stream.boxed() })
+            }
+        }
+    }
+}
+
+/// The client has retried already.
+fn final_error(status: &Status) -> RegistryError {
+    let why = format!("cannot download from the cluster: {}", status.message());
+    if status.code() == Code::NotFound { RegistryError::Permanent(why) } else { RegistryError::Local(why) }
+}

@@ -1,0 +1,43 @@
+//! Reads on a second thread, so that a layer is decompressed while its files are hashed and written.
+
+use std::io::{self, Cursor, Read};
+use std::sync::mpsc::{Receiver, sync_channel};
+
+/// The allocator is slow to reuse larger buffers that another thread has freed.
+const CHUNK: usize = 64 * 1024;
+/// The most chunks that wait for the reader.
+const AHEAD: usize = 64;
+
+/// The thread ends at the end of the input, or one chunk after this is dropped.
+pub(super) struct ReadAhead {
+    chunks: Receiver<io::Result<Vec<u8>>>,
+    current: Cursor<Vec<u8>>,
+}
+
+impl ReadAhead {
+    pub(super) fn new(mut input: Box<dyn Read + Send>) -> io::Result<Self> {
+        let (sender, chunks) = sync_channel(AHEAD);
+        std::thread::Builder::new().spawn(move || {
+            loop {
+                let mut chunk = Vec::with_capacity(CHUNK);
+                let read = input.by_ref().take(CHUNK as u64).read_to_end(&mut chunk);
+                let is_last = !matches!(read, Ok(CHUNK));
+                if sender.send(read.map(|_| chunk)).is_err() || is_last {
+                    return;
+                }
+            }
+        })?;
+        Ok(Self { chunks, current: Cursor::default() })
+    }
+}
+
+impl Read for ReadAhead {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.current.position() == self.current.get_ref().len() as u64
+            && let Ok(chunk) = self.chunks.recv()
+        {
+            self.current = Cursor::new(chunk?);
+        }
+        self.current.read(buffer)
+    }
+}

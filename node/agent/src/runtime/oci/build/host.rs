@@ -1,0 +1,192 @@
+//! The services of the agent for one build. Everything here blocks.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, ErrorKind, Read, Write as _};
+use std::os::unix::fs::fchown;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures::TryStreamExt as _;
+use parking_lot::Mutex;
+use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, RootFs};
+use sandkeeper_proto::v1;
+use sha2::{Digest as _, Sha256};
+use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::step::Step;
+use crate::images::{Base, BuildStore, digest_of};
+use crate::overlay::Overlay;
+use crate::runtime::oci::Containers;
+use crate::spec::SandboxSpec;
+use crate::userns::IdMap;
+
+/// How long after the build's timeout its log can still be uploaded.
+const UPLOAD_GRACE: Duration = Duration::from_secs(20);
+/// The most bytes of a failed download's message.
+const MAX_MESSAGE: usize = 1_024;
+
+pub(super) struct BuildHost<'a> {
+    containers: &'a Containers,
+    store: BuildStore,
+    sandbox: &'a SandboxSpec,
+    task: &'a v1::BuildTask,
+    log: &'a Log,
+    runtime: Handle,
+    cancelled: CancellationToken,
+    deadline: Instant,
+    /// The base images, by their names in the Dockerfile.
+    bases: Mutex<HashMap<String, Arc<Base>>>,
+    has_failed_step: AtomicBool,
+}
+
+impl<'a> BuildHost<'a> {
+    pub(super) fn new(
+        containers: &'a Containers,
+        store: BuildStore,
+        sandbox: &'a SandboxSpec,
+        task: &'a v1::BuildTask,
+        log: &'a Log,
+        cancelled: CancellationToken,
+    ) -> Self {
+        Self {
+            containers,
+            store,
+            sandbox,
+            task,
+            log,
+            runtime: Handle::current(),
+            cancelled,
+            deadline: Instant::now() + Duration::from_millis(task.timeout_millis),
+            bases: Mutex::default(),
+            has_failed_step: AtomicBool::new(false),
+        }
+    }
+
+    /// Whether a command or a download has exited with an error.
+    pub(super) fn has_failed_step(&self) -> bool {
+        self.has_failed_step.load(Ordering::Relaxed)
+    }
+
+    fn interruption(&self) -> io::Error {
+        if self.cancelled.is_cancelled() {
+            return io::Error::other("the build's sandbox has ended");
+        }
+        let limit = humantime::format_duration(Duration::from_millis(self.task.timeout_millis));
+        io::Error::new(ErrorKind::TimedOut, format!("the build timed out after {limit}"))
+    }
+
+    /// Runs `work` until `deadline`, unless the build is cancelled.
+    fn wait<T>(&self, deadline: Instant, work: impl Future<Output = T>) -> io::Result<T> {
+        let limited = self.cancelled.run_until_cancelled(async { timeout_at(deadline, work).await.ok() });
+        self.runtime.block_on(Box::pin(limited)).flatten().ok_or_else(|| self.interruption())
+    }
+
+    fn base(&self, name: &str) -> io::Result<Arc<Base>> {
+        if let Some(base) = self.bases.lock().get(name) {
+            return Ok(Arc::clone(base));
+        }
+        let logins = self.task.secrets.as_ref().map(|secrets| secrets.registries.clone()).unwrap_or_default();
+        let pull = self.store.base(&self.sandbox.namespace, name, &logins, self.log);
+        let base = Arc::new(self.wait(self.deadline, pull)?.map_err(io::Error::other)?);
+        Ok(Arc::clone(self.bases.lock().entry(name.to_owned()).or_insert(base)))
+    }
+
+    fn publish(&self, files: &[(&str, &Path)]) -> io::Result<()> {
+        self.wait(self.deadline + UPLOAD_GRACE, self.store.cluster.publish(&self.sandbox.namespace, files))?
+            .map_err(|status| io::Error::other(format!("cannot upload to the cluster: {}", status.message())))
+    }
+
+    fn overlay(&self, root: &RootFs) -> Overlay {
+        let RootFs { lower, upper, work } = root.clone();
+        Overlay { lower, upper, work, volatile: true, rootless: self.is_rootless(), no_redirects: true }
+    }
+
+    fn run_step(&self, step: &Step<'_>, output: &mut dyn FnMut(&[u8])) -> io::Result<i32> {
+        let code = step.run(&|| self.check(0), output)?;
+        self.has_failed_step.fetch_or(code != 0, Ordering::Relaxed);
+        Ok(code)
+    }
+}
+
+impl Host for BuildHost<'_> {
+    fn check(&self, bytes: u64) -> io::Result<()> {
+        if self.cancelled.is_cancelled() || Instant::now() >= self.deadline {
+            return Err(self.interruption());
+        }
+        self.store.check_space(bytes)
+    }
+
+    fn image(&self, name: &str) -> io::Result<BaseImage> {
+        Ok(self.base(name)?.image.clone())
+    }
+
+    fn publish_image(&self, name: &str) -> io::Result<()> {
+        let base = self.base(name)?;
+        let files = base.image.layers.iter().zip(&base.blobs).map(|(layer, path)| (&*layer.digest, &**path));
+        self.publish(&files.collect::<Vec<_>>())
+    }
+
+    fn fetch_blob(&self, digest: &str, to: &Path) -> io::Result<()> {
+        let failed =
+            |why: &str| io::Error::other(format!("cannot download {digest} from the cluster: {why}"));
+        let (mut file, mut hash) = (File::create(to)?, Sha256::new());
+        let mut pieces = self.store.cluster.download(&self.sandbox.namespace, digest, 0);
+        while let Some(piece) =
+            self.wait(self.deadline, pieces.try_next())?.map_err(|status| failed(status.message()))?
+        {
+            self.check(piece.len() as u64)?;
+            hash.update(&piece);
+            file.write_all(&piece)?;
+        }
+        if digest_of(hash) == digest { Ok(()) } else { Err(failed("the content does not match the digest")) }
+    }
+
+    fn publish_blob(&self, blob: &Descriptor, from: &Path) -> io::Result<()> {
+        self.publish(&[(&blob.digest, from)])
+    }
+
+    fn mount(&self, root: &RootFs) -> io::Result<File> {
+        self.overlay(root).open_detached()
+    }
+
+    fn unpack(&self, tar: &mut dyn Read, root: &File, max_bytes: u64) -> io::Result<u64> {
+        self.store.unpack(tar, root, max_bytes, &|bytes| self.check(bytes))
+    }
+
+    fn run(&self, command: &Command, output: &mut (dyn FnMut(&[u8]) + Send)) -> io::Result<i32> {
+        self.check(0)?;
+        let step = Step::new(self.containers, self.sandbox, &self.runtime)?;
+        step.prepare_command(command, self.overlay(&command.root))?;
+        self.run_step(&step, output)
+    }
+
+    fn download(&self, url: &str, to: &Path) -> io::Result<()> {
+        self.check(0)?;
+        fchown(File::create(to)?, Some(self.host_id(0)), Some(self.host_id(0)))?;
+        let step = Step::new(self.containers, self.sandbox, &self.runtime)?;
+        step.prepare_download(url, to, &self.store.empty_layers()?)?;
+        let mut message = Vec::<u8>::new();
+        match self
+            .run_step(&step, &mut |bytes| message.extend(bytes.iter().take(MAX_MESSAGE - message.len())))?
+        {
+            0 => Ok(()),
+            code if message.is_empty() => {
+                Err(io::Error::other(format!("the download exited with code {code}")))
+            }
+            _ => Err(io::Error::other(String::from_utf8_lossy(&message).trim())),
+        }
+    }
+
+    fn host_id(&self, id: u32) -> u32 {
+        self.containers.ids.host(id)
+    }
+
+    fn is_rootless(&self) -> bool {
+        matches!(self.containers.ids, IdMap::Rootless(_))
+    }
+}

@@ -1,0 +1,96 @@
+//! Builds images. [`sandkeeper_builder`] interprets the Dockerfile, and this module is its host.
+//!
+//! A build's sandbox is an idle container without files, which owns the network, the control groups and the lease. Each
+//! command runs in a further container that shares them ([`step`]).
+
+mod host;
+mod step;
+
+use std::path::Path;
+use std::sync::Arc;
+
+use nix::sys::statvfs::statvfs;
+use sandkeeper_builder::{Cache, Log};
+use sandkeeper_proto::{text, v1};
+
+use self::host::BuildHost;
+use super::Containers;
+use crate::blocking::blocking;
+use crate::files::FileFault;
+use crate::spec::SandboxSpec;
+use crate::userns::IdMap;
+
+/// The step cache and the files of running builds, in the agent's data directory.
+const DIRECTORY: &str = "builds";
+/// The cache may take one part in this many of the disk.
+const CACHE_SHARE: u64 = 10;
+/// The cache is emptied when images have less space than this.
+const LOW_SPACE: u64 = 1 << 30;
+/// The limit of `BuildFailure.message`.
+const MAX_MESSAGE: usize = 4_096;
+
+/// Opens the step cache, and removes the files of interrupted builds. Blocks.
+pub(super) fn open_cache(data_dir: &Path) -> Result<Cache, FileFault> {
+    let dir = data_dir.join(DIRECTORY);
+    let size = statvfs(data_dir).map(|disk| disk.blocks().saturating_mul(disk.fragment_size()));
+    let opened = size.map_err(Into::into).and_then(|size| Cache::open(&dir, size / CACHE_SHARE));
+    opened.map_err(FileFault::of("open", &dir))
+}
+
+impl Containers {
+    /// See [`crate::runtime::Runtime::build`].
+    pub(in crate::runtime) async fn build(
+        self: &Arc<Self>,
+        sandbox: Arc<SandboxSpec>,
+        task: v1::BuildTask,
+        log: Log,
+    ) -> Result<v1::BuildResult, String> {
+        let store = self.images.for_builds().ok_or("the agent is not connected to a cluster")?;
+        let guard = self.shims.guards.handle(&sandbox.sandbox_id).ok_or("the build's sandbox has ended")?;
+        let cancelled = guard.liveness().ended.child_token();
+        let (_cancel_on_drop, containers) = (cancelled.clone().drop_guard(), Arc::clone(self));
+        store.make_space().await;
+        self.trim_build_cache().await;
+        let result = blocking(move || {
+            let host = BuildHost::new(&containers, store, &sandbox, &task, &log, cancelled);
+            let mut result =
+                sandkeeper_builder::build(&task, &sandbox.namespace, &host, &containers.build_cache, &log);
+            if let Some(failure) = result.failure.as_mut().filter(|_| host.has_failed_step()) {
+                let hints = containers.hints(&sandbox, failure.exit_code);
+                let lines: Vec<_> =
+                    [failure.message.trim_end().to_owned()].into_iter().chain(hints).collect();
+                failure.message = text::shorten(&lines.join("\nhint: "), MAX_MESSAGE).into_owned();
+            }
+            result
+        });
+        Ok(result.await)
+    }
+
+    /// Empties the step cache if the disk is short of space.
+    pub(super) async fn trim_build_cache(&self) {
+        let (Some(store), cache) = (self.images.for_builds(), Arc::clone(&self.build_cache)) else { return };
+        if let Err(error) = blocking(move || store.check_space(LOW_SPACE).or_else(|_| cache.shrink(0))).await
+        {
+            tracing::warn!(%error, "cannot shrink the build cache");
+        }
+    }
+
+    /// What a failed step may have lacked. Blocks.
+    fn hints(&self, sandbox: &SandboxSpec, exit_code: Option<i32>) -> Vec<String> {
+        const KILLED: i32 = 137;
+        if exit_code == Some(KILLED) && sandbox.memory_bytes > 0 {
+            let limit = sandbox.memory_bytes >> 20;
+            return vec![format!(
+                "the step was killed, probably for lack of memory (limit {limit} MiB); raise --memory"
+            )];
+        }
+        let egress = self.shims.guards.networks.egress_limitation(sandbox);
+        let egress = egress.map(|limitation| format!("if the step needs the network: {limitation}"));
+        let users = (self.ids == IdMap::Rootless(1) && exit_code.is_some()).then(|| {
+            "the agent has no range of user IDs, which apt, chown and USER need; install the package uidmap, and give \
+             the agent's user ranges in /etc/subuid and /etc/subgid"
+                .to_owned()
+        });
+        egress.into_iter().chain(users).collect()
+    }
+}

@@ -1,0 +1,243 @@
+//! One container of a build: a `RUN` instruction, or the download of an `ADD`. Everything here blocks.
+//!
+//! Its OCI spec is that of the build's sandbox, with another root and process. `shim-step` runs it.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::io::{self, ErrorKind, PipeReader, Read as _};
+use std::net::Shutdown;
+use std::os::fd::AsFd as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nix::sys::signal::Signal;
+use oci_spec::image::Config;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use sandkeeper_builder::{Command, Mount, MountSource};
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use uuid::Uuid;
+
+use crate::causes::with_causes;
+use crate::images::{Image, Layers};
+use crate::overlay::Overlay;
+use crate::runtime::CreateError;
+use crate::runtime::container::inputs::Inputs;
+use crate::runtime::container::supervisor::program;
+use crate::runtime::oci::Containers;
+use crate::shim::container::{ContainerSpec, Flavor};
+use crate::shim::{self, Outcome, SandboxDir, ShimSpec};
+use crate::spec::SandboxSpec;
+use crate::userns::IdMap;
+use crate::{download, files};
+
+/// How often a running step's disk space, timeout and cancellation are checked.
+const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
+/// How long a step's processes may take to die.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The kernel kills a step before the idle container, whose death would end the sandbox.
+const OOM_SCORE: i32 = 1_000;
+/// The size of a tmpfs mount, unless the Dockerfile sets one.
+const TMPFS_BYTES: u64 = 1 << 30;
+/// Where distributions keep their certificate authorities.
+const HOST_AUTHORITIES: [&str; 4] = [
+    download::AUTHORITIES,
+    "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/ssl/ca-bundle.pem",
+    "/etc/ssl/cert.pem",
+];
+
+/// A step. Its directory, which may contain secrets, is removed when this is dropped.
+pub(super) struct Step<'a> {
+    containers: &'a Containers,
+    runtime: &'a Handle,
+    /// Its name for the OCI runtime.
+    id: String,
+    dir: SandboxDir,
+    /// The settings of the build's sandbox.
+    shim: ShimSpec,
+    idle: ContainerSpec,
+}
+
+impl<'a> Step<'a> {
+    pub(super) fn new(
+        containers: &'a Containers,
+        sandbox: &SandboxSpec,
+        runtime: &'a Handle,
+    ) -> io::Result<Self> {
+        let ended = || io::Error::other("the build's sandbox has ended");
+        let (parent, id) =
+            (containers.shims.guards.dir(&sandbox.sandbox_id), format!("step-{}", Uuid::new_v4()));
+        let mut shim = parent.read_spec()?.ok_or_else(ended)?;
+        let (idle, dir) =
+            (shim.container.take().ok_or_else(ended)?, SandboxDir::new(parent.path().join(&id)));
+        fs::create_dir(dir.path())?;
+        Ok(Self { containers, runtime, id, dir, shim, idle })
+    }
+
+    pub(super) fn prepare_command(&self, command: &Command, root: Overlay) -> io::Result<()> {
+        let mut config = self.prepare(root, &command.user, &command.mounts, command.network)?;
+        let process = &mut config["process"];
+        // The sandbox's identity must not enter a cached layer.
+        let mut env = command.env.clone();
+        let defaults = process["env"].as_array().into_iter().flatten().filter_map(Value::as_str);
+        let is_missing = |name: &str| !command.env.iter().any(|entry| entry.starts_with(name));
+        let is_kept =
+            |entry: &&str| ["HOME=", "PATH="].iter().any(|name| entry.starts_with(name) && is_missing(name));
+        env.extend(defaults.filter(is_kept).map(str::to_owned));
+        process["env"] = json!(env);
+        process["args"] = json!(command.args);
+        process["cwd"] = json!(command.working_dir);
+        if let Some(namespaces) = config["linux"]["namespaces"].as_array_mut().filter(|_| !command.network) {
+            namespaces.retain(|namespace| namespace["type"] != "network");
+            namespaces.push(json!({ "type": "network" }));
+        }
+        fs::write(self.dir.oci_config(), config.to_string())
+    }
+
+    /// `to` must exist.
+    pub(super) fn prepare_download(&self, url: &str, to: &Path, empty: &Layers) -> io::Result<()> {
+        let bind = |path, target: &str, read_only| Mount {
+            target: target.into(),
+            source: MountSource::Bind { path, read_only },
+        };
+        let copy = &self.idle.supervisor;
+        let mut mounts = vec![
+            bind(self.containers.supervisors.path(copy), program::MOUNT, true),
+            bind(to.to_owned(), download::TARGET, false),
+        ];
+        let chosen = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
+        let mut authorities = chosen.into_iter().chain(HOST_AUTHORITIES.map(PathBuf::from));
+        let authorities = authorities.find_map(|path| path.canonicalize().ok());
+        mounts.extend(authorities.map(|path| bind(path, download::AUTHORITIES, true)));
+        let mut config = self.prepare(empty.scratch_overlay(self.dir.path())?, "", &mounts, true)?;
+        let process = &mut config["process"];
+        process["args"] = json!(program::command(copy, shim::DOWNLOAD));
+        process["env"] = json!([format!("{}={url}", download::URL)]);
+        // This program's allocator reserves more than a small limit.
+        if let Some(limits) = process["rlimits"].as_array_mut() {
+            limits.retain(|limit| limit["type"] != "RLIMIT_DATA");
+        }
+        fs::write(self.dir.oci_config(), config.to_string())
+    }
+
+    /// Writes the shim's settings, and returns the OCI spec without a command.
+    fn prepare(&self, overlay: Overlay, user: &str, mounts: &[Mount], network: bool) -> io::Result<Value> {
+        if self.idle.program.flavor == Flavor::Runsc {
+            let restored = self.containers.shims.guards.networks.restore_address(&self.shim.sandbox);
+            self.runtime.block_on(restored).map_err(|fault| io::Error::other(with_causes(&fault)))?;
+        }
+        let mut container = ContainerSpec { overlay, offline: !network, ..self.idle.clone() };
+        container.sysfs = container.sysfs.map(|_| self.dir.path().join("sys"));
+        if self.containers.ids != IdMap::Shifted {
+            container.rootfs = self.dir.path().join("rootfs");
+            fs::create_dir(&container.rootfs)?;
+        }
+        let (mut image, mut settings) = (Image::scratch(), Config::default());
+        settings.set_user(Some(user.to_owned()));
+        image.config.set_config(Some(settings));
+        let inputs = Inputs { image: Arc::new(image), disk: None, binds: Vec::new() };
+        let config = self.containers.config_json(&self.shim.sandbox, &inputs, &container, &self.shim.groups);
+        let mut config =
+            self.runtime.block_on(config).map_err(|error| io::Error::other(CreateError::from(error)))?;
+        config["process"]["oomScoreAdj"] = json!(OOM_SCORE);
+        config["process"]["user"]["umask"] = json!(0o022);
+        if let Some(all) = config["mounts"].as_array_mut() {
+            all.extend(tmp_for_gvisor(&container).iter().chain(mounts).map(oci_mount));
+        }
+        let mut shim = ShimSpec { container: Some(container), ..self.shim.clone() };
+        shim.sandbox.sandbox_id.clone_from(&self.id);
+        self.dir.write_spec(&shim).map_err(|fault| fault.source)?;
+        Ok(config)
+    }
+
+    /// Runs the prepared step, and returns its exit code. It is killed as soon as `check` fails.
+    pub(super) fn run(
+        &self,
+        check: &dyn Fn() -> io::Result<()>,
+        output: &mut dyn FnMut(&[u8]),
+    ) -> io::Result<i32> {
+        let ((socket, theirs), (reader, writer), spec) = (UnixStream::pair()?, io::pipe()?, self.dir.spec());
+        let arguments = [OsStr::new("sandkeeper"), shim::STEP.as_ref(), "--spec".as_ref(), spec.as_ref()];
+        let streams = [theirs.as_fd(), writer.as_fd(), writer.as_fd()];
+        self.containers.shims.guards.fork_client.start(&arguments, streams)?;
+        drop((theirs, writer));
+        let copied = copy_output(reader, check, output);
+        socket.shutdown(Shutdown::Write)?;
+        socket.set_read_timeout(Some(KILL_TIMEOUT))?;
+        let outcome = serde_json::from_reader(&socket);
+        copied.and_then(|()| check())?;
+        match outcome {
+            Ok(Outcome::Exited(code)) => Ok(code),
+            Ok(Outcome::Signalled(signal)) => Ok(128 + signal),
+            Ok(Outcome::Failed(reason)) => Err(io::Error::other(reason)),
+            Err(_) => Err(io::Error::other("the step's shim ended without a result")),
+        }
+    }
+}
+
+impl Drop for Step<'_> {
+    fn drop(&mut self) {
+        // It is alive only if its shim was killed.
+        if let Ok(Some(first)) = self.dir.read_first_process() {
+            first.signal(Signal::SIGKILL);
+        }
+        // After a failure, it is removed with the sandbox.
+        let _ = files::remove(self.dir.path());
+    }
+}
+
+/// Passes on the output until the shim and the container have exited.
+fn copy_output(
+    mut reader: PipeReader,
+    check: &dyn Fn() -> io::Result<()>,
+    output: &mut dyn FnMut(&[u8]),
+) -> io::Result<()> {
+    // The step could reopen the pipe, and take the data that `poll` has announced.
+    rustix::io::ioctl_fionbio(&reader, true)?;
+    let mut buffer = vec![0; 64 * 1024];
+    loop {
+        check()?;
+        let wait = || poll(&mut [PollFd::new(&reader, PollFlags::IN)], Some(&CHECK_INTERVAL));
+        if rustix::io::retry_on_intr(wait)? == 0 {
+            continue;
+        }
+        match reader.read(&mut buffer) {
+            Ok(0) => return Ok(()),
+            Ok(count) => output(&buffer[..count]),
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+}
+
+/// Binds `/tmp` onto itself. gVisor would otherwise cover an empty one with a tmpfs, whose files miss the layer.
+fn tmp_for_gvisor(container: &ContainerSpec) -> Option<Mount> {
+    let ContainerSpec { program, overlay, rootfs, .. } = container;
+    if program.flavor != Flavor::Runsc {
+        return None;
+    }
+    let mut layers = [&overlay.upper].into_iter().chain(&overlay.lower);
+    // A link would be resolved on the host.
+    layers.find_map(|layer| fs::symlink_metadata(layer.join("tmp")).ok()).filter(fs::Metadata::is_dir)?;
+    Some(Mount {
+        target: "/tmp".into(),
+        source: MountSource::Bind { path: rootfs.join("tmp"), read_only: false },
+    })
+}
+
+fn oci_mount(mount: &Mount) -> Value {
+    let (kind, source, options) = match &mount.source {
+        MountSource::Bind { path, read_only } => {
+            let access = if *read_only { "ro" } else { "rw" };
+            ("bind", path.to_string_lossy(), json!(["bind", "rprivate", access, "nosuid", "nodev"]))
+        }
+        MountSource::Tmpfs { bytes } => {
+            let size = format!("size={}", bytes.unwrap_or(TMPFS_BYTES));
+            ("tmpfs", "tmpfs".into(), json!(["nosuid", "nodev", "mode=1777", size]))
+        }
+    };
+    json!({ "type": kind, "source": source, "destination": mount.target.to_string_lossy(), "options": options })
+}
