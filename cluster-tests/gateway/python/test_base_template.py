@@ -9,6 +9,8 @@ def test_the_default_template_has_its_user_and_packages():
         assert output.splitlines() == ["user /home/user", "hello from apt", "git from apt"]
         output = sandbox.commands.run("pip -q install greeting && python3 -m greeting").stdout
         assert output == "greeting from pip\n"
+        # From the template that the installation has replaced.
+        assert sandbox.commands.run("echo $KEPT").stdout == "yes\n"
 
 
 def test_it_is_the_default_image_and_login_shells_keep_the_path():

@@ -192,6 +192,38 @@ def test_a_rebuild_keeps_the_warm_pool_and_the_settings():
     assert Template.delete("warm_pool")
 
 
+def test_settings_apply_to_earlier_builds_and_are_never_mixed():
+    old = Template.build(noting("old"), "guarded")
+    Template.assign_tags("guarded", "dev")
+    cli("template update guarded --no-egress --env LATER=yes")
+    Template.build(noting("new").set_start_cmd("touch up", wait_for_file("up")), "guarded")
+    with pytest.raises(BuildException, match="different settings"):
+        Template.build(noting("both"), "guarded", tags=["dev", "default"])
+    Template.assign_tags("guarded", ["dev", "copy"])
+    assert run(f"guarded:{old.build_id}", "echo $(cat note) $LATER") == "old yes"
+    Template.build(noting("both"), "guarded", tags=["copy", "default"])
+
+
+def test_a_template_of_a_pool_that_cannot_build_is_rebuilt():
+    Template.build(noting("old"), "elsewhere")
+    cli("template update elsewhere --pool empty")
+    Template.build(noting("new"), "elsewhere")
+    cli("template update elsewhere --pool default")
+    assert run("elsewhere") == "new"
+
+
+def test_a_template_does_not_hide_a_snapshot():
+    Template.build(noting("template"), "source")
+    cli("template update source --disk 16MiB")
+    with Sandbox.create("source") as sandbox:
+        sandbox.commands.run("echo snapshot > note")
+        sandbox.create_snapshot("MyEnv")
+    with pytest.raises(BuildException, match="name of a snapshot"):
+        Template.build(noting("template"), "MyEnv")
+    Template.build(noting("template"), "myenv")
+    assert [run("MyEnv"), run("myenv")] == ["snapshot", "template"]
+
+
 async def test_parallel_builds_of_one_name_are_both_usable():
     builds = await asyncio.gather(*(AsyncTemplate.build(noting(text), "raced") for text in "ab"))
     for text, build in zip("ab", builds, strict=True):

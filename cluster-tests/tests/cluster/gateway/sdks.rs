@@ -13,6 +13,8 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_grants.py",
     "test_previews.py",
     "test_ssh.py",
+    "test_registry.py",
+    "test_console_images.py",
     "test_templates.py",
     "test_base_template.py",
     "templates.test.mjs",

@@ -25,7 +25,7 @@ async fn scripts(cluster: &Cluster, gateways: &Gateways) -> Scripts {
 }
 
 #[test]
-#[ignore = "needs root, crun, containerd, docker-registry, Python and Node.js with the pinned packages"]
+#[ignore = "needs root, loop devices, crun, containerd, docker-registry, Python and Node.js with the pinned packages"]
 fn the_sdks_build_templates() {
     alone(|| async {
         let registry = Registry::authenticated();
@@ -117,6 +117,7 @@ fn base_is_installed_from_a_mirror() {
         let names_the_cause = String::from_utf8_lossy(&offline.stderr).contains("give sandboxes egress");
         assert!(!offline.status.success() && names_the_cause, "{offline:?}");
 
+        cluster.cli(&format!("template create base --image {BASE} --env KEPT=yes -- exit 1")).await;
         run(with_credentials(&install).args(&flags));
         Scripts::new(&cluster, &gateways).pytest(&["test_base_template.py"]).await;
     });

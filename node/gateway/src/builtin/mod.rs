@@ -29,6 +29,15 @@ pub fn find(name: &str) -> Option<&'static Builtin> {
     TEMPLATES.iter().find(|builtin| builtin.name == name)
 }
 
+/// Makes a [request](Builtin::build_request) keep the size, the egress rules and the other settings of the template that
+/// it replaces.
+pub fn keep_settings(request: &mut v1::StartBuildRequest, mut existing: v1::CreateSandboxRequest) {
+    let mut built = request.template_spec.take().unwrap_or_default();
+    built.resources = existing.resources;
+    existing.allow_setuid |= built.allow_setuid;
+    request.template_spec = Some(provision::with_workload(existing, built));
+}
+
 impl Builtin {
     /// The request that builds the template in the namespace `default`. It needs no context.
     pub fn build_request(

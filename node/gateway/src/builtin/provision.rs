@@ -9,6 +9,8 @@ pub(crate) const HELPER: &str = "/usr/lib/sandkeeper/template";
 /// Where the helper's action `verify` leaves its result, and where its action `ready` reads it.
 pub(crate) const VERIFIED: [&str; 2] = ["/tmp/.started", "/usr/lib/sandkeeper/started"];
 const PROVISION: &str = "/usr/lib/sandkeeper/provision";
+/// All labels that describe a built template begin with this.
+const LABEL_PREFIX: &str = "sandkeeper/template";
 
 /// The instructions that prepare an image for E2B's SDKs, and then switch to `user`.
 pub(crate) fn instructions(user: &str) -> String {
@@ -21,4 +23,25 @@ pub(crate) fn instructions(user: &str) -> String {
 /// The specification of a template without a start command.
 pub(crate) fn spec() -> v1::CreateSandboxRequest {
     v1::CreateSandboxRequest { command: vec![":pause".to_owned()], allow_setuid: true, ..Default::default() }
+}
+
+/// Takes the fields and labels that a build decides from `built`, and the others from `settings`.
+pub(crate) fn with_workload(
+    mut settings: v1::CreateSandboxRequest,
+    built: v1::CreateSandboxRequest,
+) -> v1::CreateSandboxRequest {
+    let v1::CreateSandboxRequest {
+        image,
+        command,
+        args,
+        working_dir,
+        readiness,
+        no_init,
+        resources,
+        labels,
+        ..
+    } = built;
+    settings.labels.retain(|key, _| !key.starts_with(LABEL_PREFIX));
+    settings.labels.extend(labels.into_iter().filter(|(key, _)| key.starts_with(LABEL_PREFIX)));
+    v1::CreateSandboxRequest { image, command, args, working_dir, readiness, no_init, resources, ..settings }
 }

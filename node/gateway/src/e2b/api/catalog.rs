@@ -14,6 +14,7 @@ use super::sandbox::TEMPLATE_LABEL;
 use super::template_name::TemplateName;
 use crate::auth::Caller;
 use crate::builtin;
+use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
 
 /// The ID of the build that made a template's image.
@@ -123,19 +124,22 @@ pub(super) async fn exists(caller: &Caller, text: &str) -> Result<bool, ClientEr
 
 /// The specification that a name stands for.
 pub(super) async fn spec(caller: &Caller, name: &TemplateName) -> Result<v1::CreateSandboxRequest, ApiError> {
-    match find(caller, name).await? {
-        Some(tagged) => Ok(tagged.spec()),
-        None => untagged_build(caller, name).await?.ok_or_else(|| missing(caller, &name.to_string())),
+    if let Some(tagged) = find(caller, name).await? {
+        return Ok(tagged.spec());
     }
+    let (current, built) =
+        replaced_build(caller, name).await?.ok_or_else(|| missing(caller, &name.to_string()))?;
+    Ok(with_workload(current.spec(), built))
 }
 
-/// The specification of `NAME:BUILD` after its tags have moved on, for as long as the name and the image exist.
-pub(super) async fn untagged_build(
+/// For `NAME:BUILD` after its tags have moved on: a template that it was built for, and the specification of that time.
+pub(super) async fn replaced_build(
     caller: &Caller,
     name: &TemplateName,
-) -> Result<Option<v1::CreateSandboxRequest>, ClientError> {
+) -> Result<Option<(Tagged, v1::CreateSandboxRequest)>, ClientError> {
     let Some(id) = name.build_id() else { return Ok(None) };
-    if tags(caller, &name.name).await?.is_empty() {
+    let tags = tags(caller, &name.name).await?;
+    if tags.is_empty() {
         return Ok(None);
     }
     let found = caller.client.get_build(build_ref(caller, id), v1::ReadOptions::default()).await;
@@ -143,6 +147,10 @@ pub(super) async fn untagged_build(
     if build.status() != v1::BuildStatus::Succeeded || build.labels.get(TEMPLATE_LABEL) != Some(&name.name) {
         return Ok(None);
     }
+    let Some(current) = tags.into_iter().find(|tagged| build.templates.contains(&tagged.template.name))
+    else {
+        return Ok(None);
+    };
     let image = format!("{}@{}", name.template(), build.digest);
     let target = v1::ImageRef { namespace: build.namespace, name: image.clone() };
     if unless("IMAGE_NOT_FOUND", caller.client.get_image(target, v1::ReadOptions::default()).await)?.is_none()
@@ -151,7 +159,7 @@ pub(super) async fn untagged_build(
     }
     let request =
         v1::StartBuildRequest::decode(read_record(caller, build.request).await?).unwrap_or_default();
-    Ok(request.template_spec.map(|spec| v1::CreateSandboxRequest { image, ..spec }))
+    Ok(request.template_spec.map(|spec| (current, v1::CreateSandboxRequest { image, ..spec })))
 }
 
 /// Reads a blob that holds a request.

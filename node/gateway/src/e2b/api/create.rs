@@ -17,6 +17,7 @@ use super::unsupported::{self, OtherOptions};
 use super::volumes::holder;
 use super::{catalog, fork, snapshots};
 use crate::auth::Caller;
+use crate::builtin::provision::with_workload;
 use crate::error::ApiError;
 use crate::extract::Json;
 use crate::gateway::Gateway;
@@ -118,6 +119,12 @@ async fn start(
     allowed: Option<Allowed>,
 ) -> Result<v1::Sandbox, ApiError> {
     let restricted = allowed.is_some();
+    // Only snapshots have upper-case names, so the snapshot `Base` is not hidden by the template `base`.
+    if request.template.contains(char::is_uppercase)
+        && !snapshots::named(&caller, &request.template).await?.is_empty()
+    {
+        return from_snapshot(&caller, request, restricted).await;
+    }
     let Some(created) =
         Box::pin(from_template(&caller, request.clone(), allowed)).await.map_err(sandbox::in_e2b_terms)?
     else {
@@ -147,44 +154,37 @@ async fn from_template(
     request.template = name.template();
     // Most creates need not read the template.
     if allowed.is_some() || name.build_id().is_some() {
-        let egress = if let Some(tagged) = catalog::find(caller, &name).await? {
-            request.template.clone_from(&tagged.template.name);
-            tagged.spec().egress
+        let tagged = if let Some(tagged) = catalog::find(caller, &name).await? {
+            tagged
         } else {
-            let Some(spec) = catalog::untagged_build(caller, &name).await? else { return Ok(None) };
-            request = merged(request, spec);
-            request.egress.clone()
+            let Some((current, built)) = catalog::replaced_build(caller, &name).await? else {
+                return Ok(None);
+            };
+            request = overriding(request, built);
+            current
         };
-        if let Some(allowed) = allowed {
-            request.egress = Some(allowed.within(egress.as_ref()));
-        }
+        request.egress = allowed.map(|allowed| allowed.within(tagged.spec().egress.as_ref()));
+        request.template = tagged.template.name;
     }
     let client = caller.client.with_deadline(sandbox::START_DEADLINE);
     catalog::unless("TEMPLATE_NOT_FOUND", holder::evicting(&client, || client.create(request.clone())).await)
 }
 
-/// Applies a request to a specification, as the cluster applies it to a template.
-fn merged(request: v1::CreateSandboxRequest, mut spec: v1::CreateSandboxRequest) -> v1::CreateSandboxRequest {
-    let v1::CreateSandboxRequest {
-        request_id,
-        namespace,
-        name,
-        labels,
-        envs,
-        expiry,
-        resources,
-        volumes,
-        ..
-    } = request;
-    spec.labels.extend(labels);
-    spec.envs.extend(envs);
-    spec.set_mode(v1::Mode::Strong);
-    if let Some(wanted) = resources {
-        let size = spec.resources.get_or_insert_default();
+/// Makes a request run an earlier build, with the current settings of its template.
+fn overriding(
+    request: v1::CreateSandboxRequest,
+    mut built: v1::CreateSandboxRequest,
+) -> v1::CreateSandboxRequest {
+    if let Some(wanted) = request.resources {
+        let size = built.resources.get_or_insert_default();
         size.cpu_millis = wanted.cpu_millis.or(size.cpu_millis);
         size.memory_bytes = wanted.memory_bytes.or(size.memory_bytes);
     }
-    v1::CreateSandboxRequest { request_id, namespace, name, expiry, volumes, ..spec }
+    // A request can replace the template's probe, but cannot remove it.
+    let command = ["/bin/sh", "-c", ":"].map(str::to_owned).to_vec();
+    let check = Some(v1::probe::Check::Command(v1::CommandCheck { command }));
+    built.readiness.get_or_insert(v1::Probe { check, ..Default::default() });
+    with_workload(request, built)
 }
 
 async fn from_snapshot(

@@ -53,9 +53,14 @@ pub async fn run(
 
 /// Whether the template exists.
 pub async fn exists(client: &Client, namespace: &str, name: &str) -> Result<bool, ClientError> {
+    Ok(find(client, namespace, name).await?.is_some())
+}
+
+/// Returns the template, if it exists.
+pub async fn find(client: &Client, namespace: &str, name: &str) -> Result<Option<v1::Template>, ClientError> {
     let target = v1::TemplateRef { namespace: namespace.to_owned(), name: name.to_owned() };
     match client.get_template(target, v1::ReadOptions::default()).await {
-        Err(error) if error.code() == Some(Code::NotFound) => Ok(false),
-        found => found.map(|_| true),
+        Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
+        found => found.map(|found| found.template),
     }
 }

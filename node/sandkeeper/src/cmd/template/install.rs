@@ -6,7 +6,7 @@ use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesPars
 use sandkeeper_client::{Client, v1};
 use sandkeeper_gateway::builtin;
 
-use super::build::exists;
+use super::build::{exists, find};
 use crate::cmd::image::build::flags::BuildFlags;
 use crate::cmd::image::build::session;
 use crate::cmd::image::import::import;
@@ -51,6 +51,9 @@ impl InstallFlags {
             base = imported.images.first().map(|image| format!("{IMPORTED_BASE}@{}", image.digest));
         }
         let mut request = Box::new(template.build_request(base.as_deref(), args));
+        if let Some(existing) = find(client, namespace, name).await?.and_then(|template| template.spec) {
+            builtin::keep_settings(&mut request, existing);
+        }
         Box::pin(self.flags.clone().fill(&mut request, client, namespace)).await?;
         Ok(request)
     }

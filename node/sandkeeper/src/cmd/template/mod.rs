@@ -51,7 +51,7 @@ enum TemplateCommand {
     Create(Box<CreateArgs>),
     /// Build a built-in template
     ///
-    /// The build downloads packages, so its agent needs --network-nat. If the template exists, its specification is
+    /// The build downloads packages, so its agent needs --network-nat. If the template exists, its image and command are
     /// replaced when the build succeeds.
     #[command(after_help = "Examples:\n  sandkeeper template install base --warm-min 2\n  \
         sandkeeper template install base --base-image ./debian.tar --build-arg APT_MIRROR=http://apt.example.com/debian")]

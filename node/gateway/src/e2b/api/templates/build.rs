@@ -14,9 +14,9 @@ use super::dockerfile::{Defaults, Dockerfile, Layout, Step};
 use super::files;
 use super::order::Order;
 use crate::auth::Caller;
-use crate::builtin::provision::{self, HELPER};
+use crate::builtin::provision::{self, HELPER, with_workload};
 use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL};
-use crate::e2b::api::sandbox::TEMPLATE_LABEL;
+use crate::e2b::api::sandbox;
 use crate::e2b::api::template_name::TemplateName;
 use crate::e2b::api::unsupported::{self, OtherOptions};
 use crate::error::ApiError;
@@ -32,6 +32,8 @@ const BASE_IMAGE: &str = "e2bdev/base";
 const DEFAULT_READY: &str = "sleep 20";
 const READY_TIMEOUT: Duration = Duration::from_mins(10);
 const READY_PERIOD: Duration = Duration::from_millis(200);
+/// The cluster's default for a build under a memory quota. A larger template is built with its own memory.
+const BUILD_MEMORY_BYTES: i64 = 2 << 30;
 const MAX_STEPS: usize = 1000;
 
 #[derive(Deserialize)]
@@ -110,7 +112,8 @@ pub(super) async fn start(
     let commands = Commands::new(&definition, &base);
     let secrets = definition.from_image_registry.map(|registry| registry.secrets(&base.image)).transpose()?;
 
-    let mut spec = with_workload(previous(&caller, &order).await?.unwrap_or(base), provision::spec());
+    let mut spec =
+        with_workload(Box::pin(previous(&caller, &order)).await?.unwrap_or(base), provision::spec());
     if let Some(commands) = commands {
         file.verify(&commands.start, &commands.ready);
         commands.apply(&file.defaults, &mut spec);
@@ -134,7 +137,7 @@ pub(super) async fn start(
         labels,
         ..Default::default()
     };
-    Box::pin(caller.client.start_build(request)).await?;
+    Box::pin(submit(&caller, request)).await?;
     Ok(StatusCode::ACCEPTED)
 }
 
@@ -187,37 +190,44 @@ async fn translate(
     Ok(file)
 }
 
-/// The specification of the first template that the build replaces. Its disk, egress rules and the like are kept.
+/// The settings of the templates that the build replaces, such as their disks and egress rules. They must agree, because
+/// a build gives all of its templates one specification.
 async fn previous(caller: &Caller, order: &Order) -> Result<Option<v1::CreateSandboxRequest>, ApiError> {
+    let mut first = None;
     for name in order.names() {
-        if let Some(tagged) = catalog::find(caller, &name).await? {
-            let mut spec = tagged.spec();
-            spec.allow_setuid |= tagged.build_id.is_none();
-            return Ok(Some(spec));
+        let Some(tagged) = catalog::find(caller, &name).await? else { continue };
+        let mut settings = with_workload(tagged.spec(), provision::spec());
+        settings.allow_setuid |= tagged.build_id.is_none();
+        // An earlier build has set this timeout.
+        settings.start_timeout.take_if(|timeout| Duration::try_from(*timeout).ok() == Some(READY_TIMEOUT));
+        let (other, expected) = first.get_or_insert_with(|| (name.clone(), settings.clone()));
+        if *expected != settings {
+            return Err(sandbox::conflict(format!(
+                "the templates of {other} and {name} have different settings; build one tag, and then assign the other"
+            )));
         }
     }
-    Ok(None)
+    Ok(first.map(|(_, settings)| settings))
 }
 
-/// Takes the fields that a build decides from `built`, and the others from `settings`.
-pub(super) fn with_workload(
-    mut settings: v1::CreateSandboxRequest,
-    built: v1::CreateSandboxRequest,
-) -> v1::CreateSandboxRequest {
-    let v1::CreateSandboxRequest {
-        image,
-        command,
-        args,
-        working_dir,
-        readiness,
-        no_init,
+/// Starts the build where the template's sandboxes run. If those agents cannot build, the default pool does.
+async fn submit(caller: &Caller, mut request: v1::StartBuildRequest) -> Result<(), ApiError> {
+    let v1::CreateSandboxRequest { pool_ref, agent_selector, runtime_class, resources, .. } =
+        request.template_spec.clone().unwrap_or_default();
+    let memory = resources.and_then(|size| size.memory_bytes).filter(|bytes| *bytes > BUILD_MEMORY_BYTES);
+    let resources = memory.map(|bytes| v1::Resources { cpu_millis: None, memory_bytes: Some(bytes) });
+    request.sandbox = Some(v1::CreateSandboxRequest {
+        pool_ref,
+        agent_selector,
+        runtime_class,
         resources,
-        labels,
-        ..
-    } = built;
-    let own = [TEMPLATE_LABEL, TAGS_LABEL, BUILD_LABEL, DEFAULTS_LABEL];
-    settings.labels.extend(labels.into_iter().filter(|(key, _)| own.contains(&key.as_str())));
-    v1::CreateSandboxRequest { image, command, args, working_dir, readiness, no_init, resources, ..settings }
+        ..Default::default()
+    });
+    if catalog::unless("NO_CAPACITY", Box::pin(caller.client.start_build(request.clone())).await)?.is_none() {
+        request.sandbox = Some(v1::CreateSandboxRequest { resources, ..Default::default() });
+        Box::pin(caller.client.start_build(request)).await?;
+    }
+    Ok(())
 }
 
 /// The start and ready commands.

@@ -1,5 +1,6 @@
 //! The first request of a build, which has its name, tags and size. It is kept as a blob until the steps arrive.
 
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use axum::http::StatusCode;
@@ -96,9 +97,13 @@ pub(super) async fn create(
     caller: Caller,
     Json(request): Json<Request>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
+    // The names of snapshots keep their case.
+    let given = request.name.as_deref().or(request.alias.as_deref()).unwrap_or_default();
+    let mut names = BTreeSet::from([snapshots::without_default_tag(given).to_owned()]);
     let (order, build_id) = (Order::new(request)?, Uuid::new_v4());
-    for name in order.names() {
-        if !snapshots::named(&caller, &name.to_string()).await?.is_empty() {
+    names.extend(order.names().iter().map(TemplateName::to_string));
+    for name in names {
+        if !snapshots::named(&caller, &name).await?.is_empty() {
             return Err(sandbox::conflict(format!(
                 "{name} is the name of a snapshot; choose another for the template"
             )));

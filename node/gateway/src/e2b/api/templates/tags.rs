@@ -6,8 +6,9 @@ use sandkeeper_client::{ClientError, Code, v1};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{build, list};
+use super::list;
 use crate::auth::Caller;
+use crate::builtin::provision::with_workload;
 use crate::e2b::api::catalog::{self, BUILD_LABEL, TAGS_LABEL, Tagged};
 use crate::e2b::api::creation::to_completion;
 use crate::e2b::api::sandbox::TEMPLATE_LABEL;
@@ -63,7 +64,7 @@ async fn put(
     let update = v1::UpdateTemplateRequest {
         r#ref: Some(target),
         update_mask: Some(prost_types::FieldMask { paths: vec!["spec".to_owned()] }),
-        spec: Some(build::with_workload(old.spec.unwrap_or_default(), spec.clone())),
+        spec: Some(with_workload(old.spec.unwrap_or_default(), spec.clone())),
         keep_secret_envs: old.secret_env_names,
         ..Default::default()
     };
