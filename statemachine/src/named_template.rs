@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
+use uuid::Uuid;
 
 use crate::encoding::tags;
 use crate::ids::{Label, RequestId, Revision, SandboxName, Timestamp};
@@ -29,6 +30,14 @@ pub struct TemplateSpec {
     pub failure_policy: FailurePolicy,
     /// The default recovery timeout, in seconds.
     pub recovery_timeout_seconds: u32,
+}
+
+impl TemplateSpec {
+    /// Its approximate memory use in bytes.
+    pub fn text_bytes(&self) -> u64 {
+        let name = SandboxName { namespace: Label::default_name(), name: Label::default_name() };
+        self.instance.named(name, RequestId::Uuid(Uuid::nil())).text_bytes() + self.labels.text_bytes() as u64
+    }
 }
 
 /// What a sandbox of a template is started with.

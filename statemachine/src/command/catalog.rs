@@ -114,10 +114,7 @@ impl CatalogAction {
     }
 
     pub(crate) fn is_release(&self) -> bool {
-        matches!(
-            self,
-            Self::Blob(BlobAction::Abort(_)) | Self::Untag(_) | Self::Collect { .. } | Self::CancelBuild(_)
-        )
+        matches!(self, Self::Blob(BlobAction::Abort(_)) | Self::Untag(_) | Self::CancelBuild(_))
     }
 
     /// Whether a late repeat could undo a later command.

@@ -61,10 +61,10 @@ impl Draft {
         })
     }
 
-    /// The create with the cluster image that it names. None: it names none, or its template has already resolved it.
+    /// The create with the cluster image that it names. None: it names none, or comes from a template.
     fn with_cluster_image(&self, create: &CreateSandbox) -> Option<CreateSandbox> {
-        let spec = Some(&create.spec.template)
-            .filter(|spec| spec.cluster_image.is_none() && spec.build.is_none())?;
+        let spec =
+            Some(&create.spec.template).filter(|spec| spec.origin.is_none() && spec.build.is_none())?;
         let image = self.state().resolve_image(&create.spec.name.namespace, &spec.image)?;
         let mut create = create.clone();
         create.spec.template_mut().cluster_image = Some(image);

@@ -110,6 +110,14 @@ impl Item {
         }
     }
 
+    /// Its size, if it is a released blob.
+    pub(crate) fn released_bytes(&self) -> u64 {
+        match self {
+            Self::Blob(blob) if blob.state == BlobState::Released => blob.size_bytes,
+            _ => 0,
+        }
+    }
+
     /// About how much memory it takes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let variable = match self {

@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::{Sandbox, State};
+use crate::agent_spec::AgentSpec;
 use crate::encoding::digest_of;
 use crate::ids::{Digest, Label, SandboxId, Timestamp};
 use crate::image::{BlobState, Build, ImageContent, Item, ItemKey, StoredBlob};
 use crate::image_name::{BlobDigest, ClusterImage, ImageName};
+use crate::shared_spec::SharedSpec;
 
 /// An item in its catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +35,7 @@ impl CatalogRecord {
 struct Catalog {
     records: OrdMap<ItemKey, CatalogRecord>,
     charged_bytes: u64,
+    released_bytes: u64,
     memory_bytes: u64,
 }
 
@@ -113,6 +116,24 @@ impl State {
         let shared = self.shared_images().filter(|image| image.content.blobs.binary_search(&digest).is_ok());
         let mut owners = std::iter::once(namespace).chain(shared.map(|image| image.namespace));
         owners.find_map(|owner| Some((owner, self.blob(owner, digest)?)))
+    }
+
+    /// Whether an agent's work needs a blob: it belongs to an image that is shared, that the agent runs or may fetch ahead
+    /// for a template, or to a namespace in which the agent builds.
+    pub fn agent_needs_blob(&self, agent: &AgentSpec, namespace: &Label, digest: BlobDigest) -> bool {
+        let has_it = |image: FoundImage<'_>| image.content.blobs.binary_search(&digest).is_ok();
+        let runs_it = |spec: &SharedSpec| {
+            let image = spec.cluster_image.as_ref().filter(|image| image.namespace == *namespace);
+            image
+                .and_then(|image| self.image_at(namespace, &ItemKey::Image(image.digest)))
+                .is_some_and(has_it)
+        };
+        let builds_there = |id: &SandboxId| self.build_in(id).is_some_and(|(own, _)| own == namespace);
+        let mut templates = self.templates().map(|template| &template.spec.instance.template);
+        self.held_by(&agent.agent_id)
+            .any(|(sandbox, _)| runs_it(&sandbox.spec.template) || builds_there(&sandbox.id))
+            || self.shared_images().any(has_it)
+            || templates.any(|spec| runs_it(spec) && agent.could_run(&spec.shape()))
     }
 
     /// All blobs, with their namespaces.
@@ -225,6 +246,11 @@ impl State {
         self.catalogs.namespaces.get(namespace).map_or(0, |catalog| catalog.charged_bytes)
     }
 
+    /// The size of a namespace's released blobs.
+    pub(crate) fn released_bytes(&self, namespace: &Label) -> u64 {
+        self.catalogs.namespaces.get(namespace).map_or(0, |catalog| catalog.released_bytes)
+    }
+
     /// The memory of all catalogs, and that of one.
     pub(crate) fn catalog_memory(&self, namespace: &Label) -> (u64, u64) {
         let own = self.catalogs.namespaces.get(namespace).map_or(0, |catalog| catalog.memory_bytes);
@@ -248,8 +274,9 @@ impl State {
         all.memory_bytes += memory;
         let catalog = all.namespaces.entry(namespace).or_default();
         catalog.memory_bytes += memory;
-        // A damaged snapshot may have any sizes, so this sum wraps.
+        // A damaged snapshot may have any sizes, so these sums wrap.
         catalog.charged_bytes = catalog.charged_bytes.wrapping_add(record.item.charged_bytes());
+        catalog.released_bytes = catalog.released_bytes.wrapping_add(record.item.released_bytes());
         catalog.records.insert(key, record);
         old
     }
@@ -261,6 +288,7 @@ impl State {
         let record = catalog.records.remove(key)?;
         let memory = record.item.memory_bytes();
         catalog.charged_bytes = catalog.charged_bytes.wrapping_sub(record.item.charged_bytes());
+        catalog.released_bytes = catalog.released_bytes.wrapping_sub(record.item.released_bytes());
         catalog.memory_bytes -= memory;
         all.memory_bytes -= memory;
         if catalog.records.is_empty() {

@@ -1,12 +1,13 @@
 //! Finds the items of a catalog that nothing refers to.
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
 use super::State;
 use super::catalog::CatalogRecord;
 use crate::ids::{Label, SandboxName, Timestamp};
-use crate::image::{BLOB_GRACE, BUILD_RETENTION, Build, Item, UPLOAD_LEASE};
+use crate::image::{BLOB_GRACE, BUILD_RETENTION, BlobState, Build, Item, UPLOAD_LEASE};
 use crate::image_name::{BlobDigest, ClusterImage};
 
 impl State {
@@ -32,7 +33,7 @@ impl State {
 
     /// The namespaces in which [`crate::CatalogAction::Collect`] has work. This scans all sandboxes and catalogs.
     pub fn namespaces_with_garbage(&self, now: Timestamp) -> impl Iterator<Item = &Label> {
-        let in_use = self.images_in_use();
+        let in_use = OnceCell::new();
         self.catalog_namespaces()
             .filter(move |namespace| !self.garbage(namespace, &in_use, now, None).is_empty())
     }
@@ -47,19 +48,23 @@ impl State {
         })
     }
 
-    /// What can be removed now. Removing it may turn more into garbage.
-    pub(crate) fn garbage(
-        &self,
+    /// What can be removed now. Removing it may turn more into garbage. `in_use` caches a scan that only an image without
+    /// a name needs.
+    pub(crate) fn garbage<'a>(
+        &'a self,
         namespace: &Label,
-        in_use: &BTreeSet<&ClusterImage>,
+        in_use: &OnceCell<BTreeSet<&'a ClusterImage>>,
         now: Timestamp,
         older_than: Option<i64>,
-    ) -> Vec<&Item> {
+    ) -> Vec<&'a Item> {
         let records = || self.catalog_from(namespace, Bound::Unbounded);
         let ago = |usual: i64| now.plus(older_than.unwrap_or(usual).saturating_neg());
         // An unfinished build may need whatever was uploaded or kept since its start.
         let unfinished = self.builds(namespace).filter(|build| build.input().is_some());
         let unused_before = unfinished.map(|build| build.created).fold(ago(BLOB_GRACE), Timestamp::min);
+        // A slow push needs the layers that it has finished, whatever a prune asks for.
+        let is_pushing = records().next().is_some_and(|first| matches!(first.item, Item::Upload { .. }));
+        let pushed_before = if is_pushing { unused_before.min(now.plus(-BLOB_GRACE)) } else { unused_before };
         let named = |record: &CatalogRecord| match &record.item {
             Item::Tag(_, digest) | Item::SharedTag(_, digest) => Some(*digest),
             Item::Build(build) if record.time >= ago(BLOB_GRACE) => self.template_image(namespace, build),
@@ -69,11 +74,16 @@ impl State {
             (records().filter_map(named).collect(), self.referenced_blobs(namespace));
         let is_garbage = |record: &&CatalogRecord| match &record.item {
             Item::Upload { .. } => record.time.plus(UPLOAD_LEASE) < now,
-            Item::Blob(blob) => record.time < unused_before && !blobs.contains(&blob.digest),
+            Item::Blob(blob) => {
+                let before = if blob.state == BlobState::Live { pushed_before } else { unused_before };
+                record.time < before && !blobs.contains(&blob.digest)
+            }
             Item::Alias(..) => record.time < unused_before,
             Item::Image(image) => {
                 !images.contains(&image.digest)
-                    && !in_use.contains(&ClusterImage { namespace: namespace.clone(), digest: image.digest })
+                    && !in_use
+                        .get_or_init(|| self.images_in_use())
+                        .contains(&ClusterImage { namespace: namespace.clone(), digest: image.digest })
             }
             Item::Build(build) => build.result().is_some() && record.time < ago(BUILD_RETENTION),
             Item::Tag(..) | Item::SharedTag(..) => false,

@@ -1,6 +1,7 @@
 //! Tells agents the images of the newest templates, so that they have them before a create needs them.
 
 use std::cmp::Reverse;
+use std::collections::HashMap;
 use std::time::Duration;
 
 use sandkeeper_proto::v1::{self, server_message};
@@ -47,7 +48,16 @@ fn newest(state: &State) -> TemplateImages {
         .filter(|template| template.spec.instance.template.cluster_image.is_some())
         .collect();
     templates.sort_unstable_by_key(|template| Reverse(template.revision));
-    let specs = templates.into_iter().take(CANDIDATES).map(|template| &template.spec.instance.template);
+    // Namespaces take turns.
+    let mut counts = HashMap::<_, usize>::new();
+    let mut turns = Vec::new();
+    for template in templates {
+        let turn = counts.entry(&template.name.namespace).or_default();
+        *turn += 1;
+        turns.push((*turn, &template.spec.instance.template));
+    }
+    turns.sort_by_key(|(turn, _)| *turn);
+    let specs = turns.into_iter().take(CANDIDATES).map(|(_, spec)| spec);
     specs.filter_map(|spec| Some((*spec.cluster_image.clone()?, spec.shape()))).collect()
 }
 

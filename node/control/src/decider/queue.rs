@@ -212,13 +212,7 @@ fn weight_of(request: &Request) -> usize {
                 size_of_val(&image.blobs[..])
             }
             CatalogAction::StartBuild(new) => {
-                let spec = &new.sandbox.spec;
-                let template = new
-                    .input
-                    .template
-                    .as_ref()
-                    .map(|template| template.instance.named(spec.name.clone(), spec.request_id.clone()));
-                template.map_or(0, |spec| spec.text_bytes() as usize)
+                new.input.template.as_ref().map_or(0, |spec| spec.text_bytes() as usize)
                     + new.input.secrets.as_ref().map_or(0, String::len)
                     + size_of_create(&new.sandbox)
             }

@@ -1,6 +1,7 @@
 //! Uploading, keeping and releasing blobs.
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
 use uuid::Uuid;
 
@@ -36,6 +37,7 @@ impl Draft {
             }
             BlobAction::Reserve { object, renew: true, .. } if !is_open(object) => return Err(expired()),
             BlobAction::Reserve { object, bytes, .. } => {
+                self.limit_released(cause, namespace)?;
                 let change = CatalogChange::Put(Item::Upload { object: *object, reserved_bytes: *bytes });
                 self.push_catalog(
                     cause,
@@ -132,6 +134,33 @@ impl Draft {
             let reason = format!("blobs released: {}", unused.len());
             self.push_catalog(cause, namespace, CatalogChange::Released(unused), reason);
         }
+    }
+
+    /// Removes the oldest released blobs until the rest is no larger than the quota, which does not count them.
+    fn limit_released(&mut self, cause: &mut Cause, namespace: &Label) -> Result<(), Rejection> {
+        let state = self.state();
+        let limit = state.quota(namespace).and_then(|quota| quota.storage_bytes).unwrap_or(u64::MAX);
+        let mut excess = state.released_bytes(namespace).saturating_sub(limit);
+        if excess == 0 {
+            return Ok(());
+        }
+        let mut released: Vec<_> = state
+            .catalog_from(namespace, Bound::Unbounded)
+            .filter(|record| record.item.released_bytes() > 0)
+            .collect();
+        released.sort_by_key(|record| record.time);
+        let mut keys = Vec::new();
+        for record in released.into_iter().take(8 * MAX_BLOBS) {
+            keys.push(record.item.key());
+            excess = excess.saturating_sub(record.item.released_bytes());
+            if excess == 0 {
+                let reason = format!("released blobs removed: {}", keys.len());
+                self.push_catalog(cause, namespace, CatalogChange::Removed(keys), reason);
+                return Ok(());
+            }
+        }
+        let why = "its deleted images are larger than its quota; run `sandkeeper image prune`".to_owned();
+        Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why })
     }
 
     fn push_kept(&mut self, cause: &mut Cause, namespace: &Label, keys: Vec<ItemKey>) {

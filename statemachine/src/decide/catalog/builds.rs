@@ -9,7 +9,9 @@ use crate::context::{DecisionContext, Placement};
 use crate::decide::jobs::one_off;
 use crate::draft::{Cause, Draft};
 use crate::ids::{AgentId, Label, SandboxName};
-use crate::image::{Build, BuildFailure, BuildProgress, CatalogChange, ImageContent, Item, repository_of};
+use crate::image::{
+    Build, BuildFailure, BuildProgress, CatalogChange, ImageContent, Item, ItemKey, repository_of,
+};
 use crate::image_name::{BlobDigest, ClusterImage};
 use crate::limits::{MAX_TEXT_BYTES, bounded};
 use crate::placement::{Shortage, shortage};
@@ -50,6 +52,7 @@ impl Draft {
         let NewBuild { id, request, images, templates, labels, mut input, .. } = new.clone();
         // The caller's grants are known only now.
         if let Some(spec) = &mut input.template {
+            self.check_template_share(namespace, &templates, spec)?;
             *spec = Arc::unwrap_or_clone(self.checked_spec(&create.spec.name, spec.clone(), context)?);
         }
         let (created, progress) = (self.next_time(), BuildProgress::Unfinished(Box::new(input)));
@@ -112,6 +115,7 @@ impl Draft {
         let before = self.encoded_bytes();
         for name in &build.templates {
             let name = SandboxName { namespace: namespace.clone(), name: name.clone() };
+            self.keep_build_of(cause, &name);
             self.put_checked_template(cause, &name, spec.clone(), input.warm)?;
         }
         if self.encoded_bytes() - before > MAX_TEMPLATE_BYTES {
@@ -119,6 +123,34 @@ impl Draft {
             return Err(Rejection::invalid("template_spec", rule));
         }
         Ok(())
+    }
+
+    /// Restarts the grace period of the build whose image a template is about to lose. Callers and queued builds may
+    /// still refer to that image.
+    fn keep_build_of(&mut self, cause: &mut Cause, template: &SandboxName) {
+        let state = self.state();
+        let Some(image) =
+            state.template(template).and_then(|old| old.spec.instance.template.cluster_image.as_ref())
+        else {
+            return;
+        };
+        let made_it = |build: &&Arc<Build>| {
+            !build.templates.is_empty()
+                && build.result().is_some_and(|result| result.image == Ok(image.digest))
+        };
+        if let Some(id) = state
+            .builds(&template.namespace)
+            .filter(made_it)
+            .max_by_key(|build| build.created)
+            .map(|build| build.id)
+        {
+            self.push_catalog(
+                cause,
+                &template.namespace,
+                CatalogChange::Kept(vec![ItemKey::Build(id)]),
+                format!("build {id} was replaced"),
+            );
+        }
     }
 
     /// Records the names and templates of a build, or else its failure.

@@ -3,6 +3,7 @@
 mod blobs;
 mod builds;
 
+use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -149,7 +150,8 @@ impl Draft {
     fn collect(&mut self, cause: &mut Cause, namespace: &Label, older_than: Option<i64>) {
         let state = self.state();
         let (mut builds, mut others, mut blobs) = (Vec::new(), Vec::new(), BTreeSet::<BlobDigest>::new());
-        for item in state.garbage(namespace, &state.images_in_use(), self.next_time(), older_than) {
+        let garbage = state.garbage(namespace, &OnceCell::new(), self.next_time(), older_than);
+        for item in garbage {
             match item {
                 _ if builds.len() + others.len() + blobs.len() >= COLLECTED_AT_ONCE => break,
                 Item::Image(image) => blobs.extend(&image.blobs),

@@ -35,6 +35,11 @@ impl Draft {
         };
         let base = create_of(&template.spec, name);
         let mut create = merged(&base, create, from);
+        // A push must not change what a template runs, because its author may have had more grants.
+        if create.spec.template.image != base.spec.template.image {
+            let image = self.state().resolve_image(own, &create.spec.template.image);
+            create.spec.template_mut().cluster_image = image;
+        }
         check_create(&create).map_err(Rejection::Invalid)?;
         create.spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         self.confine(&mut create.spec)?;
@@ -119,7 +124,6 @@ impl Draft {
         let mounts =
             instance.spec.template.volumes.as_ref().map(|mounts| mounts.iter().map(renamed).collect());
         spec.template_mut().volumes = mounts;
-        spec.template_mut().cluster_image.clone_from(&instance.spec.template.cluster_image);
         let subject = Subject::of_sandbox(&instance.id, &spec.name, instance.status.agent.clone());
         let claim = SandboxCreated {
             spec,

@@ -26,9 +26,7 @@ impl Draft {
             state.golden_instance(template).filter(|golden| state.is_saved_in_store(golden)).cloned()
         {
             self.require_free_name(&create.spec.name)?;
-            let (mut own_cause, mut at_once) =
-                (cause.clone(), CreateSandbox { wait: None, ..create.clone() });
-            at_once.spec.template_mut().cluster_image.clone_from(&golden.spec.template.cluster_image);
+            let (mut own_cause, at_once) = (cause.clone(), CreateSandbox { wait: None, ..create.clone() });
             let restored = self.attempt(|draft| {
                 let mounts = draft.copy_volumes(&own_cause, &golden, &create.spec.name, context)?;
                 draft.make_with_mounts(&mut own_cause, &at_once, mounts, context)

@@ -4,6 +4,7 @@ mod claim;
 mod golden;
 mod overrides;
 mod pools;
+mod shares;
 
 use std::sync::Arc;
 
@@ -17,9 +18,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
 use crate::ids::{RequestId, SandboxName};
-use crate::limits::{
-    MAX_TEMPLATE_NAME_BYTES, MAX_TEMPLATES, MAX_TEMPLATES_OF_NAMESPACE, MAX_WARM_INSTANCES, check_create,
-};
+use crate::limits::{MAX_TEMPLATE_NAME_BYTES, MAX_TEMPLATES, MAX_WARM_INSTANCES, check_create};
 use crate::named_template::{
     TemplateAction, TemplateChange, TemplateCommand, TemplateEvent, TemplateName, TemplateSpec, WarmRange,
 };
@@ -38,6 +37,7 @@ impl Draft {
         let change = match action {
             TemplateAction::Create { spec, warm } => {
                 self.check_new_template(name)?;
+                self.check_template_share(&name.namespace, std::slice::from_ref(&name.name), spec)?;
                 let warm = check_range(*warm)?;
                 TemplateChange::Created { spec: self.checked_spec(name, spec.clone(), context)?, warm }
             }
@@ -61,6 +61,9 @@ impl Draft {
                     self.confine(&mut create_of(&old.spec, name.clone()).spec)?;
                 }
                 let spec = spec.filter(|spec| *spec != old.spec);
+                if let Some(spec) = &spec {
+                    self.check_template_share(&name.namespace, std::slice::from_ref(&name.name), spec)?;
+                }
                 if spec.is_none() && warm == old.warm {
                     return Ok(self.answer_template(name));
                 }
@@ -141,11 +144,6 @@ impl Draft {
         if self.state().templates().len() >= MAX_TEMPLATES {
             let text = format!("the limit of {MAX_TEMPLATES} templates is reached; delete some");
             return Err(Rejection::FailedPrecondition(text));
-        }
-        let own = self.state().templates().filter(|other| other.name.namespace == name.namespace);
-        if self.caller_is_confined() && own.count() >= MAX_TEMPLATES_OF_NAMESPACE {
-            let why = format!("it has its share of {MAX_TEMPLATES_OF_NAMESPACE} templates; delete some");
-            return Err(Rejection::QuotaExceeded { namespace: name.namespace.clone(), why });
         }
         Ok(())
     }

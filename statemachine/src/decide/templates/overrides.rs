@@ -97,7 +97,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         options: options.stored(),
         origin: None,
         job: own.job,
-        cluster_image: base.cluster_image.clone().filter(|_| own.image.is_empty() || own.image == base.image),
+        cluster_image: base.cluster_image.clone(),
         build: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }

@@ -223,7 +223,6 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("UploadBlobStart", "alias")
         | ("BuildRef", "build_id")
         | ("ListBuildsRequest", "page_token")
-        | ("UploadBlobRequest", "data")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
@@ -235,7 +234,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | (_, "cluster_id" | "pool_ref" | "runtime_class" | "selector" | "paths" | "unset_envs") => {
             return None;
         }
-        ("MoveFileRequest", "destination") | ("WriteFileRequest", "data") => return None,
+        ("MoveFileRequest", "destination") | ("WriteFileRequest" | "UploadBlobRequest", "data") => return None,
         (_, name) if PROGRAM.contains(&name) => return None,
         _ => panic!("add {} to this test: can it name something of another namespace?", field.full_name()),
     })

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
+use sandkeeper_pki::CertificateInfo;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::blob_service_server::BlobService;
 use sandkeeper_statemachine::{Actor, AgentId, BlobAction, CatalogAction, Label, Rejection, Sandbox};
@@ -11,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answer, IDLE_TIMEOUT, valid};
+use super::{Answer, IDLE_TIMEOUT, take_turn, valid};
 use crate::access::Caller;
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
@@ -24,16 +25,22 @@ const MESSAGE_BYTES: usize = 63 * 1024;
 
 type Download = Result<v1::DownloadBlobResponse, Status>;
 
+fn speaks_for(certificate: &CertificateInfo, agent: &AgentId) -> bool {
+    certificate.identity.as_ref().is_some_and(|identity| identity.speaks_for(agent.as_str()))
+}
+
 impl Api {
-    /// The actor of a change of blobs. An agent needs a build in the namespace.
-    async fn blob_writer(&self, caller: &Caller, call: &Call, namespace: &Label) -> Result<Actor, Status> {
+    /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace.
+    pub(super) async fn builder_or_user(
+        &self,
+        caller: &Caller,
+        call: &Call,
+        namespace: &Label,
+    ) -> Result<Actor, Status> {
         let Caller::Agent(certificate) = caller else { return Ok(call.actor.clone()) };
         let state = self.read(None, call.deadline).await?.state;
-        let is_caller = |agent: &&AgentId| {
-            certificate.identity.as_ref().is_some_and(|own| own.speaks_for(agent.as_str()))
-        };
         let builds = state.build_sandboxes().filter(|sandbox| sandbox.spec.name.namespace == *namespace);
-        let agent = builds.filter_map(Sandbox::holder).find(is_caller).cloned();
+        let agent = builds.filter_map(Sandbox::holder).find(|agent| speaks_for(certificate, agent)).cloned();
         let denied =
             || Rejection::PermissionDenied(format!("{caller} runs no build in namespace {namespace}"));
         valid(agent.map(Actor::Agent).ok_or_else(denied))
@@ -55,7 +62,7 @@ impl BlobService for Api {
             valid(first.start.ok_or_else(|| invalid("start", "must be set in the first message")))?;
         start.confine(&call.scope())?;
         let new = valid(convert::new_blob(&start))?;
-        let actor = self.blob_writer(&caller, &call, &new.namespace).await?;
+        let actor = self.builder_or_user(&caller, &call, &new.namespace).await?;
         let rest = stream::try_unfold((!first.last).then_some(inbound), next_data);
         let (digest, size_bytes) =
             self.upload(actor, new, stream::iter([Ok(first.data)]).chain(rest).boxed()).await?;
@@ -68,10 +75,18 @@ impl BlobService for Api {
         &self,
         request: Request<v1::DownloadBlobRequest>,
     ) -> Answer<Self::DownloadBlobStream> {
+        let caller = Caller::of(&request);
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let (namespace, digest) = valid(convert::blob_name(&wire))?;
-        let permit = self.begin_transfer(&namespace).await?;
+        let permit = take_turn(&self.inner.transfers.downloads, &namespace).await?;
         let state = self.read(None, call.deadline).await?.state;
+        if let Caller::Agent(certificate) = &caller {
+            let mut own = state.agents().filter(|agent| speaks_for(certificate, &agent.spec.agent_id));
+            if !own.any(|agent| state.agent_needs_blob(&agent.spec, &namespace, digest)) {
+                let why = format!("{caller} has no sandbox, template or build that needs this blob");
+                return valid(Err(Rejection::PermissionDenied(why)));
+            }
+        }
         let (owner, blob) =
             valid(state.readable_blob(&namespace, digest).ok_or(Rejection::BlobNotFound(digest)))?;
         if wire.offset > blob.size_bytes {
@@ -98,7 +113,7 @@ impl BlobService for Api {
         let caller = Caller::of(&request);
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let (namespace, names) = valid(convert::kept_blobs(&wire))?;
-        let actor = self.blob_writer(&caller, &call, &namespace).await?;
+        let actor = self.builder_or_user(&caller, &call, &namespace).await?;
         self.change_catalog(&actor, &namespace, CatalogAction::Blob(BlobAction::Keep(names))).await?;
         let read = self.read(None, call.deadline).await?;
         let found = |name: String| {

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response};
 
 use super::{Answer, valid};
+use crate::access::Caller;
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use crate::api::convert::image::{self as convert, ImageQuery, NameChange};
@@ -42,9 +43,11 @@ impl ImageService for Api {
     }
 
     async fn get_image(&self, request: Request<v1::GetImageRequest>) -> Answer<v1::GetImageResponse> {
+        let caller = Caller::of(&request);
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let wanted = wire.r#ref.unwrap_or_default();
         let namespace = valid(convert::lookup(&wanted))?;
+        self.builder_or_user(&caller, &call, &namespace).await?;
         let read = self.read(wire.read, call.deadline).await?;
         let missing = || Rejection::ImageNotFound(format!("{} in namespace {namespace}", wanted.name));
         let found = valid(read.state.find_image(&namespace, &wanted.name).ok_or_else(missing))?;

@@ -25,7 +25,7 @@ use crate::wire::catalog_request;
 
 type Answer<T> = Result<Response<T>, Status>;
 
-/// The uploads and downloads of one node, of which one namespace gets 56. Each holds up to 10 MiB.
+/// The transfers of one node in each direction, of which one namespace gets 56. Each holds up to 10 MiB.
 const MAX_TRANSFERS: usize = 128;
 /// How long a transfer waits for its turn, or for a new cluster's marker in the store.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,15 +35,18 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// What the transfers of a node share.
 pub(super) struct Transfers {
-    pool: Pool,
+    downloads: Pool,
+    /// Uploads, and reads of manifests and logs. A fleet that fetches an image must not block them.
+    others: Pool,
     /// The recorded URL, and a client that has found the cluster's marker there.
     store: Mutex<Option<(String, Store)>>,
 }
 
 impl Default for Transfers {
     fn default() -> Self {
-        let pool = Pool::new(MAX_TRANSFERS, "blob transfers of this node", "add control nodes");
-        Self { pool, store: Mutex::default() }
+        let pool =
+            |what: &str| Pool::new(MAX_TRANSFERS, format!("blob {what} of this node"), "add control nodes");
+        Self { downloads: pool("downloads"), others: pool("uploads"), store: Mutex::default() }
     }
 }
 
@@ -59,17 +62,7 @@ impl Api {
     }
 
     async fn begin_transfer(&self, namespace: &Label) -> Result<Permit, Status> {
-        let (claim, deadline) = (Claim::namespace(namespace.as_str()), Instant::now() + START_TIMEOUT);
-        loop {
-            match self.inner.transfers.pool.take(&claim) {
-                Ok(permit) => return Ok(permit),
-                Err(_) if Instant::now() < deadline => sleep(START_RETRY).await,
-                Err(full) => {
-                    let problem = Problem::new(Code::Unavailable, "TOO_MANY_TRANSFERS", full.to_string());
-                    return Err(problem.retry_after(Duration::from_secs(1)).status());
-                }
-            }
-        }
+        take_turn(&self.inner.transfers.others, namespace).await
     }
 
     /// The recorded store. Without the marker, this node may see another directory than the leader does.
@@ -101,4 +94,18 @@ fn store_unavailable(error: impl std::fmt::Display) -> Status {
 /// Converts a rejection of a request into its status.
 fn valid<T>(decoded: Result<T, Rejection>) -> Result<T, Status> {
     decoded.map_err(|rejection| rejected(&rejection))
+}
+
+async fn take_turn(pool: &Pool, namespace: &Label) -> Result<Permit, Status> {
+    let (claim, deadline) = (Claim::namespace(namespace.as_str()), Instant::now() + START_TIMEOUT);
+    loop {
+        match pool.take(&claim) {
+            Ok(permit) => return Ok(permit),
+            Err(_) if Instant::now() < deadline => sleep(START_RETRY).await,
+            Err(full) => {
+                let problem = Problem::new(Code::Unavailable, "TOO_MANY_TRANSFERS", full.to_string());
+                return Err(problem.retry_after(Duration::from_secs(1)).status());
+            }
+        }
+    }
 }

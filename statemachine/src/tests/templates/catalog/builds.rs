@@ -47,12 +47,14 @@ fn only_a_successful_build_changes_its_image_and_template() {
 }
 
 #[test]
-fn the_loser_of_parallel_builds_is_usable_for_a_while() {
+fn a_replaced_build_is_usable_for_a_while() {
     let mut world = with_store();
     world.start_build(1, "app");
-    world.start_build(2, "app");
-    world.upload_blobs(&[10, 20]);
+    world.upload_blobs(&[10]);
     world.must(finish(1, Ok(&[10])));
+    world.wait(24 * HOURS);
+    world.start_build(2, "app");
+    world.upload_blobs(&[20]);
     world.must(finish(2, Ok(&[20])));
     assert!(world.state.find_image(&label("default"), &format!("app@{}", digest(10))).is_some());
     for (hours, left) in [(7, &[1, 10, 20][..]), (7, &[1, 20]), (7 * 24, &[1, 20]), (7, &[20])] {

@@ -151,3 +151,60 @@ fn an_older_agent_gets_neither_cluster_images_nor_builds() {
             .contains("`sandkeeper template install base`")
     );
 }
+
+#[test]
+fn a_push_does_not_change_what_an_existing_template_runs() {
+    let mut world = with_store();
+    world.must(define("py", spec_of("python"), 1, 1));
+    world.push_image("python", &[1]);
+    world.push_image("mine", &[2]);
+    world.settle();
+    assert!(world.state.images_in_use().is_empty());
+    let mut own = from("py", "own");
+    own.spec.template_mut().image = "mine".into();
+    assert_eq!(
+        [from("py", "warm"), from("py", "cold"), own].map(|create| world.runs(create)),
+        [None, None, Some(2)]
+    );
+}
+
+#[test]
+fn deleted_images_are_not_free_storage() {
+    let mut world = with_store();
+    let change = QuotaChange { storage_bytes: Some(Some(110)), ..QuotaChange::default() };
+    world.must(Command::Access(AccessCommand::SetQuota { namespace: label("default"), change }.into()));
+    for blob in 100..105 {
+        world.push_image("app", &[blob]);
+        world.must(untag("app"));
+    }
+    assert_eq!(world.collect_blobs(None), [103, 104]);
+}
+
+#[test]
+fn a_prune_spares_the_finished_layers_of_a_push() {
+    let (mut world, [reserve, commit]) = (with_store(), upload(2, Uuid::nil()));
+    world.upload_blobs(&[1]);
+    world.must(reserve);
+    assert_eq!(world.collect_blobs(Some(0)), [1]);
+    world.must(commit);
+    assert!(world.collect_blobs(Some(0)).is_empty());
+}
+
+#[test]
+fn an_agent_needs_only_the_blobs_of_its_work() {
+    let mut world = with_store();
+    for blob in 1..=4 {
+        world.push_image(&format!("app{blob}"), &[blob]);
+    }
+    world.runs(of_image("web", "app1"));
+    world.must(define("py", spec_of("app2"), 0, 0));
+    world.must(act(CatalogAction::Share("app3".parse().unwrap())));
+    let needs = |world: &World, agent: &AgentSpec| {
+        [1, 2, 3, 4].map(|blob| world.state.agent_needs_blob(agent, &label("default"), digest(blob)))
+    };
+    let own = world.state.agent(&agent_id("a1")).unwrap().spec.clone();
+    assert_eq!(needs(&world, &own), [true, true, true, false]);
+    world.must(start(1, "new"));
+    assert_eq!(needs(&world, &own), [true; 4]);
+    assert_eq!(needs(&world, &agent("a2", 1)), [false, false, true, false]);
+}
