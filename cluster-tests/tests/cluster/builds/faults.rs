@@ -119,11 +119,11 @@ async fn a_step_is_stopped_before_it_fills_the_disk() {
     cluster.agents[0].flags.push("--disk-reserve=1GiB".to_owned());
     cluster.start_all().await;
     import(&cluster, "default", &Archive::busybox().named(BASE)).await;
+    let bystander = Held::start(&cluster, &Uuid::new_v4().to_string()).await;
     let failed =
         build(&cluster, "-t app", "RUN while head -c 16000000 /dev/zero >>/big; do sleep 0.01; done").await;
     failed.failed_saying(&["line 2", "--disk-reserve"]);
     assert!(!failed.stderr.contains("No space left"), "{failed:#?}");
+    bystander.finish(&cluster).await;
     wait_clean(&cluster).await;
-    let small = build(&cluster, "-t app", "RUN touch /small").await;
-    assert_eq!(small.code, Some(0), "{small:#?}");
 }

@@ -32,6 +32,10 @@ pub async fn steps_run_in_the_sandbox(cluster: &Cluster, flags: &str) {
 
     let forbidden = build(cluster, &flags, &format!("RUN nc -w 1 {FORBIDDEN} 80 -e true")).await;
     forbidden.failed_saying(&["line 2", "egress rules"]);
+    let proxied = format!("{flags} --build-arg http_proxy=http://127.0.0.1:1");
+    build(cluster, &proxied, &format!("ADD http://{ALLOWED}/index.html /a"))
+        .await
+        .failed_saying(&["Connection refused"]);
     // The agent itself could reach this address.
     let on_host = build(cluster, &flags, &format!("ADD http://{}/a /a", cluster.nodes[0].api)).await;
     on_host.failed_saying(&["line 2", "Connection refused"]);
@@ -86,6 +90,26 @@ async fn namespaces_share_neither_steps_nor_cache_mounts() {
     assert!(ids[0] == ids[2] && !ids[1].contains(&ids[0]), "{ids:?}");
     let reserved = format!("COPY --from=cluster.invalid/default@sha256:{} /ids /", "0".repeat(64));
     build(&cluster, "-n other -t app", &reserved).await.failed_saying(&["line 2", "reserved"]);
+}
+
+#[tokio::test]
+#[ignore = "needs root, crun, busybox, containerd and docker-registry"]
+async fn no_cache_refreshes_a_base_and_the_agents_copy_outlasts_its_registry() {
+    let (registry, containerd, cluster) =
+        (Registry::anonymous(), Containerd::new(), start(options(1, 1)).await);
+    let dir = context(&cluster, &format!("FROM {}/base:1", registry.address()), &[]);
+    for (pushed, flags, built) in [("old", "", "old"), ("new", "", "old"), ("new", "--no-cache", "new")] {
+        registry.push(&containerd, &Archive::busybox().with_file("etc/note", pushed.as_bytes()), "base:1");
+        cluster.cli(&format!("image build -t app {flags} {}", dir.display())).await;
+        assert_eq!(cluster.cli("run --image app -- cat /etc/note").await, built);
+    }
+    let logins = json!({ "auths": { registry.address(): { "username": LOGIN.0, "password": LOGIN.1 } } });
+    fs::write(dir.join("config.json"), logins.to_string()).unwrap();
+    drop(registry);
+    let mut command = cluster.admin_command(&format!("image build -t app {}", dir.display()));
+    command.env("DOCKER_CONFIG", &dir);
+    let ended = run_command(command).await;
+    assert!(ended.code == Some(0) && ended.stderr.contains("without the registry login"), "{ended:#?}");
 }
 
 /// The files below `dir` that contain `text`.

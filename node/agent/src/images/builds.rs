@@ -1,18 +1,17 @@
 //! What a build needs from the image store: base images, unpacking, and disk space.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use sandkeeper_builder::{BaseImage, Descriptor, Log};
+use sandkeeper_builder::{BaseImage, Cache, Descriptor, Log};
 use sandkeeper_proto::v1;
 
 use super::disk_space::Urgency;
 use super::pull::{Request, final_error};
 use super::registry::Registry;
-use super::store::{Store, local};
+use super::store::{PULLED, Store, local};
 use super::{Image, ImageError, ImageName, Images, Layers, Progress, REPORT_INTERVAL};
 use crate::causes::with_causes;
 use crate::cluster_client::ClusterClient;
@@ -35,6 +34,11 @@ pub(crate) struct Base {
 }
 
 impl Images {
+    /// Lets a pull that lacks disk space empty the build cache.
+    pub(crate) fn share_disk_with(&self, cache: &Arc<Cache>) {
+        self.0.build_cache.get_or_init(|| Arc::clone(cache));
+    }
+
     /// `None`: containerd has the images, or the agent is not running.
     pub(crate) fn for_builds(&self) -> Option<BuildStore> {
         let Store::Local(store) = &self.0.store else { return None };
@@ -52,7 +56,7 @@ impl BuildStore {
         &self,
         namespace: &str,
         reference: &str,
-        logins: &BTreeMap<String, v1::RegistryLogin>,
+        task: &v1::BuildTask,
         log: &Log,
     ) -> Result<Base, String> {
         let text = |error: ImageError| with_causes(&error);
@@ -62,16 +66,18 @@ impl BuildStore {
             found.map_err(|status| format!("cannot look up image {reference}: {}", status.message()))?;
         let (name, registry) = match found {
             Some(image) => (ImageName::in_cluster(&image.namespace, &image.digest).map_err(text)?, None),
-            None => self.locate(namespace, reference, logins).await.map_err(text)?,
+            None => self.locate(namespace, ImageName::parse(reference).map_err(text)?, task, log).await?,
         };
         let (progress, urgency) = (&Progress::default(), Urgency::Needed);
         let obtained = async {
+            let request = Request { namespace, name: &name, progress, urgency, registry: registry.as_ref() };
+            if task.recipe.as_ref().is_some_and(|recipe| recipe.no_cache_from_line == 1)
+                && let Err(error) = self.refresh(request).await
+            {
+                log.note(&format!("using the agent's copy of {reference}: {error}"));
+            }
             let image = match &registry {
-                Some(registry) => {
-                    let request =
-                        Request { namespace, name: &name, progress, urgency, registry: Some(registry) };
-                    Box::pin(self.images.0.obtain(request)).await?
-                }
+                Some(_) => Box::pin(self.images.0.obtain(request)).await?,
                 None => self.images.ensure_for(namespace, &name.to_string()).await?,
             };
             Ok::<_, Arc<ImageError>>(self.open(&image).await?)
@@ -94,15 +100,39 @@ impl BuildStore {
     async fn locate(
         &self,
         namespace: &str,
-        reference: &str,
-        logins: &BTreeMap<String, v1::RegistryLogin>,
-    ) -> Result<(ImageName, Option<Registry>), ImageError> {
-        let name = ImageName::parse(reference)?;
-        let Some(registry) = Registry::with_login(&name, &self.images.0.config.registries, logins) else {
-            return Ok((name, None));
-        };
-        let (_, digest) = registry.document(None).await.map_err(|error| final_error(&name, error))?;
-        Ok((ImageName::in_cluster(namespace, &digest)?, Some(registry)))
+        name: ImageName,
+        task: &v1::BuildTask,
+        log: &Log,
+    ) -> Result<(ImageName, Option<Registry>), String> {
+        let config = &self.images.0.config.registries;
+        let registry = task
+            .secrets
+            .as_ref()
+            .and_then(|secrets| Registry::with_login(&name, config, &secrets.registries));
+        let Some(registry) = registry else { return Ok((name, None)) };
+        let resolved = registry.document(None).await.map_err(|error| final_error(&name, error));
+        match resolved.and_then(|(_, digest)| ImageName::in_cluster(namespace, &digest)) {
+            Ok(private) => Ok((private, Some(registry))),
+            // The agent may have the image or a mirror, which every sandbox can use.
+            Err(error @ ImageError::Interrupted { .. }) => {
+                log.note(&format!("continuing without the registry login: {error}"));
+                Ok((name, None))
+            }
+            Err(error) => Err(format!("{error} (to build without your login, pass --no-registry-login)")),
+        }
+    }
+
+    /// Pulls a tag that the agent has again, unless an operator has installed it.
+    async fn refresh(&self, request: Request<'_>) -> Result<(), ImageError> {
+        if request.name.digest().is_some() {
+            return Ok(());
+        }
+        let (inner, name) = (&self.images.0, request.name.to_string());
+        let record = inner.store.records(None).await?.into_iter().find(|record| record.name == name);
+        if let Some(record) = record.filter(|record| record.labels.contains_key(PULLED[0])) {
+            Box::pin(inner.pull(request, record.labels)).await?;
+        }
+        Ok(())
     }
 
     async fn open(&self, image: &Image) -> Result<Base, ImageError> {

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::free_space::{LEFT_TO_OTHERS, MIB, kept_free};
+use super::free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS, MIB, kept_free};
 use super::store::{PULLED, Store};
 use super::{Image, ImageError, ImageName, Images, Inner};
 use crate::blocking::blocking;
@@ -105,6 +105,7 @@ impl Inner {
         let _alone = self.disk_space.looking.lock().await;
         let needed = fetched.saturating_mul(SPACE_PER_BYTE);
         let (mut unused, mut only_needed) = (None, false);
+        let mut build_cache = self.build_cache.get().cloned();
         while let Some(Disk { path, free, total }) = self.store.disk().await? {
             let free = self.reserve.usable(free, total);
             let taken = self.disk_space.reserved.load(Ordering::Relaxed).saturating_add(needed);
@@ -125,6 +126,13 @@ impl Inner {
                 if blocking(move || cache.evict_one_from(&disk)).await {
                     continue;
                 }
+            }
+            // The build cache stays unless emptying it could make the pull possible.
+            if let Some(cache) = build_cache.take_if(|_| (1..=total / BUILD_CACHE_SHARE).contains(&lacking)) {
+                if let Err(error) = blocking(move || cache.shrink(0)).await {
+                    tracing::warn!(%error, "cannot empty the build cache");
+                }
+                continue;
             }
             let unused = if let Some(unused) = &mut unused {
                 unused

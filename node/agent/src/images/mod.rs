@@ -58,7 +58,7 @@ use self::pull::{Pull, Request};
 use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
-use self::slots::Slots;
+pub(crate) use self::slots::Slots;
 use self::source::Source;
 use self::store::{Lease, PULLED, Store, UnpackError, containerd, local};
 use crate::cluster_client::ClusterClient;
@@ -67,6 +67,7 @@ use crate::userns::IdMap;
 
 pub(crate) use builds::{Base, BuildStore};
 pub use error::{ContainerdFault, ImageError};
+pub(crate) use free_space::BUILD_CACHE_SHARE;
 pub use heartbeat_list::ImageList;
 pub use listed::ListedImage;
 pub(crate) use manifest::digest_of;
@@ -162,6 +163,8 @@ struct Inner {
     list: watch::Sender<Arc<ImageList>>,
     /// Set if the agent runs virtual machines.
     root_images: OnceLock<root::cache::Cache>,
+    /// Set if the agent builds images.
+    build_cache: OnceLock<Arc<sandkeeper_builder::Cache>>,
     /// Set while the agent runs.
     cluster: OnceLock<ClusterClient>,
     prefetch: watch::Sender<Vec<v1::ClusterImage>>,
@@ -229,6 +232,7 @@ impl Images {
             known: Mutex::default(),
             list: watch::Sender::default(),
             root_images: OnceLock::new(),
+            build_cache: OnceLock::new(),
             cluster: OnceLock::new(),
             prefetch: watch::Sender::default(),
         }))

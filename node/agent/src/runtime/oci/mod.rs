@@ -33,7 +33,7 @@ use super::container::supervisor::program::Copies;
 use super::container::{class_of, seccomp};
 use crate::blocking::blocking;
 use crate::config::{AgentConfig, OciConfig};
-use crate::images::Images;
+use crate::images::{Images, Slots};
 use crate::shim::container::{Flavor, OciProgram, check_host};
 use crate::spec::{NetworkMode, SandboxSpec};
 use crate::userns::{IdMap, is_rootless};
@@ -48,6 +48,7 @@ pub(super) struct Containers {
     config: OciConfig,
     pub(super) images: Images,
     build_cache: Arc<sandkeeper_builder::Cache>,
+    build_slots: Slots,
     /// The OCI runtime of each class.
     programs: BTreeMap<String, OciProgram>,
     supervisors: Arc<Copies>,
@@ -89,8 +90,11 @@ impl Containers {
         let images = Images::local(&guards.data_dir, config.images.clone(), ids, agent.volumes.disk_reserve);
         images.sweep().await?;
         let data_dir = guards.data_dir.clone();
+        let build_cache = Arc::new(blocking(move || build::open_cache(&data_dir)).await?);
+        images.share_disk_with(&build_cache);
         Ok(Self {
-            build_cache: Arc::new(blocking(move || build::open_cache(&data_dir)).await?),
+            build_cache,
+            build_slots: build::slots(),
             supervisors: Arc::new(Copies::new(&guards.data_dir, guards.program(), &guards.boot_id)),
             seccomp: seccomp::profile(config.allow_socketcall)
                 .expect("the profile is complete: a test builds it"),

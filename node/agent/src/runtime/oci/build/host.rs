@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write as _};
-use std::os::unix::fs::fchown;
+use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
-use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, RootFs};
+use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, RootFs};
 use sandkeeper_proto::v1;
 use sha2::{Digest as _, Sha256};
 use tokio::runtime::Handle;
@@ -29,6 +29,11 @@ use crate::userns::IdMap;
 const UPLOAD_GRACE: Duration = Duration::from_secs(20);
 /// The most bytes of a failed download's message.
 const MAX_MESSAGE: usize = 1_024;
+/// The build arguments that a download gets.
+const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"];
+/// A step that has written [`LARGE`] bytes is stopped this much earlier than the others, which can then go on.
+const MARGIN: u64 = 256 << 20;
+const LARGE: u64 = 32 << 20;
 
 pub(super) struct BuildHost<'a> {
     containers: &'a Containers,
@@ -52,6 +57,7 @@ impl<'a> BuildHost<'a> {
         task: &'a v1::BuildTask,
         log: &'a Log,
         cancelled: CancellationToken,
+        deadline: Instant,
     ) -> Self {
         Self {
             containers,
@@ -61,7 +67,7 @@ impl<'a> BuildHost<'a> {
             log,
             runtime: Handle::current(),
             cancelled,
-            deadline: Instant::now() + Duration::from_millis(task.timeout_millis),
+            deadline,
             bases: Mutex::default(),
             has_failed_step: AtomicBool::new(false),
         }
@@ -90,8 +96,7 @@ impl<'a> BuildHost<'a> {
         if let Some(base) = self.bases.lock().get(name) {
             return Ok(Arc::clone(base));
         }
-        let logins = self.task.secrets.as_ref().map(|secrets| secrets.registries.clone()).unwrap_or_default();
-        let pull = self.store.base(&self.sandbox.namespace, name, &logins, self.log);
+        let pull = self.store.base(&self.sandbox.namespace, name, self.task, self.log);
         let base = Arc::new(self.wait(self.deadline, pull)?.map_err(io::Error::other)?);
         Ok(Arc::clone(self.bases.lock().entry(name.to_owned()).or_insert(base)))
     }
@@ -106,8 +111,11 @@ impl<'a> BuildHost<'a> {
         Overlay { lower, upper, work, volatile: true, rootless: self.is_rootless(), no_redirects: true }
     }
 
-    fn run_step(&self, step: &Step<'_>, output: &mut dyn FnMut(&[u8])) -> io::Result<i32> {
-        let code = step.run(&|| self.check(0), output)?;
+    /// `written`: the files and directories that the step can write to.
+    fn run_step(&self, step: &Step<'_>, written: &[&Path], output: &mut dyn FnMut(&[u8])) -> io::Result<i32> {
+        let check =
+            || self.check(MARGIN).or_else(|full| if is_large(written) { Err(full) } else { self.check(0) });
+        let code = step.run(&check, output)?;
         self.has_failed_step.fetch_or(code != 0, Ordering::Relaxed);
         Ok(code)
     }
@@ -162,18 +170,31 @@ impl Host for BuildHost<'_> {
         self.check(0)?;
         let step = Step::new(self.containers, self.sandbox, &self.runtime)?;
         step.prepare_command(command, self.overlay(&command.root))?;
-        self.run_step(&step, output)
+        let mut written = vec![&*command.root.upper];
+        for mount in &command.mounts {
+            if let MountSource::Bind { path, read_only: false } = &mount.source {
+                written.push(path);
+            }
+        }
+        self.run_step(&step, &written, output)
     }
 
     fn download(&self, url: &str, to: &Path) -> io::Result<()> {
         self.check(0)?;
         fchown(File::create(to)?, Some(self.host_id(0)), Some(self.host_id(0)))?;
         let step = Step::new(self.containers, self.sandbox, &self.runtime)?;
-        step.prepare_download(url, to, &self.store.empty_layers()?)?;
+        let arguments = self.task.recipe.iter().flat_map(|recipe| &recipe.args);
+        let proxies = arguments.filter(|(name, _)| PROXIES.contains(&&*name.to_lowercase()));
+        step.prepare_download(
+            url,
+            proxies.map(|(name, value)| format!("{name}={value}")).collect(),
+            to,
+            &self.store.empty_layers()?,
+        )?;
         let mut message = Vec::<u8>::new();
-        match self
-            .run_step(&step, &mut |bytes| message.extend(bytes.iter().take(MAX_MESSAGE - message.len())))?
-        {
+        match self.run_step(&step, &[to], &mut |bytes| {
+            message.extend(bytes.iter().take(MAX_MESSAGE - message.len()))
+        })? {
             0 => Ok(()),
             code if message.is_empty() => {
                 Err(io::Error::other(format!("the download exited with code {code}")))
@@ -189,4 +210,23 @@ impl Host for BuildHost<'_> {
     fn is_rootless(&self) -> bool {
         matches!(self.containers.ids, IdMap::Rootless(_))
     }
+}
+
+/// Whether these trees take more than [`LARGE`] bytes. Each entry counts, which bounds the search.
+fn is_large(tops: &[&Path]) -> bool {
+    const ENTRY_BYTES: u64 = 4_096;
+    let (mut left, mut bytes) = (tops.iter().map(|top| top.to_path_buf()).collect::<Vec<_>>(), 0);
+    while let Some(path) = left.pop() {
+        let Ok(found) = path.symlink_metadata() else { continue };
+        bytes += (found.blocks() * 512).max(ENTRY_BYTES);
+        if found.is_dir()
+            && let Ok(entries) = path.read_dir()
+        {
+            left.extend(entries.flatten().take((LARGE / ENTRY_BYTES) as usize).map(|entry| entry.path()));
+        }
+        if bytes + left.len() as u64 * ENTRY_BYTES > LARGE {
+            return true;
+        }
+    }
+    false
 }

@@ -8,33 +8,41 @@ mod step;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
+use futures::FutureExt as _;
 use nix::sys::statvfs::statvfs;
 use sandkeeper_builder::{Cache, Log};
 use sandkeeper_proto::{text, v1};
+use tokio::time::{Instant, timeout_at};
 
 use self::host::BuildHost;
 use super::Containers;
 use crate::blocking::blocking;
 use crate::files::FileFault;
+use crate::images::{BUILD_CACHE_SHARE, Slots};
 use crate::spec::SandboxSpec;
 use crate::userns::IdMap;
 
 /// The step cache and the files of running builds, in the agent's data directory.
 const DIRECTORY: &str = "builds";
-/// The cache may take one part in this many of the disk.
-const CACHE_SHARE: u64 = 10;
 /// The cache is emptied when images have less space than this.
 const LOW_SPACE: u64 = 1 << 30;
 /// The limit of `BuildFailure.message`.
 const MAX_MESSAGE: usize = 4_096;
 
-/// Opens the step cache, and removes the files of interrupted builds. Blocks.
+/// Opens the step cache. Blocks.
 pub(super) fn open_cache(data_dir: &Path) -> Result<Cache, FileFault> {
     let dir = data_dir.join(DIRECTORY);
     let size = statvfs(data_dir).map(|disk| disk.blocks().saturating_mul(disk.fragment_size()));
-    let opened = size.map_err(Into::into).and_then(|size| Cache::open(&dir, size / CACHE_SHARE));
+    let opened = size.map_err(Into::into).and_then(|size| Cache::open(&dir, size / BUILD_CACHE_SHARE));
     opened.map_err(FileFault::of("open", &dir))
+}
+
+/// Limits the running builds. Each takes memory of the agent, and one of its 512 threads for blocking work.
+pub(super) fn slots() -> Slots {
+    let share = std::thread::available_parallelism().map_or(1, usize::from).clamp(4, 32);
+    Slots::new(2 * share, share)
 }
 
 impl Containers {
@@ -49,10 +57,22 @@ impl Containers {
         let guard = self.shims.guards.handle(&sandbox.sandbox_id).ok_or("the build's sandbox has ended")?;
         let cancelled = guard.liveness().ended.child_token();
         let (_cancel_on_drop, containers) = (cancelled.clone().drop_guard(), Arc::clone(self));
+        let deadline = Instant::now() + Duration::from_millis(task.timeout_millis);
+        let mut turn = std::pin::pin!(self.build_slots.take("", &sandbox.namespace));
+        let slot = if let Some(slot) = turn.as_mut().now_or_never() {
+            slot
+        } else {
+            log.note("waiting for other builds on this agent");
+            timeout_at(deadline, turn)
+                .await
+                .map_err(|_| "the build timed out while it waited for other builds on its agent")?
+        };
+        let sandbox = Arc::clone(&sandbox);
         store.make_space().await;
         self.trim_build_cache().await;
         let result = blocking(move || {
-            let host = BuildHost::new(&containers, store, &sandbox, &task, &log, cancelled);
+            let _slot = slot;
+            let host = BuildHost::new(&containers, store, &sandbox, &task, &log, cancelled, deadline);
             let mut result =
                 sandkeeper_builder::build(&task, &sandbox.namespace, &host, &containers.build_cache, &log);
             if let Some(failure) = result.failure.as_mut().filter(|_| host.has_failed_step()) {
@@ -66,10 +86,11 @@ impl Containers {
         Ok(result.await)
     }
 
-    /// Empties the step cache if the disk is short of space.
+    /// Deletes void entries of the step cache, or all if the disk is short of space.
     pub(super) async fn trim_build_cache(&self) {
         let (Some(store), cache) = (self.images.for_builds(), Arc::clone(&self.build_cache)) else { return };
-        if let Err(error) = blocking(move || store.check_space(LOW_SPACE).or_else(|_| cache.shrink(0))).await
+        if let Err(error) =
+            blocking(move || cache.shrink(store.check_space(LOW_SPACE).map_or(0, |()| u64::MAX))).await
         {
             tracing::warn!(%error, "cannot shrink the build cache");
         }

@@ -10,7 +10,7 @@ use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use oci_spec::image::Config;
@@ -98,7 +98,13 @@ impl<'a> Step<'a> {
     }
 
     /// `to` must exist.
-    pub(super) fn prepare_download(&self, url: &str, to: &Path, empty: &Layers) -> io::Result<()> {
+    pub(super) fn prepare_download(
+        &self,
+        url: &str,
+        mut env: Vec<String>,
+        to: &Path,
+        empty: &Layers,
+    ) -> io::Result<()> {
         let bind = |path, target: &str, read_only| Mount {
             target: target.into(),
             source: MountSource::Bind { path, read_only },
@@ -115,7 +121,8 @@ impl<'a> Step<'a> {
         let mut config = self.prepare(empty.scratch_overlay(self.dir.path())?, "", &mounts, true)?;
         let process = &mut config["process"];
         process["args"] = json!(program::command(copy, shim::DOWNLOAD));
-        process["env"] = json!([format!("{}={url}", download::URL)]);
+        env.push(format!("{}={url}", download::URL));
+        process["env"] = json!(env);
         // This program's allocator reserves more than a small limit.
         if let Some(limits) = process["rlimits"].as_array_mut() {
             limits.retain(|limit| limit["type"] != "RLIMIT_DATA");
@@ -183,6 +190,11 @@ impl Drop for Step<'_> {
         // It is alive only if its shim was killed.
         if let Ok(Some(first)) = self.dir.read_first_process() {
             first.signal(Signal::SIGKILL);
+            // It exits after all other processes of its namespace. Only then may their files be deleted.
+            let killed = Instant::now();
+            while first.is_running() && killed.elapsed() < KILL_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(5));
+            }
         }
         // After a failure, it is removed with the sandbox.
         let _ = files::remove(self.dir.path());
