@@ -132,7 +132,7 @@ async fn an_incomplete_archive_changes_nothing() {
         ("short", &bytes[..bytes.len() / 2], "the archive is damaged"),
         ("text", b"no archive at all", "is not a tar archive, or is damaged"),
         ("empty", &[0; 1024][..], "neither index.json nor manifest.json"),
-        ("zstd", &[0x28, 0xb5, 0x2f, 0xfd, 0], "`zstd -dc "),
+        ("zstd", &[0x28, 0xb5, 0x2f, 0xfd, 0], "is not a tar archive, or is damaged"),
     ] {
         let file = containerd.folder().join(name);
         fs::write(&file, content).unwrap();
