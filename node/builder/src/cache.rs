@@ -46,7 +46,7 @@ struct Index {
     retired: Vec<Arc<Entry>>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Record {
     epoch: String,
     key: String,
@@ -55,8 +55,9 @@ struct Record {
 }
 
 /// What an entry holds besides its files.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) enum Value {
+    #[default]
     Nothing,
     Layer(Layer),
     Digest(String),
@@ -121,7 +122,8 @@ impl Drop for Scratch {
 }
 
 impl Cache {
-    /// Opens or creates a cache, and deletes what unfinished builds have left. It shrinks to `max_bytes` after each build.
+    /// Opens or creates a cache, which shrinks to `max_bytes` after each build. What unfinished builds have left
+    /// may be large, so it stays until the first [`Self::shrink`].
     pub fn open(dir: &Path, max_bytes: u64) -> io::Result<Self> {
         // Layers contain setuid programs.
         DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -136,8 +138,7 @@ impl Cache {
                     let used = fs::metadata(&dir)?.modified()?;
                     index.live.insert(record.key.clone(), (Arc::new(Entry { dir, record }), used));
                 }
-                Some(record) => index.retired.push(Arc::new(Entry { dir, record })),
-                None => drop(Scratch { dir, is_kept: false }),
+                void => index.retired.push(Arc::new(Entry { dir, record: void.unwrap_or_default() })),
             }
         }
         Ok(Self { dir, max_bytes, epoch, index: Mutex::new(index) })
@@ -274,6 +275,7 @@ mod tests {
             ["complete", "torn", "unsynced"].map(|key| cache.get(key).is_some()),
             [true, false, false]
         );
+        assert!(dir.path().join("deep").exists());
         cache.shrink_to_limit().unwrap();
         assert_eq!(dir.path().read_dir().unwrap().count(), 1);
     }

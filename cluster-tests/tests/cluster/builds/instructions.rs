@@ -69,6 +69,7 @@ fn mounts_leave_nothing_behind_and_copies_keep_directory_links() {
         RUN --mount=source=lib/file,target=/src/file --mount=type=secret,id=absent grep original /src/file
         RUN --mount=target=/src test ! -e /src/target && mkdir /real && ln -s real /lib
         COPY --link --chmod=u=rwX,go=X . optional* /
+        RUN --mount=target=/dev/shm test -e /dev/shm/lib/file
         USER app
         WORKDIR /home/app
         RUN --mount=type=cache,target=cache,uid=1000 touch own cache/a";
@@ -82,6 +83,20 @@ fn mounts_leave_nothing_behind_and_copies_keep_directory_links() {
         .await;
         let look = "readlink /lib; stat -c %a:%s /real/file; ls /home/app; test ! -e /src";
         assert_eq!(cluster.cli(&format!("run --image app -- {look}")).await, "real\n600:8\nown\n");
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun and busybox"]
+fn no_cache_empties_a_cache_mount_once() {
+    let steps = "RUN --mount=type=cache,target=/cache mkdir /cache/new
+        RUN --mount=type=cache,target=/cache test -d /cache/new";
+    alone(async move || {
+        let cluster = start(options(1, 1)).await;
+        let dir = context(&cluster, &format!("FROM {BASE}\n{steps}"), &[]);
+        for flags in ["", "--no-cache"] {
+            assert_eq!(rebuild(&cluster, &dir, flags).await.1, [1, 2, 3]);
+        }
     });
 }
 
@@ -156,6 +171,7 @@ fn bad_input_fails_with_its_line_and_stays_inside_the_build() {
         symlink(&outside, dir.join("out")).unwrap();
         symlink("..", dir.join("up")).unwrap();
         run(Command::new("tar").args(["-Pcf", "dots.tar", "--transform=s,^,../,", "a"]).current_dir(&dir));
+        let long = format!("COPY {}* /", "./".repeat(2_048));
         for (steps, line, expected) in [
             ("COPY ../a /", 2, "outside the build context"),
             ("COPY out/file /", 2, "outside the build context"),
@@ -165,6 +181,15 @@ fn bad_input_fails_with_its_line_and_stays_inside_the_build() {
             ("ADD dots.tar /", 2, "cannot extract dots.tar"),
             ("COPY missing /", 2, "missing was not found in the build context"),
             ("COPY a b /file", 2, "write /file/"),
+            (long.as_str(), 2, "longer than 4096 bytes"),
+            ("WORKDIR /app/a\nCOPY . /app/", 3, "cannot replace the directory /app/a"),
+            ("RUN false\nRUN --mount=type=tmpfs,target=/dev true", 3, "/dev, which is reserved"),
+            (
+                "RUN ln -s /sys /link\nRUN --mount=type=tmpfs,target=/link/a true",
+                3,
+                "/sys/a, which is reserved",
+            ),
+            ("RUN --mount=target=/src --mount=type=tmpfs,target=/src/up/tmp true", 2, "through a link"),
             ("COPY --chown=nobody a /", 2, "/etc/passwd"),
             ("WORKDIR /etc/passwd", 2, "not a directory"),
             ("RUN truncate -s 100G /sparse", 2, "64 GiB"),

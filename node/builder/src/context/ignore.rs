@@ -57,9 +57,16 @@ impl Rule {
         let path = line.strip_prefix('!').unwrap_or(line).trim();
         // A path outside the context matches nothing.
         let names = if path.starts_with("../") { Vec::new() } else { clean_names(path) };
+        // Docker lets such a `**` match separators. At the end of a pattern, that makes no difference.
+        let pattern = names.join("/");
+        if pattern.trim_end_matches('*').split('/').any(|name| name.trim_start_matches('*').contains("**")) {
+            return Err(io::Error::other(
+                "** inside a name is not supported; write a*/**/b instead of a**/b",
+            ));
+        }
         let fixed = names.iter().take_while(|name| !name.contains("**"));
         Ok(Self {
-            pattern: Pattern::new(&names.join("/"))?,
+            pattern: Pattern::new(&pattern)?,
             is_exception: line.starts_with('!'),
             names: fixed.map(|name| Pattern::new(name)).collect::<io::Result<_>>()?,
             has_any_depth: line.contains("**"),
@@ -81,6 +88,7 @@ mod tests {
             ("build/**", "build/x/y", "build"),
             ("./a/../b\n../c", "b", "c"),
             ("*\n!src\nsrc/secret", "src/secret/key", "src/main.rs"),
+            ("build**", "builds/x/y", "x/build"),
             ("file[^a]", "fileb", "filea"),
             (r"\*", "*", "a"),
             ("\u{feff}.env \r\n#a\r\n", ".env", "#a"),
@@ -94,5 +102,6 @@ mod tests {
     #[test]
     fn a_bad_pattern_is_reported_with_its_line() {
         assert!(Rules::parse("a\n[").err().unwrap().to_string().starts_with("line 2: invalid pattern"));
+        assert!(Rules::parse("config**/*.key").err().unwrap().to_string().starts_with("line 1: ** inside"));
     }
 }

@@ -55,7 +55,7 @@ pub(super) fn digests(
 pub(super) fn execute(
     copy: &CopyFiles,
     line: u32,
-    root: &Tree,
+    root: &Tree<'_>,
     inputs: &Inputs<'_>,
     downloads: &mut Downloads,
 ) -> Result<()> {
@@ -72,7 +72,7 @@ pub(super) fn execute(
         match source {
             Source::Files(path) => {
                 let view = inputs.open(&copy.from)?;
-                let matches = view.tree.select(path, &|| workspace.host.check(0))?;
+                let matches = view.tree.select(path)?;
                 if matches.is_empty() {
                     workspace.log.push(BuildLogKind::Warning, line, &format!("no files match {path}"));
                 }
@@ -97,7 +97,7 @@ pub(super) fn execute(
 /// The destination of a copy.
 struct Target<'a> {
     copy: &'a CopyFiles,
-    root: &'a Tree,
+    root: &'a Tree<'a>,
     /// From `--chown`.
     owner: Option<(u32, u32)>,
     workspace: Workspace<'a>,
@@ -149,11 +149,7 @@ impl Target<'_> {
             if name.is_empty() {
                 bail!("the source has no file name; add one to the destination");
             }
-            if fs::symlink_metadata(self.root.host_path(&destination.join(name)))
-                .is_ok_and(|old| old.is_dir())
-            {
-                bail!("cannot replace the directory /{} with a file", destination.join(name).display());
-            }
+            self.check_replaceable(&destination.join(name))?;
         }
         Ok(self.transfer(owner, &|packer| {
             files.iter().try_for_each(|Match { name, node }| {
@@ -163,6 +159,17 @@ impl Target<'_> {
         })?)
     }
 
+    /// Fails if a file at `target` would delete a directory. Its parent must be resolved.
+    fn check_replaceable(&self, target: &Path) -> io::Result<()> {
+        if fs::symlink_metadata(self.root.host_path(target)).is_ok_and(|old| old.is_dir()) {
+            return Err(io::Error::other(format!(
+                "cannot replace the directory /{} with a file; remove it first",
+                target.display()
+            )));
+        }
+        Ok(())
+    }
+
     /// Merges the contents of a directory into the destination.
     fn add_directory(&self, source: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
         let destination = self.create_destination()?;
@@ -170,13 +177,16 @@ impl Target<'_> {
         // destination must not be read while it changes.
         let mut links = HashSet::new();
         walk(source, &mut |path, node| {
-            let target = destination.join(path);
-            if !node.metadata.is_dir() || !self.root.is_dir(&target)? {
+            self.workspace.host.check(0)?;
+            let parent = self.root.resolve(destination.join(path).parent().unwrap_or(&destination))?;
+            let target = parent.join(path.file_name().unwrap_or_default());
+            if !node.metadata.is_dir() {
+                return self.check_replaceable(&target).map(|()| false);
+            }
+            if !self.root.is_dir(&target)? {
                 return Ok(false);
             }
-            self.workspace.host.check(0)?;
-            let parent = self.root.resolve(target.parent().unwrap_or(&destination))?;
-            if self.root.host_path(&parent.join(path.file_name().unwrap_or_default())).is_symlink() {
+            if self.root.host_path(&target).is_symlink() {
                 links.insert(path.to_owned());
             }
             Ok(true)

@@ -1,7 +1,7 @@
 //! The contexts, images and finished stages that steps read.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -21,21 +21,29 @@ pub(super) struct Inputs<'a> {
     pub(super) workspace: Workspace<'a>,
     /// The finished stages, in the order of the plan.
     pub(super) stages: Vec<Snapshot>,
+    /// The keys of the cache mounts that this build has emptied.
+    pub(super) reset_caches: RefCell<HashSet<String>>,
     images: RefCell<HashMap<String, Snapshot>>,
     /// Holds the unpacked contexts until the build ends.
     contexts: RefCell<HashMap<String, Arc<Entry>>>,
 }
 
 /// The files of an origin.
-pub(super) struct View {
-    pub(super) tree: Tree,
+pub(super) struct View<'a> {
+    pub(super) tree: Tree<'a>,
     /// The unused writable layer of its overlay.
     _upper: Option<Scratch>,
 }
 
 impl<'a> Inputs<'a> {
     pub(super) fn new(workspace: Workspace<'a>) -> Self {
-        Self { workspace, stages: Vec::new(), images: RefCell::default(), contexts: RefCell::default() }
+        Self {
+            workspace,
+            stages: Vec::new(),
+            reset_caches: RefCell::default(),
+            images: RefCell::default(),
+            contexts: RefCell::default(),
+        }
     }
 
     /// Pulls an image. A name is resolved once in a build.
@@ -77,10 +85,13 @@ impl<'a> Inputs<'a> {
         Ok(entry)
     }
 
-    pub(super) fn open(&self, origin: &Origin) -> io::Result<View> {
+    pub(super) fn open(&self, origin: &Origin) -> io::Result<View<'a>> {
         if let Origin::Context(digest) = origin {
             let root = File::open(self.context(digest)?.files())?;
-            return Ok(View { tree: Tree { root, is_context: true }, _upper: None });
+            return Ok(View {
+                tree: Tree { root, is_context: true, host: Some(self.workspace.host) },
+                _upper: None,
+            });
         }
         let (upper, root) = self.workspace.new_layer(&self.snapshot(origin)?.lower)?;
         Ok(View { tree: self.workspace.mount(&root)?, _upper: Some(upper) })
@@ -105,7 +116,7 @@ impl<'a> Inputs<'a> {
         let (view, mut hash) = (self.open(origin)?, Digesting::new(io::sink()));
         let mut packer = Packer::new(&mut hash, PackOptions { omit_times: true, ..workspace.pack_options() });
         if wildcards {
-            for Match { name, node } in view.tree.select(source, &|| workspace.host.check(0))? {
+            for Match { name, node } in view.tree.select(source)? {
                 packer.add_tree(&Path::new("source").join(name), &node)?;
             }
         } else {

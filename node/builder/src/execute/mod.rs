@@ -2,6 +2,7 @@
 
 mod copy;
 mod inputs;
+mod mount_points;
 mod run;
 mod snapshot;
 mod workspace;
@@ -130,7 +131,7 @@ impl Builder<'_> {
             return Ok(result);
         }
         log.push(BuildLogKind::Step, step.line, title);
-        let (key, scratch) = (key?, self.execute(step, parent, &mut downloads)?);
+        let (key, scratch) = (key?, self.execute(step, parent, &mut downloads, is_forced)?);
         let layer = write_layer(&scratch.files(), &scratch.blob(), host)
             .map_err(|error| because("cannot write the layer", &error))?;
         Ok(cache.put(key, scratch, layer.map_or(Value::Nothing, Value::Layer), is_forced)?)
@@ -148,7 +149,13 @@ impl Builder<'_> {
     }
 
     /// Returns the directory with the step's changes.
-    fn execute(&self, step: &Step, parent: &Snapshot, downloads: &mut Downloads) -> Result<Scratch> {
+    fn execute(
+        &self,
+        step: &Step,
+        parent: &Snapshot,
+        downloads: &mut Downloads,
+        is_forced: bool,
+    ) -> Result<Scratch> {
         let workspace = self.inputs.workspace;
         let (scratch, root) = workspace.new_layer(&parent.lower)?;
         match &step.action {
@@ -162,7 +169,7 @@ impl Builder<'_> {
             Action::Copy(copy) => {
                 copy::execute(copy, step.line, &workspace.mount(&root)?, &self.inputs, downloads)?
             }
-            Action::Run(run) => run::execute(run, step.line, root, &self.inputs, self.secrets)?,
+            Action::Run(run) => run::execute(run, step.line, root, &self.inputs, self.secrets, is_forced)?,
         }
         Ok(scratch)
     }

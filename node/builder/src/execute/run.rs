@@ -7,23 +7,12 @@ use std::path::{Path, PathBuf};
 use sandkeeper_proto::v1::{BuildLogKind, BuildSecrets};
 
 use super::inputs::Inputs;
-use super::workspace::Workspace;
+use super::mount_points;
 use crate::cache::{Scratch, Value};
-use crate::error::{BuildError, Result, bail, because};
-use crate::files::Tree;
+use crate::error::{BuildError, Result, bail};
 use crate::host::{Command, Mount, MountSource, RootFs};
 use crate::log::Output;
 use crate::plan::{Access, MountKind, Origin, Run, RunMount};
-
-/// The host's mount points, and whether each is a directory.
-const HOST_MOUNTS: [(&str, bool); 6] = [
-    ("/dev", true),
-    ("/proc", true),
-    ("/sys", true),
-    ("/etc/hosts", false),
-    ("/etc/hostname", false),
-    ("/etc/resolv.conf", false),
-];
 
 /// The digests of the files in bind mounts.
 pub(super) fn digests(run: &Run, inputs: &Inputs<'_>) -> io::Result<Vec<String>> {
@@ -40,6 +29,7 @@ pub(super) fn execute(
     root: RootFs,
     inputs: &Inputs<'_>,
     secrets: &BuildSecrets,
+    is_forced: bool,
 ) -> Result<()> {
     let command = Command {
         root,
@@ -51,9 +41,10 @@ pub(super) fn execute(
         network: run.network,
     };
     let workspace = inputs.workspace;
-    let mut setup = Setup { command, run, inputs, secrets, temporary: Vec::new(), caches: Vec::new() };
+    let mut setup =
+        Setup { command, run, inputs, secrets, is_forced, temporary: Vec::new(), caches: Vec::new() };
     run.mounts.iter().try_for_each(|mount| setup.add(mount))?;
-    setup.create_mount_points()?;
+    setup.temporary.push(mount_points::prepare(&mut setup.command, workspace)?);
     let mut output = Output::new(workspace.log, line);
     let exit_code = workspace.host.run(&setup.command, &mut |bytes| output.write(bytes));
     let (tail, exit_code) = (output.finish(), exit_code?);
@@ -78,6 +69,8 @@ struct Setup<'a> {
     run: &'a Run,
     inputs: &'a Inputs<'a>,
     secrets: &'a BuildSecrets,
+    /// The step ignores the cache, so it empties its cache mounts, unless an earlier step has.
+    is_forced: bool,
     temporary: Vec<Scratch>,
     /// Cache mounts, with their keys. A parallel build gets an empty directory meanwhile.
     caches: Vec<(String, Scratch)>,
@@ -111,8 +104,9 @@ impl Setup<'_> {
             }
             MountKind::Cache { id, access } => {
                 let key = workspace.key("cache mount", &(id, access))?;
-                let directory =
-                    workspace.cache.take(&key).map_or_else(|| workspace.new_directory(*access), Ok)?;
+                let is_reset = self.is_forced && self.inputs.reset_caches.borrow_mut().insert(key.clone());
+                let kept = workspace.cache.take(&key).filter(|_| !is_reset);
+                let directory = kept.map_or_else(|| workspace.new_directory(*access), Ok)?;
                 let path = directory.files();
                 self.caches.push((key, directory));
                 bind(path)
@@ -147,48 +141,4 @@ impl Setup<'_> {
         self.temporary.push(scratch);
         Ok(path)
     }
-
-    /// Puts the mount points into a layer of their own, so that they do not enter the image.
-    fn create_mount_points(&mut self) -> io::Result<()> {
-        let (workspace, mounts) = (self.inputs.workspace, &self.command.mounts);
-        let (layer, root) = workspace.new_layer(&self.command.root.lower)?;
-        let tree = workspace.mount(&root)?;
-        for (path, is_dir) in HOST_MOUNTS.into_iter().chain([(&*self.run.working_dir, true)]) {
-            create_mount_point(workspace, &tree, Path::new(path), is_dir)?;
-        }
-        for (index, Mount { target, source }) in mounts.iter().enumerate() {
-            let is_dir = !matches!(source, MountSource::Bind { path, .. } if path.is_file());
-            let outer = mounts[..index]
-                .iter()
-                .rev()
-                .find_map(|outer| Some((&outer.source, target.strip_prefix(&outer.target).ok()?)));
-            if let Some((MountSource::Bind { path, .. }, within)) = outer {
-                create_mount_point(
-                    workspace,
-                    &Tree { root: File::open(path)?, is_context: false },
-                    within,
-                    is_dir,
-                )?;
-            } else {
-                create_mount_point(workspace, &tree, target, is_dir)?;
-            }
-        }
-        self.command.root.lower.insert(0, layer.files());
-        self.temporary.push(layer);
-        Ok(())
-    }
-}
-
-fn create_mount_point(workspace: Workspace<'_>, tree: &Tree, path: &Path, is_dir: bool) -> io::Result<()> {
-    let create = || {
-        let resolved = tree.resolve(path)?;
-        if is_dir {
-            workspace.create_directories(tree, &resolved, (0, 0))?;
-        } else if let (None, Some(parent)) = (tree.find(&resolved)?, resolved.parent()) {
-            workspace.create_directories(tree, parent, (0, 0))?;
-            File::create_new(tree.host_path(&resolved))?;
-        }
-        Ok(())
-    };
-    create().map_err(|error| because(format_args!("cannot create {}", path.display()), &error))
 }

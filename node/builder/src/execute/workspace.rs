@@ -9,14 +9,10 @@ use serde::Serialize;
 
 use crate::cache::{Cache, Scratch};
 use crate::digest::{Digesting, digest_of};
-use crate::files::{MAX_BYTES, PackOptions, Packer, Tree, decompress};
+use crate::files::{MAX_BYTES, PackOptions, Packer, Tree, decompress, max_unpacked};
 use crate::host::{Descriptor, Host, RootFs};
 use crate::log::Log;
 use crate::plan::Access;
-
-/// An archive may unpack to this many times its size, plus [`EXPANSION_ALLOWANCE`], as a layer may.
-const MAX_EXPANSION: u64 = 100;
-const EXPANSION_ALLOWANCE: u64 = 4 << 30;
 
 /// The host, the cache and the log of one build.
 #[derive(Clone, Copy)]
@@ -66,8 +62,8 @@ impl<'a> Workspace<'a> {
         Ok((scratch, root))
     }
 
-    pub(super) fn mount(&self, root: &RootFs) -> io::Result<Tree> {
-        Ok(Tree { root: self.host.mount(root)?, is_context: false })
+    pub(super) fn mount(&self, root: &RootFs) -> io::Result<Tree<'a>> {
+        Ok(Tree { root: self.host.mount(root)?, is_context: false, host: Some(self.host) })
     }
 
     /// `path` must not be a link.
@@ -81,7 +77,12 @@ impl<'a> Workspace<'a> {
     }
 
     /// Creates a directory and its parents, and gives those that are new to `owner`.
-    pub(super) fn create_directories(&self, tree: &Tree, path: &Path, owner: (u32, u32)) -> io::Result<()> {
+    pub(super) fn create_directories(
+        &self,
+        tree: &Tree<'_>,
+        path: &Path,
+        owner: (u32, u32),
+    ) -> io::Result<()> {
         let mut current = PathBuf::new();
         for name in &tree.resolve(path)? {
             current.push(name);
@@ -102,9 +103,8 @@ impl<'a> Workspace<'a> {
     }
 
     pub(super) fn extract(&self, archive: &Path, directory: &Path) -> io::Result<()> {
-        let limit =
-            fs::metadata(archive)?.len().saturating_mul(MAX_EXPANSION).saturating_add(EXPANSION_ALLOWANCE);
-        self.host.unpack(&mut decompress(archive)?, &File::open(directory)?, limit.min(MAX_BYTES)).map(drop)
+        let limit = max_unpacked(fs::metadata(archive)?.len());
+        self.host.unpack(&mut decompress(archive)?, &File::open(directory)?, limit).map(drop)
     }
 
     /// Copies what `pack` adds into `root`. The files pass through the host's unpacker, which confines them.

@@ -4,8 +4,15 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::path::Path;
 
+use super::pack::MAX_BYTES;
+
 /// The most memory for decompressing xz. `xz -9` needs 65 MiB. zstd has the same limit by default.
 const MAX_XZ_KIB: u32 = 128 << 10;
+
+/// The most bytes that an archive of this size may unpack to. Agents apply the same limit to layers.
+pub(crate) fn max_unpacked(compressed: u64) -> u64 {
+    compressed.saturating_mul(100).saturating_add(4 << 30).min(MAX_BYTES)
+}
 
 /// Compresses with zstd's level 1, because a build waits for it.
 pub(crate) fn compress<W: Write>(out: W) -> io::Result<zstd::Encoder<'static, W>> {

@@ -8,12 +8,15 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-use super::archive::compress;
+use super::archive::{compress, max_unpacked};
 use super::pack::{PackOptions, Packer};
 use super::walk::walk;
 use crate::digest::Digesting;
 use crate::host::{Descriptor, Host};
 use crate::image::LAYER_TYPE;
+
+/// What an agent counts for each entry that it unpacks, besides the content.
+const ENTRY_BYTES: u64 = 4_096;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Layer {
@@ -32,7 +35,9 @@ pub(crate) fn write_layer(upper: &Path, blob: &Path, host: &dyn Host) -> io::Res
     let opaque = if host.is_rootless() { "user.overlay.opaque" } else { "trusted.overlay.opaque" };
     let mut out = Digesting::new(compress(Digesting::new(File::create_new(blob)?))?);
     let mut packer = Packer::new(&mut out, PackOptions { host: Some(host), ..PackOptions::default() });
+    let mut entries = 0;
     walk(upper, &mut |path, node| {
+        entries += 1;
         if node.metadata.file_type().is_char_device() && node.metadata.rdev() == 0 {
             let mut whiteout = OsString::from(".wh.");
             whiteout.extend(path.file_name());
@@ -44,11 +49,40 @@ pub(crate) fn write_layer(upper: &Path, blob: &Path, host: &dyn Host) -> io::Res
             && rustix::fs::lgetxattr(&node.path, opaque, &mut value[..]).is_ok()
             && value == *b"y"
         {
+            entries += 1;
             packer.add_marker(&path.join(".wh..wh..opq"))?;
         }
         Ok(true)
     })?;
     packer.finish()?;
     let created = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
-    Ok(Some(Layer { diff_id: out.digest(), blob: out.inner.finish()?.descriptor(LAYER_TYPE), created }))
+    let stream = out.descriptor(LAYER_TYPE);
+    let blob = out.inner.finish()?.descriptor(LAYER_TYPE);
+    check_expansion(stream.size, entries, blob.size)?;
+    Ok(Some(Layer { diff_id: stream.digest, blob, created }))
+}
+
+/// Rejects a layer that agents would refuse to unpack.
+fn check_expansion(bytes: u64, entries: u64, compressed: u64) -> io::Result<()> {
+    let limit = max_unpacked(compressed);
+    if bytes + entries * ENTRY_BYTES > limit {
+        return Err(io::Error::other(format!(
+            "it expands beyond {} MiB, the limit for its compressed size; divide the step, or create large empty files \
+             when the sandbox starts",
+            limit >> 20
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_layer_that_agents_would_refuse_is_rejected() {
+        check_expansion(5 << 30, 1, 1 << 30).unwrap();
+        check_expansion(5 << 30, 1, 1 << 20).unwrap_err();
+        check_expansion(1 << 30, 1 << 20, 1 << 20).unwrap_err();
+    }
 }

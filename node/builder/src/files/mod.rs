@@ -11,7 +11,7 @@ mod pattern;
 mod tree;
 mod walk;
 
-pub(crate) use self::archive::{compress, decompress, is_archive};
+pub(crate) use self::archive::{compress, decompress, is_archive, max_unpacked};
 pub(crate) use self::chmod::Chmod;
 pub(crate) use self::layer::{Layer, write_layer};
 pub(crate) use self::pack::{MAX_BYTES, PackOptions, Packer};

@@ -9,19 +9,28 @@ use std::path::{Path, PathBuf};
 
 use super::pattern::Pattern;
 use super::walk::{Node, walk};
+use crate::host::Host;
 
 /// The most links that one lookup follows, as in Linux.
 const MAX_LINKS: usize = 40;
 /// The most paths that a pattern may match.
 const MAX_MATCHES: usize = 50_000;
+/// The most bytes in the paths that a pattern matches.
+const MAX_MATCH_BYTES: usize = 16 << 20;
+/// The longest source, destination or target, as in Linux.
+const MAX_PATH_BYTES: usize = 4_096;
+/// The names that a lookup visits between two checks for cancellation.
+const STEP_NAMES: usize = 64;
 /// The most bytes that are read of `/etc/passwd` and `/etc/group`.
 const MAX_TABLE_BYTES: u64 = 4 << 20;
 
 /// An open build context or root file system.
-pub(crate) struct Tree {
+pub(crate) struct Tree<'a> {
     pub(crate) root: File,
     /// A path that leaves a context is an error. In a root file system, it stays at the root.
     pub(crate) is_context: bool,
+    /// Stops long lookups when the build is cancelled.
+    pub(crate) host: Option<&'a dyn Host>,
 }
 
 /// A source of a copy.
@@ -31,7 +40,7 @@ pub(crate) struct Match {
     pub(crate) node: Node,
 }
 
-impl Tree {
+impl Tree<'_> {
     /// The host's path for a result of [`Self::resolve`], valid while the tree is open.
     pub(crate) fn host_path(&self, resolved: &Path) -> PathBuf {
         Path::new(&format!("/proc/self/fd/{}/.", self.root.as_raw_fd())).join(resolved)
@@ -39,10 +48,16 @@ impl Tree {
 
     /// Returns the equivalent relative path without links and `..`. It need not exist.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        check_length(path)?;
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
         let (mut resolved, mut left, mut links) =
             (PathBuf::new(), names(path.strip_prefix("/").unwrap_or(path)), 0);
+        let mut visited = 0_usize;
         while let Some(name) = left.pop() {
+            visited += 1;
+            if visited.is_multiple_of(STEP_NAMES) {
+                self.check()?;
+            }
             match name.as_bytes() {
                 b"." => {}
                 b".." if resolved.pop() => {}
@@ -72,6 +87,10 @@ impl Tree {
         Ok(resolved)
     }
 
+    fn check(&self) -> io::Result<()> {
+        self.host.map_or(Ok(()), |host| host.check(0))
+    }
+
     fn node(&self, resolved: &Path) -> io::Result<Option<Node>> {
         match Node::at(self.host_path(resolved)) {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
@@ -99,39 +118,45 @@ impl Tree {
             .ok_or_else(|| io::Error::other(format!("{} was not found in {place}", path.display())))
     }
 
-    /// Finds the files that a source names. Only a source with wildcards may match nothing. `check` can stop the search.
-    pub(crate) fn select(&self, source: &str, check: &dyn Fn() -> io::Result<()>) -> io::Result<Vec<Match>> {
+    /// Finds the files that a source names. Only a source with wildcards may match nothing.
+    pub(crate) fn select(&self, source: &str) -> io::Result<Vec<Match>> {
+        check_length(Path::new(source))?;
         let found = |path: &Path, node| Match { name: path.file_name().unwrap_or_default().to_owned(), node };
         if !Pattern::has_wildcards(source) {
             return Ok(vec![found(Path::new(source), self.require(Path::new(source))?)]);
         }
         let mut paths = vec![PathBuf::new()];
         for name in source.split('/').filter(|name| !name.is_empty()) {
-            let pattern = Pattern::new(name)?;
+            let (pattern, mut budget) = (Pattern::new(name)?, MatchBudget::default());
             for parent in std::mem::take(&mut paths) {
-                check()?;
+                self.check()?;
                 let Some(directory) = self.find(&parent)?.filter(|node| node.metadata.is_dir()) else {
                     continue;
                 };
                 if !Pattern::has_wildcards(name) {
-                    paths.push(parent.join(name));
+                    let path = parent.join(name);
+                    budget.charge(&path)?;
+                    paths.push(path);
                     continue;
                 }
                 walk(&directory.path, &mut |child, _| {
-                    paths.extend(pattern.matches(child.as_os_str()).then(|| parent.join(child)));
-                    if paths.len() > MAX_MATCHES {
-                        return Err(io::Error::other(format!(
-                            "more than {MAX_MATCHES} files match; copy their directory"
-                        )));
+                    self.check()?;
+                    if pattern.matches(child.as_os_str()) {
+                        let path = parent.join(child);
+                        budget.charge(&path)?;
+                        paths.push(path);
                     }
                     Ok(false)
                 })?;
             }
         }
-        let mut matches = Vec::new();
+        let (mut matches, mut budget) = (Vec::new(), MatchBudget::default());
         for path in paths {
-            check()?;
-            matches.extend(self.find(&path)?.map(|node| found(&path, node)));
+            self.check()?;
+            if let Some(node) = self.find(&path)? {
+                budget.charge(&node.path)?;
+                matches.push(found(&path, node));
+            }
         }
         Ok(matches)
     }
@@ -168,6 +193,34 @@ impl Tree {
     }
 }
 
+/// Bounds the memory of a list of matches.
+#[derive(Default)]
+struct MatchBudget {
+    paths: usize,
+    bytes: usize,
+}
+
+impl MatchBudget {
+    fn charge(&mut self, path: &Path) -> io::Result<()> {
+        self.paths += 1;
+        self.bytes += path.as_os_str().len();
+        if self.paths > MAX_MATCHES || self.bytes > MAX_MATCH_BYTES {
+            return Err(io::Error::other(format!(
+                "more than {MAX_MATCHES} files or {} MiB of paths match; copy their directory",
+                MAX_MATCH_BYTES >> 20
+            )));
+        }
+        Ok(())
+    }
+}
+
+fn check_length(path: &Path) -> io::Result<()> {
+    if path.as_os_str().len() > MAX_PATH_BYTES {
+        return Err(io::Error::other(format!("a path is longer than {MAX_PATH_BYTES} bytes; shorten it")));
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::symlink;
@@ -175,17 +228,29 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_paths_of_matches_are_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in 0..70 {
+            fs::create_dir(dir.path().join(name.to_string())).unwrap();
+        }
+        let tree = Tree { root: File::open(dir.path()).unwrap(), is_context: true, host: None };
+        assert_eq!(tree.select("*/../*").unwrap().len(), 4_900);
+        let error = tree.select(&format!("{}*/../*", "./".repeat(2_000))).err().unwrap();
+        assert!(error.to_string().contains("16 MiB of paths"), "{error}");
+    }
+
+    #[test]
     fn no_path_leaves_the_tree() {
         let dir = tempfile::tempdir().unwrap();
         for (name, target) in [("absolute", "/etc"), ("up", "../../etc"), ("loop", "loop")] {
             symlink(target, dir.path().join(name)).unwrap();
         }
-        let open = |is_context| Tree { root: File::open(dir.path()).unwrap(), is_context };
+        let open = |is_context| Tree { root: File::open(dir.path()).unwrap(), is_context, host: None };
         for path in ["absolute/x", "up/x", "../etc/x", "missing/../up/x"].map(Path::new) {
             assert_eq!(open(false).resolve(path).unwrap(), Path::new("etc/x"));
             assert!(open(true).resolve(path).unwrap_err().to_string().contains("outside the build context"));
         }
         assert!(open(false).resolve(Path::new("loop")).is_err());
-        assert!(open(false).select("absolute/*", &|| Ok(())).unwrap().is_empty());
+        assert!(open(false).select("absolute/*").unwrap().is_empty());
     }
 }

@@ -1,11 +1,13 @@
 //! Visits and removes trees, without recursion and without following links.
 
-use std::ffi::OsString;
+use std::ffi::{CString, OsString};
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, openat, renameat, unlinkat};
+use rustix::io::Errno;
 use uuid::Uuid;
 
 use crate::error::because;
@@ -79,23 +81,52 @@ pub(crate) fn disk_usage(top: &Path) -> io::Result<u64> {
 }
 
 /// Removes a directory of any depth. `fs::remove_dir_all` recurses, so a command could make it overflow the stack.
+/// Every call is relative to an open directory, so a command that still changes the tree cannot redirect it.
 pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
     const MAX_DEPTH: usize = 12;
-    let mut open = vec![(top.to_owned(), fs::read_dir(top)?)];
-    while let Some((directory, entries)) = open.last_mut() {
-        match entries.next().transpose()? {
-            None => match fs::remove_dir(&*directory) {
-                Ok(()) => drop(open.pop()),
-                // Deep directories were moved here.
-                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty && directory == top => {
-                    *entries = fs::read_dir(top)?;
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let root = rustix::fs::open(top, flags, Mode::empty())?;
+    let (mut current, mut parents) = (Dir::read_from(&root)?, Vec::<(Dir, CString)>::new());
+    loop {
+        if let Some(entry) = current.read().transpose()? {
+            let (directory, name) = (current.fd()?, entry.file_name());
+            if name == c"." || name == c".." {
+                continue;
+            }
+            match unlinkat(directory, name, AtFlags::empty()) {
+                Err(Errno::ISDIR) if parents.len() < MAX_DEPTH => {
+                    let child = Dir::new(openat(directory, name, flags, Mode::empty())?)?;
+                    parents.push((std::mem::replace(&mut current, child), name.to_owned()));
                 }
-                Err(error) => return Err(error),
-            },
-            Some(entry) if !entry.file_type()?.is_dir() => fs::remove_file(entry.path())?,
-            Some(entry) if open.len() < MAX_DEPTH => open.push((entry.path(), fs::read_dir(entry.path())?)),
-            Some(entry) => fs::rename(entry.path(), top.join(Uuid::new_v4().to_string()))?,
+                Err(Errno::ISDIR) => renameat(directory, name, &root, Uuid::new_v4().to_string())?,
+                removed => removed?,
+            }
+        } else if let Some((parent, name)) = parents.pop() {
+            current = parent;
+            unlinkat(current.fd()?, name, AtFlags::REMOVEDIR)?;
+        } else {
+            match fs::remove_dir(top) {
+                // Deep directories were moved here.
+                Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => current.rewind(),
+                removed => return removed,
+            }
         }
     }
-    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_a_deep_tree_follows_no_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let [top, kept] = ["top", "kept"].map(|name| dir.path().join(name));
+        fs::create_dir_all(top.join("deep/".repeat(100))).unwrap();
+        fs::create_dir_all(kept.join("child")).unwrap();
+        std::os::unix::fs::symlink(&kept, top.join("link")).unwrap();
+        remove_tree(&top.join("link")).unwrap_err();
+        remove_tree(&top).unwrap();
+        assert!(!top.exists() && kept.join("child").exists());
+    }
 }

@@ -13,6 +13,7 @@ use parse_dockerfile::Instruction;
 use sandkeeper_proto::v1::BuildRecipe;
 
 pub(crate) use self::action::{Access, Action, CopyFiles, MountKind, Origin, Run, RunMount, Source};
+pub(crate) use self::mounts::{RESERVED, SHARED_MEMORY, check_target};
 use self::scope::{Globals, Scope, flag, is_proxy};
 use crate::dockerfile::{Dockerfile, Statement, split_words};
 use crate::error::{BuildError, Result, bail};

@@ -1,10 +1,16 @@
 //! Parses the value of `RUN --mount`.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use super::action::{Access, MountKind, Origin, RunMount};
 use crate::error::{Result, bail};
 use crate::image::Config;
+
+/// The directories that the OCI runtime mounts.
+pub(crate) const RESERVED: [&str; 3] = ["/dev", "/proc", "/sys"];
+/// The only part of [`RESERVED`] that a step may replace.
+pub(crate) const SHARED_MEMORY: &str = "/dev/shm";
 
 /// Resolves the name of a stage, context or image. An empty name means the build context.
 pub(super) type Sources<'a> = &'a mut dyn FnMut(&str) -> Result<Origin>;
@@ -50,7 +56,23 @@ pub(super) fn parse(text: &str, config: &Config, sources: Sources<'_>) -> Result
     if target.as_deref().map_or(name != "secret", |path| path == "/") {
         bail!("type={name} needs a target other than /; add target=PATH");
     }
+    if let Some(target) = &target {
+        check_target(Path::new(target))?;
+    }
     Ok(RunMount { target, read_only, kind })
+}
+
+/// Rejects an absolute, normalized target that would replace files on which the OCI runtime relies.
+pub(crate) fn check_target(target: &Path) -> Result<()> {
+    let is_reserved =
+        RESERVED.iter().any(|path| target.starts_with(path)) && !target.starts_with(SHARED_MEMORY);
+    if is_reserved || target.parent().is_none() {
+        bail!(
+            "cannot mount at {}, which is reserved for the container runtime; use another target",
+            target.display()
+        );
+    }
+    Ok(())
 }
 
 /// The options that have not been used yet.

@@ -1,0 +1,88 @@
+//! Resolves, checks and creates the mount points of a command.
+
+use std::fs::File;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::workspace::Workspace;
+use crate::cache::Scratch;
+use crate::error::{Result, bail, because};
+use crate::files::Tree;
+use crate::host::{Command, Mount, MountSource};
+use crate::plan::{RESERVED, SHARED_MEMORY, check_target};
+
+/// The files that the host mounts.
+const HOST_FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
+
+/// Puts the mount points into a layer of their own, so that they do not enter the image, and returns that layer.
+/// Replaces each target with its resolved path, so that the OCI runtime follows no link.
+pub(super) fn prepare(command: &mut Command, workspace: Workspace<'_>) -> Result<Scratch> {
+    let (layer, root) = workspace.new_layer(&command.root.lower)?;
+    let tree = workspace.mount(&root)?;
+    for path in RESERVED.map(Path::new) {
+        if Path::new("/").join(tree.resolve(path)?) != path {
+            bail!("{} is a link in the image; make it a directory", path.display());
+        }
+        create(workspace, &tree, path, true)?;
+    }
+    for path in HOST_FILES {
+        create(workspace, &tree, Path::new(path), false)?;
+    }
+    create(workspace, &tree, Path::new(&command.working_dir), true)?;
+    let targets = create_targets(workspace, &tree, &command.mounts)?;
+    for (mount, target) in command.mounts.iter_mut().zip(targets) {
+        mount.target = target;
+    }
+    command.root.lower.insert(0, layer.files());
+    Ok(layer)
+}
+
+/// Returns the resolved target of each mount.
+fn create_targets(workspace: Workspace<'_>, tree: &Tree<'_>, mounts: &[Mount]) -> Result<Vec<PathBuf>> {
+    let mut targets: Vec<PathBuf> = Vec::new();
+    for Mount { target, source } in mounts {
+        let earlier = || mounts.iter().zip(&targets).rev();
+        // An outer mount hides the image's links.
+        let nested =
+            earlier().find_map(|(outer, at)| Some(at.join(target.strip_prefix(&outer.target).ok()?)));
+        let resolved = match nested {
+            Some(path) => path.components().collect(),
+            None if target.starts_with(SHARED_MEMORY) => target.clone(),
+            None => Path::new("/").join(tree.resolve(target)?),
+        };
+        check_target(&resolved)?;
+        let is_dir = !matches!(source, MountSource::Bind { path, .. } if path.is_file());
+        if let Some((outer, within)) =
+            earlier().find_map(|(outer, at)| Some((outer, resolved.strip_prefix(at).ok()?)))
+            && let MountSource::Bind { path, .. } = &outer.source
+        {
+            let files = Tree { root: File::open(path)?, is_context: false, host: tree.host };
+            if !target.starts_with(&outer.target) || files.resolve(within)? != within {
+                bail!(
+                    "the target {} is nested in the mount at {} through a link; use a path without links",
+                    target.display(),
+                    outer.target.display()
+                );
+            }
+            create(workspace, &files, within, is_dir)?;
+        } else {
+            create(workspace, tree, &resolved, is_dir)?;
+        }
+        targets.push(resolved);
+    }
+    Ok(targets)
+}
+
+fn create(workspace: Workspace<'_>, tree: &Tree<'_>, path: &Path, is_dir: bool) -> io::Result<()> {
+    let create = || {
+        let resolved = tree.resolve(path)?;
+        if is_dir {
+            workspace.create_directories(tree, &resolved, (0, 0))?;
+        } else if let (None, Some(parent)) = (tree.find(&resolved)?, resolved.parent()) {
+            workspace.create_directories(tree, parent, (0, 0))?;
+            File::create_new(tree.host_path(&resolved))?;
+        }
+        Ok(())
+    };
+    create().map_err(|error| because(format_args!("cannot create {}", path.display()), &error))
+}
