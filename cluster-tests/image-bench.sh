@@ -20,7 +20,7 @@ echo "{}" >"$top/config.json"
 
 buildah() { command buildah --root "$work/buildah" --runroot "$work/buildah-run" --storage-driver overlay "$@"; }
 ctr() { command ctr --address "$work/containerd.sock" --namespace image-bench "$@"; }
-client() { /usr/bin/time --append --output "$work/client-kib" --format %M "$sandkeeper" "$@"; }
+client() { /usr/bin/time --append --output "$work/client-kib" --format 'client %M' "$sandkeeper" "$@"; }
 
 # start READY_TEXT COMMAND...
 start() {
@@ -55,10 +55,23 @@ measure() {
     record "$1 (ms)" $(((${EPOCHREALTIME/./} - begin) / 1000))
 }
 
-# Prints the peak resident memory of a process and of each living descendant, in KiB.
+# Prints the subcommand and the peak resident memory in KiB of a process and of each living descendant.
 peaks() {
-    awk '/^VmHWM/ { print $2 }' "/proc/$1/status" || true
+    local args
+    if [ "/proc/$1/exe" -ef "$sandkeeper" ] && mapfile -d '' args <"/proc/$1/cmdline"; then
+        awk -v kind="${args[1]:-}" '/^VmHWM/ { print kind, $2 }' "/proc/$1/status" || true
+    fi
     for child in $(pgrep -P "$1"); do peaks "$child"; done
+}
+
+# Records the largest process of each kind. Shims end with their sandboxes, and are not measured.
+record_memory() {
+    peaks "${daemons[0]}" | cat - "$work/client-kib" >"$work/peaks"
+    local kind kib
+    for kind in server agent gateway client; do
+        kib=$(grep "^$kind " "$work/peaks" | cut -d ' ' -f 2 | sort -n | tail -n 1)
+        record "peak memory: $kind (MiB)" $((kib / 1024))
+    done
 }
 
 # Five layers of 64 KiB files that compress to about half, and three commands.
@@ -75,7 +88,7 @@ write_context() {
 }
 
 start_daemons() {
-    start '^Ready in' "$sandkeeper" dev --runtime oci --nodes 1 --agents 1 --base-port "$port" --data-dir "$work/cluster"
+    start '^Ready in' "$sandkeeper" dev --runtime oci --nodes 1 --agents 2 --base-port "$port" --data-dir "$work/cluster"
     if [ -f "$work/cluster/client.env" ]; then . "$work/cluster/client.env"; fi
     echo "{version: 0.1, storage: {filesystem: {rootdirectory: $work/registry}}, http: {addr: '$registry'}}" >"$work/registry.yml"
     start 'listening on' docker-registry serve "$work/registry.yml"
@@ -102,6 +115,7 @@ pull_and_run() {
 round() {
     write_context
     start_daemons
+    client agents cordon agent-2
     import_base
     local build=(buildah build --pull-never --isolation chroot -t app)
     for kind in cold unchanged; do
@@ -111,11 +125,12 @@ round() {
     measure 'cold build: buildah without a cache' "${build[@]}" "$work/context"
     client image export app "$work/app.tar"
     skopeo copy --preserve-digests --dest-tls-verify=false "oci-archive:$work/app.tar" "docker://$registry/app:1"
-    # An agent keeps the layers that it builds apart from those that it runs, so it downloads and unpacks all but busybox.
+    # Like containerd, the second agent has seen neither the image nor its base.
+    client agents cordon agent-1
+    client agents uncordon agent-2
     measure 'first start: sandkeeper' client run --image app -- true
     measure 'first start: ctr pull and run' pull_and_run
-    record 'peak memory: largest daemon (MiB)' $(($(peaks "${daemons[0]}" | sort -n | tail -n 1) / 1024))
-    record 'peak memory: command line (MiB)' $(($(sort -n "$work/client-kib" | tail -n 1) / 1024))
+    record_memory
     clean
 }
 
