@@ -1,5 +1,6 @@
 //! Images of arbitrary bytes, which can be stored but not run.
 
+use futures::future::try_join_all;
 use sandkeeper_client::{Client, ClientError, UploadError, blob_digest, v1};
 use serde_json::{Value, json};
 
@@ -40,11 +41,12 @@ impl SyntheticImage {
     /// # Errors
     /// If an upload fails.
     pub async fn upload(&self, client: &Client, namespace: &str) -> Result<(), UploadError> {
+        let mut uploads = Vec::new();
         for blob in self.parts.iter().chain([&self.manifest]) {
             let start = v1::UploadBlobStart { namespace: namespace.to_owned(), ..Default::default() };
-            Box::pin(client.upload_blob_bytes(start, blob.clone().into())).await?;
+            uploads.push(client.upload_blob_bytes(start, blob.clone().into()));
         }
-        Ok(())
+        try_join_all(uploads).await.map(drop)
     }
 }
 

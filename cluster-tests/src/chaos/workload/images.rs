@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rand::RngExt;
+use rand::seq::IteratorRandom;
 use sandkeeper_client::{Client, v1};
 use tokio::time::sleep;
 
@@ -18,7 +19,8 @@ const NAMES: usize = 24;
 /// The number of base layers. Each is shared by several images at times, and at other times pruned and uploaded again.
 const BASES: u8 = 8;
 const PAUSE: Duration = Duration::from_millis(250);
-const DEADLINE: Duration = Duration::from_secs(4);
+/// Longer than that of other clients, because these calls also wait for the store.
+const DEADLINE: Duration = Duration::from_secs(12);
 
 /// A name that only this client changes, with its last acknowledged digest.
 struct Tag {
@@ -26,25 +28,32 @@ struct Tag {
     digest: Option<String>,
 }
 
-/// Runs until told to stop, and then reads every image.
+/// Runs until it is told to stop and has an image, and then reads every image.
 pub(super) async fn work(mut caller: Caller, apis: Vec<Api>) {
     let mut tags: Vec<_> = (0..NAMES).map(|_| Tag::new(&mut caller)).collect();
     // Transfers start at any node, and fail over to the others.
     let from = |first| Api::client(&[&apis[first..], &apis[..first]].concat(), DEADLINE);
     let clients: Vec<_> = (0..apis.len()).map(from).collect();
-    while !caller.is_over() {
-        let [changed, other] = [NAMES; 2].map(|count| caller.rng.random_range(0..count));
+    while !caller.is_over() || tags.iter().all(|tag| tag.digest.is_none()) {
+        let changed = caller.rng.random_range(0..NAMES);
+        let other = (0..NAMES)
+            .filter(|index| tags[*index].digest.is_some())
+            .choose(&mut caller.rng)
+            .unwrap_or(changed);
         let [writer, reader] = [clients.len(); 2].map(|count| caller.rng.random_range(0..count));
         let source = tags[other].digest.clone();
         let tag = &mut tags[changed];
         match caller.rng.random_range(0..8) {
-            0 => Box::pin(prune(&mut caller)).await,
+            0 if source.is_some() => Box::pin(prune(&mut caller)).await,
             1 | 2 if tag.digest.is_some() => Box::pin(tag.set(&mut caller, None)).await,
             3 if source.is_some() => Box::pin(tag.set(&mut caller, source)).await,
             _ => {
                 let image = new_image(&mut caller);
-                if image.upload(&clients[writer], NAMESPACE).await.is_ok() {
-                    Box::pin(tag.set(&mut caller, Some(image.digest()))).await;
+                match image.upload(&clients[writer], NAMESPACE).await {
+                    Ok(()) => Box::pin(tag.set(&mut caller, Some(image.digest()))).await,
+                    Err(error) => {
+                        caller.oracle().remark(&format!("an image upload failed: {error}").replace('\n', " "))
+                    }
                 }
             }
         }
@@ -89,6 +98,7 @@ impl Tag {
         let request = (caller.request_id("c-"), Some(self.target()), digest.clone());
         let call = |client: Client| {
             let (request_id, r#ref, digest) = request.clone();
+            let client = client.with_deadline(DEADLINE);
             async move {
                 Ok(done(match digest {
                     Some(digest) => {

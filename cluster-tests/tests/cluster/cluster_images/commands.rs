@@ -170,3 +170,10 @@ async fn sandboxes_and_templates_keep_their_digest_when_a_tag_moves() {
     }
     assert!(cluster.cli("get copy").await.contains(&digest_of(&cluster, "app").await));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_build_that_no_agent_can_run_fails_at_once() {
+    let cluster = Cluster::start_with(options(1, Security::Open)).await;
+    let build = "mkdir src; echo FROM scratch >src/Dockerfile; sk image build -t app src";
+    script(&cluster, build).await.failed_saying(&["runtime oci"]);
+}

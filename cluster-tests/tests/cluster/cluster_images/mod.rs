@@ -1,7 +1,7 @@
 //! Blobs and cluster images.
 
 mod agents;
-mod store;
 mod commands;
+mod store;
 pub mod support;
 mod transfers;

@@ -87,4 +87,8 @@ async fn a_corrupt_blob_is_not_exported() {
     let export = "sk image import app.tar; sed -i s/original/modified/ $(grep -rl original store); sk image export app out.tar";
     script(&cluster, export).await.failed_saying(&["DATA_LOSS"]);
     assert_eq!(script(&cluster, "find . -name 'out.tar*'").await.stdout, "");
+    let repaired =
+        script(&cluster, "sk image import app.tar; sk image export app out.tar; grep -c original out.tar")
+            .await;
+    assert_eq!(repaired.code, Some(0), "{repaired:?}");
 }

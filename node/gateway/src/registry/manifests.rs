@@ -68,7 +68,8 @@ pub(super) async fn get(call: Call, method: Method) -> Result<Response, Registry
         }
         Reference::Digest(digest) => {
             if method == Method::HEAD {
-                call.keep(&digest).await?;
+                // Pulls send this too, and must work while the cluster refuses new work.
+                let _ = call.keep(&digest).await;
             }
             digest
         }

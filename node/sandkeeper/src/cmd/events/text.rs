@@ -53,6 +53,9 @@ impl EventDescriber {
         if let Some(verb) = text.strip_prefix("template ").filter(|_| !why.is_empty()) {
             return format!("{verb} {why}");
         }
+        if let Some(text) = about_images(event).filter(|_| !why.is_empty()) {
+            return text;
+        }
         if why.is_empty() || says_why(event) { text } else { format!("{text}: {why}") }
     }
 }
@@ -165,6 +168,18 @@ fn ports(event: &v1::Event) -> String {
     let other = event.host_ports.iter().filter(|(port, host_port)| port != host_port);
     let pairs: Vec<_> = other.map(|(port, host_port)| format!("{host_port}:{port}")).collect();
     if pairs.is_empty() { String::new() } else { format!(", publishing {}", pairs.join(", ")) }
+}
+
+/// The reason of these events names the image or the build.
+fn about_images(event: &v1::Event) -> Option<String> {
+    let verb = match event.r#type() {
+        EventType::ImageTagged => "tagged ",
+        EventType::ImageUntagged => "untagged ",
+        EventType::BuildStarted => "started ",
+        EventType::BuildFinished => "",
+        _ => return None,
+    };
+    Some(format!("{verb}{}", event.reason))
 }
 
 fn about_the_rest(event: &v1::Event) -> String {

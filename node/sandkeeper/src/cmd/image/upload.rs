@@ -59,10 +59,9 @@ fn read(blob: &SavedBlob, position: &AtomicU64) -> impl Stream<Item = io::Result
         let end = blob.size.min(start + READ_BYTES as u64);
         position.store(end, Relaxed);
         let (file, offset) = (Arc::clone(&blob.file), blob.offset + start);
-        let read = spawn_blocking(move || {
-            let mut data = vec![0; (end - start) as usize];
-            file.read_exact_at(&mut data, offset).map(|()| Bytes::from(data))
-        });
+        // This thread frees the buffer. mimalloc would keep up to 100 of them for each other thread that allocated any.
+        let mut data = vec![0; (end - start) as usize];
+        let read = spawn_blocking(move || file.read_exact_at(&mut data, offset).map(|()| Bytes::from(data)));
         async move { read.await? }
     })
 }

@@ -108,11 +108,24 @@ pub fn log_line(entry: &v1::BuildLogEntry) -> String {
         BuildLogKind::Step => text.clone(),
         BuildLogKind::CachedStep => format!("{text} (cached)"),
         BuildLogKind::Warning => format!("warning: {text}"),
-        BuildLogKind::Output | BuildLogKind::Unspecified => format!("  {}", last_state(text)),
+        BuildLogKind::Output | BuildLogKind::Unspecified => format!("  {}", without_styles(text)),
     }
 }
 
-/// What remains of a line that a program redraws with carriage returns.
-fn last_state(line: &str) -> &str {
-    line.rsplit('\r').find(|part| !part.is_empty()).unwrap_or_default()
+/// Removes the sequences for colours and cursor movement, which would otherwise be printed escaped.
+pub fn without_styles(text: &str) -> String {
+    let mut parts = text.split("\x1b[");
+    let first = parts.next();
+    let rest = parts.filter_map(|part| Some(part.split_once(|c| !matches!(c, ' '..='?'))?.1));
+    first.into_iter().chain(rest).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn styles_are_removed_from_output() {
+        assert_eq!(without_styles("a [1] \x1b[1;31mréd\x1b[m\x1b[?25h 2\x1b[3"), "a [1] réd 2");
+    }
 }

@@ -6,7 +6,7 @@ import { h, update } from "../dom.js";
 import { KEPT_EVENTS } from "../feed.js";
 import { clock, number, words } from "../format.js";
 import { listLink, sandboxLink } from "../links.js";
-import { badge, button, empty, field, muted, table } from "../widgets.js";
+import { badge, button, clipped, empty, field, muted, table } from "../widgets.js";
 
 /** @param {Session} session @param {AbortSignal} signal */
 export function eventsPage({ feed }, signal) {
@@ -64,7 +64,7 @@ function subject({ reason, sandbox_id, namespace, name, agent_id, volume, snapsh
     if (sandbox_id) return h("a", { href: sandboxLink(sandbox_id), title: namespace }, name || sandbox_id);
     if (agent_id) return h("a", { href: listLink({ agent_id }) }, agent_id);
     // Only its reason names the subject of such an event.
-    return /^(?:template|token|image|build) ([\w./:-]*\w)/.exec(reason)?.[1];
+    return clipped(/^(?:template|token|image|build) ([\w./:-]*\w)/.exec(reason)?.[1] ?? "");
 }
 
 /** @param {ClusterEvent} event */

@@ -13,12 +13,20 @@ use crate::output::note;
 pub async fn start(
     client: &Client,
     mut request: Box<v1::StartBuildRequest>,
-) -> Result<v1::StartBuildResponse, ClientError> {
+) -> Result<v1::StartBuildResponse, CliError> {
     loop {
         let started = Box::pin(client.start_build((*request).clone())).await;
         let lacks_key = started.as_ref().is_err_and(|error| error.reason() == Some("NO_SECRETS_KEY"));
         if request.secrets.take_if(|secrets| lacks_key && secrets.files.is_empty()).is_none() {
-            return started;
+            return started.map_err(|error| match error.reason() {
+                // The usual advice is to wait for capacity, which a build does if any agent could run it.
+                Some("NO_CAPACITY") => anyhow!(
+                    "cannot start the build: {error}\nA build needs an agent with the runtime oci that matches its pool, \
+                     labels and limits. See `sandkeeper agents list`."
+                )
+                .into(),
+                _ => error.into(),
+            });
         }
         note("warning: building without your Docker logins, because the control nodes have no secrets key");
     }
@@ -93,7 +101,11 @@ pub async fn follow(
         header = part.header;
     }
     if build.status() != BuildStatus::Succeeded {
-        return Err(anyhow!("the build failed: {}", build.failure.unwrap_or_default().message).into());
+        return Err(anyhow!(
+            "the build failed: {}",
+            view::without_styles(&build.failure.unwrap_or_default().message)
+        )
+        .into());
     }
     Ok(v1::GetBuildResponse { header, build: Some(build) })
 }
