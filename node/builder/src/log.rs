@@ -203,7 +203,7 @@ mod tests {
     #[test]
     fn secrets_are_masked_across_writes_and_split_lines() {
         let (log, mut secrets) = (Log::default(), BuildSecrets::default());
-        secrets.files.insert("key".into(), b"{\r\nfirst-line\nsecond-line\n".iter().copied().collect());
+        secrets.files.insert("key".into(), b"{\r\nfirst-line\nsecond-line\n".to_vec());
         log.hide(&secrets).unwrap();
         let (mut output, padding) = (Output::new(&log, 1), "x".repeat(MAX_LINE_BYTES - 3));
         for part in ["{ first", "-line\r\n\n", &padding, "second-line and the rest"] {

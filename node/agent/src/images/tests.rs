@@ -113,7 +113,7 @@ async fn a_pull_leaves_the_configured_reserve_free() {
         let client = Client::new(&containerd.address(), NAMESPACE).unwrap();
         let images =
             Images::of_agent(client, ImagesConfig::default(), IdMap::Identity, Reserve::Percent(percent));
-        match images.0.reserve_space(&name, 1, super::Urgency::Needed).await {
+        match images.0.reserve_space(&name, 1, Urgency::Needed).await {
             Ok(_) => assert!(fits),
             Err(error) => assert!(!fits && error.to_string().contains("--disk-reserve"), "{error}"),
         }
