@@ -8,11 +8,15 @@ use crate::error::because;
 use crate::files::Pattern;
 use crate::image::clean_names;
 
+/// Each `**` inside a name doubles the patterns of a rule.
+const MAX_INNER_WILDCARDS: usize = 4;
+
 #[derive(Default)]
 pub(super) struct Rules(Vec<Rule>);
 
 struct Rule {
-    pattern: Pattern,
+    /// A path must match one of them.
+    patterns: Vec<Pattern>,
     /// The line starts with `!`.
     is_exception: bool,
     /// The patterns of its names, up to the first `**`.
@@ -39,7 +43,7 @@ impl Rules {
         let paths = || path.ancestors().map(Path::as_os_str).filter(|path| !path.is_empty());
         self.0
             .iter()
-            .rfind(|rule| paths().any(|path| rule.pattern.matches(path)))
+            .rfind(|rule| paths().any(|path| rule.patterns.iter().any(|pattern| pattern.matches(path))))
             .is_some_and(|rule| !rule.is_exception)
     }
 
@@ -57,21 +61,33 @@ impl Rule {
         let path = line.strip_prefix('!').unwrap_or(line).trim();
         // A path outside the context matches nothing.
         let names = if path.starts_with("../") { Vec::new() } else { clean_names(path) };
-        // Docker lets such a `**` match separators. At the end of a pattern, that makes no difference.
-        let pattern = names.join("/");
-        if pattern.trim_end_matches('*').split('/').any(|name| name.trim_start_matches('*').contains("**")) {
-            return Err(io::Error::other(
-                "** inside a name is not supported; write a*/**/b instead of a**/b",
-            ));
-        }
+        let alternatives = alternatives(&names.join("/"))?;
         let fixed = names.iter().take_while(|name| !name.contains("**"));
         Ok(Self {
-            pattern: Pattern::new(&pattern)?,
+            patterns: alternatives.iter().map(|text| Pattern::new(text)).collect::<io::Result<_>>()?,
             is_exception: line.starts_with('!'),
             names: fixed.map(|name| Pattern::new(name)).collect::<io::Result<_>>()?,
             has_any_depth: line.contains("**"),
         })
     }
+}
+
+/// Rewrites each `**` inside a name. In Docker, it and a `/` after it match nothing, or any text that ends with `/`.
+fn alternatives(pattern: &str) -> io::Result<Vec<String>> {
+    let (mut found, mut rest) = (vec![String::new()], pattern);
+    while let Some((before, after)) = rest.split_once("**") {
+        let after = after.trim_start_matches('*');
+        let is_inner = !after.is_empty() && !before.is_empty() && !before.ends_with('/');
+        rest = if is_inner { after.strip_prefix('/').unwrap_or(after) } else { after };
+        let endings: &[&str] = if is_inner { &["", "*/**/"] } else { &["**"] };
+        if found.len() * endings.len() > 1 << MAX_INNER_WILDCARDS {
+            return Err(io::Error::other(format!("more than {MAX_INNER_WILDCARDS} ** are inside names")));
+        }
+        let extend =
+            |start: &String| endings.iter().map(|end| format!("{start}{before}{end}")).collect::<Vec<_>>();
+        found = found.iter().flat_map(extend).collect();
+    }
+    Ok(found.into_iter().map(|start| start + rest).collect())
 }
 
 #[cfg(test)]
@@ -89,6 +105,9 @@ mod tests {
             ("./a/../b\n../c", "b", "c"),
             ("*\n!src\nsrc/secret", "src/secret/key", "src/main.rs"),
             ("build**", "builds/x/y", "x/build"),
+            ("a**/b", "ax/y/b", "axb"),
+            ("a**/b", "ab", "x/a/b"),
+            ("config**/*.key", "config-old/a.key", "other/a.key"),
             ("file[^a]", "fileb", "filea"),
             (r"\*", "*", "a"),
             ("\u{feff}.env \r\n#a\r\n", ".env", "#a"),
@@ -102,6 +121,8 @@ mod tests {
     #[test]
     fn a_bad_pattern_is_reported_with_its_line() {
         assert!(Rules::parse("a\n[").err().unwrap().to_string().starts_with("line 2: invalid pattern"));
-        assert!(Rules::parse("config**/*.key").err().unwrap().to_string().starts_with("line 1: ** inside"));
+        assert!(
+            Rules::parse(&"a**/b".repeat(5)).err().unwrap().to_string().starts_with("line 1: more than 4")
+        );
     }
 }
