@@ -11,8 +11,9 @@ use tonic_health::server::HealthReporter;
 
 use crate::api::{Api, WITHOUT_LEADER};
 
-/// The services visible to clients and agents. Health is reported for each, and for "" (all).
-pub const PUBLIC_SERVICES: [&str; 16] = [
+/// The services that clients and agents could call in version 0.2.0. Its length is part of its type, so it cannot grow.
+/// [`public_descriptors`] has all services.
+pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SandboxService",
     "sandkeeper.v1.EventService",
     "sandkeeper.v1.FleetService",
@@ -26,10 +27,10 @@ pub const PUBLIC_SERVICES: [&str; 16] = [
     "sandkeeper.v1.FileService",
     "sandkeeper.v1.JobService",
     "sandkeeper.v1.SshKeyService",
-    "sandkeeper.v1.BlobService",
-    "sandkeeper.v1.ImageService",
-    "sandkeeper.v1.BuildService",
 ];
+/// The public services that were added later.
+const LATER_SERVICES: [&str; 3] =
+    ["sandkeeper.v1.BlobService", "sandkeeper.v1.ImageService", "sandkeeper.v1.BuildService"];
 
 /// The peer protocol, which reflection omits.
 const PRIVATE_PACKAGE: &str = "sandkeeper.internal.v1";
@@ -72,9 +73,9 @@ pub(in crate::api) async fn report_health(api: Api, reporter: HealthReporter, st
     set_all(&reporter, ServingStatus::NotServing).await;
 }
 
-/// Sets the status of all services.
+/// Sets the status of each public service, and of "", which stands for all.
 pub(in crate::api) async fn set_all(reporter: &HealthReporter, status: ServingStatus) {
-    for service in std::iter::once("").chain(PUBLIC_SERVICES) {
+    for service in std::iter::once("").chain(PUBLIC_SERVICES).chain(LATER_SERVICES) {
         reporter.set_service_status(service, status).await;
     }
 }
@@ -93,10 +94,10 @@ mod tests {
                 file.service.iter().map(|service| format!("{}.{}", file.package(), service.name()))
             })
             .collect();
-        for service in PUBLIC_SERVICES {
+        for service in PUBLIC_SERVICES.into_iter().chain(LATER_SERVICES) {
             assert!(services.iter().any(|found| found == service), "{service} is missing in {services:?}");
         }
-        assert_eq!(services.len(), PUBLIC_SERVICES.len(), "{services:?}");
+        assert_eq!(services.len(), PUBLIC_SERVICES.len() + LATER_SERVICES.len(), "{services:?}");
         assert!(
             set.file.iter().any(|file| file.name() == "google/protobuf/duration.proto"),
             "imports are there"
