@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use cluster_tests::store_objects::{eager_collection, files, prefix, wait_collected, wait_collections};
+use cluster_tests::store_objects::{
+    corrupt, eager_collection, files, prefix, wait_collected, wait_collections,
+};
 use cluster_tests::{
     Cluster, ClusterOptions, SyntheticImage, VolumeOptions, VolumeStore, eventually, run_to_end, verify_image,
 };
@@ -169,4 +171,22 @@ async fn a_restored_cluster_copies_its_blobs() {
     second.stop_node(0);
     second.start_all().await;
     assert_eq!(verify(&second, "app").await, digest);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_background_check_finds_a_corrupt_blob_and_a_push_replaces_it() {
+    let mut cluster = Cluster::prepare(options(eager_collection())).await;
+    cluster.server_flags().push("--volume-scrub-period=1s".to_owned());
+    cluster.start_all().await;
+    let digest = push(&cluster, "app", vec![vec![1; MIB]]).await;
+    let objects = prefix(&cluster.store_dir(), &cluster).await.join("volumes");
+    corrupt(&files(&objects).into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap());
+
+    eventually("the damage is recorded", || async {
+        let events = cluster.cli("history -n default -o json").await;
+        if events.contains("is damaged") { Ok(()) } else { Err(events) }
+    })
+    .await;
+    push(&cluster, "app", vec![vec![1; MIB]]).await;
+    assert_eq!(verify(&cluster, "app").await, digest);
 }
