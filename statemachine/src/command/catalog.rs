@@ -43,7 +43,12 @@ pub enum CatalogAction {
     /// Queue a build, unless it exists.
     StartBuild(Box<NewBuild>),
     /// Fail a build, unless it has finished.
-    CancelBuild(Uuid),
+    CancelBuild {
+        /// The build.
+        id: Uuid,
+        /// The blob with its log so far.
+        log: Option<BlobDigest>,
+    },
     /// Record an agent's result, unless the build has finished.
     FinishBuild {
         /// The build.
@@ -114,7 +119,7 @@ impl CatalogAction {
     }
 
     pub(crate) fn is_release(&self) -> bool {
-        matches!(self, Self::Blob(BlobAction::Abort(_)) | Self::Untag(_) | Self::CancelBuild(_))
+        matches!(self, Self::Blob(BlobAction::Abort(_)) | Self::Untag(_) | Self::CancelBuild { .. })
     }
 
     /// Whether a late repeat could undo a later command.

@@ -131,10 +131,12 @@ fn the_log_streams_and_ctrl_c_cancels_the_build() {
         .await;
         command.signal(Signal::SIGINT);
         assert_eq!(command.wait(), Some(130));
-        assert_eq!(
-            json_of(&cluster, "image builds list").await["builds"][0]["status"],
-            "BUILD_STATUS_FAILED"
-        );
+        let builds = json_of(&cluster, "image builds list").await;
+        assert_eq!(builds["builds"][0]["status"], "BUILD_STATUS_FAILED");
+        let kept = cluster
+            .try_cli(&format!("image builds logs {}", builds["builds"][0]["build_id"].as_str().unwrap()))
+            .await;
+        assert!(format!("{}{}", kept.stdout, kept.stderr).contains("answer 42"), "{kept:?}");
 
         let id = cluster.cli(&format!("{line} --detach")).await;
         cluster.cli(&format!("image builds cancel {id}")).await;

@@ -328,7 +328,7 @@ fn kind_of(command: &Command) -> &'static str {
             CatalogAction::Share(_) | CatalogAction::Unshare(_) => "share_image",
             CatalogAction::Collect { .. } => "prune_images",
             CatalogAction::StartBuild(_) => "start_build",
-            CatalogAction::CancelBuild(_) => "cancel_build",
+            CatalogAction::CancelBuild { .. } => "cancel_build",
             _ => "internal",
         },
         Command::ForkSandbox { .. } => "fork_sandbox",

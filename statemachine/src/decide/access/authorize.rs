@@ -52,7 +52,7 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | CatalogAction::Untag(_)
             | CatalogAction::Collect { .. }
             | CatalogAction::StartBuild(_)
-            | CatalogAction::CancelBuild(_) => Needs::Writer(&command.namespace),
+            | CatalogAction::CancelBuild { .. } => Needs::Writer(&command.namespace),
         },
         Command::ExplainSandbox(sandbox) => Needs::Reader(namespace_of(sandbox)),
         Command::OpenStream { stream, .. } | Command::KeepStream { stream, .. } => {

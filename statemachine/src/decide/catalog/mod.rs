@@ -77,13 +77,13 @@ impl Draft {
             }
             CatalogAction::Collect { older_than } => self.collect(cause, namespace, *older_than),
             CatalogAction::StartBuild(new) => self.start_build(cause, namespace, new, context)?,
-            CatalogAction::CancelBuild(id) => {
+            CatalogAction::CancelBuild { id, log } => {
                 self.finish_build(
                     cause,
                     namespace,
                     *id,
                     Err(BuildFailure::new("the build was cancelled")),
-                    None,
+                    *log,
                 )?;
             }
             CatalogAction::FinishBuild { id, image, log } => {

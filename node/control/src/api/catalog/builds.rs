@@ -9,7 +9,9 @@ use prost::Message;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::build_service_server::BuildService;
 use sandkeeper_proto::v1::exec_task::Task;
-use sandkeeper_statemachine::{Build, BuildFailure, CatalogAction, Label, Phase, Rejection, State};
+use sandkeeper_statemachine::{
+    BlobDigest, Build, BuildFailure, CatalogAction, Label, Phase, Rejection, State,
+};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Response, Status};
@@ -50,15 +52,7 @@ impl BuildService for Api {
         if let Some(spec) = &mut wire.template_spec {
             spec.secret_envs.clear();
         }
-        let encoded = wire.encode_to_vec();
-        let blob = NewBlob {
-            namespace: namespace.clone(),
-            digest: None,
-            size: Some(encoded.len() as u64),
-            alias: None,
-        };
-        new.request =
-            self.upload(call.actor.clone(), blob, stream::iter([Ok(encoded.into())]).boxed()).await?.0;
+        new.request = self.store_message(&call, &namespace, wire.encode_to_vec()).await?;
         self.change_catalog(&call.actor, &namespace, CatalogAction::StartBuild(new)).await?;
         let read = self.read(None, call.deadline).await?;
         let build = Some(convert::build(&read.state, &namespace, &*find(&read.state, &namespace, id)?));
@@ -117,7 +111,10 @@ impl BuildService for Api {
     ) -> Answer<v1::CancelBuildResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let (namespace, id) = valid(convert::build_ref(wire.r#ref))?;
-        self.change_catalog(&call.actor, &namespace, CatalogAction::CancelBuild(id)).await?;
+        // The log ends with the build's sandbox. An agent or a store that fails must not prevent the cancel.
+        let limit = LOG_WAIT.min(call.deadline.saturating_duration_since(Instant::now()) / 3);
+        let log = timeout(limit, Box::pin(self.save_live_log(&call, &namespace, id))).await.ok().flatten();
+        self.change_catalog(&call.actor, &namespace, CatalogAction::CancelBuild { id, log }).await?;
         Ok(Response::new(v1::CancelBuildResponse {
             header: Some(self.header(&self.read(None, call.deadline).await?)),
         }))
@@ -125,6 +122,39 @@ impl BuildService for Api {
 }
 
 impl Api {
+    async fn store_message(
+        &self,
+        call: &Call,
+        namespace: &Label,
+        encoded: Vec<u8>,
+    ) -> Result<BlobDigest, Status> {
+        let size = Some(encoded.len() as u64);
+        let blob = NewBlob { namespace: namespace.clone(), digest: None, size, alias: None };
+        Ok(self.upload(call.actor.clone(), blob, stream::iter([Ok(encoded.into())]).boxed()).await?.0)
+    }
+
+    /// Stores the log that an unfinished build has so far.
+    async fn save_live_log(&self, call: &Call, namespace: &Label, id: Uuid) -> Option<BlobDigest> {
+        let build = find(&self.read(None, call.deadline).await.ok()?.state, namespace, id).ok()?;
+        let (mut log, mut bytes) = (v1::BuildLog::default(), 0);
+        loop {
+            let page = self.live_log(call, &build, log.entries.len() as u64, LOG_WAIT, false).await;
+            let page = v1::BuildLog { entries: page };
+            let size = page.encoded_len();
+            bytes += size as u64;
+            if bytes > MAX_LOG_BYTES {
+                break;
+            }
+            log.entries.extend(page.entries);
+            // A page that is far from full was the last, though a step may still be writing.
+            if size < LOG_PAGE_BYTES / 4 {
+                break;
+            }
+        }
+        log.entries.first()?;
+        self.store_message(call, namespace, log.encode_to_vec()).await.ok()
+    }
+
     /// The next entries of an unfinished build. There are none while its agent is unreachable.
     async fn live_log(
         &self,

@@ -68,7 +68,7 @@ fn a_build_fails_with_its_agent_a_restore_or_a_cancel() {
     for (command, why) in [
         (Command::LoseAgent { agent: agent_id("a1"), incarnation: incarnation(1, 1) }, "its sandbox is lost"),
         (Command::RestoreCluster { cluster_id: Uuid::max() }, "restored from a backup"),
-        (act(CatalogAction::CancelBuild(Uuid::from_u128(1))), "cancelled"),
+        (act(CatalogAction::CancelBuild { id: Uuid::from_u128(1), log: None }), "cancelled"),
     ] {
         let mut world = with_store();
         world.start_build(1, "app");
