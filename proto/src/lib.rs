@@ -57,6 +57,12 @@ pub fn descriptor_pool() -> prost_reflect::DescriptorPool {
         .expect("the build wrote a valid descriptor set")
 }
 
+impl From<v1::exec_task::Task> for v1::ExecTask {
+    fn from(task: v1::exec_task::Task) -> Self {
+        Self { task: Some(task), ..Self::default() }
+    }
+}
+
 impl v1::SandboxEnd {
     /// Continues the sentence "The command was killed because". `None` if the sandbox has not ended.
     pub fn cause(self) -> Option<&'static str> {

@@ -54,3 +54,12 @@ test("a watch reports a written file", { timeout: 60_000 }, async () => {
   assert.deepEqual([event.name, event.entry.size], ["new/file", 4]);
   await watch.stop();
 });
+
+test("signed URLs reach any directory, and a part of a file", async () => {
+  const body = new FormData();
+  body.append("file", new Blob(["0123456789"]));
+  assert.equal((await fetch(await sandbox.uploadUrl("/app/signed"), { method: "POST", body })).status, 200);
+  assert.equal((await files.getInfo("/app/signed")).owner, "user");
+  const part = await fetch(await sandbox.downloadUrl("/app/signed"), { headers: { range: "bytes=2-4" } });
+  assert.deepEqual([part.status, await part.text()], [206, "234"]);
+});

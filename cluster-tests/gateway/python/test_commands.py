@@ -1,11 +1,8 @@
 """Commands and terminals through E2B's Python SDK."""
 
 import hashlib
-import json
 import os
-import subprocess
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 import pytest
 from e2b import (
@@ -19,21 +16,7 @@ from e2b import (
     TimeoutException,
 )
 from e2b.exceptions import SandboxNotRunningException
-
-
-def cli(*arguments: str) -> str:
-    return subprocess.check_output([os.environ["SANDKEEPER_TEST_BINARY"], *arguments], text=True)
-
-
-def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "the condition did not come true"
-        time.sleep(0.05)
-
-
-def describe(sandbox: Sandbox) -> dict:
-    return json.loads(cli("get", "--id", sandbox.sandbox_id, "-o", "json"))["sandbox"]
+from sandbox_helpers import describe, eventually, is_warm, template
 
 
 @pytest.fixture(scope="module")
@@ -63,6 +46,15 @@ def test_user_directory_and_variables(sandbox: Sandbox) -> None:
         run("true", cwd="missing")
     with pytest.raises(AuthenticationException, match="nobody-here"):
         run("true", user="nobody-here")
+
+
+def test_a_command_may_be_as_long_as_linux_allows(sandbox: Sandbox) -> None:
+    # An argument has at most 128 KiB, including its final NUL.
+    script = "echo -n {} | wc -c"
+    size = 128 * 1024 - 1 - len(script.format(""))
+    assert sandbox.commands.run(script.format("x" * size)).stdout == f"{size}\n"
+    with pytest.raises(InvalidArgumentException, match="the limit of Linux"):
+        sandbox.commands.run(script.format("x" * (size + 1)))
 
 
 def test_a_background_command_is_listed_connected_and_killed(sandbox: Sandbox) -> None:
@@ -132,21 +124,10 @@ async def test_the_async_sdk(sandbox: Sandbox) -> None:
 
 
 def test_a_warm_sandbox_gets_its_variables_is_woken_and_ends() -> None:
-    flags = [
-        "--image",
-        os.environ["SANDKEEPER_TEST_IMAGE"],
-        "--warm-min=1",
-        "--idle-timeout=1s",
-        "--working-dir=/",
-    ]
-    cli("template", "create", "commands", *flags, "--", "sleep", "86400")
-    try:
-        eventually(
-            lambda: json.loads(cli("template", "get", "commands", "-o", "json"))["template"]["pool"]["ready"]
-        )
-        sandbox = Sandbox.create("commands", envs={"FROM": "claim"})
-    finally:
-        cli("template", "delete", "commands")
+    flags = ["--warm-min=1", "--idle-timeout=1s", "--working-dir=/"]
+    with template("commands", "exec sleep 86400", *flags) as name:
+        eventually(lambda: is_warm(name))
+        sandbox = Sandbox.create(name, envs={"FROM": "claim"})
     assert describe(sandbox)["claimed"]
     eventually(lambda: describe(sandbox)["phase"] == "PHASE_SUSPENDED")
     assert sandbox.is_running() and describe(sandbox)["phase"] == "PHASE_SUSPENDED"

@@ -73,7 +73,7 @@ def test_entries_are_described_moved_and_removed(sandbox):
     assert (link.symlink_target, listed["broken"].symlink_target) == (file.path, "nothing")
 
     assert files.rename("tree/a/file", "tree/b/moved").metadata == {"author": "me"}
-    # Root overwrites by a rename, and a user without the directory's permission in place.
+    # An overwritten file keeps its owner, but not its metadata.
     for user, mode in [("root", 755), ("user", 555)]:
         files.write("tree/b/moved", "old", metadata={"stale": "yes"})
         sandbox.commands.run(f"chmod {mode} tree/b")
@@ -84,6 +84,30 @@ def test_entries_are_described_moved_and_removed(sandbox):
     for _ in range(2):
         files.remove("/home/user/tree", user="root")
     assert not files.exists("tree")
+
+
+def test_calls_have_roots_permissions_and_the_user_owns_what_is_new(sandbox):
+    files = sandbox.files
+    assert files.make_dir("/workspace")
+    files.write_files([{"path": path, "data": "new"} for path in ["/top", "/app/src/main", "/etc/new"]])
+    files.rename("/top", "/moved/top")
+    created = ["/workspace", "/app", "/app/src", "/app/src/main", "/etc/new", "/moved", "/moved/top"]
+    assert {(info.owner, info.group) for info in map(files.get_info, created)} == {("user", "user")}
+    sandbox.commands.run("touch /workspace/file; echo more >> /app/src/main")
+
+    sandbox.commands.run("umask 077; mkdir /closed; echo old > /closed/file", user="root")
+    assert (files.read("/closed/file"), len(files.list("/closed"))) == ("old\n", 1)
+    files.write("/closed/file", "new")
+    info = files.get_info("/closed/file")
+    assert (info.owner, info.mode, info.size) == ("root", 0o600, 3)
+
+    # Other interfaces keep the user's permissions.
+    url = f"{GATEWAYS[0]}/v1/sandboxes/{sandbox.sandbox_id}/files?path=/closed/file"
+    assert (
+        httpx.get(url, headers={"X-API-KEY": os.environ["E2B_API_KEY"]}, timeout=TIMEOUT).status_code == 403
+    )
+    files.remove("/closed")
+    assert not files.exists("/closed")
 
 
 def test_errors_become_the_sdks_exceptions(sandbox):
@@ -107,7 +131,7 @@ def test_errors_become_the_sdks_exceptions(sandbox):
         (InvalidArgumentException, "250 bytes", lambda: files.write("plain", "", metadata={"k" * 247: ""})),
         (AuthenticationException, "nobody", lambda: files.exists("plain", user="nobody")),
         (AuthenticationException, "nobody", lambda: files.read("plain", user="nobody")),
-        (SandboxException, "permission denied", lambda: files.write("/etc/passwd", DATA * 8)),
+        (SandboxException, "read-only", lambda: files.write("/sys/file", DATA * 8)),
     ]:
         with pytest.raises(exception, match=message):
             call()
@@ -151,9 +175,7 @@ def test_a_watcher_is_polled_through_any_gateway(sandbox):
         here.get_new_events()
 
     sandbox.commands.run("mkdir -m 700 /private", user="root")
-    with pytest.raises(SandboxException, match="permission denied"):
-        files.watch_dir("/private")
-    files.watch_dir("/private", user="root").stop()
+    files.watch_dir("/private").stop()
 
 
 async def test_the_async_sdk_transfers_and_watches(sandbox):
@@ -226,8 +248,9 @@ def test_a_download_is_no_page_and_fails_visibly(sandbox, envd):
                     pass
 
 
-def test_a_signed_url_allows_only_what_was_signed(sandbox):
-    host = {"Host": sandbox.get_host(49983)}
+@pytest.mark.parametrize("by_host", [True, False])
+def test_a_signed_url_allows_only_what_was_signed(sandbox, by_host):
+    host = {"Host": sandbox.get_host(49983)} if by_host else {}
     upload, download = sandbox.upload_url("signed"), sandbox.download_url("signed", "user", 600)
     form = {"file": ("other", b"text")}
     written = httpx.post(upload, headers=host, files=form, timeout=TIMEOUT).json()
@@ -239,9 +262,50 @@ def test_a_signed_url_allows_only_what_was_signed(sandbox):
         download.replace("path=signed", "path=plain"),
         download.replace("username=user", "username=root"),
         download.replace("signature_expiration=", "signature_expiration=1"),
-        download.split("&signature")[0],
     ]:
         assert httpx.get(url, headers=host, timeout=TIMEOUT).status_code == 401
+    unsigned = httpx.get(download.split("&signature")[0], headers=host, timeout=TIMEOUT)
+    assert unsigned.status_code == (401 if by_host else 400)
     expired = httpx.get(sandbox.download_url("signed", None, -5), headers=host, timeout=TIMEOUT)
     assert expired.json() == {"code": 401, "message": "signature is already expired"}
-    assert "names no sandbox" in httpx.get(download, timeout=TIMEOUT).json()["message"]
+
+
+def test_a_signed_url_finds_its_own_sandbox_at_a_gateway_that_knows_it(sandbox):
+    sandbox.files.write("whose", "first")
+    with Sandbox.create("base") as other:
+        # This is the first request for the sandbox.
+        httpx.post(other.upload_url("whose"), files={"file": b"second"}, timeout=TIMEOUT).raise_for_status()
+        urls = [each.download_url("whose") for each in [sandbox, other]]
+        assert [httpx.get(url, timeout=TIMEOUT).text for url in urls] == ["first", "second"]
+        elsewhere = urls[1].replace(GATEWAYS[0], GATEWAYS[1])
+        assert "names no sandbox" in httpx.get(elsewhere, timeout=TIMEOUT).json()["message"]
+        Sandbox.connect(other.sandbox_id, api_url=GATEWAYS[1])
+        assert httpx.get(elsewhere, timeout=TIMEOUT).text == "second"
+    assert httpx.get(urls[1], timeout=TIMEOUT).status_code in (401, 502)
+
+
+def test_a_range_selects_a_part(sandbox, envd):
+    sandbox.files.write("ranged", DATA)
+    size = len(DATA)
+
+    def get(wanted, path="ranged", **headers):
+        return envd.get("/files", params={"path": path}, headers={"Range": wanted, **headers})
+
+    for wanted, start, end in [
+        ("0-0", 0, 1),
+        ("5-1000004", 5, 1_000_005),
+        ("1100000-", 1_100_000, size),
+        ("-7", size - 7, size),
+        (f"-{size * 2}", 0, size),
+        (f"{size - 1}-{2**64 - 1}", size - 1, size),
+    ]:
+        part = get(f"bytes={wanted}", **{"Accept-Encoding": "gzip"})
+        assert (part.status_code, part.headers["content-range"]) == (206, f"bytes {start}-{end - 1}/{size}")
+        assert part.content == DATA[start:end] and part.headers["content-type"] == "application/octet-stream"
+    for wanted in [f"{size}-", f"{2**64 - 1}-", "-0", "9-2"]:
+        outside = get(f"bytes={wanted}")
+        assert (outside.status_code, outside.headers["content-range"]) == (416, f"bytes */{size}")
+    for whole in [get("bytes=0-1,5-6"), get("lines=1-2"), get("bytes=0-1", **{"If-Range": '"old"'})]:
+        assert (whole.status_code, whole.headers["accept-ranges"]) == (200, "bytes") and whole.content == DATA
+    assert get("bytes=0-1", "/proc/version").text.startswith("Linux")
+    assert get("bytes=0-1", "missing").status_code == 404

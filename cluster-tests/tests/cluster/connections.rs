@@ -102,7 +102,7 @@ async fn an_oversized_message_is_resource_exhausted_in_every_kind_of_call() {
     cluster.client().create(shell("web", "sleep 600")).await.unwrap();
     let exec = |message| v1::ExecSandboxRequest { message: Some(message) };
     let command = v1::ExecCommand { command: vec!["sleep".into(), "600".into()], ..Default::default() };
-    let task = v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) };
+    let task = v1::ExecTask::from(v1::exec_task::Task::Command(command));
     let start = v1::ExecStart { r#ref: Some(by_name("web")), task: Some(task) };
     let input = v1::ExecInput { input: Some(v1::exec_input::Input::Stdin(huge.into_bytes().into())) };
     let messages = [

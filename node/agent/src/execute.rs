@@ -28,6 +28,7 @@ use self::meter::Meter;
 use self::probe::update_marks;
 use self::suspend::Tracked;
 use crate::error::AgentError;
+use crate::history::Histories;
 use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::{Link, Message};
 use crate::plan::{Action, Input, PlanSource, State};
@@ -81,6 +82,7 @@ pub(crate) struct Executor<R> {
     tracked: HashMap<String, Tracked>,
     jobs: HashMap<String, Job>,
     build_logs: HashMap<String, sandkeeper_builder::Log>,
+    histories: Histories,
     marks: Marks,
     meter: Meter,
     volumes: Option<VolumeSync>,
@@ -110,6 +112,15 @@ pub(crate) struct Parts<R> {
 
 impl<R: Runtime> Executor<R> {
     pub(crate) fn new(parts: Parts<R>) -> Self {
+        let (histories, tasks) = (Histories::default(), TaskTracker::new());
+        for (_, sandbox) in parts.state.table.iter() {
+            histories.observe(sandbox);
+        }
+        if parts.runtime.runs_workloads() {
+            let (histories, runtime, token) =
+                (histories.clone(), Arc::clone(&parts.runtime), parts.token.clone());
+            tasks.spawn(async move { token.run_until_cancelled(histories.record(&*runtime)).await });
+        }
         Self {
             meter: Meter::new(&parts.state, parts.runtime.volumes().manager()),
             state: parts.state,
@@ -127,10 +138,11 @@ impl<R: Runtime> Executor<R> {
             tracked: HashMap::new(),
             jobs: HashMap::new(),
             build_logs: HashMap::new(),
+            histories,
             marks: parts.marks,
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
-            tasks: TaskTracker::new(),
+            tasks,
             tunnels: crate::tunnel::pool(parts.max_tunnels),
             tunnel_input: crate::tunnel::input::pool(parts.max_tunnels),
             token: parts.token,
@@ -177,6 +189,7 @@ impl<R: Runtime> Executor<R> {
             }
             Action::Put(sandbox) => {
                 self.publish_frozen(&sandbox);
+                self.histories.observe(&sandbox);
                 self.repeat_probe(&sandbox);
                 let sandbox_id = &sandbox.order.spec.sandbox_id;
                 if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
@@ -192,6 +205,7 @@ impl<R: Runtime> Executor<R> {
                 self.freezes.remove(&sandbox_id);
                 self.deliveries.remove(&sandbox_id);
                 self.tracked.remove(&sandbox_id);
+                self.histories.remove(&sandbox_id);
                 self.repeated_probes.remove(&sandbox_id);
                 self.jobs.remove(&sandbox_id);
                 self.build_logs.remove(&sandbox_id);

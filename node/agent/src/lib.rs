@@ -23,6 +23,7 @@ mod error;
 mod essential;
 mod execute;
 mod files;
+mod history;
 mod http_client;
 pub mod images;
 mod job;

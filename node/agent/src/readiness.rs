@@ -114,7 +114,7 @@ async fn run<R: Runtime>(runtime: &R, sandbox_id: &str, command: &[String]) -> R
         return run_without_supervisor(runtime, sandbox_id, command).await;
     };
     let wanted = v1::ExecCommand { command: command.to_vec(), ..v1::ExecCommand::default() };
-    let wanted = v1::ExecTask { task: Some(v1::exec_task::Task::Command(wanted)) };
+    let wanted = v1::ExecTask::from(v1::exec_task::Task::Command(wanted));
     let mut task = connection.start(&wanted).await.map_err(|failure| cannot_run(failure.reason))?;
     loop {
         if let Output::Exited(exited) = task.outputs.next().await.map_err(|failure| failure.reason)? {

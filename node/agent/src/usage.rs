@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::network::Connection;
@@ -23,6 +24,7 @@ pub(crate) struct Usage {
     /// The number of open tunnels that count as use.
     tunnels: watch::Sender<usize>,
     frozen: watch::Sender<bool>,
+    claim_delivered: Arc<OnceCell<()>>,
 }
 
 /// An open tunnel. The sandbox is in use until this is dropped.
@@ -30,6 +32,11 @@ pub(crate) struct Usage {
 pub(crate) struct InUse(Usage);
 
 impl InUse {
+    /// Set once the sandbox's supervisor has the variables of its claim.
+    pub(crate) fn claim_delivered(&self) -> &OnceCell<()> {
+        &self.0.claim_delivered
+    }
+
     /// Waits briefly for a thaw, and returns whether the sandbox can serve the tunnel.
     pub(crate) async fn is_thawed(&self) -> bool {
         timeout(THAW_WAIT, self.0.frozen.subscribe().wait_for(|frozen| !frozen)).await.is_ok()

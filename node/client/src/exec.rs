@@ -89,7 +89,7 @@ impl Client {
     /// `CAN_NOT_START`.
     pub async fn exec(&self, target: v1::SandboxRef, task: ExecTask) -> Result<Exec, ClientError> {
         self.check_task(&task).await?;
-        let task = Some(v1::ExecTask { task: Some(task) });
+        let task = Some(v1::ExecTask::from(task));
         let start = &v1::ExecStart { r#ref: Some(target), task };
         self.call_agent(Kind::STREAM_ONCE, |attempt| async move {
             let (inputs, queue) = mpsc::channel(AHEAD);

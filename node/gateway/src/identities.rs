@@ -15,6 +15,7 @@ use sandkeeper_client::{Client, v1};
 use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::lookups::Lookups;
+use crate::signers::Signers;
 use crate::signing::Issuer;
 
 const CACHED_FOR: Duration = Duration::from_secs(2);
@@ -27,11 +28,17 @@ pub(crate) struct Identities {
     lookups: Lookups,
     /// Bounds the checks of signed URLs, which anybody can cause.
     pub signed_urls: Lookups,
+    pub signers: Signers,
 }
 
 impl Default for Identities {
     fn default() -> Self {
-        Self { cache: Cache::new(CACHED_FOR), lookups: Lookups::default(), signed_urls: Lookups::default() }
+        Self {
+            cache: Cache::new(CACHED_FOR),
+            lookups: Lookups::default(),
+            signed_urls: Lookups::default(),
+            signers: Signers::default(),
+        }
     }
 }
 

@@ -25,6 +25,7 @@ mod registry;
 mod rest;
 mod router;
 mod server;
+mod signers;
 mod signing;
 mod ssh;
 mod transfer;

@@ -7,7 +7,7 @@ use nix::sys::signal::Signal;
 use nix::sys::signalfd::siginfo;
 use serde::{Deserialize, Serialize};
 
-use crate::user::User;
+use crate::user::{User, read_regular};
 
 /// A main command that runs no program. The sandbox waits, and exits with 0 on a signal for which [`ends_pause`] is true.
 pub const PAUSE: &str = ":pause";
@@ -47,12 +47,15 @@ pub struct Config {
     /// `HOME` unless it sets another.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub envs_file: Option<PathBuf>,
+    /// The sandbox's loopback interface is not the host's, so the supervisor may serve the variables there.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub own_network: bool,
 }
 
 impl Config {
     /// Applies [`Self::envs_file`].
     pub(crate) fn refreshed(mut self) -> Self {
-        if let Some(text) = self.envs_file.as_ref().and_then(|path| std::fs::read_to_string(path).ok()) {
+        if let Some(text) = self.envs_file.as_deref().map(read_regular).filter(|text| !text.is_empty()) {
             self.envs.retain(|name, _| name == "HOME");
             let entries = text.split('\0').filter_map(|entry| entry.split_once('='));
             self.envs.extend(entries.map(|(name, value)| (name.to_owned(), value.to_owned())));

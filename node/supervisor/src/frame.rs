@@ -85,7 +85,7 @@ mod tests {
 
     fn sample() -> (v1::ExecTask, Vec<u8>) {
         let command = v1::ExecCommand { command: vec!["ls".into(), "-l".into()], ..Default::default() };
-        let task = v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) };
+        let task = v1::ExecTask::from(v1::exec_task::Task::Command(command));
         let mut bytes = Vec::new();
         encode(&task, &mut bytes);
         (task, bytes)

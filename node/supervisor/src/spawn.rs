@@ -171,7 +171,7 @@ impl Program<'_> {
             }
         }
         if self.close_inherited || self.launch == Launch::Sftp {
-            system::close_others(report);
+            system::close_others(&[report]);
         }
         if let Some(value) = self.oom_score_adj {
             system::set_oom_score_adj(value);

@@ -96,10 +96,10 @@ fn file_type(fd: impl AsFd) -> Option<FileType> {
 }
 
 /// Closes all descriptors above standard error, except `keep`. Their owners must never use or drop them afterwards.
-pub(crate) fn close_others(keep: RawFd) {
+pub(crate) fn close_others(keep: &[RawFd]) {
     let names = fs::read_dir("/proc/self/fd").into_iter().flatten().flatten();
     let open: Vec<RawFd> = names.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect();
-    for fd in open.into_iter().filter(|fd| *fd > 2 && *fd != keep) {
+    for fd in open.into_iter().filter(|fd| *fd > 2 && !keep.contains(fd)) {
         // One of them was the directory's, and is already closed.
         let _ = close(fd);
     }

@@ -8,7 +8,8 @@ use std::path::Path;
 
 use nix::fcntl::OFlag;
 use nix::sys::prctl;
-use nix::unistd::{Gid, Uid, geteuid, setgid, setgroups, setuid};
+use nix::unistd::{Gid, Uid, geteuid, seteuid, setgid, setgroups, setuid};
+use rustix::thread::{CapabilitySets, capabilities, set_capabilities};
 use sandkeeper_proto::v1::TunnelFailureKind;
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +50,27 @@ impl User {
 
     /// Switches the calling process to this user permanently. A user other than root loses all capabilities.
     pub fn assume(&self) -> io::Result<()> {
+        self.assume_groups()?;
+        setuid(Uid::from_raw(self.uid))?;
+        // A change of user resets this flag to the host's default. gVisor may lack it.
+        let _ = prctl::set_dumpable(false);
+        Ok(())
+    }
+
+    /// Makes this user the owner of the files that the calling process creates, and keeps the process's capabilities. The
+    /// real user stays root, so this user can neither signal nor trace the process. It must not run any program.
+    pub(crate) fn assume_with_capabilities(&self) -> io::Result<()> {
+        if self.uid == 0 || !geteuid().is_root() {
+            return self.assume();
+        }
+        self.assume_groups()?;
+        seteuid(Uid::from_raw(self.uid))?;
+        let _ = prctl::set_dumpable(false);
+        let held = capabilities(None)?;
+        Ok(set_capabilities(None, CapabilitySets { effective: held.permitted, ..held })?)
+    }
+
+    fn assume_groups(&self) -> io::Result<()> {
         let mut groups = vec![Gid::from_raw(self.gid)];
         let others = self.groups.iter().filter(|gid| **gid != self.gid).take(MAX_GROUPS - 1);
         groups.extend(others.map(|gid| Gid::from_raw(*gid)));
@@ -59,11 +81,7 @@ impl User {
                 || std::fs::read("/proc/self/setgroups").is_ok_and(|text| text.starts_with(b"deny"));
             setgroups(&groups).or_else(|error| if is_denied() { Ok(()) } else { Err(error) })?;
         }
-        setgid(Gid::from_raw(self.gid))?;
-        setuid(Uid::from_raw(self.uid))?;
-        // A change of user resets this flag to the host's default. gVisor may lack it.
-        let _ = prctl::set_dumpable(false);
-        Ok(())
+        Ok(setgid(Gid::from_raw(self.gid))?)
     }
 }
 

@@ -79,7 +79,7 @@ async fn a_command_that_reads_no_input_is_killed_when_its_client_disconnects() {
         stdin: true,
         ..Default::default()
     };
-    let task = Some(v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) });
+    let task = Some(v1::ExecTask::from(v1::exec_task::Task::Command(command)));
     let start = v1::ExecStart { r#ref: Some(by_id(&id)), task };
     let start = v1::ExecSandboxRequest { message: Some(Message::Start(start)) };
     let crowd = v1::ExecInput { input: Some(v1::exec_input::Input::Stdin(vec![b'x'; 256 << 10].into())) };

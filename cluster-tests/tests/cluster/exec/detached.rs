@@ -20,7 +20,7 @@ async fn open(
     name: &str,
     task: Task,
 ) -> Result<Streaming<v1::ExecSandboxResponse>, Status> {
-    let start = v1::ExecStart { r#ref: Some(by_name(name)), task: Some(v1::ExecTask { task: Some(task) }) };
+    let start = v1::ExecStart { r#ref: Some(by_name(name)), task: Some(v1::ExecTask::from(task)) };
     let start = v1::ExecSandboxRequest { message: Some(Message::Start(start)) };
     let requests = stream::iter([start]).chain(stream::pending());
     Ok(cluster.raw(node).sandboxes().exec_sandbox(requests).await?.into_inner())

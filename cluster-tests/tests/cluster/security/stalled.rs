@@ -177,7 +177,7 @@ async fn input_for_execs_that_wait_for_their_sandbox() {
     };
     target.cluster.client().create(waiting).await.unwrap();
     let command = v1::ExecCommand { command: vec!["cat".into()], stdin: true, ..Default::default() };
-    let task = v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) };
+    let task = v1::ExecTask::from(v1::exec_task::Task::Command(command));
     let start = v1::exec_sandbox_request::Message::Start(v1::ExecStart {
         r#ref: Some(by_name("web")),
         task: Some(task),

@@ -40,7 +40,7 @@ async fn open_streams(raw: &Raw) -> [BoxFuture<'static, Code>; 4] {
     let watch = v1::WatchEventsRequest::default();
     let logs = v1::StreamLogsRequest { r#ref: Some(by_name("web")), follow: true, ..Default::default() };
     let command = v1::ExecCommand { command: vec!["sleep".into(), "600".into()], ..Default::default() };
-    let task = Some(v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) });
+    let task = Some(v1::ExecTask::from(v1::exec_task::Task::Command(command)));
     let start = v1::exec_sandbox_request::Message::Start(v1::ExecStart { r#ref: Some(by_name("web")), task });
     let open = v1::OpenCreateStream { client_id: uuid::Uuid::new_v4().to_string(), ..Default::default() };
     let open = v1::create_sandboxes_request::Message::Open(open);

@@ -42,7 +42,12 @@ pub(super) async fn prepare<R: Runtime>(
             let mode = file.executable.then_some(0o755);
             let operation =
                 Some(Operation::Write(v1::WriteOperation { mode, parents: true, ..Default::default() }));
-            let write = v1::FileOperation { path: file.path.clone(), user: job.user.clone(), operation };
+            let write = v1::FileOperation {
+                path: file.path.clone(),
+                user: job.user.clone(),
+                operation,
+                privileged: false,
+            };
             operate(Task::File(write), file.content.clone()).await?;
         }
         Ok(())
@@ -120,7 +125,7 @@ async fn connect<R: Runtime>(runtime: &R, sandbox_id: &str) -> Result<Channel, S
 }
 
 async fn start(channel: Channel, task: Task) -> Result<supervisor::Task, String> {
-    channel.start(&v1::ExecTask { task: Some(task) }).await.map_err(|failure| failure.reason)
+    channel.start(&v1::ExecTask::from(task)).await.map_err(|failure| failure.reason)
 }
 
 /// Sends `input` to a task while it passes the task's messages to `receive`, until the task exits.

@@ -33,6 +33,7 @@ use tokio_util::either::Either;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
 pub use self::shim_client::Swept;
+pub use self::stats::Counters;
 use self::stats::Meter;
 use self::supervisor::Channel;
 pub use self::volumes::{SandboxVolumes, clean_up_volumes};
@@ -211,6 +212,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// Measures a running sandbox from outside.
     fn stats(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<SandboxStats, ExecError>> + Send {
         async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
+    }
+
+    /// The counters of a running sandbox, for its history. `None`: it has none that are cheap to read.
+    fn counters(&self, _sandbox_id: &str) -> impl Future<Output = Option<Counters>> + Send {
+        async { None }
     }
 
     /// Starts to measure a running sandbox from outside, for a job.

@@ -3,6 +3,7 @@
 //! Each has its own connection. Streams of one HTTP/2 connection share its window, so a caller that stops reading would
 //! block all others, including heartbeats.
 
+mod claim;
 mod connect;
 mod exec;
 pub(crate) mod input;
@@ -11,6 +12,7 @@ mod legacy;
 mod logs;
 mod stats;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,6 +28,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 
+use crate::history::History;
 use crate::job::PendingResult;
 use crate::runtime::Runtime;
 use crate::runtime::exec::ExecError;
@@ -57,10 +60,10 @@ pub(crate) enum Purpose<R> {
     Logs(Result<Source, String>, v1::LogsRequest),
     /// A command in a sandbox, or files.
     Exec(Arc<R>, String, v1::ExecTask),
-    /// A connection to a port of a sandbox.
-    Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask),
-    /// The statistics of a sandbox.
-    Stats(Arc<R>, Arc<SandboxSpec>),
+    /// A connection to a port of a sandbox, and the variables of the sandbox's claim.
+    Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>),
+    /// The statistics of a sandbox, and its history if the caller wants it.
+    Stats(Arc<R>, Arc<SandboxSpec>, Option<Arc<History>>),
     /// The result of a job or a build.
     Job(PendingResult),
     /// A part of a build's log.
@@ -78,11 +81,16 @@ impl<R> Purpose<R> {
         sandbox: Option<&Sandbox>,
         sandbox_id: String,
         task: v1::ExecTask,
+        history: Option<Arc<History>>,
     ) -> Self {
         let running = sandbox.filter(|sandbox| sandbox.phase == Phase::Running);
         match (&task.task, running.map(|sandbox| Arc::clone(&sandbox.order.spec))) {
-            (Some(Task::Connect(connect)), Some(spec)) => Self::Connect(runtime, spec, *connect),
-            (Some(Task::Stats(_)), Some(spec)) => Self::Stats(runtime, spec),
+            (Some(Task::Connect(connect)), Some(spec)) => {
+                Self::Connect(runtime, spec, *connect, task.claim_envs)
+            }
+            (Some(Task::Stats(stats)), Some(spec)) => {
+                Self::Stats(runtime, spec, history.filter(|_| stats.history))
+            }
             (Some(Task::Connect(_) | Task::Stats(_)), None) => Self::NotRunning,
             _ => Self::Exec(runtime, sandbox_id, task),
         }
@@ -192,10 +200,15 @@ pub(crate) async fn run<R: Runtime>(
             Ok(Purpose::Exec(runtime, sandbox_id, task)) => {
                 exec::run(&mut tunnel, &buffer, &*runtime, &sandbox_id, task).await
             }
-            Ok(Purpose::Connect(runtime, sandbox, task)) => {
+            Ok(Purpose::Connect(runtime, sandbox, task, claim_envs)) => {
+                if let Some(in_use) = &in_use {
+                    claim::deliver(&*runtime, &sandbox, in_use, claim_envs).await;
+                }
                 connect::run(&mut tunnel, &buffer, &*runtime, &sandbox, task).await
             }
-            Ok(Purpose::Stats(runtime, sandbox)) => stats::run(&tunnel.up, &*runtime, &sandbox).await,
+            Ok(Purpose::Stats(runtime, sandbox, history)) => {
+                stats::run(&tunnel.up, &*runtime, &sandbox, history.as_deref()).await
+            }
             Ok(Purpose::Job(result)) => job::run(&mut tunnel, result).await,
             Ok(Purpose::BuildLog(log, task)) => job::read_log(&mut tunnel, &log, &task).await,
             Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),

@@ -42,7 +42,7 @@ impl Pair {
             ..v1::JobTask::default()
         };
         let tunnel_id = uuid::Uuid::new_v4().to_string();
-        let task = v1::ExecTask { task: Some(v1::exec_task::Task::Job(job)) };
+        let task = v1::ExecTask::from(v1::exec_task::Task::Job(job));
         self.leader.open_tunnel(&tunnel_id, id, Kind::Exec(task)).await;
         let mut tunnel = self.node.tunnel(&tunnel_id).await;
         assert!(matches!(tunnel.output().await, Some(Output::Started(_))));

@@ -11,7 +11,7 @@ use crate::support::{Agent, Node, process, simulated, soon};
 fn exec(script: &str) -> Kind {
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
     let command = v1::ExecCommand { command, stdin: true, ..v1::ExecCommand::default() };
-    Kind::Exec(v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) })
+    Kind::Exec(v1::ExecTask::from(v1::exec_task::Task::Command(command)))
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -38,7 +38,14 @@ impl Client {
 
     /// Measures what a running or suspended sandbox uses now.
     pub async fn stats(&self, target: v1::SandboxRef) -> Result<v1::GetSandboxStatsResponse, ClientError> {
-        let request = v1::GetSandboxStatsRequest { r#ref: Some(target) };
+        self.stats_with(v1::GetSandboxStatsRequest { r#ref: Some(target), history: false }).await
+    }
+
+    /// Like [`Self::stats`], with all options of the request.
+    pub async fn stats_with(
+        &self,
+        request: v1::GetSandboxStatsRequest,
+    ) -> Result<v1::GetSandboxStatsResponse, ClientError> {
         self.unary_to_agent(Kind::LONG, &request).await
     }
 }

@@ -153,7 +153,7 @@ impl Api {
         claim: &Claim,
     ) -> Result<v1::TaskResult, Status> {
         let (kind, dial_by) =
-            (open_tunnel::Kind::Exec(v1::ExecTask { task: Some(task) }), Instant::now() + DEFAULT_DEADLINE);
+            (open_tunnel::Kind::Exec(v1::ExecTask::from(task)), Instant::now() + DEFAULT_DEADLINE);
         let opened = self.parts().sessions.open_tunnel(agent, id.to_string(), kind, claim, dial_by).await;
         let mut tunnel = opened.map_err(|why| Status::unavailable(format!("{why:?}")))?;
         loop {

@@ -74,7 +74,12 @@ fn info(wire: Option<v1::FileInfo>) -> Json<FileInfo> {
 }
 
 fn file_ref<Q>(call: &Call<Q>, sandbox: String, path: &str, user: &str) -> v1::FileRef {
-    v1::FileRef { sandbox: Some(call.sandbox(sandbox)), path: path.to_owned(), user: user.to_owned() }
+    v1::FileRef {
+        sandbox: Some(call.sandbox(sandbox)),
+        path: path.to_owned(),
+        user: user.to_owned(),
+        privileged: false,
+    }
 }
 
 fn parse_mode(mode: Option<&str>) -> Result<Option<u32>, ApiError> {

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 
-use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE, RANGE};
+use axum::http::header::{ACCEPT_RANGES, CONTENT_LENGTH, CONTENT_RANGE};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{AppendHeaders, IntoResponse, Response};
 use bytes::Bytes;
@@ -11,8 +11,8 @@ use futures::{StreamExt as _, TryStreamExt as _};
 use sandkeeper_client::{Client, UploadError, v1};
 
 use super::download::{OPAQUE, Source, stream};
+use super::range::requested_range;
 use super::upload::{Content, discard};
-use crate::auth::header;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 
@@ -40,7 +40,7 @@ pub(crate) async fn download_blob(
 ) -> Result<Response, ApiError> {
     let mut blob = client.download_blob(request.clone()).await?;
     let size = blob.size();
-    let range = header(headers, RANGE.as_str()).and_then(|text| parse_range(text, size));
+    let range = requested_range(headers, size);
     let Range { start, end } = range.clone().unwrap_or(0..size);
     if range.is_some() && start >= end {
         let message = format!("the range is outside the blob, which has {size} bytes");
@@ -56,13 +56,4 @@ pub(crate) async fn download_blob(
     let part = range.map(|_| (CONTENT_RANGE, format!("bytes {start}-{}/{size}", end - 1)));
     let (length, ranges) = ([(CONTENT_LENGTH, end - start)], [(ACCEPT_RANGES, "bytes")]);
     Ok((status, OPAQUE, length, ranges, AppendHeaders(part), body).into_response())
-}
-
-/// Parses a single range of bytes. HTTP lets a server ignore any other `Range`.
-fn parse_range(text: &str, size: u64) -> Option<Range<u64>> {
-    Some(match text.strip_prefix("bytes=")?.split_once('-')? {
-        ("", count) => size.saturating_sub(count.parse().ok()?)..size,
-        (first, "") => first.parse().ok()?..size,
-        (first, last) => first.parse().ok()?..last.parse::<u64>().ok()?.saturating_add(1).min(size),
-    })
 }

@@ -55,9 +55,7 @@ pub(crate) async fn download(
             None => is_whole = true,
         }
     }
-    let (name, size) = (&reader.file().name, reader.file().size_bytes);
-    let name = utf8_percent_encode(&name[..name.floor_char_boundary(MAX_NAME_BYTES)], ESCAPED_IN_NAMES);
-    let disposition = [(CONTENT_DISPOSITION, format!("attachment; filename*=UTF-8''{name}"))];
+    let (size, disposition) = (reader.file().size_bytes, [disposition(&reader)]);
     let length = if is_whole {
         Some(first.len() as u64)
     } else {
@@ -71,14 +69,25 @@ pub(crate) async fn download(
     let body = if is_whole && encoder.is_none() {
         Body::from(first)
     } else {
-        let rest: Content = Box::pin(async_stream::try_stream! {
-            while let Some(chunk) = next(&mut reader).await? {
-                yield chunk;
-            }
-        });
-        stream(gateway, Source { first: first.into(), rest, left: length, encoder })
+        stream(gateway, Source { first: first.into(), rest: rest_of(reader), left: length, encoder })
     };
     Ok((OPAQUE, disposition, AppendHeaders(framing), body).into_response())
+}
+
+/// The header that makes a browser save the file under its name.
+pub(super) fn disposition(reader: &FileReader) -> (HeaderName, String) {
+    let name = &reader.file().name;
+    let name = utf8_percent_encode(&name[..name.floor_char_boundary(MAX_NAME_BYTES)], ESCAPED_IN_NAMES);
+    (CONTENT_DISPOSITION, format!("attachment; filename*=UTF-8''{name}"))
+}
+
+/// The content that `reader` has not returned yet.
+pub(super) fn rest_of(mut reader: FileReader) -> Content {
+    Box::pin(async_stream::try_stream! {
+        while let Some(chunk) = next(&mut reader).await? {
+            yield chunk;
+        }
+    })
 }
 
 /// HTTP libraries list several codings by default. Compression is slower than a fast network, so it is used only for a

@@ -2,6 +2,7 @@
 
 mod blob;
 mod download;
+mod range;
 mod upload;
 
 use std::time::Duration;
@@ -10,6 +11,7 @@ use axum::http::StatusCode;
 
 pub(crate) use self::blob::{download_blob, upload_blob};
 pub(crate) use self::download::{OPAQUE, download};
+pub(crate) use self::range::{download_part, has_range, requested_range, unsatisfiable};
 pub(crate) use self::upload::{Content, content, declared_size, discard, upload};
 use crate::error::ApiError;
 

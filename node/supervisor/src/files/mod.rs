@@ -37,9 +37,9 @@ pub(crate) fn serve(connection: &mut Connection, task: Task, config: &Config) ->
     rustix::process::umask(Mode::WGRP | Mode::WOTH);
     let resolve = |name: &str| User::resolve(name, config.user.as_ref());
     let exit_code = match task {
-        Task::File(v1::FileOperation { path, user, operation: Some(operation) }) => {
+        Task::File(v1::FileOperation { path, user, privileged, operation: Some(operation) }) => {
             let user = resolve(&user)?;
-            assume(user.as_ref())?;
+            assume(user.as_ref(), privileged)?;
             // A write reports its start once it has a file, so that a caller with slow input learns of errors at once.
             if !matches!(operation, Operation::Write(_)) {
                 connection.send(message::started(None, 0))?;
@@ -49,7 +49,7 @@ pub(crate) fn serve(connection: &mut Connection, task: Task, config: &Config) ->
         }
         Task::ReadFiles(task) => {
             let user = resolve(&task.user)?;
-            assume(user.as_ref().filter(|_| !task.user.is_empty()))?;
+            assume(user.as_ref().filter(|_| !task.user.is_empty()), false)?;
             connection.send(message::started(None, 0))?;
             copy::read(connection, &Paths::new(config, user.as_ref()).absolute(&task.path))?
         }
@@ -69,6 +69,7 @@ pub(crate) struct NewWatcher {
     pub(crate) id: String,
     pub(crate) path: String,
     pub(crate) user: String,
+    pub(crate) privileged: bool,
     pub(crate) options: v1::WatchOperation,
     /// The server passes on the connections of polls through this socket.
     pub(crate) control: Control,
@@ -76,10 +77,10 @@ pub(crate) struct NewWatcher {
 
 /// Starts a watcher, and serves its polls until it is removed or expires. It changes the user of the calling process.
 pub(crate) fn serve_watcher(mut connection: Connection, new: NewWatcher, config: &Config) {
-    let NewWatcher { id, path, user, options, control } = new;
+    let NewWatcher { id, path, user, privileged, options, control } = new;
     let open = || -> Result<Watcher, Failure> {
         let user = User::resolve(&user, config.user.as_ref())?;
-        assume(user.as_ref())?;
+        assume(user.as_ref(), privileged)?;
         connection.send(message::started(None, 0))?;
         let path = Paths::new(config, user.as_ref()).absolute(&path);
         let watcher = Watcher::open(&mut connection, id, &path, options, watch::MAX_DIRECTORIES)
@@ -105,9 +106,10 @@ fn not_supported() -> Failure {
     Failure::new(TunnelFailureKind::NotSupported, reason)
 }
 
-fn assume(user: Option<&User>) -> Result<(), Failure> {
+fn assume(user: Option<&User>, privileged: bool) -> Result<(), Failure> {
     let Some(user) = user else { return Ok(()) };
-    user.assume().map_err(|error| Failure::cannot_start(format!("cannot become user {}", user.uid), error))
+    let assumed = if privileged { user.assume_with_capabilities() } else { user.assume() };
+    assumed.map_err(|error| Failure::cannot_start(format!("cannot become user {}", user.uid), error))
 }
 
 fn operate(

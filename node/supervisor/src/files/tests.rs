@@ -41,7 +41,7 @@ impl Caller {
     fn start(directory: &Path, path: &str, operation: Operation) -> Self {
         let config = Config { working_dir: directory.to_owned(), ..Config::default() };
         let task =
-            v1::FileOperation { path: path.to_owned(), user: String::new(), operation: Some(operation) };
+            v1::FileOperation { path: path.to_owned(), operation: Some(operation), ..Default::default() };
         Self::spawn(move |connection| serve(connection, Task::File(task), &config))
     }
 

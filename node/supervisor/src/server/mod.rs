@@ -6,12 +6,14 @@
 mod job;
 mod listener;
 mod table;
+mod variables;
 mod watchers;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::time::Instant;
 use std::{fmt, io};
 
 use fork::{Fork, Signal, fork};
@@ -29,6 +31,7 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 use self::job::Job;
 use self::listener::Listener;
 use self::table::{Entry, State, Table};
+use self::variables::Variables;
 use self::watchers::Watchers;
 use crate::config::Config;
 use crate::control::Control;
@@ -72,9 +75,11 @@ impl std::error::Error for StartError {}
 /// The calling process must have one thread, and own no descriptor above standard error except `listener`: they are closed
 /// after `on_started`. The workload writes both of its streams to standard output. Standard error then becomes a copy of that.
 pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) -> Result<u8, StartError> {
-    let started = start(&config, &listener, on_started).map_err(|Failure { kind, reason }| StartError {
-        program_not_found: kind == TunnelFailureKind::ProgramNotFound,
-        reason,
+    // The workload may ask for the variables at once.
+    let mut variables = Variables::default();
+    variables.update(&config);
+    let started = start(&config, &listener, &variables, on_started).map_err(|Failure { kind, reason }| {
+        StartError { program_not_found: kind == TunnelFailureKind::ProgramNotFound, reason }
     });
     let (workload, signals) = started?;
     let mut server = Server {
@@ -85,6 +90,7 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
         connections: VecDeque::new(),
         table: Table::default(),
         watchers: Watchers::default(),
+        variables,
         children: BTreeSet::new(),
     };
     match server.run() {
@@ -100,6 +106,7 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
 fn start(
     config: &Config,
     listener: &UnixListener,
+    variables: &Variables,
     on_started: impl FnOnce(),
 ) -> Result<(Option<i32>, SignalFd), Failure> {
     let failed = |error: io::Error| Failure::cannot_start("cannot set up the supervisor", error);
@@ -128,7 +135,8 @@ fn start(
     if config.workload.is_some() {
         dup2_stderr(io::stdout()).map_err(io::Error::from).map_err(failed)?;
     }
-    system::close_others(listener.as_raw_fd());
+    let kept: Vec<_> = variables.listener_fd().into_iter().chain([listener.as_raw_fd()]).collect();
+    system::close_others(&kept);
     Ok((workload, system::signal_fd(&SigSet::all()).map_err(failed)?))
 }
 
@@ -148,6 +156,7 @@ struct Server {
     connections: VecDeque<Peer>,
     table: Table,
     watchers: Watchers,
+    variables: Variables,
     /// The process ids of monitors and file tasks.
     children: BTreeSet<i32>,
 }
@@ -162,11 +171,14 @@ impl Server {
         let _ = self.listener.reserve();
         let mut may_have_exits = true;
         loop {
+            let paused_until = self.variables.is_paused().then(|| Instant::now() + system::RETRY_DELAY);
             let deadline =
-                if may_have_exits { Some(std::time::Instant::now()) } else { self.listener.retry_at() };
+                if may_have_exits { Some(Instant::now()) } else { self.listener.retry_at().or(paused_until) };
             let mut fds = vec![PollFd::new(&self.signals, PollFlags::IN), self.listener.poll_fd()];
             fds.extend(self.connections.iter().map(|peer| peer.poll_fd(peer.queued() == 0)));
             fds.extend(self.table.controls().map(|(_, control)| PollFd::new(control, PollFlags::IN)));
+            let for_tasks = fds.len();
+            fds.extend(self.variables.poll_fds());
             let events = system::wait(&mut fds, deadline);
 
             let controls = self.table.controls().zip(&events[2 + self.connections.len()..]);
@@ -188,6 +200,9 @@ impl Server {
                     self.connections.pop_front();
                 }
                 self.connections.push_back(Peer::new(stream));
+            }
+            if paused_until.is_some() || events[for_tasks..].iter().any(|events| !events.is_empty()) {
+                self.variables.serve(&self.config);
             }
             if let Some((job, stream)) = self.serve_connections() {
                 return End::Forked(job, stream);
@@ -238,7 +253,7 @@ impl Server {
         for _ in 0..self.connections.len() {
             let mut peer = self.connections.pop_front()?;
             if peer.queued() == 0 {
-                let Some(v1::ExecTask { task }) = peer.receive() else {
+                let Some(v1::ExecTask { task, claim_envs }) = peer.receive() else {
                     if !peer.is_gone() {
                         self.connections.push_back(peer);
                     }
@@ -248,6 +263,7 @@ impl Server {
                 if peer.has_hung_up() {
                     continue;
                 }
+                self.variables.on_task(&self.config, claim_envs);
                 match self.dispatch(task, &mut peer) {
                     Ok(Some(job)) => return Some((job, peer.into_stream())),
                     Ok(None) => {}
@@ -274,9 +290,10 @@ impl Server {
             Some(Task::File(v1::FileOperation {
                 path,
                 user,
+                privileged,
                 operation: Some(Operation::CreateWatcher(options)),
             })) => {
-                return self.start_watcher(path, user, options);
+                return self.start_watcher(path, user, privileged, options);
             }
             Some(Task::File(v1::FileOperation {
                 operation: Some(Operation::PollWatcher(watcher)), ..
@@ -333,13 +350,14 @@ impl Server {
         &mut self,
         path: String,
         user: String,
+        privileged: bool,
         options: v1::WatchOperation,
     ) -> Result<Option<Job>, Failure> {
         let id = self.watchers.admit()?;
         let pair = self.listener.reserve().and_then(|()| Control::pair());
         let (ours, control) = pair.map_err(|error| Failure::cannot_start("cannot start a watcher", error))?;
         if self.fork()?.is_none() {
-            return Ok(Some(Job::Watcher(NewWatcher { id, path, user, options, control })));
+            return Ok(Some(Job::Watcher(NewWatcher { id, path, user, privileged, options, control })));
         }
         self.watchers.insert(id, ours);
         Ok(None)

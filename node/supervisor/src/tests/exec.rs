@@ -59,7 +59,10 @@ fn a_command_that_cannot_start_reports_why() {
         assert!(outcome.failure().0 == kind && outcome.failure().1.contains(reason), "{outcome:?}");
         assert!(outcome.started.is_none());
     }
-    assert_eq!(supervisor.call(Task::Stats(v1::StatsTask {})).finish().failure().0, Kind::NotSupported);
+    assert_eq!(
+        supervisor.call(Task::Stats(v1::StatsTask::default())).finish().failure().0,
+        Kind::NotSupported
+    );
 
     // Silent connections block no other, and the first of a burst is still served.
     let mut silent: Vec<_> = (0..200).map(|_| supervisor.connect()).collect();

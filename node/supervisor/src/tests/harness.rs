@@ -90,7 +90,7 @@ impl Supervisor {
 
     pub(crate) fn call(&self, task: Task) -> Call {
         let mut call = self.connect();
-        call.write(&v1::ExecTask { task: Some(task) });
+        call.write(&v1::ExecTask::from(task));
         call
     }
 

@@ -9,7 +9,7 @@ use sandkeeper_proto::v1::{self, FileEventType, TunnelFailureKind};
 use super::harness::{Outcome, Supervisor};
 
 fn operate(supervisor: &Supervisor, path: &str, operation: Operation) -> Outcome {
-    let task = v1::FileOperation { path: path.into(), user: String::new(), operation: Some(operation) };
+    let task = v1::FileOperation { path: path.into(), operation: Some(operation), ..Default::default() };
     supervisor.call(Task::File(task)).finish()
 }
 

@@ -225,7 +225,7 @@ async fn check_abandoned_task(runner: &Runner) {
         v1::ExecCommand { command: vec!["sleep".into(), "777".into()], stdin: true, ..Default::default() };
     let input = v1::ExecInput { input: Some(v1::exec_input::Input::Stdin(vec![0; 32 << 10].into())) };
     let (mut task, mut start, mut stdin) = (runner.client.task().await.unwrap(), Vec::new(), Vec::new());
-    frame::encode(&v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) }, &mut start);
+    frame::encode(&v1::ExecTask::from(v1::exec_task::Task::Command(command)), &mut start);
     frame::encode(&input, &mut stdin);
     task.write_all(&start).await.unwrap();
     let count = async || runner.sh("ps | grep -c 'sleep 77[7]'").await;

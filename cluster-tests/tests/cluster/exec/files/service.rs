@@ -77,7 +77,7 @@ async fn files_are_read_changed_and_watched() {
     // The Rust client writes through ExecSandbox, so WriteFile is called directly.
     let target = |path: &str| {
         let sandbox = Some(v1::SandboxRef { name: "web".into(), ..Default::default() });
-        Some(v1::FileRef { sandbox, path: path.into(), user: String::new() })
+        Some(v1::FileRef { sandbox, path: path.into(), ..Default::default() })
     };
     let open = |path, mode| Message::Open(v1::OpenWrite { file: target(path), mode, ..Default::default() });
     let (text, commit) = (|| Message::Data("text".into()), || Message::Commit(v1::CommitWrite {}));

@@ -171,11 +171,15 @@ pub(super) fn is_run_by_runc(container: &Container) -> bool {
 }
 
 /// The process spec of the container's main command.
-pub(super) fn own_process(container: &Container) -> Result<Value, ExecError> {
+fn own_process(container: &Container) -> Result<Value, ExecError> {
+    Ok(own_spec(container)?["process"].take())
+}
+
+/// The container's OCI spec.
+pub(super) fn own_spec(container: &Container) -> Result<Value, ExecError> {
     let spec = container.spec.clone().unwrap_or_default();
-    let mut spec: Value = serde_json::from_slice(&spec.value)
-        .map_err(|error| ExecError::CanNotStart(format!("cannot parse the container spec: {error}")))?;
-    Ok(spec["process"].take())
+    serde_json::from_slice(&spec.value)
+        .map_err(|error| ExecError::CanNotStart(format!("cannot parse the container spec: {error}")))
 }
 
 /// The main command's process spec, with the caller's overrides.

@@ -48,7 +48,7 @@ use super::container::{class_of, seccomp};
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::images::{self, call, stop_signal, wait_for_containerd};
 use super::shim_client::{self, Guarded, Guards, Swept, Traces};
-use super::stats::{Meter, Scans};
+use super::stats::{Counters, Meter, Scans};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes};
@@ -264,6 +264,10 @@ impl Runtime for ContainerdRuntime {
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
         stats::stats(&self.shared, sandbox).await
+    }
+
+    async fn counters(&self, sandbox_id: &str) -> Option<Counters> {
+        Counters::find(sandbox_id, stats::subject(&self.shared, sandbox_id).await.ok()?).await
     }
 
     async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {

@@ -72,7 +72,8 @@ impl Supervisors {
         let name = name.map_err(|fault| StartError::Here(with_causes(&fault)))?;
         let mut described: Value = serde_json::from_slice(&encoded.value)
             .map_err(|error| format!("cannot build the container spec: {error}"))?;
-        let is_init = spec::add(&mut described, &name, &self.copies.path(&name), no_init);
+        let own_network = has_own_network(&described);
+        let is_init = spec::add(&mut described, &name, &self.copies.path(&name), no_init, own_network);
         encoded.value = described.to_string().into_bytes();
         container.labels.insert(LABEL.to_owned(), name);
         Ok(if is_init { Supervision::Init } else { Supervision::Side })
@@ -142,6 +143,14 @@ async fn first_process(shared: &Shared, id: &str) -> Result<Host, ExecError> {
     shared.supervisors.remember(id, task.pid).await.ok_or(ExecError::NotRunning)
 }
 
+fn has_own_network(spec: &Value) -> bool {
+    spec["linux"]["namespaces"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .any(|namespace| namespace["type"] == "network")
+}
+
 async fn relay(
     shared: &Arc<Shared>,
     container: &Container,
@@ -149,7 +158,8 @@ async fn relay(
     oom_kills: OomKills,
 ) -> Result<Channel, ExecError> {
     let name = container.labels.get(LABEL).ok_or(ExecError::NotRunning)?;
-    let process = spec::relay(exec::own_process(container)?, name);
+    let mut described = exec::own_spec(container)?;
+    let process = spec::relay(described["process"].take(), name, has_own_network(&described));
     let Exec { stdin, stdout, end, .. } = exec::start(shared, container, &process, true).await?;
     let stdin = stdin.ok_or(ExecError::NotRunning)?;
     let closed = CancellationToken::new();

@@ -21,7 +21,7 @@ use super::child_workload::{self, Shims};
 use super::exec::ExecError;
 use super::oci::{self, Containers};
 use super::shim_client::{self, Swept};
-use super::stats::Meter;
+use super::stats::{Counters, Meter};
 use super::supervisor::Channel;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
 use crate::boottime::BootTime;
@@ -112,6 +112,10 @@ impl Runtime for NativeRuntime {
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
         stats::stats(&self.shims, sandbox).await
+    }
+
+    async fn counters(&self, sandbox_id: &str) -> Option<Counters> {
+        Counters::find(sandbox_id, self.shims.subject(sandbox_id).await.ok()?).await
     }
 
     async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {

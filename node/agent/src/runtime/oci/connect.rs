@@ -26,6 +26,7 @@ use crate::runtime::supervisor::{Channel, OomKills, cannot_reach, oom_counters};
 use crate::shim::enter::Host;
 use crate::shim::supervisor::{DIAL, RELAY};
 use crate::shim::{self, SandboxDir, ShimProcess};
+use crate::spec::NetworkMode;
 
 /// Held while the description of a relay is written, which concurrent tasks would all do.
 static DESCRIBING: Mutex<()> = Mutex::new(());
@@ -119,9 +120,11 @@ fn describe_relay(dir: &SandboxDir, stage: &str) -> io::Result<PathBuf> {
     if path.exists() {
         return Ok(path);
     }
-    let container = dir.read_spec()?.and_then(|spec| spec.container).ok_or(ErrorKind::NotFound)?;
+    let stored = dir.read_spec()?.ok_or(ErrorKind::NotFound)?;
+    let own_network = stored.sandbox.network != NetworkMode::Host;
+    let container = stored.container.ok_or(ErrorKind::NotFound)?;
     let mut config: Value = serde_json::from_slice(&fs::read(dir.oci_config())?)?;
-    let mut process = spec::relay(config["process"].take(), &container.supervisor);
+    let mut process = spec::relay(config["process"].take(), &container.supervisor, own_network);
     process["args"] = program::command(&container.supervisor, stage).into();
     files::replace(&path, process.to_string().as_bytes(), Durability::UntilReboot)
         .map_err(|fault| fault.source)?;

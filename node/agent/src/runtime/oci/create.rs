@@ -141,9 +141,14 @@ impl Containers {
             log_bytes: self.config.log_bytes,
         };
         let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
-        let copy = &container.supervisor;
-        container.reports_start =
-            supervisor::spec::add(&mut config, copy, &self.supervisors.path(copy), sandbox.no_init);
+        let (copy, own_network) = (&container.supervisor, sandbox.network != NetworkMode::Host);
+        container.reports_start = supervisor::spec::add(
+            &mut config,
+            copy,
+            &self.supervisors.path(copy),
+            sandbox.no_init,
+            own_network,
+        );
         let path = dir.oci_config();
         blocking(move || fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))).await?;
 

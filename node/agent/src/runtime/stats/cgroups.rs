@@ -14,6 +14,7 @@ use super::Sample;
 const PEAK_FILES: [&str; 2] = ["memory.peak", "memory.max_usage_in_bytes"];
 
 /// The directories of a sandbox's own groups: one in version 2, and one for each hierarchy in version 1.
+#[derive(Default)]
 pub(super) struct Groups(Vec<PathBuf>);
 
 impl Groups {
@@ -34,14 +35,28 @@ impl Groups {
         Ok(Self(memberships.iter().filter_map(directory).collect()))
     }
 
-    pub(super) fn sample(&self) -> Sample {
+    /// The first group for which `read` has a result. Reading from it alone needs fewer system calls.
+    pub(super) fn first_with<T>(&self, read: impl Fn(&Self) -> Option<T>) -> Option<Self> {
+        self.0.iter().map(|group| Self(vec![group.clone()])).find(|group| read(group).is_some())
+    }
+
+    pub(super) fn cpu_time(&self) -> Option<Duration> {
         let v1_cpu = self.number("cpuacct.usage").map(Duration::from_nanos);
+        v1_cpu.or_else(|| self.field("cpu.stat", "usage_usec").map(Duration::from_micros))
+    }
+
+    /// The memory in use, without reclaimable page cache.
+    pub(super) fn memory_bytes(&self) -> Option<u64> {
         let cache = self
             .field("memory.stat", "total_inactive_file")
             .or_else(|| self.field("memory.stat", "inactive_file"));
+        self.charged_bytes().map(|usage| usage.saturating_sub(cache.unwrap_or(0)))
+    }
+
+    pub(super) fn sample(&self) -> Sample {
         Sample {
-            cpu_time: v1_cpu.or_else(|| self.field("cpu.stat", "usage_usec").map(Duration::from_micros)),
-            memory_bytes: self.charged_bytes().map(|usage| usage.saturating_sub(cache.unwrap_or(0))),
+            cpu_time: self.cpu_time(),
+            memory_bytes: self.memory_bytes(),
             peak_memory_bytes: PEAK_FILES.iter().find_map(|file| self.number(file)),
             tasks: self.number("pids.current"),
             oom_kills: self

@@ -1,6 +1,7 @@
 //! Measures a sandbox from outside, so that it works on a frozen sandbox and trusts nothing in it.
 
 mod cgroups;
+mod counters;
 mod disks;
 mod meter;
 mod processes;
@@ -12,6 +13,7 @@ use std::time::{Duration, Instant, SystemTime};
 use sandkeeper_proto::v1;
 
 use self::cgroups::Groups;
+pub use self::counters::Counters;
 pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
 pub use self::meter::Meter;
 use super::exec::ExecError;
@@ -71,6 +73,7 @@ pub(super) async fn measure(
         tasks: last.tasks,
         oom_kills: last.oom_kills,
         disks,
+        history: Vec::new(),
     })
 }
 

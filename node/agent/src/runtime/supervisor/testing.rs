@@ -50,7 +50,7 @@ pub(in crate::runtime) async fn start(
     task: Wanted,
 ) -> Result<Task, v1::TunnelFailure> {
     let connection = runtime.connect(sandbox_id).await.unwrap().expect("the sandbox has a supervisor");
-    connection.start(&v1::ExecTask { task: Some(task) }).await
+    connection.start(&v1::ExecTask::from(task)).await
 }
 
 /// Runs a task that reads no input.

@@ -36,7 +36,7 @@ fn connection(bytes: Vec<u8>, rest: impl AsyncRead + Send + Unpin + 'static) -> 
 /// Runs a task to its end, and sends it five bytes of input.
 async fn run(connection: Channel, task: Wanted) -> Result<v1::ExecExited, String> {
     let running = async {
-        let mut task = connection.start(&v1::ExecTask { task: Some(task) }).await?;
+        let mut task = connection.start(&v1::ExecTask::from(task)).await?;
         assert_eq!(task.started.stdin_window, sandkeeper_supervisor::STDIN_WINDOW as u64);
         task.send(Input::Stdin("hello".into())).await;
         loop {
@@ -151,7 +151,7 @@ fn fuzz_supervisor_messages() {
     let outputs = [started(), Output::Result(result), Output::Stdout("text".into()), Output::StdinTaken(1)];
     let samples = outputs.map(|output| frames([output]).split_off(frame::HEADER_BYTES));
     test_fuzz::fuzz!("messages of a supervisor", samples, |bytes: &[u8]| {
-        let mut protocol = Protocol::new(&v1::ExecTask { task: Some(list()) }, Arc::default());
+        let mut protocol = Protocol::new(&v1::ExecTask::from(list()), Arc::default());
         // The first message changes what is valid.
         protocol.accept(bytes.to_vec().into()).is_ok() | protocol.accept(bytes.to_vec().into()).is_ok()
     });

@@ -48,7 +48,7 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
         Task::Build(_) => fields.refuse("start.task.build", "is reserved for the leader; use StartBuild"),
         Task::ListProcesses(_) | Task::Stats(_) | Task::BuildLog(_) => {}
     })?;
-    Ok(v1::ExecTask { task: Some(task) })
+    Ok(v1::ExecTask::from(task))
 }
 
 /// The rejection of a task that is missing, or that only a later release knows.
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     fn refused(task: Task) -> Vec<String> {
-        let Err(Rejection::Invalid(violations)) = exec_task(Some(v1::ExecTask { task: Some(task) })) else {
+        let Err(Rejection::Invalid(violations)) = exec_task(Some(v1::ExecTask::from(task))) else {
             panic!("it is refused")
         };
         violations.into_iter().map(|violation| violation.field).collect()
@@ -201,7 +201,7 @@ mod tests {
         assert_eq!(refused(Task::WriteFiles(v1::WriteFiles::default())), ["start.task.write_files.path"]);
         assert!(exec_task(None).is_err());
         let good = v1::ExecCommand { command: vec!["true".into()], ..v1::ExecCommand::default() };
-        let good = v1::ExecTask { task: Some(Task::Command(good)) };
+        let good = v1::ExecTask::from(Task::Command(good));
         assert_eq!(exec_task(Some(good.clone())).unwrap(), good);
     }
 
@@ -215,7 +215,7 @@ mod tests {
             })
         };
         let (shell, sftp) = (v1::SessionKind::Shell.into(), v1::SessionKind::Sftp.into());
-        assert!(exec_task(Some(v1::ExecTask { task: Some(session(shell, 0)) })).is_ok());
+        assert!(exec_task(Some(v1::ExecTask::from(session(shell, 0)))).is_ok());
         assert_eq!(refused(session(shell, 2)), ["start.task.command.command"]);
         assert_eq!(refused(session(sftp, 1)), ["start.task.command.command", "start.task.command.stdin"]);
         assert_eq!(refused(session(99, 1)), ["start.task.command.session"]);
@@ -232,7 +232,7 @@ mod tests {
             Task::Signal(v1::SignalTask { process, signal, tree: false })
         };
         for task in [start("n".repeat(63), MAX_TIMEOUT), signal(Process::Pid(1), 64)] {
-            exec_task(Some(v1::ExecTask { task: Some(task) })).unwrap();
+            exec_task(Some(v1::ExecTask::from(task))).unwrap();
         }
         for task in [start("n".repeat(64), MAX_TIMEOUT * 2), start("1st".into(), Duration::ZERO)] {
             assert_eq!(refused(task), ["start.task.start.timeout", "start.task.start.name"]);

@@ -189,7 +189,7 @@ impl FileService for Api {
 
 /// For the operations that ignore their path.
 fn any_file(sandbox: Option<v1::SandboxRef>) -> v1::FileRef {
-    v1::FileRef { sandbox, path: "/".to_owned(), user: String::new() }
+    v1::FileRef { sandbox, path: "/".to_owned(), ..Default::default() }
 }
 
 impl Api {
@@ -235,8 +235,8 @@ fn file_task(
     file: Option<v1::FileRef>,
     operation: Operation,
 ) -> Result<(Option<v1::SandboxRef>, Task), Status> {
-    let v1::FileRef { sandbox, path, user } = file.unwrap_or_default();
-    let task = v1::FileOperation { path, user, operation: Some(operation) };
+    let v1::FileRef { sandbox, path, user, privileged } = file.unwrap_or_default();
+    let task = v1::FileOperation { path, user, operation: Some(operation), privileged };
     checked(|fields| check_file_operation(fields, &format!("{prefix}file."), prefix, &task))
         .map_err(|rejection| rejected(&rejection))?;
     Ok((sandbox, Task::File(task)))

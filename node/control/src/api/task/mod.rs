@@ -63,8 +63,7 @@ impl Api {
         sandbox.confine(&call.scope())?;
         // The agent serves these itself.
         let enters = !matches!(task, Task::Stats(_) | Task::BuildLog(_));
-        let task =
-            exec_task(Some(v1::ExecTask { task: Some(task) })).map_err(|rejection| rejected(&rejection))?;
+        let task = exec_task(Some(v1::ExecTask::from(task))).map_err(|rejection| rejected(&rejection))?;
         let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let is_command = matches!(task.task, Some(Task::Command(_) | Task::Start(_) | Task::Attach(_)));
         let mut repeats = 0;
@@ -84,6 +83,9 @@ impl Api {
             }
         };
         running.outputs = self.undo_late_suspend(running.outputs, &sandbox, call);
+        if matches!(task.task, Some(Task::Connect(_))) {
+            running.outputs = self.end_at_pause(running.outputs, &sandbox);
+        }
         if is_command && running.started.process.as_ref().is_none_or(|process| process.exit_code.is_none()) {
             running.outputs = self.report_sandbox_end(running.outputs, sandbox);
         }

@@ -38,7 +38,7 @@ mod tests {
         let program = |session: SessionKind| {
             let command = vec!["reboot".to_owned()];
             let command = v1::ExecCommand { command, session: session.into(), ..Default::default() };
-            let task = marked(v1::ExecTask { task: Some(Task::Command(command)) });
+            let task = marked(v1::ExecTask::from(Task::Command(command)));
             let Some(Task::Command(sent)) = task.task else { panic!("it is a command") };
             sent.command[0].clone()
         };

@@ -128,7 +128,9 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
     };
     match open.kind.unwrap() {
         Kind::Logs(_) => send(Output::Stdout(LOG.into())).await,
-        Kind::Exec(v1::ExecTask { task: Some(Task::Command(command)) }) if command.command == [MISSING] => {
+        Kind::Exec(v1::ExecTask { task: Some(Task::Command(command)), .. })
+            if command.command == [MISSING] =>
+        {
             let kind = v1::TunnelFailureKind::ProgramNotFound.into();
             let failure = Some(v1::TunnelFailure { kind, reason: "no such program".into() });
             up.send(v1::TunnelUp { failure, ..v1::TunnelUp::default() }).await.unwrap();

@@ -265,7 +265,7 @@ async fn commands_run_through_the_agent(rig: &Rig) {
     use v1::exec_sandbox_request::Message;
     let start = |name: &str, program: &str| {
         let command = v1::ExecCommand { command: vec![program.into()], ..Default::default() };
-        let task = Some(v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) });
+        let task = Some(v1::ExecTask::from(v1::exec_task::Task::Command(command)));
         Message::Start(v1::ExecStart { r#ref: Some(by_name(name)), task })
     };
     let request = |message| v1::ExecSandboxRequest { message: Some(message) };

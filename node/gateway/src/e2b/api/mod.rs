@@ -6,6 +6,8 @@ mod creation;
 mod fork;
 mod inspect;
 mod lifecycle;
+mod logs;
+mod metrics;
 mod network;
 mod paging;
 mod sandbox;
@@ -25,7 +27,9 @@ pub(crate) fn routes() -> Router<Gateway> {
         .route("/v2/sandboxes", post(create::create).get(inspect::list))
         .route("/v2/sandboxes/{id}/connect", post(lifecycle::connect))
         .route("/sandboxes/{id}", get(inspect::get).delete(lifecycle::kill))
-        .route("/sandboxes/{id}/metrics", get(inspect::metrics))
+        .route("/sandboxes/{id}/metrics", get(metrics::history))
+        .route("/sandboxes/metrics", get(metrics::latest))
+        .route("/v2/sandboxes/{id}/logs", get(logs::entries))
         .route("/sandboxes/{id}/timeout", post(lifecycle::set_timeout))
         .route("/sandboxes/{id}/pause", post(lifecycle::pause))
         .route("/sandboxes/{id}/paused-retention", put(lifecycle::set_paused_retention))
@@ -35,6 +39,7 @@ pub(crate) fn routes() -> Router<Gateway> {
         // The routes of older SDKs.
         .route("/sandboxes", post(create::create).get(inspect::list_running))
         .route("/sandboxes/{id}/connect", post(lifecycle::connect))
+        .route("/sandboxes/{id}/logs", get(logs::lines))
         .route("/sandboxes/{id}/resume", post(lifecycle::resume))
         .route("/sandboxes/{id}/refreshes", post(lifecycle::refresh))
         .merge(templates::routes())

@@ -18,9 +18,6 @@ const SECRETS: &str = "E2B's secrets are not supported; give the template secret
                        `sandkeeper template update NAME --secret-env KEY`";
 const NETWORK: &str =
     "changing the network rules of an existing sandbox is not supported; set them when you create it";
-const LOGS: &str = "reading logs through E2B's API is not supported; use `sandkeeper logs`";
-const METRICS: &str =
-    "reading the metrics of many sandboxes at once is not supported; read those of each sandbox";
 
 pub(super) fn routes() -> Router<Gateway> {
     let routes = [
@@ -31,9 +28,6 @@ pub(super) fn routes() -> Router<Gateway> {
         ("/secrets", SECRETS),
         ("/secrets/{id}", SECRETS),
         ("/sandboxes/{id}/network", NETWORK),
-        ("/sandboxes/{id}/logs", LOGS),
-        ("/v2/sandboxes/{id}/logs", LOGS),
-        ("/sandboxes/metrics", METRICS),
     ];
     routes.into_iter().fold(Router::new(), |router, (path, message)| {
         router.route(path, any(move |_: Caller| async move { not_implemented(message) }))
@@ -79,12 +73,6 @@ fn is_off(value: &Value) -> bool {
 
 fn advice(field: &str) -> &'static str {
     match field {
-        "autoPause" | "autoPauseMemory" | "autoResume" => {
-            "a timeout always terminates the sandbox; call pause, or give the template an --idle-timeout"
-        }
-        "allowPublicTraffic" => {
-            "send the traffic access token, or list ports in the template's label sandkeeper/public-ports"
-        }
         "cpuCount" | "memoryMB" => "a sandbox keeps the size that it was created with",
         _ => "remove it from the request",
     }

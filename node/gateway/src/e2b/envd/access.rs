@@ -63,6 +63,7 @@ impl FromRequestParts<Gateway> for SandboxAccess {
                            that obtained it; connect to the sandbox again";
             return Err(ApiError::unauthenticated(message).into());
         };
+        gateway.identities().signers.remember(sandbox_id, token);
         Self::granted(
             Admission::of(&parts.extensions),
             gateway,

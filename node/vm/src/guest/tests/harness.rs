@@ -175,7 +175,7 @@ pub(crate) async fn sh(mut task: impl AsyncRead + AsyncWrite + Unpin, user: &str
     let command = vec!["sh".to_owned(), "-c".to_owned(), format!("exec 2>&1; {script}")];
     let command = v1::ExecCommand { command, user: user.to_owned(), ..Default::default() };
     let mut bytes = Vec::new();
-    frame::encode(&v1::ExecTask { task: Some(Task::Command(command)) }, &mut bytes);
+    frame::encode(&v1::ExecTask::from(Task::Command(command)), &mut bytes);
     task.write_all(&std::mem::take(&mut bytes)).await.unwrap();
     task.read_to_end(&mut bytes).await.unwrap();
     let (mut frames, mut text) = (&bytes[..], String::new());

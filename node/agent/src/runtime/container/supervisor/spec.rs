@@ -17,8 +17,14 @@ const WORKLOAD_OOM_SCORE: i64 = 200;
 const OOM_COUNTERS: [&str; 2] = ["/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control"];
 
 /// Mounts the copy `name`, which is at `path`. Unless `no_init` is set or the workload is an init program, also makes
-/// the supervisor process 1, and returns true. [`PAUSE`] always needs that.
-pub(in crate::runtime) fn add(spec: &mut Value, name: &str, path: &Path, no_init: bool) -> bool {
+/// the supervisor process 1, and returns true. [`PAUSE`] always needs that. `own_network`: it is not on the host's network.
+pub(in crate::runtime) fn add(
+    spec: &mut Value,
+    name: &str,
+    path: &Path,
+    no_init: bool,
+    own_network: bool,
+) -> bool {
     let options = ["bind", "rprivate", "ro", "nosuid", "nodev"];
     let mount =
         json!({ "type": "bind", "source": path.to_string_lossy(), "destination": MOUNT, "options": options });
@@ -29,15 +35,15 @@ pub(in crate::runtime) fn add(spec: &mut Value, name: &str, path: &Path, no_init
     if process["args"] != json!([PAUSE]) && (no_init || has_own_init(process)) {
         return false;
     }
-    supervise(process);
+    supervise(process, own_network);
     process["args"] = json!(command(name, INIT));
     true
 }
 
 /// The relay of a container that has the copy `name`, and whose first process is `process`.
-pub(in crate::runtime) fn relay(mut process: Value, name: &str) -> Value {
+pub(in crate::runtime) fn relay(mut process: Value, name: &str, own_network: bool) -> Value {
     if !Path::new(program(&process)).starts_with(MOUNT) {
-        supervise(&mut process);
+        supervise(&mut process, own_network);
     }
     process["args"] = json!(command(name, RELAY));
     // The workload may have removed its directory.
@@ -58,11 +64,12 @@ fn program(process: &Value) -> &str {
 }
 
 /// Turns the description of a workload into that of its supervisor, except for the arguments.
-fn supervise(process: &mut Value) {
+fn supervise(process: &mut Value, own_network: bool) {
     let variable =
         |entry: &String| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
     let id = |value: &Value| value.as_u64().unwrap_or(0) as u32;
     let mut config = Config::default();
+    config.own_network = own_network;
     config.workload = Some(strings(&process["args"]));
     config.envs = strings(&process["env"]).iter().filter_map(variable).collect();
     config.working_dir = process["cwd"].as_str().unwrap_or("/").into();
@@ -121,7 +128,7 @@ mod tests {
     #[test]
     fn the_supervisor_is_process_1_unless_the_workload_has_to_be() {
         let mut supervised = spec("httpd");
-        assert!(add(&mut supervised, "1", Path::new("/data/1"), false));
+        assert!(add(&mut supervised, "1", Path::new("/data/1"), false, true));
         let process = &supervised["process"];
         assert_eq!((program(process), &process["user"]["uid"]), ("/.sandkeeper/ld.so", &json!(0)));
         assert!(process["capabilities"]["effective"].as_array().unwrap().contains(&json!("CAP_SETUID")));
@@ -129,14 +136,17 @@ mod tests {
         assert!(!arguments.contains("secret") && !arguments.contains("httpd"), "{arguments}");
         assert!(variables.contains("\"TOKEN=secret") && !variables.contains("\"LD_PRELOAD"), "{variables}");
         assert!(supervised["mounts"][0]["options"].as_array().unwrap().contains(&json!("ro")));
-        assert_eq!(relay(process.clone(), "1")["env"], relay(spec("httpd")["process"].take(), "1")["env"]);
-        assert_eq!(program(&relay(process.clone(), "1-static")), "/.sandkeeper/sandkeeper");
+        assert_eq!(
+            relay(process.clone(), "1", true)["env"],
+            relay(spec("httpd")["process"].take(), "1", true)["env"]
+        );
+        assert_eq!(program(&relay(process.clone(), "1-static", true)), "/.sandkeeper/sandkeeper");
 
         for (program, no_init) in
             [("httpd", true), ("/init", false), ("/sbin/init", false), ("/lib/systemd/systemd", false)]
         {
             let mut own = spec(program);
-            assert!(!add(&mut own, "1", Path::new("/data/1"), no_init), "{program}");
+            assert!(!add(&mut own, "1", Path::new("/data/1"), no_init, true), "{program}");
             assert_eq!(own["process"], spec(program)["process"]);
             assert_eq!(own["mounts"], supervised["mounts"]);
         }

@@ -182,7 +182,7 @@ fn fuzz_read_requests() {
         v1::EventFilter { namespace: "default".into(), name: "web".into(), ..Default::default() }
             .encode_to_vec(),
         v1::WaitSandboxRequest { r#ref: Some(web()), ..Default::default() }.encode_to_vec(),
-        v1::ExecTask { task: Some(v1::exec_task::Task::Command(command)) }.encode_to_vec(),
+        v1::ExecTask::from(v1::exec_task::Task::Command(command)).encode_to_vec(),
     ];
     let state = world().state;
     fuzz!("lists, filters and exec tasks", samples, |bytes: &[u8]| {

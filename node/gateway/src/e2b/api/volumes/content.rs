@@ -124,7 +124,7 @@ impl Target {
     #[expect(clippy::unnecessary_wraps, reason = "requests take an optional message")]
     fn file(&self) -> Option<v1::FileRef> {
         let sandbox = Some(by_id(&self.mounted.sandbox_id));
-        Some(v1::FileRef { sandbox, path: self.path.clone(), user: String::new() })
+        Some(v1::FileRef { sandbox, path: self.path.clone(), ..Default::default() })
     }
 
     async fn look(&self) -> Result<Option<v1::FileInfo>, ApiError> {

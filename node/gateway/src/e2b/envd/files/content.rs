@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use axum::body::Body;
 use axum::extract::{FromRequestParts, State};
-use axum::http::header::CONTENT_TYPE;
+use axum::http::header::{ACCEPT_RANGES, CONTENT_TYPE};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -77,22 +77,31 @@ impl FromRequestParts<Gateway> for Authorized {
     async fn from_request_parts(parts: &mut Parts, gateway: &Gateway) -> Result<Self, FilesError> {
         let Query(query) = Query::<Parameters>::from_request_parts(parts, gateway).await?;
         let Parameters { path, username, signature, signature_expiration: expiration } = query;
+        let addressed = parts.extensions.get::<Addressed>().map(|addressed| addressed.sandbox_id.clone());
         let Some(signature) = signature else {
+            if addressed.is_none() {
+                let problem =
+                    "is missing, so the request names no sandbox; add this header, or use a signed URL";
+                return Err(ApiError::invalid("E2b-Sandbox-Id", problem).into());
+            }
             let mut access = SandboxAccess::from_request_parts(parts, gateway).await?;
             if !username.is_empty() {
                 access.user = username;
             }
             return Ok(Self { access, path });
         };
-        let sandbox_id = parts.extensions.get::<Addressed>().map_or("", |addressed| &addressed.sandbox_id);
         let operation = if parts.method == Method::POST { "write" } else { "read" };
         let url = SignedUrl { path: &path, operation, user: &username, expiration };
-        let issuer = Box::pin(url.verify(gateway, sandbox_id, &signature)).await?;
+        let sandbox_id = match addressed {
+            Some(sandbox_id) => sandbox_id,
+            None => url.sandbox_id(gateway, &signature).await?,
+        };
+        let issuer = Box::pin(url.verify(gateway, &sandbox_id, &signature)).await?;
         Ok(Self {
             access: SandboxAccess::granted(
                 Admission::of(&parts.extensions),
                 gateway,
-                sandbox_id,
+                &sandbox_id,
                 &issuer,
                 username,
             )
@@ -102,22 +111,30 @@ impl FromRequestParts<Gateway> for Authorized {
     }
 }
 
-pub(super) async fn unaddressed() -> ApiError {
-    let problem = "is missing, so the request names no sandbox. While E2B_SANDBOX_URL is set, the SDKs leave the \
-                   sandbox out of signed URLs; add this header, or use the host name 49983-ID.DOMAIN";
-    ApiError::invalid("E2b-Sandbox-Id", problem)
-}
-
 pub(super) async fn read(
     State(gateway): State<Gateway>,
     Authorized { access, path }: Authorized,
     _: Transfer,
     headers: HeaderMap,
 ) -> Result<Response, FilesError> {
-    let request =
-        v1::ReadFileRequest { file: Some(file(&access, required("path", &path)?)), ..Default::default() };
-    let reader = call(&access, || access.client.read_file(request.clone())).await?;
-    Ok(transfer::download(&gateway, &headers, reader).await?)
+    let target = Some(file(&access, required("path", &path)?));
+    let read = |offset, length| {
+        access.client.read_file(v1::ReadFileRequest { file: target.clone(), offset, length })
+    };
+    if transfer::has_range(&headers) {
+        let size = call(&access, || read(0, Some(0))).await?.file().size_bytes;
+        // Files in /proc report the size 0, and are sent whole.
+        match transfer::requested_range(&headers, size).filter(|_| size > 0) {
+            Some(part) if part.is_empty() => return Ok(transfer::unsatisfiable(size)),
+            Some(part) => {
+                let reader = call(&access, || read(part.start, Some(part.end - part.start))).await?;
+                return Ok(transfer::download_part(&gateway, reader, part));
+            }
+            None => {}
+        }
+    }
+    let reader = call(&access, || read(0, None)).await?;
+    Ok(([(ACCEPT_RANGES, "bytes")], transfer::download(&gateway, &headers, reader).await?).into_response())
 }
 
 /// A file that was written.

@@ -29,5 +29,5 @@ pub(super) fn routes() -> Router<Gateway> {
 
 /// For the gateway's own host name, where the SDKs' signed URLs lead if `E2B_SANDBOX_URL` is set.
 pub(crate) fn unaddressed_routes() -> Router<Gateway> {
-    Router::new().route("/files", get(content::unaddressed).post(content::unaddressed))
+    Router::new().route("/files", get(content::read).post(content::write))
 }

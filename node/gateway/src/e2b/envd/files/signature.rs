@@ -62,23 +62,41 @@ impl SignedUrl<'_> {
             Err(error) if error.code() == Some(Code::Unimplemented) => Vec::new(),
             listed => listed?.tokens,
         };
+        let is_signer = self.matcher(signature);
+        let (key, sandbox_id) = (gateway.key().clone(), sandbox_id.to_owned());
+        let search = move || {
+            let issuers = tokens.iter().map(|token| Issuer::new(&token.token_id, &token.grants));
+            issuers
+                .chain(Issuer::candidates(""))
+                .find(|issuer| is_signer(&key.sign(Purpose::Sandbox, &sandbox_id, issuer)))
+        };
+        Ok(spawn_blocking(search).await.ok().flatten())
+    }
+
+    /// Finds the sandbox of a URL that names none. The result must still be [verified](Self::verify).
+    pub(super) async fn sandbox_id(&self, gateway: &Gateway, signature: &str) -> Result<String, ApiError> {
+        gateway.identities().signers.find(self.matcher(signature)).await?.ok_or_else(|| {
+            ApiError::unauthenticated(
+                "the URL names no sandbox, and its signature is not valid for any that has recently been used through \
+                 this gateway; connect to the sandbox again, or add the header E2b-Sandbox-Id",
+            )
+        })
+    }
+
+    /// Returns a test of whether an access token has made the signature.
+    fn matcher(&self, signature: &str) -> impl Fn(&str) -> bool + Send + use<> {
         let Self { path, operation, user, expiration } = self;
         let mut start = Context::new(&SHA256);
         start.update(format!("{path}:{operation}:{user}:").as_bytes());
         let end = expiration.map(|time| format!(":{time}")).unwrap_or_default();
         // The time that a comparison of digests takes reveals nothing about the expected signature.
         let presented = digest(&SHA256, signature.as_bytes());
-        let (key, sandbox_id) = (gateway.key().clone(), sandbox_id.to_owned());
-        let search = move || {
-            let issuers = tokens.iter().map(|token| Issuer::new(&token.token_id, &token.grants));
-            issuers.chain(Issuer::candidates("")).find(|issuer| {
-                let mut signed = start.clone();
-                signed.update(key.sign(Purpose::Sandbox, &sandbox_id, issuer).as_bytes());
-                signed.update(end.as_bytes());
-                let expected = format!("v1_{}", STANDARD_NO_PAD.encode(signed.finish()));
-                presented.as_ref() == digest(&SHA256, expected.as_bytes()).as_ref()
-            })
-        };
-        Ok(spawn_blocking(search).await.ok().flatten())
+        move |token: &str| {
+            let mut signed = start.clone();
+            signed.update(token.as_bytes());
+            signed.update(end.as_bytes());
+            let expected = format!("v1_{}", STANDARD_NO_PAD.encode(signed.finish()));
+            presented.as_ref() == digest(&SHA256, expected.as_bytes()).as_ref()
+        }
     }
 }

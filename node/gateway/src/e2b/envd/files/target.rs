@@ -21,8 +21,14 @@ pub(super) fn required<'a>(field: &str, path: &'a str) -> Result<&'a str, ApiErr
     if path.is_empty() { Err(ApiError::invalid(field, "must not be empty")) } else { Ok(path) }
 }
 
+/// As in envd, the user only owns new files, and root's permissions apply. The token could name root anyway.
 pub(super) fn file(access: &SandboxAccess, path: &str) -> v1::FileRef {
-    v1::FileRef { sandbox: Some(access.sandbox.clone()), path: from_home(path), user: access.user.clone() }
+    v1::FileRef {
+        sandbox: Some(access.sandbox.clone()),
+        path: from_home(path),
+        user: access.user.clone(),
+        privileged: true,
+    }
 }
 
 /// Like [`file`], but the operation fails unless the path is a directory.

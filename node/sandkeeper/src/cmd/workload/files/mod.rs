@@ -28,7 +28,12 @@ const CHUNK_BYTES: usize = 256 * 1024;
 pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> Result<(), CliError> {
     let file = |SandboxPath { name, path }| {
         let sandbox = v1::SandboxRef { namespace: context.namespace(), name, ..Default::default() };
-        Some(v1::FileRef { sandbox: Some(sandbox), path, user: user.clone().unwrap_or_default() })
+        Some(v1::FileRef {
+            sandbox: Some(sandbox),
+            path,
+            user: user.clone().unwrap_or_default(),
+            privileged: false,
+        })
     };
     let client = &context.client;
     let patient = || context.client_with_deadline(TREE_DEADLINE);

@@ -1,0 +1,205 @@
+//! Returns the output of a sandbox's main command as E2B's log entries.
+//!
+//! Clients page by the time in milliseconds, but a log has only seconds. The milliseconds therefore number the lines of
+//! a second.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use jiff::{SignedDuration, Timestamp};
+use sandkeeper_client::v1;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::sandbox;
+use crate::admission::Transfer;
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::{Json, Path, Query};
+use crate::gateway::by_id;
+
+/// The default and the maximum number of entries in a response.
+const MAX_ENTRIES: usize = 1000;
+/// A longer line is truncated.
+const MAX_MESSAGE_BYTES: usize = 2048;
+/// The length of the time and the space with which the agent begins each line.
+const PREFIX_BYTES: usize = 21;
+/// How much earlier than the cursor the log is read, so that the numbering starts with a whole second.
+const LEAD: SignedDuration = SignedDuration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Direction {
+    #[default]
+    Forward,
+    Backward,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Level {
+    Debug,
+    Info,
+    Warn,
+    Error,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Filter {
+    /// The time of the first entry, in Unix milliseconds.
+    #[serde(alias = "start")]
+    cursor: Option<i64>,
+    limit: Option<usize>,
+    direction: Direction,
+    /// The lowest level. Every entry has the level `info`.
+    level: Option<Level>,
+    search: String,
+}
+
+struct Entry {
+    time: Timestamp,
+    message: String,
+}
+
+impl Entry {
+    fn structured(&self) -> Value {
+        json!({ "timestamp": self.time, "level": "info", "message": self.message, "fields": {} })
+    }
+
+    /// E2B's command line parses `line` as JSON.
+    fn plain(&self) -> Value {
+        let line = json!({ "level": "info", "logger": "process", "message": self.message });
+        json!({ "timestamp": self.time, "line": line.to_string() })
+    }
+}
+
+pub(super) async fn entries(
+    caller: Caller,
+    _: Transfer,
+    Path(id): Path<String>,
+    Query(filter): Query<Filter>,
+) -> Result<Json<Value>, ApiError> {
+    let entries = Box::pin(read(&caller, &id, filter)).await?;
+    Ok(Json(json!({ "logs": entries.iter().map(Entry::structured).collect::<Value>() })))
+}
+
+/// The route without `/v2`, which E2B's command line uses.
+pub(super) async fn lines(
+    caller: Caller,
+    _: Transfer,
+    Path(id): Path<String>,
+    Query(filter): Query<Filter>,
+) -> Result<Json<Value>, ApiError> {
+    let entries = Box::pin(read(&caller, &id, filter)).await?;
+    let all = |form: fn(&Entry) -> Value| entries.iter().map(form).collect::<Value>();
+    Ok(Json(json!({ "logs": all(Entry::plain), "logEntries": all(Entry::structured) })))
+}
+
+async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entry>, ApiError> {
+    let mut page = Page::new(filter)?;
+    sandbox::find(caller, id).await?;
+    let first = page.cursor.filter(|_| page.filter.direction == Direction::Forward);
+    let age = first.map(|first| (Timestamp::now().duration_since(first) + LEAD).max(LEAD).unsigned_abs());
+    let request = v1::StreamLogsRequest {
+        r#ref: Some(by_id(id)),
+        since: age.and_then(|age| age.try_into().ok()),
+        timestamps: true,
+        ..Default::default()
+    };
+    let fill = async {
+        let mut stream = match caller.client.logs(request).await {
+            // A stopped or saved sandbox keeps no log.
+            Err(error) if matches!(error.reason(), Some("NOT_RUNNING" | "NOT_ALLOCATED")) => return Ok(()),
+            opened => opened?,
+        };
+        while !page.is_complete
+            && let Some(chunk) = stream.next().await?
+        {
+            page.add(&chunk);
+        }
+        Ok::<(), ApiError>(())
+    };
+    timeout(READ_TIMEOUT, fill).await.map_err(|_| {
+        let message = "the log could not be read in time; try again, or use `sandkeeper logs`";
+        ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message)
+    })??;
+    page.end_line();
+    Ok(page.entries)
+}
+
+/// Selects the entries of one response from a log.
+struct Page {
+    filter: Filter,
+    cursor: Option<Timestamp>,
+    limit: usize,
+    /// The start of the current line.
+    line: Vec<u8>,
+    /// The second of the previous line, and its number in that second.
+    previous: Option<(Timestamp, i64)>,
+    entries: VecDeque<Entry>,
+    is_complete: bool,
+}
+
+impl Page {
+    fn new(filter: Filter) -> Result<Self, ApiError> {
+        let limit = filter.limit.unwrap_or(MAX_ENTRIES);
+        if limit > MAX_ENTRIES {
+            return Err(ApiError::invalid("limit", format_args!("must be at most {MAX_ENTRIES}")));
+        }
+        let cursor = filter.cursor.map(Timestamp::from_millisecond).transpose();
+        let cursor =
+            cursor.map_err(|_| ApiError::invalid("cursor", "must be a time in Unix milliseconds"))?;
+        let is_complete = limit == 0 || filter.level > Some(Level::Info);
+        Ok(Self {
+            filter,
+            cursor,
+            limit,
+            line: Vec::new(),
+            previous: None,
+            entries: VecDeque::new(),
+            is_complete,
+        })
+    }
+
+    fn add(&mut self, chunk: &[u8]) {
+        for piece in chunk.split_inclusive(|byte| *byte == b'\n') {
+            let space = PREFIX_BYTES + MAX_MESSAGE_BYTES - self.line.len();
+            self.line.extend_from_slice(&piece[..piece.len().min(space)]);
+            if piece.ends_with(b"\n") {
+                self.end_line();
+            }
+        }
+    }
+
+    fn end_line(&mut self) {
+        let line = std::mem::take(&mut self.line);
+        let Some((prefix, text)) = line.split_at_checked(PREFIX_BYTES).filter(|_| !self.is_complete) else {
+            return;
+        };
+        // The agent writes a dash if it does not know the time.
+        let second = String::from_utf8_lossy(prefix).trim_end().parse().ok();
+        let second = second.or(self.previous.map(|(second, _)| second)).unwrap_or_default();
+        let previous = self.previous.filter(|(previous, _)| *previous == second);
+        let number = previous.map_or(0, |(_, number)| (number + 1).min(999));
+        self.previous = Some((second, number));
+        let time = second.checked_add(SignedDuration::from_millis(number)).unwrap_or(second);
+        let message = String::from_utf8_lossy(text).trim_end_matches(['\r', '\n']).to_owned();
+        let matches = message.contains(&self.filter.search);
+        match self.filter.direction {
+            Direction::Forward if matches && self.cursor.is_none_or(|cursor| time >= cursor) => {
+                self.entries.push_back(Entry { time, message });
+                self.is_complete = self.entries.len() == self.limit;
+            }
+            Direction::Backward if self.cursor.is_some_and(|cursor| time > cursor) => self.is_complete = true,
+            Direction::Backward if matches => {
+                self.entries.push_front(Entry { time, message });
+                self.entries.truncate(self.limit);
+            }
+            Direction::Forward | Direction::Backward => {}
+        }
+    }
+}

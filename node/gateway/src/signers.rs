@@ -1,0 +1,74 @@
+//! Remembers the access tokens that the gateway has recently issued or accepted, to find the sandbox of a signed URL that
+//! names none. A match authorizes nothing: the URL is then checked like any other.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::error::ApiError;
+
+/// A token is remembered until at least this many others have been used. At most twice as many are kept.
+const REMEMBERED: usize = 8_192;
+/// How long a search waits for its turn.
+const LONGEST_WAIT: Duration = Duration::from_secs(5);
+
+/// The sandbox id of each token.
+type Tokens = HashMap<Arc<str>, Arc<str>>;
+
+#[derive(Default)]
+pub(crate) struct Signers {
+    /// The newer and the older tokens.
+    tokens: Mutex<[Tokens; 2]>,
+    /// Anybody can cause a search, so only one runs at a time.
+    turn: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Signers {
+    /// `token` must be valid for the sandbox.
+    pub(crate) fn remember(&self, sandbox_id: &str, token: &str) {
+        let [newer, older] = &mut *self.tokens.lock();
+        if !newer.contains_key(token) {
+            if newer.len() >= REMEMBERED {
+                *older = std::mem::take(newer);
+            }
+            newer.insert(token.into(), sandbox_id.into());
+        }
+    }
+
+    /// Returns the id of the sandbox whose token matches.
+    pub(crate) async fn find(
+        &self,
+        matches: impl Fn(&str) -> bool + Send + 'static,
+    ) -> Result<Option<String>, ApiError> {
+        let turn = timeout(LONGEST_WAIT, Arc::clone(&self.turn).lock_owned()).await.map_err(|_| {
+            let message = "too many signed URLs name no sandbox; try again, or add the header E2b-Sandbox-Id";
+            ApiError::limit("OVERLOADED", message)
+        })?;
+        let tokens = self.tokens.lock().clone();
+        let search = move || {
+            let _turn = turn;
+            tokens.iter().flatten().find(|(token, _)| matches(token)).map(|(_, id)| id.to_string())
+        };
+        Ok(spawn_blocking(search).await.ok().flatten())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn tokens_in_use_are_kept_and_others_are_forgotten() {
+        let signers = Signers::default();
+        for index in 0..2 * REMEMBERED {
+            signers.remember("other", &index.to_string());
+            signers.remember("busy", "in use");
+        }
+        assert_eq!(signers.find(|token| token == "in use").await.unwrap().as_deref(), Some("busy"));
+        assert_eq!(signers.find(|token| token == "0").await.unwrap(), None);
+    }
+}

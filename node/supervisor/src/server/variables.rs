@@ -1,0 +1,154 @@
+//! Serves the sandbox's variables at `http://localhost:49983/envs`, where images that were made for E2B read them.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{ErrorKind, Read as _};
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::fd::{AsRawFd as _, RawFd};
+
+use rustix::event::{PollFd, PollFlags};
+use rustix::io::Errno;
+use rustix::net::{SendFlags, send};
+
+use crate::config::Config;
+
+const PORT: u16 = 49_983;
+/// `1` turns the endpoint on, and `0` turns it off.
+const SWITCH: &str = "SANDKEEPER_SERVE_ENVS";
+/// Without the switch, the endpoint is on for sandboxes with such a name, which E2B's API gives them.
+const NAME_PREFIX: &str = "e2b-";
+/// One more connection closes the oldest.
+const MAX_CONNECTIONS: usize = 32;
+/// A longer request is disconnected.
+const MAX_REQUEST_BYTES: usize = 16 * 1024;
+
+type Envs = BTreeMap<String, String>;
+
+/// The variables and their endpoint. It never blocks, and needs no timer.
+#[derive(Default)]
+pub(super) struct Variables {
+    /// The environment at the time of the claim, and the claim's variables. A restored copy of a virtual machine has
+    /// another environment, to which they do not apply.
+    claim: Option<(Envs, Envs)>,
+    listener: Option<TcpListener>,
+    /// The listener is left out of one poll after an error, which might otherwise repeat at once.
+    is_paused: bool,
+    /// Oldest first.
+    clients: VecDeque<Client>,
+}
+
+impl Variables {
+    /// Listens if the sandbox asks for it, and stops otherwise. A program that already has the port keeps it.
+    pub(super) fn update(&mut self, config: &Config) {
+        let envs = self.current(config);
+        let is_wanted = match envs.get(SWITCH) {
+            Some(value) => value == "1",
+            None => envs.get("SANDKEEPER_SANDBOX_NAME").is_some_and(|name| name.starts_with(NAME_PREFIX)),
+        };
+        if !(is_wanted && config.own_network) {
+            self.listener = None;
+        } else if self.listener.is_none() {
+            let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)).ok();
+            self.listener = bound.filter(|listener| listener.set_nonblocking(true).is_ok());
+        }
+    }
+
+    /// Notes the arrival of a task, with its `claim_envs`.
+    pub(super) fn on_task(&mut self, config: &Config, claim_envs: Envs) {
+        if !claim_envs.is_empty() {
+            self.claim = Some((config.clone().refreshed().envs, claim_envs));
+        }
+        // A restore can change the name and the switch too.
+        if self.claim.is_some() || config.envs_file.is_some() {
+            self.update(config);
+        }
+    }
+
+    fn current(&self, config: &Config) -> Envs {
+        let mut envs = config.clone().refreshed().envs;
+        if let Some((_, claimed)) = self.claim.as_ref().filter(|(base, _)| *base == envs) {
+            envs.extend(claimed.clone());
+        }
+        envs
+    }
+
+    pub(super) fn listener_fd(&self) -> Option<RawFd> {
+        self.listener.as_ref().map(TcpListener::as_raw_fd)
+    }
+
+    /// Whether the next poll needs a deadline.
+    pub(super) fn is_paused(&self) -> bool {
+        self.is_paused
+    }
+
+    pub(super) fn poll_fds(&self) -> impl Iterator<Item = PollFd<'_>> {
+        let listener = self.listener.iter().filter(|_| !self.is_paused);
+        let clients = self.clients.iter().map(|client| {
+            PollFd::new(
+                &client.stream,
+                if client.response.is_empty() { PollFlags::IN } else { PollFlags::OUT },
+            )
+        });
+        listener.map(|listener| PollFd::new(listener, PollFlags::IN)).chain(clients)
+    }
+
+    /// Accepts one connection, and gives each a turn.
+    pub(super) fn serve(&mut self, config: &Config) {
+        let accepted = self.listener.as_ref().map(TcpListener::accept);
+        self.is_paused = matches!(&accepted, Some(Err(error)) if error.kind() != ErrorKind::WouldBlock);
+        let mut clients = std::mem::take(&mut self.clients);
+        if let Some(Ok((stream, _))) = accepted
+            && stream.set_nonblocking(true).is_ok()
+        {
+            if clients.len() >= MAX_CONNECTIONS {
+                clients.pop_front();
+            }
+            clients.push_back(Client { stream, request: Vec::new(), response: Vec::new() });
+        }
+        clients.retain_mut(|client| client.advance(|| self.current(config)));
+        self.clients = clients;
+    }
+}
+
+/// A connection, which carries one request.
+struct Client {
+    stream: TcpStream,
+    request: Vec<u8>,
+    /// The unsent rest. It is empty until the request is complete.
+    response: Vec<u8>,
+}
+
+impl Client {
+    /// Returns whether the connection stays open.
+    fn advance(&mut self, envs: impl FnOnce() -> Envs) -> bool {
+        if self.response.is_empty() {
+            let space = MAX_REQUEST_BYTES - self.request.len();
+            let read = (&self.stream).take(space as u64).read_to_end(&mut self.request);
+            if !self.request.windows(4).any(|bytes| bytes == b"\r\n\r\n") {
+                return read.is_err_and(|error| error.kind() == ErrorKind::WouldBlock);
+            }
+            self.response = respond(&self.request, envs).into_bytes();
+        }
+        match send(&self.stream, &self.response, SendFlags::NOSIGNAL) {
+            Ok(count) => drop(self.response.drain(..count)),
+            Err(Errno::AGAIN | Errno::INTR) => {}
+            Err(_) => return false,
+        }
+        !self.response.is_empty()
+    }
+}
+
+fn respond(request: &[u8], envs: impl FnOnce() -> Envs) -> String {
+    let (status, body) = if request.starts_with(b"GET /envs ") || request.starts_with(b"GET /envs?") {
+        ("200 OK", serde_json::json!(envs()).to_string())
+    } else {
+        (
+            "404 Not Found",
+            r#"{"code":404,"message":"only GET /envs is served inside the sandbox"}"#.to_owned(),
+        )
+    };
+    format!(
+        "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nCache-Control: no-store\r\nConnection: close\r\n\
+         Content-Length: {}\r\n\r\n{body}",
+        body.len()
+    )
+}
