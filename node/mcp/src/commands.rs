@@ -12,8 +12,8 @@ use crate::error::ToolError;
 use crate::output::Excerpt;
 use crate::scope::Scope;
 
-const DEFAULT_TIMEOUT_SECONDS: u32 = 60;
-const MAX_TIMEOUT_SECONDS: u32 = 3_600;
+pub(crate) const DEFAULT_TIMEOUT_SECONDS: u32 = 60;
+pub(crate) const MAX_TIMEOUT_SECONDS: u32 = 3_600;
 /// The sandbox enforces a command's timeout. It has this much longer to report the result.
 const REPORT_WITHIN: Duration = Duration::from_secs(15);
 /// Runs `$1` with bash, which models assume, or else with the image's `sh`.

@@ -4,6 +4,8 @@
 //! cannot leave that namespace, whatever the credentials allow.
 
 mod arguments;
+mod cell;
+mod code;
 mod commands;
 mod error;
 mod files;

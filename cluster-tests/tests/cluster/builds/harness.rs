@@ -90,7 +90,11 @@ pub fn debian_root(work: &Path, packages: &str) -> PathBuf {
 /// Writes an archive of the image [`DEBIAN`], which has Python and pip. debootstrap needs the host's network, so call
 /// this before `alone`.
 pub fn debian_archive(work: &Path) -> PathBuf {
-    let root = debian_root(work, "python3,python3-pip");
+    pack(&debian_root(work, "python3,python3-pip"), work)
+}
+
+/// Writes an archive of the image [`DEBIAN`] in `work`.
+pub fn pack(root: &Path, work: &Path) -> PathBuf {
     run(Command::new("sh").args(["-ec", PACK]).arg(root).arg(DEBIAN).current_dir(work));
     work.join("debian.tar")
 }

@@ -1,7 +1,7 @@
 //! `sandkeeper mcp` as a real process, with the `process` runtime.
 
 mod protocol;
-mod session;
+pub mod session;
 
 use cluster_tests::{Cluster, ClusterOptions, eventually, get, shell};
 use sandkeeper_client::v1;
@@ -58,7 +58,7 @@ async fn tools_are_described(session: &mut Session) {
         hinted.map(|tool| tool["name"].as_str().unwrap()).collect()
     };
     assert_eq!(with("readOnlyHint"), ["list_sandboxes", "list_templates", "read_file"]);
-    assert_eq!(with("destructiveHint"), ["run_command", "terminate_sandbox", "write_file"]);
+    assert_eq!(with("destructiveHint"), ["run_code", "run_command", "terminate_sandbox", "write_file"]);
     for tool in tools {
         assert!(tool["description"].is_string() && tool["outputSchema"].is_object(), "{tool}");
         let arguments = tool["inputSchema"]["properties"].as_object().unwrap();

@@ -1,7 +1,7 @@
 //! The runtime `oci`: crashes of its agent, and `dev` without root.
 
 mod crashes;
-mod rootless;
+pub mod rootless;
 
 use std::fs;
 use std::path::PathBuf;

@@ -3,8 +3,11 @@
 use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
+use std::time::Duration;
 
-use cluster_tests::{Cluster, ClusterOptions, Process, alive, by_name, command_of, eventually};
+use cluster_tests::{
+    Cluster, ClusterOptions, Process, alive, by_name, command_of, eventually, eventually_for,
+};
 use sandkeeper_client::v1;
 use serde_json::json;
 use test_containerd::{Archive, Containerd, Registry, kill_and_thaw};
@@ -16,6 +19,8 @@ use crate::builds::isolation::steps_run_in_the_sandbox;
 use crate::conformance::network::{ALLOWED, World, page};
 
 const NOBODY: u32 = 65_534;
+/// This allows for `--install` on a busy machine.
+const START_LIMIT: Duration = Duration::from_mins(15);
 /// The host's address towards the world.
 const HOST: &str = "203.0.113.1";
 
@@ -28,21 +33,21 @@ const PREPARE: &str = r#"
     ip route add default via 203.0.113.2"#;
 
 /// A `dev` in place of a cluster's only node.
-struct Dev {
-    cluster: Cluster,
+pub struct Dev {
+    pub cluster: Cluster,
     registry: Registry,
-    _world: World,
+    pub world: World,
 }
 
 impl Dev {
-    async fn prepare(subordinate_ids: &str) -> Self {
+    pub async fn prepare(subordinate_ids: &str) -> Self {
         let mut cluster =
             Cluster::prepare(ClusterOptions { nodes: 1, agents: 0, ..ClusterOptions::default() }).await;
         "127.0.0.1:7600".clone_into(&mut cluster.nodes[0].api);
         let (world, mut sh) = (World::start(), Command::new("sh"));
         sh.args(["-ec", PREPARE]).arg(cluster.binary()).arg(subordinate_ids).current_dir(cluster.folder());
         assert!(sh.status().unwrap().success());
-        Self { cluster, registry: Registry::anonymous(), _world: world }
+        Self { cluster, registry: Registry::anonymous(), world }
     }
 
     fn as_user(&self, arguments: &[&str]) -> Command {
@@ -54,10 +59,10 @@ impl Dev {
     }
 
     /// Returns the banner.
-    async fn start(&mut self, flags: &[&str]) -> String {
+    pub async fn start(&mut self, flags: &[&str]) -> String {
         let log = self.cluster.folder().join("dev.log");
         self.cluster.nodes[0].process = Some(Process::start(self.as_user(&[&["dev"], flags].concat()), &log));
-        eventually("`dev` is ready", || async {
+        eventually_for(START_LIMIT, "`dev` is ready", || async {
             let printed = fs::read_to_string(&log).unwrap();
             assert!(!printed.contains("error:"), "{printed}");
             if printed.contains("Ctrl-C") { Ok(printed) } else { Err(printed) }
@@ -128,7 +133,7 @@ impl Dev {
     }
 
     /// Ends `dev`, which must remove all its processes and files.
-    async fn end(mut self) {
+    pub async fn end(mut self) {
         assert_eq!(self.cluster.nodes[0].process.take().unwrap().terminate(), Some(0));
         let home = self.cluster.folder().join("home");
         eventually("no process is left", || async {

@@ -1,5 +1,6 @@
 //! The templates that `sandkeeper template install` builds.
 
+mod interpreter;
 pub(crate) mod provision;
 
 use std::collections::BTreeMap;
@@ -7,11 +8,23 @@ use std::collections::BTreeMap;
 use sandkeeper_client::v1;
 
 /// All built-in templates.
-pub const TEMPLATES: &[Builtin] = &[Builtin {
-    name: "base",
-    description: "Debian with Python, Node.js, Git and a C compiler; the default of E2B's SDKs",
-    dockerfile: include_str!("base.Dockerfile"),
-}];
+pub const TEMPLATES: &[Builtin] = &[
+    Builtin {
+        name: "base",
+        description: "Debian with Python, Node.js, Git and a C compiler; the default of E2B's SDKs",
+        instructions: String::new,
+        spec: provision::spec,
+    },
+    Builtin {
+        name: "code-interpreter-v1",
+        description: "The same with data libraries, and a server for run_code in Python, JavaScript and Bash",
+        instructions: interpreter::instructions,
+        spec: interpreter::spec,
+    },
+];
+
+/// Every template begins with this. It takes its base from the argument `BASE_IMAGE`.
+const BASE_DOCKERFILE: &str = include_str!("base.Dockerfile");
 
 /// The recipe of a built-in template.
 #[derive(Debug)]
@@ -20,8 +33,9 @@ pub struct Builtin {
     pub name: &'static str,
     /// What it contains, in one line.
     pub description: &'static str,
-    /// It takes its base from the argument `BASE_IMAGE`.
-    dockerfile: &'static str,
+    /// What follows [`BASE_DOCKERFILE`].
+    instructions: fn() -> String,
+    spec: fn() -> v1::CreateSandboxRequest,
 }
 
 /// Returns the built-in template with this name.
@@ -47,11 +61,12 @@ impl Builtin {
     ) -> v1::StartBuildRequest {
         let mut args = BTreeMap::from_iter(build_args);
         args.extend(base_image.map(|image| ("BASE_IMAGE".to_owned(), image.to_owned())));
-        let dockerfile = format!("{}{}", self.dockerfile, provision::instructions(provision::USER));
+        let dockerfile =
+            [BASE_DOCKERFILE, &(self.instructions)(), &provision::instructions(provision::USER)].concat();
         v1::StartBuildRequest {
             recipe: Some(v1::BuildRecipe { dockerfile, args, ..Default::default() }),
             templates: vec![self.name.to_owned()],
-            template_spec: Some(provision::spec()),
+            template_spec: Some((self.spec)()),
             ..Default::default()
         }
     }

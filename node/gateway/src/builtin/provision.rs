@@ -12,12 +12,16 @@ const PROVISION: &str = "/usr/lib/sandkeeper/provision";
 /// All labels that describe a built template begin with this.
 const LABEL_PREFIX: &str = "sandkeeper/template";
 
+/// The instruction that writes a file. No line of `content` may be `END`.
+pub(super) fn copy(path: &str, content: &str) -> String {
+    format!("COPY --chmod=755 <<'END' {path}\n{content}END\n")
+}
+
 /// The instructions that prepare an image for E2B's SDKs, and then switch to `user`.
 pub(crate) fn instructions(user: &str) -> String {
-    let copy = |path, script| format!("COPY --chmod=755 <<'END' {path}\n{script}END");
     let helper = copy(HELPER, include_str!("template.sh"));
     let provision = copy(PROVISION, include_str!("provision.sh"));
-    format!("USER 0:0\n{helper}\n{provision}\nRUN [\"/bin/sh\", \"{PROVISION}\"]\nUSER {user}\n")
+    format!("USER 0:0\n{helper}{provision}RUN [\"/bin/sh\", \"{PROVISION}\"]\nUSER {user}\n")
 }
 
 /// The specification of a template without a start command.

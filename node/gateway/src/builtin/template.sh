@@ -56,9 +56,10 @@ start() { # DIR COMMAND
   } &
 }
 
-# Counts the listening TCP sockets and the unconnected UDP sockets.
+# Counts the listening TCP sockets and the unconnected UDP sockets, except the supervisor's 127.0.0.1:49983.
 listeners() { # [PORT in hexadecimal]
-  cat /proc/net/tcp /proc/net/tcp6 /proc/net/udp /proc/net/udp6 2>/dev/null | grep -cE ":${1:-....} 0+:0000 0[A7] "
+  cat /proc/net/tcp /proc/net/tcp6 /proc/net/udp /proc/net/udp6 2>/dev/null | grep -v ' 0100007F:C33F ' |
+    grep -cE ":${1:-....} 0+:0000 0[A7] "
 }
 
 # Waits until the start command has come as far as it did in the build.

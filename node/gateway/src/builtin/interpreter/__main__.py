@@ -1,0 +1,21 @@
+"""Starts the default Python kernel, and then listens. An open port therefore means ready."""
+
+import asyncio
+
+from .contexts import Contexts
+from .routes import application
+
+PORT = 49999
+MAX_REQUEST_BYTES = 64 << 20
+
+
+async def serve() -> None:
+    contexts = Contexts()
+    await contexts.default("python").start()
+    contexts.default("javascript")
+    # The server checks no token. Gateways reach a sandbox's loopback interface.
+    application(contexts).listen(PORT, "127.0.0.1", max_buffer_size=MAX_REQUEST_BYTES)
+    await asyncio.Event().wait()
+
+
+asyncio.run(serve())
