@@ -8,6 +8,7 @@ use axum::http::header::HOST;
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri};
+use futures::TryStreamExt as _;
 use jiff::Timestamp;
 use sandkeeper_client::{Client, v1};
 use sandkeeper_transport::shares::Claim;
@@ -26,6 +27,8 @@ use crate::transfer;
 /// An upload must begin within this time.
 const LINK_SECONDS: i64 = 3600;
 const MAX_HASH_BYTES: usize = 128;
+/// The largest archive that is kept in memory until it is stored.
+const MAX_BUFFERED_BYTES: usize = 16 * 1024 * 1024;
 
 pub(super) fn alias(hash: &str) -> Result<String, ApiError> {
     if !is_word(hash, "") || hash.len() > MAX_HASH_BYTES {
@@ -111,12 +114,24 @@ impl FromRequestParts<Gateway> for Upload {
     }
 }
 
+/// The SDKs do not repeat a failed upload. A small archive is therefore buffered, if there is memory for it, so that it
+/// can be sent again after the loss of a control node.
 pub(super) async fn upload(
-    upload: Upload,
+    Upload { client, start }: Upload,
     _: Transfer,
+    admission: Admission,
     headers: HeaderMap,
     body: Body,
 ) -> Result<(), ApiError> {
     let mut content = transfer::content(&headers, body)?;
-    transfer::upload_blob(&upload.client, upload.start, &mut content).await.map(drop)
+    let size = start.size_bytes.and_then(|size| usize::try_from(size).ok());
+    let Some(size) = size.filter(|&size| size <= MAX_BUFFERED_BYTES && admission.hold(size).is_ok()) else {
+        return transfer::upload_blob(&client, start, &mut content).await.map(drop);
+    };
+    let mut archive = Vec::with_capacity(size);
+    while let Some(chunk) = content.try_next().await? {
+        archive.extend_from_slice(&chunk);
+    }
+    client.upload_blob_bytes(start, archive.into()).await?;
+    Ok(())
 }
