@@ -1,0 +1,75 @@
+//! Agent frameworks that use E2B's SDK: the examples of their guides, and Harbor during failovers.
+//!
+//! `SANDKEEPER_TEST_FRAMEWORKS` names the directory that `cluster-tests/gateway/frameworks/install.sh` has filled.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use cluster_tests::{Cluster, ClusterOptions, eventually_for};
+use sandkeeper_client::v1;
+use test_networks::alone;
+
+use super::harness::{Gateways, Scripts};
+use super::interpreter::harness::Packages;
+use crate::builds::harness::{BASE, options, start};
+use crate::builds::mirror::Mirror;
+use crate::conformance::network::World;
+
+const TIME_LIMIT: Duration = Duration::from_mins(20);
+
+/// The scripts' command line has an admin's token.
+async fn scripts(cluster: &Cluster, gateways: &Gateways) -> Scripts {
+    Scripts::new(cluster, gateways)
+        .within(TIME_LIMIT)
+        .env("SANDKEEPER_TEST_IMAGE", BASE)
+        .env("SANDKEEPER_CA_FILE", cluster.ca_file())
+        .env("SANDKEEPER_TOKEN", cluster.create_token("scripts", v1::Role::Admin, "").await)
+}
+
+#[test]
+#[ignore = "needs root, crun, debootstrap, Python with the pinned packages and the frameworks"]
+fn the_examples_of_the_guides_work() {
+    let packages = Packages::download();
+    alone(move || async move {
+        let world = World::start();
+        let flags = packages.serve(&world).await.join("\n");
+        let cluster = start(Mirror::options(1, 1)).await;
+        let gateways = Gateways::start(&cluster, 1).await;
+        cluster.cli(&format!("image import {} --name debian:12", packages.base_image().display())).await;
+        let scripts = scripts(&cluster, &gateways).await.env("SANDKEEPER_TEST_INSTALL_FLAGS", flags);
+        scripts.pytest(&["../frameworks/test_guides.py"]).await;
+    });
+}
+
+/// Kills the leader whenever the file `request` appears, and removes the file once all nodes are back.
+async fn kill_leaders(cluster: &mut Cluster, request: &Path) {
+    loop {
+        eventually_for(TIME_LIMIT, "the script asks for a failover", || {
+            std::future::ready(fs::metadata(request).map_err(|error| error.to_string()))
+        })
+        .await;
+        let leader = cluster.wait_leader().await;
+        cluster.kill_node(leader);
+        assert_ne!(cluster.wait_leader().await, leader);
+        cluster.start_node(leader);
+        cluster.wait_ready().await;
+        fs::remove_file(request).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "needs root, crun, Python with the pinned packages and the frameworks"]
+fn harbor_solves_twenty_tasks_while_leaders_are_killed() {
+    alone(|| async {
+        // Eight trials do not fit on one agent.
+        let mut cluster = start(ClusterOptions { slots: 7, ..options(3, 2) }).await;
+        let gateways = Gateways::start(&cluster, 1).await;
+        let request = cluster.folder().join("kill-leader");
+        let scripts = scripts(&cluster, &gateways).await.env("KILL_LEADER", &request);
+        tokio::select! {
+            () = scripts.pytest(&["../frameworks/test_harbor_failover.py"]) => {}
+            () = kill_leaders(&mut cluster, &request) => {}
+        }
+    });
+}
