@@ -1,11 +1,13 @@
 //! Builds through the command line, as users run them.
 
 use std::fs;
+use std::time::Duration;
 
 use cluster_tests::{Cluster, ClusterOptions, Process, Security, eventually};
 use nix::sys::signal::Signal;
 use test_containerd::{Archive, Containerd, LOGIN, Registry};
 use test_networks::alone;
+use tokio::time::timeout;
 
 use super::harness::{BASE, DEBIAN, build, context, debian_archive, options, start};
 use super::mirror::Mirror;
@@ -25,6 +27,14 @@ async fn open_cluster(flags: &[String]) -> Cluster {
     start(ClusterOptions { security: Security::Open, server_flags: flags.to_vec(), ..options(1, 1) }).await
 }
 
+/// Runs a command that moves a whole Debian image, and returns its standard output and error.
+async fn slowly(cluster: &Cluster, line: &str) -> (String, String) {
+    let mut command = tokio::process::Command::from(cluster.admin_command(line));
+    let output = timeout(Duration::from_mins(6), command.kill_on_drop(true).output()).await.unwrap().unwrap();
+    assert!(output.status.success(), "{line}: {output:?}");
+    (String::from_utf8(output.stdout).unwrap(), String::from_utf8(output.stderr).unwrap())
+}
+
 #[test]
 #[ignore = "needs root, crun, nft, iproute2, busybox, python3, and debootstrap or a Debian root"]
 fn an_image_with_apt_and_pip_runs_on_two_agents_and_rebuilds_only_its_last_step() {
@@ -33,7 +43,7 @@ fn an_image_with_apt_and_pip_runs_on_two_agents_and_rebuilds_only_its_last_step(
     alone(async move || {
         let mirror = Mirror::start(&["hello"]).await;
         let cluster = start(Mirror::options(1, 2)).await;
-        cluster.cli(&format!("image import {}", debian.display())).await;
+        slowly(&cluster, &format!("image import {}", debian.display())).await;
         let build = async |version: u32| {
             let Mirror { apt_source, pip_index, .. } = &mirror;
             let dockerfile = format!(
@@ -45,9 +55,10 @@ fn an_image_with_apt_and_pip_runs_on_two_agents_and_rebuilds_only_its_last_step(
                  RUN echo {version} >/version\n"
             );
             let dir = context(&cluster, &dockerfile, &[("requirements.txt", "greeting==1.0\n")]);
-            let log = succeeded(cluster.try_cli(&format!("image build -t app {}", dir.display())).await);
+            let (_, log) = slowly(&cluster, &format!("image build -t app {}", dir.display())).await;
             for agent in ["a0", "a1"] {
-                let output = cluster.cli(&format!("run --image app --agent-label name={agent}")).await;
+                let (output, _) =
+                    slowly(&cluster, &format!("run --image app --agent-label name={agent}")).await;
                 assert_eq!(output, format!("hello from apt\ngreeting from pip\n{version}\n"));
             }
             log
