@@ -10,13 +10,29 @@ pub const MAX_ERROR_BYTES: usize = 1024;
 pub const REDACTED: &str = "[redacted]";
 
 /// The prefixes of all tokens that control nodes and gateways issue.
-const TOKEN_PREFIXES: [&str; 5] = ["skt_", "skj_", "sks_", "skp_", "skv_"];
+const TOKEN_PREFIXES: [&str; 6] = ["skt_", "skj_", "sks_", "skp_", "skv_", E2B_KEY_PREFIX];
+/// How every result of [`to_e2b_key`] begins: `e2b_`, and `skt_` in hexadecimal.
+pub const E2B_KEY_PREFIX: &str = "e2b_736b745f";
 /// A shorter word with such a prefix is not a token.
 const MIN_TOKEN_BYTES: usize = 20;
 /// How much of a URL is searched for a password.
 const MAX_URL_BYTES: usize = 512;
 /// How much more of a long error is searched for secrets than is shown. A private key fits into half of it.
 const SEARCH_MARGIN: usize = 16 * 1024;
+
+/// Spells a token as `e2b_` and hexadecimal digits, which is the only form that E2B's older SDKs accept.
+pub fn to_e2b_key(token: &str) -> String {
+    let digits = token.bytes().flat_map(|byte| [byte >> 4, byte & 0xf]);
+    "e2b_".chars().chain(digits.filter_map(|digit| char::from_digit(digit.into(), 16))).collect()
+}
+
+/// The inverse of [`to_e2b_key`]. `None`: the text is not a token in that spelling.
+pub fn from_e2b_key(key: &str) -> Option<String> {
+    let digits = key.strip_prefix("e2b_").filter(|_| key.starts_with(E2B_KEY_PREFIX))?;
+    let digit = |byte: Option<&u8>| char::from(*byte?).to_digit(16);
+    let byte = |pair: &[u8]| char::from_u32(digit(pair.first())? << 4 | digit(pair.get(1))?);
+    digits.as_bytes().chunks(2).map(byte).collect()
+}
 
 /// Whether a character can move a cursor, start an escape sequence, break a line or reorder the text around it.
 pub fn is_control(c: char) -> bool {

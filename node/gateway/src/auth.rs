@@ -43,7 +43,12 @@ impl Caller {
     /// Issues a token that ends with the caller's, and can use no grant that the caller lacks. Check first that the caller
     /// may use `subject`.
     pub(crate) fn issue(&self, gateway: &Gateway, purpose: Purpose, subject: &str) -> String {
-        gateway.key().sign(purpose, subject, &Issuer::new(&self.identity.token_id, &self.identity.grants))
+        let issuer = Issuer::new(&self.identity.token_id, &self.identity.grants);
+        let token = gateway.key().sign(purpose, subject, &issuer);
+        if matches!(purpose, Purpose::Sandbox) {
+            gateway.identities().signers.remember(subject, &token);
+        }
+        token
     }
 
     /// Returns a sandbox if the caller may run commands in it. Call this before you issue a token for the sandbox, or act

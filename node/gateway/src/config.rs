@@ -14,6 +14,8 @@ pub struct Config {
     pub domain: Option<String>,
     /// Whether clients reach the gateway over HTTPS.
     pub https: bool,
+    /// Whether a create through E2B's API may make all ports of its sandbox public.
+    pub allow_public_traffic: bool,
     /// The most connections that previews hold to the sandboxes of one namespace. `None`: 1,536.
     pub preview_connections: Option<NonZeroU16>,
     /// The most open requests and preview connections, which the namespaces share. `None`: 10,000.

@@ -147,7 +147,7 @@ impl Credentials {
 
 /// Whether `text` has the prefix of a token's secret, and so must not be repeated in a message.
 pub fn is_token(text: &str) -> bool {
-    text.starts_with("skt_") || text.starts_with("skj_")
+    ["skt_", "skj_", sandkeeper_client::text::E2B_KEY_PREFIX].iter().any(|prefix| text.starts_with(prefix))
 }
 
 fn read_token(file: &Path) -> Result<String, CliError> {

@@ -7,6 +7,8 @@ use crate::parse;
 
 /// The label that lists the public ports, separated by commas.
 pub const LABEL: &str = "sandkeeper/public-ports";
+/// The label with which E2B's API makes all ports public.
+pub const ALL_LABEL: &str = "sandkeeper/public-traffic";
 /// Gateways serve commands and files at this port, and never forward it.
 const RESERVED: i32 = 49_983;
 

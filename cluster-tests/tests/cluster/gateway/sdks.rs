@@ -11,6 +11,8 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_failover.py",
     "test_console.py",
     "test_grants.py",
+    "test_interpreter.py",
+    "test_laptop.py",
     "test_previews.py",
     "test_ssh.py",
     "test_registry.py",

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use sandkeeper_pki::CertificateInfo;
+use sandkeeper_proto::text;
 use sandkeeper_statemachine::{Grants, Label, Rejection, TokenId, TokenProof};
 use sandkeeper_transport::ConnectionInfo;
 
@@ -71,9 +72,14 @@ impl Presented {
 fn bearer(value: &[u8]) -> Option<TokenProof> {
     let value = String::from_utf8_lossy(value);
     let (scheme, token) = value.trim().split_once([' ', '\t']).unwrap_or((value.trim(), ""));
-    let lacks_scheme = [TOKEN_PREFIX, JOIN_TOKEN_PREFIX].iter().any(|prefix| scheme.starts_with(prefix));
+    let lacks_scheme = [TOKEN_PREFIX, JOIN_TOKEN_PREFIX, text::E2B_KEY_PREFIX]
+        .iter()
+        .any(|prefix| scheme.starts_with(prefix));
     let token =
         if lacks_scheme { scheme } else { scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())? };
+    if let Some(token) = text::from_e2b_key(token) {
+        return Some(TokenProof::of(&token));
+    }
     // The CA's fingerprint, after the dot of a join token, is not part of the secret.
     let fingerprinted = token.split_once('.').filter(|_| token.starts_with(JOIN_TOKEN_PREFIX));
     Some(TokenProof::of(fingerprinted.map_or(token, |(secret, _)| secret)))
@@ -118,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_bearer_token_is_never_ignored() {
-        for value in ["Bearer skt_a", "bearer  skt_a ", "skt_a"] {
+        for value in ["Bearer skt_a", "bearer  skt_a ", "skt_a", "Bearer e2b_736b745f61", "e2b_736b745f61"] {
             assert_eq!(bearer(value.as_bytes()), Some(TokenProof::of("skt_a")), "{value}");
         }
         assert_eq!(bearer(b"Bearer skj_a.00ff"), Some(TokenProof::of("skj_a")));

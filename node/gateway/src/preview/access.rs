@@ -8,18 +8,20 @@ use sandkeeper_client::Client;
 use sandkeeper_transport::shares::Claim;
 use url::Origin;
 
-use super::credentials::{CLUSTER_TOKEN_PREFIX, Credentials, LINK_PARAMETER, TOKEN_HEADER};
+use super::credentials::{CLUSTER_TOKEN_PREFIXES, Credentials, LINK_PARAMETER, TOKEN_HEADER};
 use super::sharing;
 use crate::admission::claim_of;
 use crate::auth::{Caller, verify_issued};
 use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::host::Addressed;
+use crate::host::{Addressed, INTERPRETER_PORT};
 use crate::signing::{Issuer, Purpose};
 
 /// The label that lists a sandbox's public ports, such as `3000,8080`.
 const PUBLIC_PORTS_LABEL: &str = "sandkeeper/public-ports";
+/// With this label, all ports but the code interpreter's are public, at the gateways that allow that.
+pub(crate) const PUBLIC_TRAFFIC_LABEL: &str = "sandkeeper/public-traffic";
 /// How long a port may stay public for new requests after it was closed.
 const CACHED_FOR: Duration = Duration::from_secs(1);
 /// How often an open connection's authorization is rechecked.
@@ -78,7 +80,15 @@ impl Permit {
 struct Exposure {
     namespace: String,
     public_ports: Vec<u16>,
+    has_public_traffic: bool,
     origins: Vec<Origin>,
+}
+
+impl Exposure {
+    fn is_public(&self, port: u16) -> bool {
+        // The interpreter runs any code that it gets.
+        self.public_ports.contains(&port) || (self.has_public_traffic && port != INTERPRETER_PORT)
+    }
 }
 
 /// Checks credentials.
@@ -136,8 +146,9 @@ impl Gatekeeper {
         }
         // A cluster token comes first, so that its holder does not count as an anonymous visitor of a public port.
         let mut rejected = None;
-        if let Some(token) = credentials.headers.iter().find(|token| token.starts_with(CLUSTER_TOKEN_PREFIX))
-        {
+        let is_cluster_token =
+            |token: &&String| CLUSTER_TOKEN_PREFIXES.iter().any(|prefix| token.starts_with(prefix));
+        if let Some(token) = credentials.headers.iter().find(is_cluster_token) {
             match self.check(key(Proof::ClusterToken(token.clone()))).await {
                 Ok(permit) => return Ok(permit),
                 Err(error) => rejected = Some(error),
@@ -170,7 +181,7 @@ impl Gatekeeper {
         } else {
             let exposure = self.exposure(id).await?;
             let exposure = if key.proof == Proof::PublicPort {
-                exposure.filter(|exposure| exposure.public_ports.contains(&key.port)).ok_or_else(private)?
+                exposure.filter(|exposure| exposure.is_public(key.port)).ok_or_else(private)?
             } else {
                 exposure.ok_or_else(|| ApiError::not_found(format!("sandbox {id} no longer exists")))?
             };
@@ -199,7 +210,14 @@ impl Gatekeeper {
             let listed = sandbox.labels.get(PUBLIC_PORTS_LABEL).map_or("", String::as_str);
             let public_ports = listed.split(',').filter_map(|port| port.trim().parse().ok()).collect();
             let origins = sharing::origins(sandbox.labels.get(sharing::LABEL).map_or("", String::as_str));
-            Ok(Some(Arc::new(Exposure { namespace: sandbox.namespace, public_ports, origins })))
+            let has_public_traffic = self.gateway.config().allow_public_traffic
+                && sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true");
+            Ok(Some(Arc::new(Exposure {
+                namespace: sandbox.namespace,
+                public_ports,
+                has_public_traffic,
+                origins,
+            })))
         };
         self.exposures.get_or(sandbox_id, read).await
     }

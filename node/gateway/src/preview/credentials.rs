@@ -4,6 +4,7 @@ use axum::http::header::{CACHE_CONTROL, COOKIE, LOCATION, ORIGIN, REFERRER_POLIC
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
+use sandkeeper_client::text::E2B_KEY_PREFIX;
 
 use super::headers::{self, COOKIE_NAME, Origin};
 use super::sharing::Sender;
@@ -14,9 +15,9 @@ use crate::error::ApiError;
 pub(crate) const TOKEN_HEADER: &str = "e2b-traffic-access-token";
 /// The query parameter for a preview token.
 pub(super) const LINK_PARAMETER: &str = "sandkeeper_token";
-pub(super) const CLUSTER_TOKEN_PREFIX: &str = "skt_";
+pub(super) const CLUSTER_TOKEN_PREFIXES: [&str; 2] = ["skt_", E2B_KEY_PREFIX];
 /// The prefixes of the cluster's tokens and the gateway's.
-const TOKEN_PREFIXES: [&str; 5] = [CLUSTER_TOKEN_PREFIX, "skj_", "sks_", "skp_", "skv_"];
+const TOKEN_PREFIXES: [&str; 6] = ["skt_", E2B_KEY_PREFIX, "skj_", "sks_", "skp_", "skv_"];
 /// No token is shorter.
 const SHORTEST_TOKEN: usize = 32;
 

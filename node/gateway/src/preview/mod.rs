@@ -18,6 +18,7 @@ use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 
+pub(crate) use self::access::PUBLIC_TRAFFIC_LABEL;
 use self::access::{Gatekeeper, Permit};
 use self::connection::{Connection, bad_gateway, no_response};
 use self::credentials::Credentials;
@@ -28,7 +29,7 @@ use self::sharing::Sender;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
-use crate::host::Addressed;
+use crate::host::{Addressed, INTERPRETER_PORT};
 
 /// The link with which a browser opens a preview. `None`: the gateway has no domain.
 pub(crate) fn url(config: &Config, sandbox_id: &str, port: u16, token: &str) -> Option<String> {
@@ -97,7 +98,18 @@ impl Previews {
 
         headers::for_application(&mut head, &origin, upgrade.is_some());
         let pool = self.pools.of(&permit.namespace, &permit.key.sandbox_id);
-        let (connection, mut response) = self.send(&pool, &permit, Request::from_parts(head, body)).await?;
+        let is_for_interpreter = addressed.port == INTERPRETER_PORT
+            && matches!(head.uri.path().split('/').nth(1), Some("execute" | "contexts"));
+        let (connection, mut response) =
+            match self.send(&pool, &permit, Request::from_parts(head, body)).await {
+                Err(error)
+                    if is_for_interpreter
+                        && matches!(&*error.reason, "CONNECTION_REFUSED" | "DENIED_IN_SANDBOX") =>
+                {
+                    return Err(no_interpreter());
+                }
+                sent => sent?,
+            };
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         headers::for_client(response.headers_mut(), &origin, switches);
         // The version is that of the connection to the client, whatever the application speaks.
@@ -135,4 +147,14 @@ impl Previews {
             request = repeated.ok_or_else(|| no_response(permit.key.port, &error.into_error()))?;
         }
     }
+}
+
+/// The status is not 502, which the SDKs report as a timeout of the sandbox.
+fn no_interpreter() -> ApiError {
+    let message = format!(
+        "no code interpreter listens on port {INTERPRETER_PORT} of this sandbox; run `sandkeeper template install \
+         code-interpreter-v1`, and create the sandbox from that template; if it has that template, its server is \
+         restarting, so try again"
+    );
+    ApiError::new(StatusCode::NOT_IMPLEMENTED, "NO_INTERPRETER", message)
 }

@@ -28,7 +28,7 @@ impl Scripts {
         let urls: Vec<_> = (0..gateways.processes.len()).map(|index| gateways.url(index)).collect();
         let servers: Vec<_> = cluster.nodes.iter().map(|node| node.api.as_str()).collect();
         Self { variables: Vec::new(), folder: cluster.folder().to_owned(), time_limit: TIME_LIMIT }
-            .env("E2B_API_KEY", &gateways.token)
+            .env("E2B_API_KEY", sandkeeper_client::text::to_e2b_key(&gateways.token))
             .env("E2B_API_URL", &urls[0])
             .env("E2B_SANDBOX_URL", &urls[0])
             .env("E2B_VOLUME_API_URL", &urls[0])

@@ -7,7 +7,9 @@ use sandkeeper_client::v1;
 use serde::Deserialize;
 
 use super::unsupported::{self, OtherOptions};
+use crate::config::Config;
 use crate::error::ApiError;
+use crate::preview::PUBLIC_TRAFFIC_LABEL;
 
 /// The most entries in `allowOut` and in `denyOut`.
 const MAX_RULES: usize = 256;
@@ -17,6 +19,7 @@ const MAX_RULES: usize = 256;
 pub(super) struct NetworkOptions {
     allow_out: Option<Vec<String>>,
     deny_out: Option<Vec<String>>,
+    allow_public_traffic: Option<bool>,
     expose_localhost_ports: Option<bool>,
     #[serde(flatten)]
     other: OtherOptions,
@@ -26,6 +29,19 @@ pub(super) struct NetworkOptions {
 pub(super) struct Allowed(Vec<Ipv4Net>);
 
 impl NetworkOptions {
+    /// The label that makes the sandbox's ports public, if the options ask for that.
+    pub(super) fn public_label(&self, config: &Config) -> Result<Option<(String, String)>, ApiError> {
+        if self.allow_public_traffic != Some(true) {
+            return Ok(None);
+        }
+        if !config.allow_public_traffic {
+            let advice = "start the gateway with --allow-public-traffic, send the traffic access token, or list ports in \
+                          the template's label sandkeeper/public-ports";
+            return Err(unsupported::option("allowPublicTraffic", advice));
+        }
+        Ok(Some((PUBLIC_TRAFFIC_LABEL.to_owned(), "true".to_owned())))
+    }
+
     /// None: the options restrict nothing.
     pub(super) fn allowed(&self, internet_access: bool) -> Result<Option<Allowed>, ApiError> {
         self.other.reject()?;

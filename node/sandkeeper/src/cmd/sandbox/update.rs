@@ -93,8 +93,9 @@ impl UpdateArgs {
         let ports = self.no_public_ports || !self.public_ports.is_empty();
         let origins = self.no_preview_origins || !self.preview_origins.is_empty();
         ports
-            .then_some(public_ports::LABEL)
+            .then_some([public_ports::LABEL, public_ports::ALL_LABEL])
             .into_iter()
+            .flatten()
             .chain(origins.then_some(preview_origins::LABEL))
             .collect()
     }
@@ -187,6 +188,7 @@ fn request(
         (None, None) => 0,
     };
     Ok(v1::UpdateSandboxRequest {
+        options: None,
         request_id: args.guard.request_id,
         r#ref: Some(args.target.to_ref(namespace)),
         expected_revision: args.guard.expected_revision,

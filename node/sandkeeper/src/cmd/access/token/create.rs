@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use sandkeeper_client::v1;
+use sandkeeper_client::{text, v1};
 
 use crate::cmd::access::roles;
 use crate::cmd::durations;
@@ -36,6 +36,9 @@ pub struct CreateArgs {
     /// Allow something that amounts to root on an agent's machine; repeatable. Admins have all grants
     #[arg(long = "grant", value_name = "GRANT", value_enum, value_delimiter = ',')]
     grants: Vec<Grant>,
+    /// Print the secret as `e2b_` and hexadecimal digits, which E2B's older SDKs demand. It works wherever a token does
+    #[arg(long)]
+    e2b: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -64,7 +67,11 @@ enum Grant {
 
 /// Creates the token, and prints its secret.
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
-    let answer = context.client.create_token(request(args, context.globals())?).await?;
+    let as_e2b_key = args.e2b;
+    let mut answer = context.client.create_token(request(args, context.globals())?).await?;
+    if as_e2b_key {
+        answer.token = text::to_e2b_key(&answer.token);
+    }
     context.output.response(&answer, |answer| answer.token.clone())?;
     if let Some(token) = answer.info.as_ref().filter(|_| context.output.is_table()) {
         let scope = match token.namespace.as_str() {
@@ -129,7 +136,7 @@ mod tests {
     fn namespace(role: Role, namespace: Option<&str>, namespace_is_flag: bool) -> Option<String> {
         let globals = Cli::try_parse_from(["sandkeeper", "whoami"]).unwrap().globals;
         let globals = Globals { namespace: namespace.map(str::to_owned), namespace_is_flag, ..globals };
-        let args = CreateArgs { name: "t".into(), role, ttl: None, grants: Vec::new() };
+        let args = CreateArgs { name: "t".into(), role, ttl: None, grants: Vec::new(), e2b: false };
         request(args, &globals).ok().map(|request| request.namespace)
     }
 

@@ -5,17 +5,20 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Error, anyhow};
-use sandkeeper_client::{Client, Code, v1};
+use sandkeeper_client::{Client, Code, text, v1};
 use sandkeeper_pki::files;
 use sandkeeper_transport::http::get_status;
+use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
+use super::https;
 use super::launcher::{Program, quoted};
 use super::layout::Layout;
 use super::ports::is_free;
 use super::security::kept_token;
 use crate::cmd::daemon::gateway::OPEN_SIGNUP_WARNING;
 use crate::error::CliError;
+use crate::output::note;
 
 /// The name of the process, of its log and of its directory.
 pub const NAME: &str = "gateway";
@@ -49,7 +52,11 @@ fn ssh_address(layout: &Layout) -> Option<SocketAddr> {
 
 /// Browsers and curl resolve every name below `localhost` to loopback.
 fn domain(layout: &Layout) -> String {
-    format!("localhost:{}", address(layout).port())
+    format!("{}:{}", if layout.https { https::DOMAIN } else { "localhost" }, address(layout).port())
+}
+
+fn url(layout: &Layout) -> String {
+    format!("{}://{}", if layout.https { "https" } else { "http" }, address(layout))
 }
 
 fn dir(layout: &Layout) -> PathBuf {
@@ -66,7 +73,11 @@ pub fn program(layout: &Layout) -> Program {
         program.arg("--ca-file", layout.security.ca_file().display());
     }
     program.arg("--listen", address(layout)).arg("--domain", domain(layout));
-    program.arg("--dns-listen", dns_address(layout));
+    program.arg("--dns-listen", dns_address(layout)).flag("--allow-public-traffic");
+    if layout.https {
+        program.arg("--https-cert-file", dir(layout).join(files::CERTIFICATE).display());
+        program.arg("--https-key-file", dir(layout).join(files::KEY).display());
+    }
     let mut ssh = layout.ssh.clone();
     ssh.ssh_listen = ssh_address(layout);
     for (key, value) in ssh.settings() {
@@ -86,6 +97,17 @@ pub async fn prepare(layout: &Layout, admin: &Client) -> Result<String, CliError
     }
     token(layout, admin, OWN_TOKEN, "dev-gateway", v1::Role::Gateway).await?;
     let api_key = token(layout, admin, API_KEY, "dev-api-key", v1::Role::Operator).await?;
+    if layout.https {
+        https::prepare(&dir(layout)).map_err(Error::new)?;
+        if !matches!(timeout(PROBE_TIMEOUT, lookup_host(format!("api.{}", domain(layout)))).await, Ok(Ok(_)))
+        {
+            note(format!(
+                "warning: this machine does not resolve *.{}, so only browsers and curl can use the host names of \
+                 sandboxes; install libnss-myhostname, or use systemd-resolved",
+                https::DOMAIN
+            ));
+        }
+    }
     files::write(layout.root(), ENV_FILE, &exports(layout, &api_key, "")).map_err(Error::new)?;
     Ok(api_key)
 }
@@ -111,34 +133,36 @@ async fn token(
     }
 }
 
-/// Returns when the gateway serves.
+/// Returns when the gateway serves. With HTTPS, it rejects the probe with an error status.
 pub async fn until_ready(layout: &Layout) {
-    while !matches!(timeout(PROBE_TIMEOUT, get_status(address(layout), "/healthz")).await, Ok(Ok(200))) {
+    while !matches!(timeout(PROBE_TIMEOUT, get_status(address(layout), "/healthz")).await, Ok(Ok(_))) {
         sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The command line reads none of these variables.
+/// The command line reads none of the variables for E2B.
 fn exports(layout: &Layout, api_key: &str, indent: &str) -> String {
-    let (url, domain) = (format!("http://{}", address(layout)), domain(layout));
-    let variables: [(&str, &str); 5] = [
-        ("E2B_API_KEY", api_key),
-        ("E2B_API_URL", &url),
-        ("E2B_SANDBOX_URL", &url),
-        ("E2B_VOLUME_API_URL", &url),
-        ("E2B_DOMAIN", &domain),
+    let variables = [
+        ("E2B_API_KEY", text::to_e2b_key(api_key)),
+        ("E2B_API_URL", url(layout)),
+        ("E2B_SANDBOX_URL", url(layout)),
+        ("E2B_VOLUME_API_URL", url(layout)),
+        ("E2B_DOMAIN", domain(layout)),
     ];
-    variables.map(|(name, value)| format!("{indent}export {name}={}\n", quoted(value))).concat()
+    let trust = layout.https.then(|| https::variables(&dir(layout))).into_iter().flatten();
+    let line = |(name, value): (&str, String)| [indent, "export ", name, "=", &quoted(&value), "\n"].concat();
+    variables.into_iter().chain(trust).map(line).collect()
 }
 
 /// The gateway's part of the banner, with an empty line at its end.
 pub fn banner(layout: &Layout, api_key: &str, program: &str) -> String {
     let image = if layout.has_images() { " --image python:3" } else { "" };
+    let base = if layout.has_images() { "install base" } else { "create base -- :pause" };
     format!(
-        "Console and HTTP API: http://{}/\nToken: {api_key}\n\n\
+        "Console and HTTP API: {}/\nToken: {api_key}\n\n\
          For E2B's SDKs, set these variables (also in {}) and create their default template:\n\
-         {}  {program} template create base{image} -- :pause\n\n{}",
-        address(layout),
+         {}  {program} template {base}\n\n{}",
+        url(layout),
         layout.root().join(ENV_FILE).display(),
         exports(layout, api_key, "  "),
         ssh_banner(layout, program, image).unwrap_or_default(),

@@ -70,6 +70,8 @@ pub struct Layout {
     volumes: VolumeSettings,
     /// The gateway's SSH settings.
     pub ssh: SshArgs,
+    /// Whether the gateway serves HTTPS.
+    pub https: bool,
     /// The keys, certificates and client settings.
     pub security: SecurityFiles,
     root: PathBuf,
@@ -176,6 +178,7 @@ impl Layout {
             store,
             volumes: args.volumes.clone(),
             ssh: args.ssh.clone(),
+            https: args.https,
             security: SecurityFiles::new(&root, args.secure),
             root,
             temporary,

@@ -3,6 +3,7 @@
 mod cluster;
 mod demo;
 mod gateway;
+mod https;
 mod isolation;
 mod launcher;
 mod layout;
@@ -99,6 +100,9 @@ pub struct DevArgs {
     /// Require TLS and credentials, and write an admin's settings to client.env in the data directory
     #[arg(long)]
     secure: bool,
+    /// Serve the gateway over HTTPS at *.sandkeeper.localhost, with an authority that gateway.env makes clients trust
+    #[arg(long, conflicts_with = "demo")]
+    https: bool,
     /// Build these built-in templates at start, unless they exist; comma-separated. Downloads need --network-nat
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = install::names(), conflicts_with = "demo")]
     install: Vec<String>,
@@ -141,6 +145,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         data_dir: None,
         base_port: None,
         secure,
+        https: false,
         install: Vec::new(),
         install_flags: Box::default(),
         demo: false,

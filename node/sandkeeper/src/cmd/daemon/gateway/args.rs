@@ -76,6 +76,18 @@ pub struct GatewayArgs {
         hide_env_values = true
     )]
     pub(super) behind_tls_proxy: Option<bool>,
+    /// Let creates through E2B's API make all ports of a sandbox public, with allow_public_traffic
+    #[arg(
+        long,
+        env = "SANDKEEPER_ALLOW_PUBLIC_TRAFFIC",
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        value_name = "BOOL",
+        value_parser = parse::boolean,
+        hide_env_values = true
+    )]
+    pub(super) allow_public_traffic: Option<bool>,
     /// File with a secret of at least 32 characters, which signs the tokens for sandboxes, previews and volumes. All
     /// gateways need the same one [default: the gateway's token]
     #[arg(long, env = "SANDKEEPER_SIGNING_KEY_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
@@ -99,6 +111,7 @@ impl GatewayArgs {
         file.path(&mut self.https_cert_file, "https_cert_file");
         file.path(&mut self.https_key_file, "https_key_file");
         file.boolean(&mut self.behind_tls_proxy, "behind_tls_proxy");
+        file.boolean(&mut self.allow_public_traffic, "allow_public_traffic");
         file.path(&mut self.signing_key_file, "signing_key_file");
         self.ssh.fill_from(file);
         self.service.fill_from(file);

@@ -52,6 +52,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     let mut config = Config::default();
     config.domain.clone_from(&args.domain);
     config.https = certificate.is_some() || args.behind_tls_proxy == Some(true);
+    config.allow_public_traffic = args.allow_public_traffic == Some(true);
     config.preview_connections = args.preview_connections;
     config.max_requests = args.max_requests;
     config.max_body_memory = args.max_body_memory;
