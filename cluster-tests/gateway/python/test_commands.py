@@ -137,6 +137,8 @@ def test_a_warm_sandbox_gets_its_variables_is_woken_and_ends() -> None:
     command = sandbox.commands.run("sleep 600", background=True)
     sandbox.kill()
     assert not sandbox.is_running()
-    for call in [command.wait, sandbox.commands.list, lambda: sandbox.commands.run("true")]:
+    with pytest.raises(SandboxNotRunningException, match="killed or reached its end of life"):
+        command.wait()
+    for call in [sandbox.commands.list, lambda: sandbox.commands.run("true")]:
         with pytest.raises(SandboxNotRunningException):
             call()

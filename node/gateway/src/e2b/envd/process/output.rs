@@ -141,7 +141,8 @@ async fn next_event(
 async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) -> Result<End, EnvdError> {
     if let Some(cause) = usage.sandbox_end().cause() {
         let message = format!("the command was killed because {cause}");
-        return Err(ApiError::new(StatusCode::BAD_GATEWAY, "NOT_RUNNING", message).into());
+        // As after `disconnected`, the SDKs check the sandbox themselves, and add the words that their users expect.
+        return Err(ApiError::new(StatusCode::BAD_GATEWAY, "EXEC_BROKEN", message).into());
     }
     // An older control node does not report the end of the sandbox.
     if usage.signal != 0 {
