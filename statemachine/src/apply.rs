@@ -16,11 +16,13 @@ use std::sync::Arc;
 use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
-use self::status::{change_status, check_transition};
+use self::status::{change_status, check_transition, follow_pause};
 use crate::entry::Entry;
-use crate::event::{EnvChange, Event, EventKind, Header, SandboxCreated, SandboxUpdate};
+use crate::event::{Event, EventKind, Header, SandboxCreated, SandboxUpdate};
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
+use crate::options::SandboxOptions;
 use crate::resources::Capacity;
+use crate::shared_spec::SharedSpec;
 use crate::state::digest::link;
 use crate::state::{
     Agent, AgentStatus, Cluster, Drain, Hashed, Phase, Restored, Sandbox, SandboxRecord, State, Status,
@@ -311,20 +313,28 @@ impl State {
                 used.clone_from(&sandbox.spec.template.volumes);
             }
             check_transition(sandbox, kind, revision);
+            let (old_phase, was_paused) = (sandbox.status.phase, sandbox.status.is_paused());
             change_status(&mut sandbox.record_mut().status, header, kind, revision, time, version);
+            follow_pause(sandbox, old_phase, was_paused, time);
         });
         assert!(found, "event {revision} refers to sandbox {id}, which does not exist");
         self.mark_pins_used(used.as_deref().unwrap_or_default());
         if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
-            self.change_environment(id, change);
+            self.change_spec(id, |spec| change.applied_to(spec));
+        }
+        if let EventKind::SandboxUpdated(SandboxUpdate { on_expiry: Some(on_expiry), .. }) = *kind {
+            self.change_spec(id, |spec| SharedSpec {
+                options: SandboxOptions { on_expiry, ..spec.options().clone() }.stored(),
+                ..spec.clone()
+            });
         }
     }
 
     /// Replaces the whole record, because the indexes assume that a spec does not change in place.
-    fn change_environment(&mut self, id: &SandboxId, change: &EnvChange) {
+    fn change_spec(&mut self, id: &SandboxId, change: impl FnOnce(&SharedSpec) -> SharedSpec) {
         let mut sandbox = self.remove_sandbox(id).expect("the caller has found the sandbox");
         let mut spec = (*sandbox.spec).clone();
-        spec.template = change.applied_to(&spec.template).into();
+        spec.template = change(&spec.template).into();
         sandbox.record_mut().spec = Hashed::new(spec);
         self.put_sandbox(sandbox);
     }

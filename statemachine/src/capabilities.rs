@@ -208,7 +208,7 @@ impl Capabilities {
             (needs.setuid, Self::SETUID),
             (needs.egress, Self::EGRESS_RULES),
             (needs.idle.is_some(), Self::IDLE_TIMEOUT),
-            (needs.idle == Some(IdleAction::Suspend), Self::FREEZE),
+            (needs.idle == Some(IdleAction::Suspend) || needs.freeze.is_some(), Self::FREEZE),
         ];
         features.into_iter().find_map(|(needed, name)| (needed && !self.offers(name, shape)).then_some(name))
     }

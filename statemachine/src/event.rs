@@ -18,6 +18,7 @@ use crate::image::CatalogEvent;
 use crate::job::JobEvent;
 use crate::named_template::TemplateEvent;
 use crate::network::Connection;
+use crate::options::ExpiryPolicy;
 use crate::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
@@ -261,7 +262,7 @@ pub enum EventKind {
     VolumeSnapshot(Box<SnapshotEvent>),
     /// Something happened to a token, a certificate, a quota or the security mode.
     Access(Box<AccessEvent>),
-    /// The processes of its current generation are to be frozen.
+    /// The processes of its current generation are to be frozen. A STOPPED sandbox with saved memory counts as suspended.
     SandboxSuspended,
     /// A suspended sandbox is to continue.
     SandboxResumed,
@@ -379,6 +380,9 @@ pub struct SandboxUpdate {
     /// Changes the environment of later generations.
     #[serde(with = "tags::EnvChange")]
     pub envs: Option<Box<EnvChange>>,
+    /// Replaces [`crate::SandboxOptions::on_expiry`]. It does not change the expiry time.
+    #[serde(with = "tags::OnExpiry")]
+    pub on_expiry: Option<Option<ExpiryPolicy>>,
     /// Replaces all labels.
     pub labels: Option<Labels>,
     /// See [`FailurePolicy`].

@@ -293,6 +293,28 @@ impl Checker {
         }
         let good = options.idle.is_none_or(|idle| (MIN_IDLE_NANOS..=MAX_IDLE_NANOS).contains(&idle.timeout));
         self.require(good, "idle.timeout", "must be between 1 second and 30 days");
+        if let Some(policy) = &options.on_expiry {
+            let is_one_off = template.job.or(template.build).is_some();
+            self.require(!is_one_off, "options.on_expiry", "cannot be set for a job or a build");
+            self.expiry_policy(policy);
+        }
+    }
+
+    fn expiry_policy(&mut self, policy: &crate::options::ExpiryPolicy) {
+        let times = [
+            ("options.paused_retention", policy.paused_retention),
+            ("options.resume_ttl", Some(policy.resume_ttl)),
+        ];
+        for (field, nanos) in times {
+            let good = nanos.is_none_or(|nanos| (1..=MAX_DURATION_NANOS).contains(&nanos));
+            self.require(good, field, "must be more than 0 and at most ten years");
+        }
+        let good = !policy.auto_resume || policy.action == crate::options::IdleAction::Suspend;
+        self.require(
+            good,
+            "options.auto_resume",
+            "needs on_expiry SUSPEND, because a stopped sandbox has no processes to resume",
+        );
     }
 
     fn lifecycle(&mut self, lifecycle: &Lifecycle) {
@@ -418,6 +440,9 @@ pub fn check_update(update: &crate::event::SandboxUpdate) -> Result<(), Vec<Viol
             .iter()
             .any(|name| change.set.iter().chain(change.sealed()).any(|(set, _)| set == name));
         check.require(!both, "unset_envs", "must not name a variable that is also set");
+    }
+    if let Some(Some(policy)) = &update.on_expiry {
+        check.expiry_policy(policy);
     }
     if let Some(timeout) = update.recovery_timeout_seconds {
         check.recovery_timeout(timeout);

@@ -1,4 +1,4 @@
-//! Optional behaviour of a sandbox that its agent enforces.
+//! Optional behaviour of a sandbox.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -16,10 +16,36 @@ pub struct SandboxOptions {
     /// As a virtual machine of a template, it boots instead of starting from a golden memory snapshot.
     #[serde(with = "tags::NoMemorySnapshot")]
     pub no_memory_snapshot: Option<()>,
+    /// It is paused when it expires. None: it is terminated.
+    #[serde(with = "tags::OnExpiry")]
+    pub on_expiry: Option<ExpiryPolicy>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
     pub idle: Option<IdlePolicy>,
+}
+
+/// Pauses a sandbox when it expires, instead of terminating it. See [`crate::Status::is_paused`].
+///
+/// Such a sandbox gets a new expiry time with every pause and every resume, whatever their cause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ExpiryPolicy {
+    /// Whether it is suspended or stopped.
+    pub action: IdleAction,
+    /// It is terminated this many nanoseconds after a pause. None: never.
+    pub paused_retention: Option<i64>,
+    /// It expires again this many nanoseconds after a resume or start.
+    pub resume_ttl: i64,
+    /// Any use resumes it while it is suspended.
+    pub auto_resume: bool,
+}
+
+impl ExpiryPolicy {
+    /// A policy that keeps a paused sandbox until a caller resumes or terminates it.
+    pub fn new(action: IdleAction, resume_ttl: i64) -> Self {
+        Self { action, paused_retention: None, resume_ttl, auto_resume: false }
+    }
 }
 
 /// What happens to a sandbox that nobody is connected to.
@@ -31,7 +57,7 @@ pub struct IdlePolicy {
     pub action: IdleAction,
 }
 
-/// See [`IdlePolicy`].
+/// See [`IdlePolicy`] and [`ExpiryPolicy`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum IdleAction {
@@ -45,14 +71,22 @@ pub enum IdleAction {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OptionNeeds {
     pub(crate) setuid: bool,
+    #[serde(with = "tags::OnExpiry")]
+    pub(crate) freeze: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
 
 impl SandboxOptions {
     /// No option is set.
-    pub(crate) const NONE: Self =
-        Self { no_init: false, allow_setuid: false, no_memory_snapshot: None, egress: None, idle: None };
+    pub(crate) const NONE: Self = Self {
+        no_init: false,
+        allow_setuid: false,
+        no_memory_snapshot: None,
+        on_expiry: None,
+        egress: None,
+        idle: None,
+    };
 
     /// The options of a create from a template: these, and the template's where these are not set.
     pub(crate) fn over(&self, inherited: &Self) -> Self {
@@ -60,6 +94,7 @@ impl SandboxOptions {
             no_init: self.no_init || inherited.no_init,
             allow_setuid: self.allow_setuid || inherited.allow_setuid,
             no_memory_snapshot: self.no_memory_snapshot.or(inherited.no_memory_snapshot),
+            on_expiry: self.on_expiry.or(inherited.on_expiry),
             egress: self.egress.as_ref().or(inherited.egress.as_ref()).cloned(),
             idle: self.idle.or(inherited.idle),
         }
@@ -72,7 +107,8 @@ impl SandboxOptions {
 
     pub(crate) fn needs(&self) -> Option<OptionNeeds> {
         let (egress, idle) = (self.egress.is_some(), self.idle.map(|idle| idle.action));
-        Some(OptionNeeds { setuid: self.allow_setuid, egress, idle })
+        let freeze = self.on_expiry.filter(|policy| policy.action == IdleAction::Suspend).map(drop);
+        Some(OptionNeeds { setuid: self.allow_setuid, freeze, egress, idle })
             .filter(|needs| *needs != OptionNeeds::default())
     }
 }

@@ -29,7 +29,7 @@ pub enum FailurePolicy {
     AutoRecreate,
 }
 
-/// The spec that a sandbox was created with. Only a claim or a change of its environment replaces it.
+/// The spec that a sandbox was created with. Only a claim, or a change of its environment or expiry policy, replaces it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// Its name.

@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 12;
+pub const CLUSTER_VERSION: u32 = 13;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;

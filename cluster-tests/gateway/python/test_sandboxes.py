@@ -1,9 +1,11 @@
 """The life cycle of sandboxes, snapshots and volumes, through the synchronous and the asynchronous SDK."""
 
+import os
 import time
 from datetime import UTC, datetime
 from uuid import uuid4
 
+import httpx
 import pytest
 from e2b import (
     AsyncSandbox,
@@ -16,6 +18,8 @@ from e2b import (
     Template,
     Volume,
 )
+
+FILES_ONLY = {"action": "pause", "mode": "filesystem"}
 
 
 def seconds_left(sandbox):
@@ -30,6 +34,15 @@ def listed(order=None, **query):
     return ids
 
 
+def time_out(sandbox):
+    """Lets the timeout pause the sandbox."""
+    sandbox.set_timeout(0)
+    deadline = time.monotonic() + 60
+    while sandbox.get_info().state != SandboxState.PAUSED:
+        assert time.monotonic() < deadline, "the sandbox is not paused"
+        time.sleep(0.1)
+
+
 def test_life_cycle():
     metadata = {"run": uuid4().hex, "odd key&": "a b+c=%20/ü"}
     first = Sandbox.create(timeout=1000, metadata=metadata, envs={"GREETING": "hello"})
@@ -38,7 +51,7 @@ def test_life_cycle():
     assert first.commands.run("echo $GREETING").stdout == "hello\n"
     info = second.get_info()
     assert (info.template_id, info.metadata, info.cpu_count, info.memory_mb) == ("base", metadata, 1, 128)
-    (sample,) = second.get_metrics()
+    sample = second.get_metrics()[-1]
     assert 0 < sample.mem_used < sample.mem_total == 128 << 20
 
     assert listed(metadata=metadata) == ids[::-1]
@@ -84,6 +97,78 @@ def test_life_cycle():
     while listed(metadata=metadata):
         assert time.monotonic() < deadline, "the sandbox does not expire"
         time.sleep(0.1)
+
+
+def test_pause_on_timeout():
+    with Sandbox.create(lifecycle={"on_timeout": "pause"}) as sandbox:
+        expected = {"on_timeout": "pause", "auto_resume": False, "paused_retention": 24 * 3600}
+        assert sandbox.get_info().lifecycle == expected
+        process = sandbox.commands.run("sleep 600", background=True, timeout=0)
+        process.disconnect()
+        time_out(sandbox)
+        assert 23 * 3600 < seconds_left(sandbox) <= 24 * 3600
+        assert not sandbox.is_running()
+        assert not sandbox.pause()
+        with pytest.raises(Exception, match="running sandbox was not found"):
+            sandbox.commands.run("true")
+
+        sandbox.connect(timeout=100)
+        assert 0 < seconds_left(sandbox) <= 100
+        assert process.pid in [running.pid for running in sandbox.commands.list()]
+        sandbox.set_paused_retention(7200)
+        time_out(sandbox)
+        assert 6900 < seconds_left(sandbox) <= 7200
+        sandbox.set_paused_retention(None)
+        assert sandbox.get_info().paused_expires_at is None
+
+
+def test_a_timeout_can_keep_only_the_files():
+    with Sandbox.create("disk", lifecycle={"on_timeout": FILES_ONLY, "paused_retention": 3600}) as sandbox:
+        sandbox.files.write("note", "kept")
+        sandbox.commands.run("sleep 600", background=True, timeout=0).disconnect()
+        time_out(sandbox)
+        assert 3300 < seconds_left(sandbox) <= 3600
+        assert sandbox.connect().files.read("note") == "kept"
+        assert sandbox.commands.list() == []
+
+
+def test_use_resumes_automatically():
+    with Sandbox.create(timeout=1000, lifecycle={"on_timeout": "pause", "auto_resume": True}) as sandbox:
+        assert sandbox.get_info().lifecycle["auto_resume"]
+        sandbox.files.write("/tmp/index.html", "kept")
+        sandbox.commands.run("busybox httpd -p 8000 -h /tmp")
+        headers = {
+            "E2b-Sandbox-Id": sandbox.sandbox_id,
+            "E2b-Sandbox-Port": "8000",
+            "E2B-Traffic-Access-Token": sandbox.traffic_access_token,
+        }
+        uses = [
+            lambda: sandbox.commands.run("cat /tmp/index.html").stdout,
+            lambda: sandbox.files.read("/tmp/index.html"),
+            lambda: httpx.get(os.environ["E2B_SANDBOX_URL"], headers=headers, timeout=60).text,
+        ]
+        for use in uses:
+            for pause in [lambda: time_out(sandbox), sandbox.pause]:
+                pause()
+                assert sandbox.is_running()
+                assert sandbox.get_info().state == SandboxState.PAUSED
+                assert use() == "kept"
+                assert sandbox.get_info().state == SandboxState.RUNNING
+                assert 700 < seconds_left(sandbox) <= 1000
+
+
+def test_a_sandbox_from_a_snapshot_has_its_own_life_cycle():
+    with Sandbox.create("disk", lifecycle={"on_timeout": "pause", "auto_resume": True}) as source:
+        with pytest.raises(Exception, match="only the memory of a virtual machine"):
+            source.create_snapshot(mode="full")
+        snapshot = source.create_snapshot().snapshot_id
+        with source.fork()[0] as fork:
+            assert fork.get_info().lifecycle == source.get_info().lifecycle
+    with Sandbox.create(snapshot) as plain:
+        assert plain.get_info().lifecycle["on_timeout"] == "kill"
+    with Sandbox.create(snapshot, lifecycle={"on_timeout": "pause"}) as pausing:
+        time_out(pausing)
+    assert Sandbox.delete_snapshot(snapshot)
 
 
 def test_snapshots_and_forks():
@@ -167,7 +252,7 @@ def test_network_rules():
         (lambda: Sandbox.create("Not/A Label"), "sandkeeper template create NAME"),
         (lambda: Sandbox.create(metadata={"sandkeeper/public-ports": "80"}), "metadata: .* is reserved"),
         (lambda: Sandbox.create(metadata={"long": "x" * 257}), "metadata: .*256"),
-        (lambda: Sandbox.create(lifecycle={"on_timeout": "pause"}), "autoPause: is not supported"),
+        (lambda: Sandbox.create(lifecycle={"on_timeout": FILES_ONLY}), "template update base --disk"),
         (lambda: Sandbox.create(network={"allow_public_traffic": True}), "sandkeeper/public-ports"),
         (lambda: Sandbox.create(network={"allow_out": ["example.test"]}), "domain names are not supported"),
         (lambda: Sandbox.delete_snapshot("base"), "sandkeeper template delete"),

@@ -17,6 +17,7 @@ mod creates;
 mod divergence;
 mod drain;
 mod exec;
+mod expiry;
 mod gateway;
 mod health;
 mod history;

@@ -19,3 +19,5 @@ pub const BOXES: u64 = 10;
 pub const PAUSE_ON_ALL_AGENTS: u64 = 11;
 /// Blobs, cluster images and builds.
 pub const IMAGES: u64 = 12;
+/// Expiry policies, and forks that are stopped or have variables of their own.
+pub const EXPIRY_POLICIES: u64 = 13;

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
 use sandkeeper_statemachine::{
-    Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, InvalidName,
-    Label, NetworkMode, Probe, Request, Resources, SandboxOptions, SharedSpec, StoredBlob, VolumeKind,
+    Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, ExpiryPolicy,
+    IdleAction, InvalidName, Label, NetworkMode, Probe, Request, Resources, SandboxOptions, SharedSpec,
+    StoredBlob, VolumeKind,
 };
 use sandkeeper_store::{BlobRef, CheckpointRef};
 
@@ -61,14 +62,20 @@ pub(crate) fn egress(options: &SandboxOptions) -> Option<v1::Egress> {
 }
 
 /// Encodes the options that are fields of [`v1::SandboxOptions`]. `None` if none of them is set.
-pub(crate) fn wire_options(_options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>> {
-    let wire = v1::SandboxOptions {};
-    (wire != v1::SandboxOptions::default()).then(|| Box::new(wire))
+pub(crate) fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>> {
+    options.on_expiry.map(expiry_options).map(Box::new)
 }
 
-/// The inverse of [`wire_options`]. Neither compiles if it omits a field.
-pub(crate) fn read_options(wire: &v1::CreateSandboxRequest, _options: &mut SandboxOptions) {
-    let v1::SandboxOptions {} = *wire.options.clone().unwrap_or_default();
+/// The options that encode an expiry policy.
+pub(crate) fn expiry_options(policy: ExpiryPolicy) -> v1::SandboxOptions {
+    let action =
+        if policy.action == IdleAction::Stop { v1::ExpiryAction::Stop } else { v1::ExpiryAction::Suspend };
+    v1::SandboxOptions {
+        on_expiry: action.into(),
+        paused_retention: policy.paused_retention.map(duration),
+        resume_ttl: Some(duration(policy.resume_ttl)),
+        auto_resume: policy.auto_resume,
+    }
 }
 
 /// Encodes a probe.

@@ -32,6 +32,13 @@ const SETTLED: [Phase; 7] = [
     Phase::Terminating,
 ];
 
+/// Whether the next command, file call or connection wakes the sandbox. Only control nodes resume one with `auto_resume`,
+/// because a stream that is merely open must not.
+pub(crate) fn wakes_on_use(sandbox: &v1::Sandbox) -> bool {
+    let resumes = sandbox.options.as_ref().is_some_and(|options| options.auto_resume);
+    sandbox.idle_timed_out || (resumes && sandbox.phase() == Phase::Suspended)
+}
+
 /// Makes a call that needs a running sandbox. If it fails with `NOT_RUNNING` because the sandbox was idle, this wakes the
 /// sandbox and repeats the call. A running sandbox costs no further call.
 pub(crate) async fn retrying<T, F>(

@@ -108,7 +108,9 @@ pub(super) fn change_status(
                 status.queued = revision;
             }
         }
-        EventKind::SandboxSuspended if status.is_saved() => {}
+        EventKind::SandboxSuspended if status.phase == Phase::Stopped => {
+            status.suspension = Some(Suspension::Saved)
+        }
         EventKind::SandboxSuspended => status.suspension = Some(Suspension::Frozen),
         EventKind::SandboxResuming => status.suspension = Some(Suspension::Resuming),
         EventKind::SandboxSaved { generation } => {
@@ -135,6 +137,23 @@ pub(super) fn change_status(
     status.revision = revision;
 }
 
+/// Gives a sandbox with an expiry policy its next expiry time, if an event at `time` has paused, resumed or restarted it.
+pub(super) fn follow_pause(sandbox: &mut Sandbox, old_phase: Phase, was_paused: bool, time: Timestamp) {
+    let Some(policy) = sandbox.expiry_policy() else { return };
+    let status = &mut sandbox.record_mut().status;
+    let next_pause = time.plus(policy.resume_ttl);
+    status.expire_time = match (was_paused, status.is_paused()) {
+        _ if matches!(status.phase, Phase::Failed | Phase::Terminating) => return,
+        (false, true) => policy.paused_retention.map(|nanos| time.plus(nanos)),
+        (true, false) => Some(next_pause),
+        // It may have failed while it was paused, and then still has the end of its retention.
+        _ if (old_phase, status.phase) == (Phase::Failed, Phase::Pending) => {
+            Some(status.expire_time.map_or(next_pause, |time| time.min(next_pause)))
+        }
+        _ => return,
+    };
+}
+
 /// Checks that the event is valid in the sandbox's phase. An invalid one means a corrupt history.
 pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Revision) {
     use Phase::{Allocated, Failed, Lost, Pending, Running, Stopped, Stopping, Terminating};
@@ -152,7 +171,7 @@ pub(super) fn check_transition(sandbox: &Sandbox, kind: &EventKind, revision: Re
             &[Pending, Allocated, Running, Failed, Lost, Stopping, Stopped]
         }
         EventKind::SandboxStopped => &[Stopping],
-        EventKind::SandboxSuspended if sandbox.status.is_saved() => &[Stopped],
+        EventKind::SandboxSuspended if sandbox.spec.template.machine_mount().is_some() => &[Running, Stopped],
         EventKind::SandboxSuspended
         | EventKind::SandboxResuming
         | EventKind::SandboxResumed

@@ -108,6 +108,7 @@ impl State {
         let update = EventKind::SandboxUpdated(SandboxUpdate {
             expire_time: Some(claim.expire_time),
             envs: None,
+            on_expiry: None,
             labels: Some(claim.labels.clone()),
             failure_policy: Some(claim.failure_policy),
             recovery_timeout_seconds: Some(claim.recovery_timeout_seconds),

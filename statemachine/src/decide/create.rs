@@ -5,7 +5,7 @@ use crate::command::{CreateSandbox, Expiry};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::event::{EventKind, SandboxCreated, Subject};
+use crate::event::{EventKind, SandboxCreated, SandboxUpdate, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
 use crate::limits::check_create;
 use crate::placement::{Preference, Shortage, instances_to_evict, place, shortage};
@@ -96,6 +96,57 @@ impl Draft {
         self.check_kept_bytes(spec.text_bytes() + labels.text_bytes() as u64)
     }
 
+    /// The spec of a new sandbox with these volumes.
+    fn checked_new_spec(
+        &self,
+        cause: &Cause,
+        create: &CreateSandbox,
+        mounts: Vec<Mount>,
+    ) -> Result<SandboxSpec, Rejection> {
+        check_create(create).map_err(Rejection::Invalid)?;
+        let mut spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
+        if spec.template.mounts() != mounts {
+            spec.template_mut().volumes = (!mounts.is_empty()).then(|| mounts.into());
+        }
+        self.confine(&mut spec)?;
+        self.check_new_record(cause, &spec, &create.labels).map(|()| spec)
+    }
+
+    fn require_free_id(&self, id: &SandboxId) -> Result<(), Rejection> {
+        if self.state().sandbox(id).is_none() {
+            return Ok(());
+        }
+        Err(Rejection::FailedPrecondition(format!("id {id} is already in use; send the request again")))
+    }
+
+    /// Creates a FAST sandbox that needs no capacity until it is started. It is SUSPENDED if its volumes have saved memory.
+    pub(super) fn make_stopped(
+        &mut self,
+        cause: &mut Cause,
+        create: &CreateSandbox,
+        mounts: Vec<Mount>,
+    ) -> Result<SandboxId, Rejection> {
+        const REASON: &str = "created without being started";
+        let spec = self.checked_new_spec(cause, create, mounts)?;
+        let expire_time = expire_time(create.expiry, self.next_time())?;
+        let id = SandboxId::fast(&spec.name, self.next_time());
+        self.require_free_id(&id)?;
+        let subject = Subject::of_sandbox(&id, &spec.name, None);
+        let created = SandboxCreated::of(create, spec, expire_time, None);
+        self.push(cause, subject, 0, EventKind::SandboxCreated(created), String::new());
+        let sandbox = self.state().sandbox(&id).expect("the sandbox was just created").clone();
+        self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace: None }, REASON);
+        if self.state().saved_memory(&sandbox).is_some() {
+            self.push_sandbox(cause, &sandbox, EventKind::SandboxSuspended, REASON);
+        }
+        if sandbox.expiry_policy().is_some() {
+            // The stop has replaced the requested expiry time with the end of the retention.
+            let update = SandboxUpdate { expire_time: Some(expire_time), ..SandboxUpdate::default() };
+            self.push_sandbox(cause, &sandbox, EventKind::SandboxUpdated(update), "");
+        }
+        Ok(id)
+    }
+
     /// Creates a sandbox whose volumes exist and are free.
     pub(super) fn make_with_mounts(
         &mut self,
@@ -104,14 +155,7 @@ impl Draft {
         mounts: Vec<Mount>,
         context: &mut dyn DecisionContext,
     ) -> Result<SandboxId, Rejection> {
-        check_create(create).map_err(Rejection::Invalid)?;
-        let mut spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
-        if spec.template.mounts() != mounts {
-            spec.template_mut().volumes = (!mounts.is_empty()).then(|| mounts.into());
-        }
-        self.confine(&mut spec)?;
-        let spec = &spec;
-        self.check_new_record(cause, spec, &create.labels)?;
+        let spec = &self.checked_new_spec(cause, create, mounts)?;
         let created = self.next_time();
         let expire_time = expire_time(create.expiry, created)?;
         let shape = spec.template.shape();
@@ -144,25 +188,16 @@ impl Draft {
             Mode::Fast => SandboxId::fast(&spec.name, created),
             Mode::Strong => SandboxId::Strong(context.new_uuid()),
         };
-        if self.state().sandbox(&id).is_some() {
-            return Err(Rejection::FailedPrecondition(format!(
-                "id {id} is already in use; send the request again"
-            )));
-        }
+        self.require_free_id(&id)?;
         let reason = match (agent, &victims) {
             (Some(_), _) => String::new(),
             (None, Some(_)) => "warm instances are giving way to it".to_owned(),
             (None, None) => self.why_it_waits(&shape, ahead),
         };
         let may_wait = agent.is_none() || self.state().cluster_version() >= KEPT_SETTINGS_SINCE;
-        let kind = EventKind::SandboxCreated(Box::new(SandboxCreated {
-            spec: spec.clone(),
-            labels: create.labels.clone(),
-            expire_time,
-            failure_policy: create.failure_policy,
-            recovery_timeout_seconds: create.recovery_timeout_seconds,
-            wait_until: wait.filter(|_| may_wait).map(|nanos| created.plus(nanos)),
-        }));
+        let wait_until = wait.filter(|_| may_wait).map(|nanos| created.plus(nanos));
+        let kind =
+            EventKind::SandboxCreated(SandboxCreated::of(create, spec.clone(), expire_time, wait_until));
         let subject = Subject::of_sandbox(&id, &spec.name, None);
         let revision = self.state().revision() + 1;
         let first = cause.event(subject.clone(), 0, kind, reason);
@@ -191,6 +226,19 @@ impl Draft {
             return "no agent has room".to_owned();
         }
         format!("no agent has room: {ahead} of the same shape wait already")
+    }
+}
+
+impl SandboxCreated {
+    fn of(
+        create: &CreateSandbox,
+        spec: SandboxSpec,
+        expire_time: Option<Timestamp>,
+        wait_until: Option<Timestamp>,
+    ) -> Box<Self> {
+        let CreateSandbox { failure_policy, recovery_timeout_seconds, .. } = *create;
+        let labels = create.labels.clone();
+        Box::new(Self { spec, labels, expire_time, failure_policy, recovery_timeout_seconds, wait_until })
     }
 }
 

@@ -30,7 +30,10 @@ impl Draft {
                 break;
             }
             left = left.saturating_sub(sandbox.event_weight());
-            self.terminate(cause, &sandbox, None, "expired");
+            match sandbox.possible_pause() {
+                Some(policy) => self.pause_expired(cause, &sandbox, policy.action),
+                None => self.terminate(cause, &sandbox, None, "expired"),
+            }
         }
         left = left.saturating_sub(self.recover_pinned(left));
         let over: Vec<Sandbox> = self.state().waited_too_long(now).take(left).cloned().collect();

@@ -8,6 +8,7 @@ use crate::decide::create::expire_time;
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind, SandboxUpdate};
 use crate::limits::{check_grace, check_update};
+use crate::options::IdleAction;
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
 use crate::shared_spec::SharedSpec;
@@ -65,8 +66,17 @@ impl Draft {
             self.state().may_enter(principal, &sandbox)?;
         }
         let old = &*sandbox.spec.template;
+        if let Some(Some(policy)) = update.on_expiry {
+            if old.job.or(old.build).is_some() {
+                return Err(Rejection::invalid("options.on_expiry", "cannot be set for a job or a build"));
+            }
+            if policy.action == IdleAction::Suspend {
+                self.require_freezer(&sandbox)?;
+            }
+        }
         let new_envs = update.envs.as_ref().map(|change| change.applied_to(old)).filter(|new| new != old);
         let unchanged = new_envs.is_none()
+            && update.on_expiry.is_none_or(|policy| policy == old.options().on_expiry)
             && update.expire_time.is_none_or(|time| time == status.expire_time)
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)
             && update.failure_policy.is_none_or(|policy| policy == status.failure_policy)

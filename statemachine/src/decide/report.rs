@@ -49,7 +49,7 @@ impl Draft {
                 self.discard_memory(cause, &sandbox, "the sandbox has run");
                 // The expiry may have been removed or extended while the agent stopped the sandbox.
                 let latest = self.next_time().plus(CLOCKS_APART);
-                if *expired && sandbox.status.expire_time.is_some_and(|end| end <= latest) {
+                if *expired && sandbox.end_time().is_some_and(|end| end <= latest) {
                     self.push_sandbox(
                         cause,
                         &sandbox,

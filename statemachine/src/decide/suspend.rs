@@ -1,4 +1,4 @@
-//! Suspending and resuming a sandbox, and what happens to an idle one.
+//! Suspending and resuming a sandbox, and what happens to an idle or expired one.
 
 use std::time::Duration;
 
@@ -27,13 +27,7 @@ impl Draft {
         if sandbox.status.stays_suspended() {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
-        if !is_saved && !self.can_freeze(&sandbox) {
-            return Err(Rejection::FailedPrecondition(format!(
-                "cannot suspend {}: its agent lacks the capability {:?}; upgrade the agent, or stop the sandbox instead",
-                sandbox.spec.name,
-                Capabilities::FREEZE
-            )));
-        }
+        self.require_freezer(&sandbox)?;
         self.push_sandbox(cause, &sandbox, EventKind::SandboxSuspended, "suspended by the caller");
         Ok(self.answer_about(&sandbox, self.state().revision()))
     }
@@ -76,9 +70,39 @@ impl Draft {
         self.push_sandbox(cause, sandbox, kind, format!("{IDLE_REASON} {timeout}"));
     }
 
-    fn can_freeze(&self, sandbox: &Sandbox) -> bool {
+    /// Applies the expiry policy of a sandbox that runs, is idle or has failed.
+    pub(super) fn pause_expired(&mut self, cause: &mut Cause, sandbox: &Sandbox, action: IdleAction) {
+        const REASON: &str = "its time to live has ended";
+        let has_memory = sandbox.status.phase == Phase::Running || sandbox.status.is_saved();
+        if action == IdleAction::Suspend && has_memory && self.require_freezer(sandbox).is_ok() {
+            return self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, REASON);
+        }
+        // A restore that has failed can be tried again.
+        let stays_saved = action == IdleAction::Suspend
+            && sandbox.status.held.is_empty()
+            && self.state().saved_memory(sandbox).is_some();
+        if !stays_saved {
+            self.discard_memory(cause, sandbox, REASON);
+        }
+        self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, REASON);
+        if stays_saved {
+            self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, REASON);
+        }
+    }
+
+    /// Fails if the sandbox is on an agent that cannot freeze it.
+    pub(super) fn require_freezer(&self, sandbox: &Sandbox) -> Result<(), Rejection> {
         let agent = sandbox.holder().and_then(|agent| self.state().agent(agent));
-        agent.is_some_and(|agent| agent.spec.effective_capabilities().features.contains(Capabilities::FREEZE))
+        if agent
+            .is_none_or(|agent| agent.spec.effective_capabilities().features.contains(Capabilities::FREEZE))
+        {
+            return Ok(());
+        }
+        Err(Rejection::FailedPrecondition(format!(
+            "cannot suspend {}: its agent lacks the capability {:?}; upgrade the agent, or stop the sandbox instead",
+            sandbox.spec.name,
+            Capabilities::FREEZE
+        )))
     }
 }
 

@@ -78,6 +78,12 @@ pub(crate) type MissingCapability = Tag<11, 40>;
 pub(crate) type ClusterImage = Tag<12, 1>;
 /// [`crate::SharedSpec::build`].
 pub(crate) type Build = Tag<12, 2>;
+/// [`crate::SandboxOptions::on_expiry`] and [`crate::SandboxUpdate::on_expiry`].
+pub(crate) type OnExpiry = Tag<13, 1>;
+/// [`crate::Fork::stopped`].
+pub(crate) type ForkStopped = Tag<13, 2>;
+/// [`crate::Fork::envs`].
+pub(crate) type ForkEnvs = Tag<13, 3>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -60,7 +60,7 @@ impl Marks {
         Self {
             phase: Some(status.phase),
             named: has_name(status.phase),
-            expiry: status.expire_time.filter(|_| live),
+            expiry: sandbox.next_expiry().filter(|_| live),
             queued: waits.then_some(status.queued),
             wait_end: status.wait_until.filter(|_| waits),
             recoverable: status.is_recoverable(),

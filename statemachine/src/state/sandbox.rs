@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
 use crate::network::Connection;
-use crate::options::IdlePolicy;
+use crate::options::{ExpiryPolicy, IdlePolicy};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
 use crate::text_map::Labels;
@@ -219,6 +219,16 @@ impl Status {
             && !self.is_suspended_for_fork()
     }
 
+    /// Whether a caller or its expiry has suspended or stopped it. An idle timeout or a fork does not pause a sandbox.
+    pub fn is_paused(&self) -> bool {
+        let is_down = match self.phase {
+            Phase::Running | Phase::Lost => self.suspension == Some(Suspension::Frozen),
+            Phase::Stopping | Phase::Stopped => true,
+            Phase::Pending | Phase::Allocated | Phase::Terminating | Phase::Failed => false,
+        };
+        is_down && !self.idle_timed_out() && !self.is_suspended_for_fork()
+    }
+
     /// The name of the phase that the API shows.
     pub fn phase_name(&self) -> &'static str {
         if self.is_suspended() || self.is_saved() { "SUSPENDED" } else { self.phase.as_str() }
@@ -282,6 +292,43 @@ impl Sandbox {
     /// The idle policy in force. That of a warm instance begins with its claim.
     pub fn idle_policy(&self) -> Option<IdlePolicy> {
         self.spec.template.options().idle.filter(|_| !self.spec.template.is_warm())
+    }
+
+    /// The expiry policy in force. That of a warm instance begins with its claim.
+    pub fn expiry_policy(&self) -> Option<ExpiryPolicy> {
+        self.spec.template.options().on_expiry.filter(|_| !self.spec.template.is_warm())
+    }
+
+    /// The expiry policy, if it has yet to pause the sandbox. Of a FAILED one, only volumes can be kept.
+    fn pending_pause(&self) -> Option<ExpiryPolicy> {
+        let is_useless = self.status.phase == Phase::Failed && self.spec.template.volumes.is_none();
+        self.expiry_policy().filter(|_| !self.status.is_paused() && !is_useless)
+    }
+
+    /// The expiry policy, if it could pause the sandbox now. One that is starting or LOST is paused once it runs.
+    pub(crate) fn possible_pause(&self) -> Option<ExpiryPolicy> {
+        use Phase::{Failed, Running, Stopped, Stopping};
+        self.pending_pause().filter(|_| matches!(self.status.phase, Running | Stopping | Stopped | Failed))
+    }
+
+    /// When it is terminated, also by its agent alone. That is its expiry time, plus the retention of a pause that is still to
+    /// come.
+    pub fn end_time(&self) -> Option<Timestamp> {
+        let retention = self.pending_pause().map_or(Some(0), |policy| policy.paused_retention);
+        Some(self.status.expire_time?.plus(retention?))
+    }
+
+    /// When housekeeping pauses or terminates it.
+    pub(crate) fn next_expiry(&self) -> Option<Timestamp> {
+        if self.possible_pause().is_some() { self.status.expire_time } else { self.end_time() }
+    }
+
+    /// Whether a command, file call or connection resumes or starts it.
+    pub fn wakes_on_use(&self) -> bool {
+        let status = &self.status;
+        let resumes = self.expiry_policy().is_some_and(|policy| policy.auto_resume);
+        status.idle_timed_out()
+            || (resumes && status.is_paused() && (status.is_suspended() || status.is_saved()))
     }
 
     /// Whether it was resumed less than its idle timeout ago. Its agent may report it as idle all the same: the report may be

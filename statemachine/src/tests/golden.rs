@@ -81,6 +81,7 @@ pub fn every_kind() -> Entry {
     agent.labels = labels.clone();
     let update = SandboxUpdate {
         envs: None,
+        on_expiry: None,
         expire_time: Some(None),
         labels: Some(labels),
         failure_policy: Some(FailurePolicy::Manual),

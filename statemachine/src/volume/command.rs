@@ -195,6 +195,12 @@ pub struct Fork {
     /// None: it gets the source's memory only if that happens to be saved.
     #[serde(with = "tags::ForkMemory")]
     pub memory: Option<ForkMemory>,
+    /// It is not started. It is SUSPENDED if it gets memory, and otherwise STOPPED.
+    #[serde(with = "tags::ForkStopped")]
+    pub stopped: Option<()>,
+    /// Variables that it gets in addition to the source's. Unlike an update, this does not discard its memory.
+    #[serde(with = "tags::ForkEnvs")]
+    pub envs: Option<crate::text_map::TextMap>,
     /// Its lifetime in nanoseconds. None: it expires with the source.
     pub ttl: Option<i64>,
     /// See [`crate::CreateSandbox::wait`].

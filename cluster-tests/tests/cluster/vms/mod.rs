@@ -3,6 +3,7 @@
 mod counter;
 mod crashes;
 mod dev;
+mod e2b;
 mod full_disks;
 mod hardware;
 pub mod harness;

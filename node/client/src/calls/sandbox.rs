@@ -154,6 +154,13 @@ impl Client {
         &self,
         request: v1::ForkSandboxRequest,
     ) -> Result<v1::ForkSandboxResponse, ClientError> {
+        if request.stopped || !request.envs.is_empty() {
+            self.require_version(
+                crate::versions::EXPIRY_POLICIES,
+                "a fork that is stopped or sets variables",
+            )
+            .await?;
+        }
         let (client, kind) = self.for_upload(!request.from_last_checkpoint);
         change!(client, kind, request)
     }

@@ -14,7 +14,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::client::{Client, Kind};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
 use crate::failure::upgrade_required;
-use crate::versions::{BOXES, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES, VOLUMES};
+use crate::versions::{BOXES, EXPIRY_POLICIES, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES, VOLUMES};
 
 /// How long a version that was read counts. A cluster's version never decreases, but a rollback puts an older cluster at the
 /// same addresses.
@@ -100,6 +100,9 @@ impl Client {
     }
 
     pub(crate) async fn check_update(&self, update: &v1::UpdateSandboxRequest) -> Result<(), ClientError> {
+        if update.options.is_some() {
+            return self.require_version(EXPIRY_POLICIES, "on_expiry").await;
+        }
         if update.envs.is_empty() && update.unset_envs.is_empty() && update.secret_envs.is_empty() {
             return Ok(());
         }

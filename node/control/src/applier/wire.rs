@@ -50,7 +50,7 @@ pub(super) fn create_command(
         resources: Some(resources(spec.template.resources)),
         labels: (&state.labels_for_agent(sandbox)).into(),
         expires_in_nanos: remaining,
-        expire_time: sandbox.status.expire_time.map(|time| time.0),
+        expire_time: sandbox.end_time().map(|time| time.0),
         lease: lease(sandbox),
         network,
         host_ports,

@@ -210,6 +210,7 @@ async fn update_sandbox(
         ("secret_envs", !update.secret_envs.is_empty()),
     ])?;
     let request = v1::UpdateSandboxRequest {
+        options: None,
         request_id,
         r#ref: Some(call.sandbox(sandbox)),
         expected_revision: update.expected_revision,

@@ -10,8 +10,14 @@ use crate::json::descriptor;
 /// The messages whose fields have flags of their own. Any other message is replaced as a whole.
 const MERGED: [&str; 5] = ["Resources", "Probe", "OwnedVolume", "IdlePolicy", "SandboxOptions"];
 /// The fields without which their message would be invalid, or would mean something else than the default.
-const ESSENTIAL: [&str; 5] =
-    ["egress.allow", "idle.timeout", "readiness.command.command", "readiness.http", "readiness.tcp.port"];
+const ESSENTIAL: [&str; 6] = [
+    "egress.allow",
+    "idle.timeout",
+    "options.on_expiry",
+    "readiness.command.command",
+    "readiness.http",
+    "readiness.tcp.port",
+];
 
 /// Replaces the fields of `base` that are set in `given`. Maps are merged.
 pub fn overlay(

@@ -108,6 +108,7 @@ fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
     config.envs.insert("HOME".to_owned(), user.home.clone());
     config.user = Some(user);
     config.envs_file = Some(identity::ENVS_FILE.into());
+    config.own_network = true;
     config.protected_envs.clone_from(&spec.protected_envs);
     config.working_dir.clone_from(&spec.working_dir);
     config.workload_oom_score_adj = Some(0);

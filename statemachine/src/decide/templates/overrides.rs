@@ -55,7 +55,7 @@ pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox) -> bool 
         secrets: None,
         isolation: None,
         job: None,
-        options: SandboxOptions { idle: None, ..template.options().clone() }.stored(),
+        options: SandboxOptions { idle: None, on_expiry: None, ..template.options().clone() }.stored(),
         ..template.clone()
     };
     // A job's command gets the environment that its sandbox was started with.
@@ -72,7 +72,9 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
     let SharedSpec { envs, secrets, .. } = variables.applied_to(base);
     let mut options = own.options().over(base.options());
     // A job may have to wait in its sandbox for the leader.
-    options.idle.take_if(|_| own.job.is_some());
+    if own.job.is_some() {
+        (options.idle, options.on_expiry) = (None, own.options().on_expiry);
+    }
     let mode = own.network.mode.or(base.network.mode);
     let mode = mode.or(options.egress.as_ref().map(|_| NetworkMode::Bridge));
     // Host ports belong to the exposed ports beside them, and arguments to their command.

@@ -8,7 +8,7 @@ use crate::command::{CreateSandbox, Expiry, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::event::EventKind;
+use crate::event::{EnvChange, EventKind};
 use crate::ids::SandboxName;
 use crate::limits::Violation;
 use crate::rejection::Rejection;
@@ -169,12 +169,14 @@ impl Draft {
             status.labels.get(RUNTIME_CLASS_LABEL).is_some() && !spec.template.image.is_empty();
         let labels =
             if has_class_label { self.state().labels_for_agent(&source) } else { status.labels.clone() };
+        let resume_ttl =
+            source.expiry_policy().filter(|_| status.is_paused()).map(|policy| policy.resume_ttl);
         let mut create = CreateSandbox {
             spec: SandboxSpec { name, mode: Mode::Fast, request_id: fork.request_id.clone(), ..spec.clone() },
             volumes: None,
             from_template: None,
             labels,
-            expiry: fork.ttl.map(Expiry::After).or(status.expire_time.map(Expiry::At)),
+            expiry: fork.ttl.or(resume_ttl).map(Expiry::After).or(status.expire_time.map(Expiry::At)),
             failure_policy: status.failure_policy,
             recovery_timeout_seconds: status.recovery_timeout_seconds,
             wait: fork.wait,
@@ -183,10 +185,21 @@ impl Draft {
             let template = create.spec.template_mut();
             (template.origin, template.job) = (None, None);
         }
+        if let Some(envs) = &fork.envs {
+            if let Some(principal) = &self.principal {
+                // Variables such as LD_PRELOAD decide what runs.
+                self.state().may_enter(principal, &source)?;
+            }
+            let change = EnvChange { set: envs.clone(), ..EnvChange::default() };
+            create.spec.template = change.applied_to(&create.spec.template).into();
+        }
         let id = self.attempt(|draft| {
             let mounts = draft.copy_volumes(cause, &source, &create.spec.name, context)?;
             if fork.memory.is_some() && status.is_suspended_for_fork() {
                 draft.start(&mut cause.consequence(), &source, true, context)?;
+            }
+            if fork.stopped.is_some() {
+                return draft.make_stopped(cause, &create, mounts);
             }
             draft.make_with_mounts(cause, &create, mounts, context)
         })?;

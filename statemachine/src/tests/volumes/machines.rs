@@ -146,6 +146,54 @@ fn a_fork_suspends_its_source_and_resumes_it_in_its_own_entry() {
 }
 
 #[test]
+fn a_machine_that_is_paused_at_its_expiry_survives_a_failed_restore() {
+    let mut world = vm_cluster();
+    let mut create = with_image(with_home("box"));
+    let on_expiry = Some(ExpiryPolicy::new(IdleAction::Suspend, 50 * SECOND));
+    create.spec.template_mut().options = SandboxOptions { on_expiry, ..SandboxOptions::default() }.stored();
+    world.launch(create);
+    world.must(suspend("box"));
+    world.save("box", "k1");
+    let mut forked = world.clone();
+    forked.must(fork_step("box", "twin", None));
+    assert!(forked.sandbox("twin").status.expire_time.is_some(), "a fork does not inherit the retention");
+
+    world.must(resume("box"));
+    world.hear("box", ReportedState::StartFailed { reason: "the store is down".into() });
+    world.now = world.now.plus(51 * SECOND);
+    world.keep_house();
+    let status = world.sandbox("box").status.clone();
+    assert_eq!(
+        (status.is_saved(), status.expire_time, world.memory_of("box")),
+        (true, None, Some("k1".into()))
+    );
+}
+
+#[test]
+fn a_stopped_fork_keeps_its_memory_for_further_forks() {
+    let fork_with = |source, new, change: fn(&mut Fork)| {
+        let mut command = fork_step(source, new, None);
+        if let Command::ForkSandbox { fork, .. } = &mut command {
+            change(fork);
+        }
+        command
+    };
+    let mut world = with_saved_box();
+    world.must(fork_with("box", "image", |fork| fork.stopped = Some(())));
+    let image = world.sandbox("image");
+    assert_eq!((image.status.phase_name(), image.status.generation), ("SUSPENDED", 0));
+
+    world.must(fork_with("image", "copy", |fork| fork.envs = Some([("A", "b")].into())));
+    let copy = world.sandbox("copy");
+    assert_eq!((copy.status.phase, copy.spec.template.envs.get("A")), (Phase::Allocated, Some("b")));
+    assert_eq!(world.memory_of("copy"), Some("k1".into()));
+
+    world.must(stop("image"));
+    world.must(fork_with("image", "files", |fork| fork.stopped = Some(())));
+    assert_eq!((world.sandbox("files").status.phase_name(), world.memory_of("files")), ("STOPPED", None));
+}
+
+#[test]
 fn a_drain_moves_a_running_machine_with_its_memory_if_another_agent_can_restore_it() {
     let mut world = vm_cluster();
     world.launch(with_image(with_home("box")));

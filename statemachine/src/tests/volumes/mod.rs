@@ -145,7 +145,15 @@ fn fork(source: &str, new: &str) -> Command {
 }
 
 fn fork_step(source: &str, new: &str, memory: Option<ForkMemory>) -> Command {
-    let fork = Fork { name: label(new), request_id: "none".parse().unwrap(), memory, ttl: None, wait: None };
+    let fork = Fork {
+        name: label(new),
+        request_id: "none".parse().unwrap(),
+        memory,
+        stopped: None,
+        envs: None,
+        ttl: None,
+        wait: None,
+    };
     Command::ForkSandbox { target: by_name(source), fork: Box::new(fork) }
 }
 

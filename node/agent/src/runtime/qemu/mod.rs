@@ -243,6 +243,10 @@ impl Runtime for QemuRuntime {
         Ok(SandboxStats { memory_limit_bytes, tasks: None, oom_kills: None, ..measured })
     }
 
+    async fn counters(&self, sandbox_id: &str) -> Option<stats::Counters> {
+        stats::Counters::find(sandbox_id, self.shims.subject(sandbox_id).await.ok()?).await
+    }
+
     async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
         self.sync_before_stop(sandbox_id).await;
         self.shims.guards.end(sandbox_id, grace).await

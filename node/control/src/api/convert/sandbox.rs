@@ -15,7 +15,7 @@ use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recove
 use super::lifecycle::time;
 use super::target::{sandbox_ref, target};
 use super::{Fields, Retention, invalid, network, options, volume};
-use crate::wire::{allocated, duration, egress, resources, wire_options, wire_probe};
+use crate::wire::{allocated, duration, egress, expiry_options, resources, wire_options, wire_probe};
 
 /// Decodes an update.
 ///
@@ -32,7 +32,7 @@ pub(crate) fn update(
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
-    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs";
+    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry";
     fields.require(
         !paths.is_empty(),
         "update_mask",
@@ -55,6 +55,10 @@ pub(crate) fn update(
             // A repeated path has no further effect.
             "labels" => update.labels = labels.take().or(update.labels),
             "envs" | "secret_envs" => update.envs = envs.take().or(update.envs),
+            "on_expiry" => {
+                update.on_expiry =
+                    Some(options::expiry_policy(&mut fields, &wire.options.unwrap_or_default(), None));
+            }
             "failure_policy" => {
                 update.failure_policy = Some(failure_policy(&mut fields, wire.failure_policy));
             }
@@ -192,12 +196,15 @@ pub(crate) fn fork(
     retention: &Retention,
 ) -> Result<Request, Rejection> {
     let mut fields = Fields::default();
+    fields.size(wire);
     let caller = retention.caller_id(&mut fields, &wire.request_id);
     let target = target(&mut fields, wire.r#ref.as_ref(), 0);
     let fork = Box::new(Fork {
         name: fields.label("name", &wire.name),
         request_id: caller.id.clone(),
         memory: None,
+        stopped: wire.stopped.then_some(()),
+        envs: (!wire.envs.is_empty()).then(|| wire.envs.clone().into()),
         ttl: wire.ttl.and_then(|ttl| create::duration(&mut fields, "ttl", &ttl)),
         wait: wire.wait_for_capacity.then_some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
     });
@@ -392,12 +399,17 @@ pub(super) fn created(id: &SandboxId, created: &SandboxCreated, time: Timestamp)
 
 /// The fields that an update changed, and their new values.
 pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
-    let SandboxUpdate { expire_time, envs, labels, failure_policy, recovery_timeout_seconds } = update;
+    let SandboxUpdate { expire_time, envs, on_expiry, labels, failure_policy, recovery_timeout_seconds } =
+        update;
     let mut values = v1::Sandbox::default();
     let mut changed = Vec::new();
     if let Some(expire_time) = expire_time {
         values.expire_time = expire_time.map_or(0, |time| time.0);
         changed.push("expire_time".to_owned());
+    }
+    if let Some(policy) = on_expiry {
+        values.options = policy.map(expiry_options).map(Box::new);
+        changed.push("on_expiry".to_owned());
     }
     if let Some(labels) = labels {
         values.labels = labels.into();

@@ -66,7 +66,7 @@ async fn has_terms(session: &Session, sandbox: &Sandbox, can_ask: bool, deadline
             let lease = terms.lease.map(|lease| lease.length_millis / 1_000);
             !terms.ended
                 && terms.frozen == status.suspension.is_some()
-                && terms.expire_time == Some(status.expire_time.map_or(0, |time| time.0))
+                && terms.expire_time == Some(sandbox.end_time().map_or(0, |time| time.0))
                 && lease == status.wanted_lease().map(u64::from)
         }
         // The agent is connected, and gets the terms with the create or right after it.

@@ -233,7 +233,8 @@ impl SandboxService for Api {
         let command = convert::update(wire, actor, &self.parts().retention)
             .map_err(|rejection| rejected(&rejection))?;
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
-            if update.expire_time.is_some() || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
+            if update.expire_time.is_some() || update.on_expiry.is_some()
+                || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
         let (Written { sandbox, at, .. }, warning) = if changes_terms {
             self.change_terms(command, deadline).await?
         } else {
@@ -358,7 +359,7 @@ impl SandboxService for Api {
         request: Request<v1::GetSandboxStatsRequest>,
     ) -> Answer<v1::GetSandboxStatsResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let task = v1::exec_task::Task::Stats(v1::StatsTask {});
+        let task = v1::exec_task::Task::Stats(v1::StatsTask { history: request.get_ref().history });
         let stats = self.run_task(&call, request.into_inner().r#ref, task).await?.stats;
         Ok(Response::new(v1::GetSandboxStatsResponse { stats }))
     }

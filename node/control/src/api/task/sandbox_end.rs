@@ -79,5 +79,5 @@ fn end_of(before: &Sandbox, now: Option<&Sandbox>) -> Option<SandboxEnd> {
 /// Whether the sandbox's expiry time has come.
 fn is_due(sandbox: &Sandbox) -> bool {
     let now = (SystemTime::now() + CLOCK_SKEW).duration_since(UNIX_EPOCH).unwrap_or_default();
-    sandbox.status.expire_time.is_some_and(|time| u128::from(time.0.unsigned_abs()) <= now.as_nanos())
+    sandbox.end_time().is_some_and(|time| u128::from(time.0.unsigned_abs()) <= now.as_nanos())
 }

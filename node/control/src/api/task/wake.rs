@@ -1,4 +1,4 @@
-//! Waits until a task's sandbox runs, and wakes it if its idle policy has suspended or stopped it.
+//! Waits until a task's sandbox runs, and wakes it if it is idle or resumes automatically.
 //!
 //! Each resume or start names the revision at which the sandbox was seen idle. It therefore cannot undo a suspend or stop
 //! by the owner, and of several concurrent calls only one changes the sandbox.
@@ -23,6 +23,8 @@ use crate::replica::View;
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// How long after the start of a task an earlier idle report may still suspend its sandbox.
 const LATE_SUSPEND: Duration = Duration::from_mins(1);
+/// The length of one wait for a pause. The waits repeat for as long as the connection is open.
+const PAUSE_WAIT: Duration = Duration::from_hours(1);
 
 impl Api {
     /// Finds a sandbox. If it is about to run, this waits for that until the deadline. A task that `enters` the sandbox
@@ -37,7 +39,7 @@ impl Api {
         let mut sandbox =
             call.scope().find(&state, wanted).map_err(|rejection| rejected(&rejection))?.clone();
         loop {
-            let wakes = enters && !call.forwarded && sandbox.status.idle_timed_out();
+            let wakes = enters && !call.forwarded && sandbox.wakes_on_use();
             let is_resuming = enters && sandbox.status.suspension == Some(Suspension::Resuming);
             if !(wakes || is_resuming || matches!(sandbox.status.phase, Phase::Pending | Phase::Allocated)) {
                 return Ok((state, sandbox));
@@ -64,10 +66,10 @@ impl Api {
     /// Whether the agent refused a task because the sandbox fell asleep after it was found running, or is still thawing.
     pub(super) fn was_asleep(&self, sandbox: &Sandbox, refusal: &Status) -> bool {
         let is_asleep = |now: &Sandbox| {
-            now.status.idle_timed_out()
+            now.wakes_on_use()
                 || (now.status.phase == Phase::Running && now.status.generation == sandbox.status.generation)
         };
-        sandbox.idle_policy().is_some()
+        (sandbox.idle_policy().is_some() || resumes_automatically(sandbox))
             && failure_of(refusal).kind() == v1::TunnelFailureKind::NotRunning
             && self.parts().raft.replica().look(|view| view.state.sandbox(&sandbox.id).is_some_and(is_asleep))
     }
@@ -104,7 +106,23 @@ impl Api {
         outputs.take_until(watch).boxed()
     }
 
-    /// Resumes or starts an idle sandbox, unless it has changed.
+    /// Ends a connection to a port when its sandbox is paused, if a new connection would resume the sandbox. A client that
+    /// reused the old one would wait forever.
+    pub(super) fn end_at_pause(&self, outputs: TaskOutputs, sandbox: &Sandbox) -> TaskOutputs {
+        if !resumes_automatically(sandbox) {
+            return outputs;
+        }
+        let (api, id) = (self.clone(), sandbox.id.clone());
+        let paused = async move {
+            let look =
+                |view: &View| view.state.sandbox(&id).is_some_and(|now| now.status.is_paused()).then_some(());
+            let (waiters, replica) = (&api.parts().waiters, api.parts().raft.replica());
+            while waiters.until(&id, replica, Instant::now() + PAUSE_WAIT, look).await.is_none() {}
+        };
+        outputs.take_until(paused).boxed()
+    }
+
+    /// Resumes or starts a sandbox, unless it has changed.
     async fn wake(&self, sandbox: &Sandbox, actor: &Actor, deadline: Instant) -> Result<(), Status> {
         let (namespace, sandbox_id) = (sandbox.spec.name.namespace.to_string(), sandbox.id.to_string());
         let r#ref = Some(v1::SandboxRef { namespace, sandbox_id, ..Default::default() });
@@ -128,4 +146,8 @@ impl Api {
         let look = |view: &View| view.state.sandbox(&sandbox.id).is_none_or(is_newer).then_some(());
         self.parts().waiters.until(&sandbox.id, self.parts().raft.replica(), deadline, look).await.is_some()
     }
+}
+
+fn resumes_automatically(sandbox: &Sandbox) -> bool {
+    sandbox.expiry_policy().is_some_and(|policy| policy.auto_resume)
 }

@@ -40,7 +40,7 @@ impl SentSettings {
     pub(super) fn of(sandbox: &Sandbox, generation: Generation) -> Self {
         Self {
             generation,
-            expire_time: sandbox.status.expire_time,
+            expire_time: sandbox.end_time(),
             lease: wire::lease(sandbox),
             suspension: SuspensionTerms::wanted(sandbox),
             keep_probing: needs_probing(sandbox),
@@ -150,7 +150,7 @@ impl Worker {
 
     /// A sandbox's remaining time to live on the leader's clock, in nanoseconds; `None` if it never expires.
     pub(super) fn remaining(&self, sandbox: &Sandbox) -> Result<Option<i64>, NotAgreed> {
-        let Some(time) = sandbox.status.expire_time else { return Ok(None) };
+        let Some(time) = sandbox.end_time() else { return Ok(None) };
         if !self.clock.is_agreed() {
             return Err(NotAgreed);
         }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -22,6 +23,8 @@ use crate::error::ApiError;
 use crate::extract::Json;
 use crate::gateway::Gateway;
 
+/// As on E2B, an automatic resume lasts for the timeout of the create, but at least this long.
+const MIN_RESUME_TTL: Duration = Duration::from_mins(5);
 /// A sandbox has at most 64 labels, and the gateway needs some of them.
 const MAX_METADATA: usize = 56;
 
@@ -41,11 +44,46 @@ pub(super) struct NewSandbox {
     allow_internet_access: Option<bool>,
     network: Option<NetworkOptions>,
     paused_retention_seconds: Option<u32>,
+    auto_pause: Option<bool>,
+    /// False: the timeout stops the sandbox, and keeps only its disk.
+    auto_pause_memory: Option<bool>,
+    auto_resume: Option<AutoResume>,
     /// Older SDKs ask for an access token with this. Every sandbox has one.
     #[serde(rename = "secure")]
     _secure: Option<bool>,
     #[serde(flatten)]
     other: OtherOptions,
+}
+
+impl NewSandbox {
+    /// The options of a sandbox that its timeout pauses.
+    fn expiry_policy(&self) -> Result<Option<v1::SandboxOptions>, ApiError> {
+        let auto_resume = self.auto_resume.as_ref().is_some_and(|resume| resume.enabled);
+        let action = match (self.auto_pause == Some(true), self.auto_pause_memory != Some(false), auto_resume)
+        {
+            (false, true, false) => return Ok(None),
+            (false, false, _) => return Err(ApiError::invalid("autoPauseMemory", "needs autoPause")),
+            (false, true, true) => return Err(ApiError::invalid("autoResume", "needs autoPause")),
+            (true, false, true) => {
+                return Err(ApiError::invalid("autoResume", "needs a pause that keeps the memory"));
+            }
+            (true, false, false) => v1::ExpiryAction::Stop,
+            (true, true, _) => v1::ExpiryAction::Suspend,
+        };
+        let retention = self.paused_retention_seconds.map(sandbox::seconds);
+        Ok(Some(v1::SandboxOptions {
+            on_expiry: action.into(),
+            paused_retention: retention.or(sandbox::DEFAULT_RETENTION.try_into().ok()),
+            resume_ttl: sandbox::lifetime(self.timeout).max(MIN_RESUME_TTL).try_into().ok(),
+            auto_resume,
+        }))
+    }
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AutoResume {
+    enabled: bool,
 }
 
 #[derive(Deserialize)]
@@ -61,8 +99,10 @@ pub(super) async fn create(
     Json(mut new): Json<NewSandbox>,
 ) -> Result<(StatusCode, Json<Connection>), ApiError> {
     new.other.reject()?;
-    let allowed = new.network.take().unwrap_or_default().allowed(new.allow_internet_access != Some(false))?;
-    let request = request(new, &caller, &creation)?;
+    let network = new.network.take().unwrap_or_default();
+    let allowed = network.allowed(new.allow_internet_access != Some(false))?;
+    let mut request = request(new, &caller, &creation)?;
+    request.labels.extend(network.public_label(gateway.config())?);
     let names = vec![request.name.clone()];
     let work = Box::pin(start(caller.clone(), request, allowed));
     let sandbox = creation.run(&gateway, &caller, names, work).await?;
@@ -75,6 +115,7 @@ fn request(
     caller: &Caller,
     creation: &Creation,
 ) -> Result<v1::CreateSandboxRequest, ApiError> {
+    let options = new.expiry_policy()?.map(Box::new);
     let mut labels = new.metadata.unwrap_or_default();
     if labels.len() > MAX_METADATA {
         return Err(ApiError::invalid("metadata", format_args!("must have at most {MAX_METADATA} entries")));
@@ -109,6 +150,7 @@ fn request(
         expiry: sandbox::lifetime(new.timeout).try_into().ok().map(Expiry::Ttl),
         resources: Some(resources).filter(|resources| *resources != v1::Resources::default()),
         volumes: new.volume_mounts.into_iter().flatten().map(mount).collect(),
+        options,
         ..Default::default()
     })
 }
@@ -135,6 +177,9 @@ async fn start(
         // Another token of the namespace may have sent the first request.
         created_sandbox = sandbox::enter(&caller, &created_sandbox.sandbox_id).await?;
     }
+    if is_stopped_by_timeout(request.options.as_deref()) {
+        sandbox::require_disk(&created_sandbox, "keep the files of")?;
+    }
     sandbox::update(&caller.client, created_sandbox, |sandbox| {
         if sandbox.labels.contains_key(STARTED_LABEL) {
             return Change::default();
@@ -142,6 +187,10 @@ async fn start(
         Change::labels(sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect())
     })
     .await
+}
+
+fn is_stopped_by_timeout(options: Option<&v1::SandboxOptions>) -> bool {
+    options.is_some_and(|options| options.on_expiry() == v1::ExpiryAction::Stop)
 }
 
 /// `None`: there is no such template.
@@ -192,8 +241,17 @@ async fn from_snapshot(
     request: v1::CreateSandboxRequest,
     restricted: bool,
 ) -> Result<v1::Sandbox, ApiError> {
-    let v1::CreateSandboxRequest { name, template, mut labels, envs, expiry, resources, volumes, .. } =
-        request;
+    let v1::CreateSandboxRequest {
+        name,
+        template,
+        mut labels,
+        mut envs,
+        expiry,
+        resources,
+        volumes,
+        options,
+        ..
+    } = request;
     let Some(snapshot) = snapshots::named(caller, &template).await?.pop() else {
         return Err(catalog::missing(caller, &template));
     };
@@ -207,6 +265,13 @@ async fn from_snapshot(
     }
     labels.insert(sandbox::TEMPLATE_LABEL.to_owned(), template);
     let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };
-    let forked = fork::copy(caller, &snapshot, &name, ttl, true).await?;
-    fork::finish(caller, forked, labels, envs).await
+    let mut request =
+        v1::ForkSandboxRequest { from_last_checkpoint: true, ..fork::request(&snapshot, &name, ttl) };
+    // Variables that are set afterwards restart the sandbox, which would discard its memory.
+    if !snapshot.saved_on_machine.is_empty() {
+        request.envs = std::mem::take(&mut envs);
+    }
+    let forked = fork::copy(caller, request).await?;
+    let change = Change { envs, expiry_policy: options.as_deref().copied(), ..Change::default() };
+    fork::finish(caller, forked, labels, change).await
 }

@@ -1,12 +1,13 @@
-//! Creates sandboxes from the disk of another one.
+//! Creates sandboxes from the disk of another one, and from its memory if it is a virtual machine.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use futures::future::join_all;
-use sandkeeper_client::v1;
+use sandkeeper_client::{v1, versions};
 use serde::{Deserialize, Serialize};
 
 use super::creation::{self, Creation};
@@ -51,7 +52,7 @@ pub(super) async fn fork(
     let source = sandbox::enter(&caller, &id).await?;
     sandbox::require_disk(&source, "fork")?;
     let names: Vec<_> = (1..=count).map(|number| format!("{}-{number}", creation.name("e2b-"))).collect();
-    let ttl = sandbox::lifetime(request.timeout).try_into().ok();
+    let ttl = sandbox::lifetime(request.timeout);
     let work = Box::pin(fork_all(caller.clone(), source, names.clone(), ttl, creation.repeatable));
     let outcomes = creation.run(&gateway, &caller, names, work).await?.into_iter().map(|fork| match fork {
         Ok(sandbox) => Outcome::Sandbox(Connection::to(&gateway, &caller, &sandbox)),
@@ -64,26 +65,32 @@ async fn fork_all(
     caller: Caller,
     source: v1::Sandbox,
     names: Vec<String>,
-    ttl: Option<prost_types::Duration>,
+    ttl: Duration,
     repeatable: bool,
 ) -> Result<Vec<Result<v1::Sandbox, ApiError>>, ApiError> {
-    // The first fork makes the checkpoint, and the others use it.
-    let mut first = Some(copy(&caller, &source, &names[0], ttl, false).await?);
+    let caller = &caller;
+    // The first fork makes the checkpoint, and the others use it. A virtual machine's memory is gone once it continues, so the
+    // first fork then waits until the others have copied it.
+    let stopped = names.len() > 1 && can_keep_memory(caller, &source).await?;
+    let request = |source: &v1::Sandbox, name: &str| request(source, name, ttl.try_into().ok());
+    let first = copy(caller, v1::ForkSandboxRequest { stopped, ..request(&source, &names[0]) }).await?;
+    let origin = if stopped { &first } else { &source };
+    let others = names[1..]
+        .iter()
+        .map(|name| v1::ForkSandboxRequest { from_last_checkpoint: true, ..request(origin, name) });
+    let others: Vec<_> = others.map(|request| copy(caller, request)).collect();
+    let mut copies = join_all(others).await;
+    copies.insert(0, if stopped { start(caller, &first).await } else { Ok(first) });
+
     let mut labels = source.labels.clone();
     labels.remove(RETAINED_LABEL);
     labels.insert(TEMPLATE_LABEL.to_owned(), sandbox::template(&source).to_owned());
     let mut forks = Vec::new();
-    for name in names {
-        let (caller, source, labels, existing) = (&caller, &source, labels.clone(), first.take());
+    for (name, forked) in names.into_iter().zip(copies) {
+        // The start has replaced the timeout of a sandbox with an expiry policy.
+        let (labels, change) = (labels.clone(), Change::expiry(stopped.then(|| sandbox::from_now(ttl))));
         forks.push(async move {
-            let started = async {
-                let forked = match existing {
-                    Some(forked) => forked,
-                    None => copy(caller, source, &name, ttl, true).await?,
-                };
-                finish(caller, forked, labels, BTreeMap::new()).await
-            };
-            let started = started.await;
+            let started = async { finish(caller, forked?, labels, change).await }.await;
             if started.is_err() && !repeatable {
                 creation::discard(caller, name).await;
             }
@@ -93,31 +100,49 @@ async fn fork_all(
     Ok(join_all(forks).await)
 }
 
-/// Creates a sandbox with the specification, labels and files of `source`.
-pub(super) async fn copy(
-    caller: &Caller,
+async fn start(caller: &Caller, sandbox: &v1::Sandbox) -> Result<v1::Sandbox, ApiError> {
+    let request = v1::StartSandboxRequest {
+        request_id: format!("{}-start", sandbox.name),
+        r#ref: Some(reference(sandbox)),
+        ..Default::default()
+    };
+    Ok(caller.client.start(request).await?.sandbox.unwrap_or_default())
+}
+
+/// Whether a stopped copy of the sandbox can hold its memory.
+pub(super) async fn can_keep_memory(caller: &Caller, source: &v1::Sandbox) -> Result<bool, ApiError> {
+    Ok(sandbox::can_save_memory(source) && caller.client.has_version(versions::EXPIRY_POLICIES).await?)
+}
+
+fn reference(sandbox: &v1::Sandbox) -> v1::SandboxRef {
+    v1::SandboxRef { namespace: sandbox.namespace.clone(), ..by_id(&sandbox.sandbox_id) }
+}
+
+/// The request for a sandbox with the specification, labels and files of `source`.
+pub(super) fn request(
     source: &v1::Sandbox,
     name: &str,
     ttl: Option<prost_types::Duration>,
-    from_last_checkpoint: bool,
-) -> Result<v1::Sandbox, ApiError> {
-    let request = v1::ForkSandboxRequest {
+) -> v1::ForkSandboxRequest {
+    v1::ForkSandboxRequest {
         request_id: format!("{name}-fork"),
-        r#ref: Some(v1::SandboxRef { namespace: source.namespace.clone(), ..by_id(&source.sandbox_id) }),
+        r#ref: Some(reference(source)),
         name: name.to_owned(),
         ttl,
-        wait_for_capacity: false,
-        from_last_checkpoint,
-    };
+        ..Default::default()
+    }
+}
+
+pub(super) async fn copy(caller: &Caller, request: v1::ForkSandboxRequest) -> Result<v1::Sandbox, ApiError> {
     Ok(caller.client.fork(request).await.map_err(sandbox::in_e2b_terms)?.sandbox.unwrap_or_default())
 }
 
-/// Gives a copy its own labels and variables, and waits until it runs.
+/// Gives a copy its own labels and the rest of `change`, and waits until it runs.
 pub(super) async fn finish(
     caller: &Caller,
     forked: v1::Sandbox,
     mut labels: BTreeMap<String, String>,
-    envs: BTreeMap<String, String>,
+    change: Change,
 ) -> Result<v1::Sandbox, ApiError> {
     let id = forked.sandbox_id.clone();
     labels.extend([sandbox::started_now(), (LABELED_LABEL.to_owned(), id.clone())]);
@@ -126,7 +151,7 @@ pub(super) async fn finish(
         if sandbox.labels.get(LABELED_LABEL) == Some(&id) {
             return Change::default();
         }
-        Change { envs: envs.clone(), ..Change::labels(labels.clone()) }
+        Change { labels: Some(labels.clone()), ..change.clone() }
     };
     let updated = sandbox::update(&caller.client, forked, plan).await?;
     sandbox::until_running(&caller.client, updated).await?;

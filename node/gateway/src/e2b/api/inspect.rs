@@ -1,4 +1,4 @@
-//! Describes and lists sandboxes, and reports their metrics.
+//! Describes and lists sandboxes.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ use super::sandbox::{self, Identity, MIB, RESERVED_PREFIX, State};
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
-use crate::gateway::{Gateway, by_id};
+use crate::gateway::Gateway;
+use crate::preview::PUBLIC_TRAFFIC_LABEL;
 use crate::signing::Purpose;
 
 #[derive(Serialize)]
@@ -52,7 +53,10 @@ impl Info {
         let expiry = (sandbox.expire_time != 0).then(|| sandbox::timestamp(sandbox.expire_time));
         let resources = sandbox.resources.unwrap_or_default();
         let named = sandbox.volumes.iter().filter(|mount| mount.kind() == v1::VolumeKind::Named);
-        let mut network = json!({ "allowPublicTraffic": false });
+        let is_public = gateway.config().allow_public_traffic
+            && sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true");
+        let mut network = json!({ "allowPublicTraffic": is_public });
+        let policy = sandbox::expiry_policy(sandbox);
         if let Some(egress) = &sandbox.egress {
             network["allowOut"] = json!(egress.allow);
             network["denyOut"] = json!(["0.0.0.0/0"]);
@@ -63,7 +67,7 @@ impl Info {
             metadata: sandbox::metadata(sandbox),
             started_at: sandbox::started_at(sandbox),
             end_at: expiry.unwrap_or_else(|| sandbox::timestamp(i64::MAX)),
-            cpu_count: cpu_millis(sandbox).div_ceil(1000),
+            cpu_count: resources.cpu_millis().unsigned_abs().div_ceil(1000),
             memory_mb: resources.memory_bytes().unsigned_abs().div_ceil(MIB),
             disk_size_mb: 0,
             paused_retention_seconds: sandbox::paused_retention(sandbox).map(|retention| retention.as_secs()),
@@ -74,14 +78,13 @@ impl Info {
                 .as_ref()
                 .and_then(|egress| egress.allow.is_empty().then_some(false)),
             network,
-            lifecycle: json!({ "onTimeout": "kill", "autoResume": false }),
+            lifecycle: json!({
+                "onTimeout": if policy.is_some() { "pause" } else { "kill" },
+                "autoResume": policy.is_some_and(|policy| policy.auto_resume),
+            }),
             envd_access_token: None,
         }
     }
-}
-
-fn cpu_millis(sandbox: &v1::Sandbox) -> u64 {
-    sandbox.resources.unwrap_or_default().cpu_millis().unsigned_abs()
 }
 
 pub(super) async fn get(
@@ -155,42 +158,4 @@ fn metadata_filter(query: &str) -> Result<BTreeMap<String, String>, ApiError> {
         Some(key) => Err(ApiError::invalid("metadata", format_args!("the key {key:?} is reserved"))),
         None => Ok(labels),
     }
-}
-
-/// In Unix seconds.
-#[derive(Deserialize)]
-pub(super) struct Interval {
-    start: Option<i64>,
-    end: Option<i64>,
-}
-
-/// The cluster keeps no history of metrics, so the response has at most the current sample.
-pub(super) async fn metrics(
-    caller: Caller,
-    Path(id): Path<String>,
-    Query(interval): Query<Interval>,
-) -> Result<Json<Vec<Value>>, ApiError> {
-    let (sandbox, _) = sandbox::find_live(&caller, &id).await?;
-    let is_saved = sandbox.suspension() == v1::Suspension::Saved;
-    if is_saved || !matches!(sandbox.phase(), v1::Phase::Running | v1::Phase::Suspended) {
-        return Ok(Json(Vec::new()));
-    }
-    let stats = caller.client.stats(by_id(&id)).await?.stats.unwrap_or_default();
-    let time = sandbox::timestamp(stats.time);
-    if !(interval.start.unwrap_or(i64::MIN)..=interval.end.unwrap_or(i64::MAX)).contains(&time.as_second()) {
-        return Ok(Json(Vec::new()));
-    }
-    let limit = cpu_millis(&sandbox);
-    let disk = stats.disks.first().cloned().unwrap_or_default();
-    Ok(Json(vec![json!({
-        "timestamp": time,
-        "timestampUnix": time.as_second(),
-        "cpuCount": limit.div_ceil(1000),
-        "cpuUsedPct": stats.cpu_millis() as f64 * 100.0 / if limit == 0 { 1000.0 } else { limit as f64 },
-        "memUsed": stats.memory_bytes(),
-        "memTotal": stats.memory_limit_bytes(),
-        "memCache": 0,
-        "diskUsed": disk.used_bytes,
-        "diskTotal": disk.size_bytes(),
-    })]))
 }

@@ -19,13 +19,17 @@ use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::{Gateway, by_id};
 
-/// Whether the sandbox was paused explicitly. An idle sandbox instead wakes when it is used.
+/// Whether a caller or its timeout has paused the sandbox. An idle sandbox instead wakes when it is used.
 fn is_paused(sandbox: &v1::Sandbox) -> bool {
     State::of(sandbox) == Some(State::Paused) && !sandbox.idle_timed_out
 }
 
+/// Whether the sandbox's expiry is the end of its retention.
 fn is_retained(sandbox: &v1::Sandbox) -> bool {
-    sandbox.labels.contains_key(RETAINED_LABEL)
+    match sandbox::expiry_policy(sandbox) {
+        Some(_) => is_paused(sandbox),
+        None => sandbox.labels.contains_key(RETAINED_LABEL),
+    }
 }
 
 /// Makes the expiry the end of the retention, if the sandbox is paused.
@@ -106,6 +110,7 @@ async fn run(
     reboot: bool,
 ) -> Result<v1::Sandbox, ApiError> {
     let r#ref = Some(by_id(&sandbox.sandbox_id));
+    let was_retained = is_retained(&sandbox);
     let starting = match sandbox.phase() {
         Phase::Suspended if reboot => {
             sandbox::require_disk(&sandbox, "reboot")?;
@@ -130,7 +135,7 @@ async fn run(
     let running = sandbox::until_running(&client, starting.unwrap_or_default()).await?;
     let time = sandbox::from_now(timeout);
     sandbox::update(&client, running, |sandbox| {
-        if is_retained(sandbox) { expire_at(sandbox, time) } else { extend(sandbox, time) }
+        if was_retained || is_retained(sandbox) { expire_at(sandbox, time) } else { extend(sandbox, time) }
     })
     .await
 }
@@ -171,6 +176,9 @@ pub(super) async fn pause(
                 suspended.sandbox.unwrap_or_default()
             }
         };
+        if sandbox::expiry_policy(&paused).is_some() {
+            return Ok(paused);
+        }
         sandbox::update(client, paused, retain).await
     });
     match to_completion(&gateway, work).await {
@@ -198,6 +206,15 @@ pub(super) async fn set_paused_retention(
 ) -> Result<StatusCode, ApiError> {
     let label = sandbox::retention_label(request.paused_retention_seconds)?;
     let plan = |sandbox: &v1::Sandbox| {
+        if let Some(mut policy) = sandbox::expiry_policy(sandbox) {
+            let seconds = request.paused_retention_seconds;
+            policy.paused_retention = seconds.map(sandbox::seconds);
+            let end = seconds.map_or(0, |seconds| sandbox::from_now(Duration::from_secs(seconds.into())));
+            return Change {
+                expiry_policy: Some(policy),
+                ..Change::expiry(is_paused(sandbox).then_some(end))
+            };
+        }
         let mut sandbox = sandbox.clone();
         sandbox.labels.insert(RETENTION_LABEL.to_owned(), label.clone());
         if is_paused(&sandbox) { retain(&sandbox) } else { Change::labels(sandbox.labels) }
@@ -223,10 +240,10 @@ pub(super) async fn set_timeout(
             "sandbox {id} is paused; give the timeout to connect, which resumes it"
         )));
     }
-    if timeout == 0 {
+    if timeout == 0 && sandbox::expiry_policy(&sandbox).is_none() {
         return kill(caller, Path(id)).await;
     }
-    let time = sandbox::from_now(Duration::from_secs(timeout.into()));
+    let time = sandbox::from_now(Duration::from_secs(timeout.max(1).into()));
     sandbox::update(&caller.client, sandbox, |sandbox| expire_at(sandbox, time)).await?;
     Ok(StatusCode::NO_CONTENT)
 }

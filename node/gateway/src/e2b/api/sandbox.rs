@@ -36,7 +36,7 @@ pub(super) const HELPER_PREFIX: &str = "e2b-volume-";
 /// The lifetime of a sandbox whose request sets none.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 /// A frozen sandbox holds its memory, so a forgotten one must not stay forever.
-const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
+pub(super) const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
 /// How long a request waits for a sandbox to start, which may include pulling its image.
 pub(super) const START_DEADLINE: Duration = Duration::from_mins(5);
 /// The most attempts of an update that conflicts with concurrent changes.
@@ -63,7 +63,13 @@ impl State {
 }
 
 fn is_internal(sandbox: &v1::Sandbox) -> bool {
-    sandbox.warm || sandbox.name.starts_with(SNAPSHOT_PREFIX) || sandbox.name.starts_with(HELPER_PREFIX)
+    // The cluster gives the sandbox of a build such a name.
+    let is_random = |id: &str| id.len() == 12 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_build = sandbox.name.strip_prefix("build-").is_some_and(is_random);
+    sandbox.warm
+        || is_build
+        || sandbox.name.starts_with(SNAPSHOT_PREFIX)
+        || sandbox.name.starts_with(HELPER_PREFIX)
 }
 
 /// The response to a create or a connect. It has the sandbox's tokens, so the caller must be allowed to enter the sandbox.
@@ -141,8 +147,22 @@ pub(super) fn started_now() -> (String, String) {
     (STARTED_LABEL.to_owned(), timestamp(from_now(Duration::ZERO)).to_string())
 }
 
+/// The options of a sandbox that its timeout pauses. The cluster itself moves the expiry of such a sandbox when it is paused
+/// or resumed, so the labels for the retention do not apply.
+pub(super) fn expiry_policy(sandbox: &v1::Sandbox) -> Option<v1::SandboxOptions> {
+    sandbox.options.as_deref().copied().filter(|options| options.on_expiry() != v1::ExpiryAction::Unspecified)
+}
+
+/// Whether the sandbox is a virtual machine whose memory can be saved and copied.
+pub(super) fn can_save_memory(sandbox: &v1::Sandbox) -> bool {
+    sandbox.volumes.iter().any(|mount| mount.kind() == v1::VolumeKind::Machine)
+}
+
 /// How long the sandbox is kept while it is paused. None: forever.
 pub(super) fn paused_retention(sandbox: &v1::Sandbox) -> Option<Duration> {
+    if let Some(policy) = expiry_policy(sandbox) {
+        return policy.paused_retention.and_then(|retention| retention.try_into().ok());
+    }
     match sandbox.labels.get(RETENTION_LABEL) {
         Some(seconds) => seconds.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into())),
         None => (sandbox.expire_time != 0).then_some(DEFAULT_RETENTION),
@@ -157,6 +177,10 @@ pub(super) fn retention_label(seconds: Option<u32>) -> Result<String, ApiError> 
         Some(seconds @ 1..=TEN_YEARS) => Ok(seconds.to_string()),
         Some(_) => Err(ApiError::invalid("pausedRetentionSeconds", "must be from 1 second to 10 years")),
     }
+}
+
+pub(super) fn seconds(count: u32) -> prost_types::Duration {
+    prost_types::Duration { seconds: count.into(), nanos: 0 }
 }
 
 pub(super) fn lifetime(timeout: Option<NonZeroU32>) -> Duration {
@@ -251,13 +275,15 @@ pub(super) async fn until_running(client: &Client, sandbox: v1::Sandbox) -> Resu
 }
 
 /// The new values for a sandbox. The default changes nothing.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Change {
     /// In Unix nanoseconds. 0 means never.
     pub expire_time: Option<i64>,
     pub labels: Option<BTreeMap<String, String>>,
     /// Setting a variable restarts the sandbox.
     pub envs: BTreeMap<String, String>,
+    /// The default options remove the policy.
+    pub expiry_policy: Option<v1::SandboxOptions>,
 }
 
 impl Change {
@@ -277,11 +303,12 @@ pub(super) async fn update(
     plan: impl Fn(&v1::Sandbox) -> Change,
 ) -> Result<v1::Sandbox, ApiError> {
     for _ in 0..UPDATE_ATTEMPTS {
-        let Change { expire_time, labels, envs } = plan(&sandbox);
+        let Change { expire_time, labels, envs, expiry_policy } = plan(&sandbox);
         let fields = [
             ("expire_time", expire_time.is_some()),
             ("labels", labels.is_some()),
             ("envs", !envs.is_empty()),
+            ("on_expiry", expiry_policy.is_some()),
         ];
         let paths: Vec<_> =
             fields.into_iter().filter(|(_, set)| *set).map(|(path, _)| path.to_owned()).collect();
@@ -296,6 +323,7 @@ pub(super) async fn update(
             expire_time: expire_time.unwrap_or_default(),
             labels: labels.unwrap_or_default(),
             envs,
+            options: expiry_policy,
             ..Default::default()
         };
         match client.update(request).await {

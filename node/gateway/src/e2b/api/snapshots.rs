@@ -1,21 +1,22 @@
 //! Snapshots. They share their names with templates.
 //!
 //! A disk is valid only with the image and specification of its sandbox, so a snapshot is a whole sandbox: a fork that is
-//! stopped at once and never expires. Sandboxes are created from it by forking it again.
+//! not running and never expires. With a virtual machine's memory it is SUSPENDED, and otherwise STOPPED.
+//! Sandboxes are created from it by forking it again.
 
 use std::collections::BTreeMap;
 
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::{ClientError, v1, versions};
 use serde::{Deserialize, Serialize};
 
-use super::catalog;
 use super::creation::{self, Creation};
 use super::paging::{MAX_LIMIT, Order, Paging};
 use super::sandbox::{self, Change, SNAPSHOT_PREFIX};
 use super::unsupported::{self, OtherOptions};
+use super::{catalog, fork};
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
@@ -46,6 +47,7 @@ impl Snapshot {
 #[derive(Deserialize)]
 pub(super) struct NewSnapshot {
     name: Option<String>,
+    /// None: the snapshot has the memory if the sandbox can save it.
     memory: Option<bool>,
     #[serde(flatten)]
     other: OtherOptions,
@@ -59,23 +61,35 @@ pub(super) async fn create(
     Json(new): Json<NewSnapshot>,
 ) -> Result<(StatusCode, Json<Snapshot>), ApiError> {
     new.other.reject()?;
-    if new.memory == Some(true) {
-        return Err(unsupported::option(
-            "memory",
-            "a snapshot has only files, so use the mode \"filesystem\"",
-        ));
-    }
     let source = sandbox::enter(&caller, &id).await?;
     sandbox::require_disk(&source, "take a snapshot of")?;
+    if new.memory == Some(true) {
+        require_memory(&caller, &source).await?;
+    }
     let name = creation.name(SNAPSHOT_PREFIX);
     let snapshot_id = match &new.name {
         Some(given) => checked_name(&caller, without_default_tag(given)).await?,
         None => name.clone(),
     };
     // A snapshot is kept even if its client has disconnected: it can be listed, and may have replaced another.
-    let work = Box::pin(take(caller.clone(), source, name, snapshot_id));
+    let work = Box::pin(take(caller.clone(), source, name, snapshot_id, new.memory != Some(false)));
     let snapshot = creation.run(&gateway, &caller, Vec::new(), work).await?;
     Ok((StatusCode::CREATED, Json(Snapshot::of(&snapshot))))
+}
+
+async fn require_memory(caller: &Caller, source: &v1::Sandbox) -> Result<(), ApiError> {
+    if !sandbox::can_save_memory(source) {
+        let advice = "only the memory of a virtual machine can be saved, so use the mode \"filesystem\", or a template \
+                      with `--runtime-class qemu`";
+        return Err(unsupported::option("memory", advice));
+    }
+    if matches!(source.phase(), v1::Phase::Stopping | v1::Phase::Stopped) {
+        let id = &source.sandbox_id;
+        return Err(sandbox::conflict(format!(
+            "sandbox {id} was paused without its memory; use the mode \"filesystem\""
+        )));
+    }
+    Ok(caller.client.require_version(versions::EXPIRY_POLICIES, "a snapshot with memory").await?)
 }
 
 async fn checked_name(caller: &Caller, name: &str) -> Result<String, ApiError> {
@@ -98,28 +112,35 @@ async fn take(
     source: v1::Sandbox,
     name: String,
     id: String,
+    wants_memory: bool,
 ) -> Result<v1::Sandbox, ApiError> {
     let client = &caller.client;
+    let keeps_memory = wants_memory && fork::can_keep_memory(&caller, &source).await?;
     let request = v1::ForkSandboxRequest {
         request_id: name.clone(),
-        r#ref: Some(v1::SandboxRef { namespace: source.namespace.clone(), ..by_id(&source.sandbox_id) }),
-        name: name.clone(),
-        ttl: Some(UNFINISHED_TTL),
-        // It does not have to run, so it needs no free capacity.
+        // An older cluster starts the fork, or queues it if there is no capacity.
+        stopped: client.has_version(versions::EXPIRY_POLICIES).await?,
         wait_for_capacity: true,
-        from_last_checkpoint: false,
+        ..fork::request(&source, &name, Some(UNFINISHED_TTL))
     };
-    let forked = client.fork(request).await?.sandbox.unwrap_or_default();
-    let stopped = match sandbox::stop(client, &forked.sandbox_id).await {
-        Ok(stopped) => stopped,
-        Err(error) => {
-            creation::discard(&caller, name).await;
-            return Err(error.into());
-        }
-    };
+    let mut stopped = fork::copy(&caller, request).await?;
+    if !keeps_memory {
+        stopped = match sandbox::stop(client, &stopped.sandbox_id).await {
+            Ok(stopped) => stopped,
+            Err(error) => {
+                creation::discard(&caller, name).await;
+                return Err(error.into());
+            }
+        };
+    }
     let labels =
         BTreeMap::from([(ID_LABEL.to_owned(), id.clone()), (SOURCE_LABEL.to_owned(), source.sandbox_id)]);
-    let plan = |_: &v1::Sandbox| Change { expire_time: Some(0), ..Change::labels(labels.clone()) };
+    let plan = |snapshot: &v1::Sandbox| Change {
+        expire_time: Some(0),
+        // A create from the snapshot chooses its own.
+        expiry_policy: sandbox::expiry_policy(snapshot).map(|_| v1::SandboxOptions::default()),
+        ..Change::labels(labels.clone())
+    };
     let snapshot = sandbox::update(client, stopped, plan).await?;
     // The newest snapshot of a name replaces the others.
     for older in named(&caller, &id).await?.iter().rev().skip(1) {

@@ -206,7 +206,8 @@ mod tests {
             capacity-timeout=1500ms mode=strong port=8081:81 network=bridge read-only ready-delay=1s ready-period=2s \
             ready-timeout=3s ready-failures=4 start-timeout=1h grace=0s volume=data:/data:ro home home-size=1GiB \
             home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default template=shared/t no-init allow-setuid \
-            idle-timeout=5m idle-action=stop public-port=81 preview-origin=https://app.example.com";
+            idle-timeout=5m idle-action=stop on-expiry=suspend paused-retention=1h resume-ttl=2m auto-resume \
+            public-port=81 preview-origin=https://app.example.com";
         let mut covered = vec!["batch", "stream", "secret-env-file"];
         for probe in
             ["ready-tcp=80 no-egress", "ready-http=80/healthz egress-allow=10.0.0.1", "ready-command=true"]

@@ -58,6 +58,8 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
         wait_for_capacity: args.wait_for_capacity,
         // The checkpoints are made below, where their progress can be shown.
         from_last_checkpoint: true,
+        stopped: false,
+        envs: std::collections::BTreeMap::new(),
     };
     if !args.from_last_checkpoint {
         let source =

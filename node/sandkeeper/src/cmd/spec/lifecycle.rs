@@ -10,7 +10,7 @@ use crate::cmd::durations::proto_duration;
 use crate::error::CliError;
 use crate::parse;
 
-/// The network, privilege, readiness, grace period and idle flags.
+/// The network, privilege, readiness, grace period, idle and expiry flags.
 #[derive(Args, Debug)]
 #[group(id = "life", multiple = true)]
 pub struct LifecycleArgs {
@@ -74,9 +74,21 @@ pub struct LifecycleArgs {
         help_heading = "Startup and shutdown"
     )]
     idle_action: Option<IdleAction>,
+    /// Pause the sandbox when it expires, instead of terminating it
+    #[arg(long, value_enum, value_name = "ACTION", help_heading = "Startup and shutdown")]
+    on_expiry: Option<IdleAction>,
+    /// With --on-expiry: terminate the sandbox this long after it was paused [default: never]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Startup and shutdown")]
+    paused_retention: Option<Duration>,
+    /// With --on-expiry: the sandbox expires again this long after it was resumed or started [default: --ttl, or 5m]
+    #[arg(long, value_name = "DURATION", value_parser = parse::duration, help_heading = "Startup and shutdown")]
+    resume_ttl: Option<Duration>,
+    /// With --on-expiry suspend: commands, file calls and port forwards resume the suspended sandbox
+    #[arg(long, help_heading = "Startup and shutdown")]
+    auto_resume: bool,
 }
 
-/// What happens to an idle sandbox.
+/// What happens to an idle or expired sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum IdleAction {
     /// Freeze its processes, and keep its memory
@@ -134,6 +146,18 @@ impl LifecycleArgs {
         };
         request.idle = time("--idle-timeout", self.idle_timeout)?
             .map(|timeout| v1::IdlePolicy { timeout: Some(timeout), action: action.into() });
+        let on_expiry = match self.on_expiry {
+            None => v1::ExpiryAction::Unspecified,
+            Some(IdleAction::Suspend) => v1::ExpiryAction::Suspend,
+            Some(IdleAction::Stop) => v1::ExpiryAction::Stop,
+        };
+        let options = v1::SandboxOptions {
+            on_expiry: on_expiry.into(),
+            paused_retention: time("--paused-retention", self.paused_retention)?,
+            resume_ttl: time("--resume-ttl", self.resume_ttl)?,
+            auto_resume: self.auto_resume,
+        };
+        request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));
         Ok(())
     }
 

@@ -26,7 +26,7 @@ pub const DEFAULT_CAPACITY_TIMEOUT: Duration = Duration::from_hours(1);
 #[group(id = "one", multiple = true)]
 pub struct SpecArgs {
     /// Create the sandbox from this template; the other flags override it. A warm instance is claimed if they set only
-    /// labels, variables, the TTL, the failure policy and the idle timeout
+    /// labels, variables, the TTL, the failure policy, the idle timeout and --on-expiry
     #[arg(long, value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
     template: Option<(String, String)>,
     /// Container image to run

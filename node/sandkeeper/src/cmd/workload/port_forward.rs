@@ -101,10 +101,11 @@ async fn find(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, 
         v1::SandboxRef { namespace: context.namespace(), name: args.name.clone(), ..Default::default() };
     let sandbox =
         context.client.get(target, context.read()).await?.sandbox.context("the response has no sandbox")?;
-    // The first connection wakes an idle sandbox.
-    if !sandbox.idle_timed_out
-        && !matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running)
-    {
+    // The first connection wakes such a sandbox.
+    let resumes = sandbox.phase() == v1::Phase::Suspended
+        && sandbox.options.as_ref().is_some_and(|all| all.auto_resume);
+    let wakes = sandbox.idle_timed_out || resumes;
+    if !wakes && !matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running) {
         let phase = human::phase(&sandbox);
         return Err(
             anyhow!("cannot forward to sandbox {}: it is {phase}, and must be RUNNING", args.name).into()

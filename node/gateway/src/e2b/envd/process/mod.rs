@@ -36,7 +36,7 @@ async fn health(access: SandboxAccess) -> Result<StatusCode, EnvdError> {
     let found = access.client.get(access.sandbox.clone(), v1::ReadOptions::default()).await?;
     let sandbox = found.sandbox.unwrap_or_default();
     match sandbox.phase() {
-        _ if sandbox.idle_timed_out => Ok(StatusCode::NO_CONTENT),
+        _ if crate::wake::wakes_on_use(&sandbox) => Ok(StatusCode::NO_CONTENT),
         v1::Phase::Running | v1::Phase::Pending | v1::Phase::Allocated => Ok(StatusCode::NO_CONTENT),
         phase => {
             let message = format!("it is {}", phase.as_str_name().trim_start_matches("PHASE_"));
