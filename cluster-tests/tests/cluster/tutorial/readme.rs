@@ -1,7 +1,7 @@
 //! Runs the `sh` blocks of the README against the test binary.
 //!
-//! Commands run as written, except those that [`adapt`] names. No block is skipped, so an example that needs root or a
-//! package belongs in a guide.
+//! Commands run as written, except those that [`adapt`] names. The example of the code interpreter downloads packages, so
+//! it must equal the one in its guide, which `gateway::interpreter` runs.
 
 use std::fs;
 
@@ -49,7 +49,14 @@ fn adapt(line: &str) -> String {
 
 #[test]
 fn the_readme_works_as_shown() {
-    let mut steps = steps(&read("README.md"));
+    let (mut readme, guide) = (read("README.md"), read("docs/guides/code-interpreter.md"));
+    for fence in ["```sh\n", "```python\n"] {
+        let (code, _) = guide.split_once(fence).unwrap().1.split_once("```").unwrap();
+        let block = format!("{fence}{code}```");
+        assert!(readme.contains(&block), "the README lacks {block}");
+        readme = readme.replace(&block, "");
+    }
+    let mut steps = steps(&readme);
     for Step { commands, .. } in &mut steps {
         *commands = commands.lines().map(|line| adapt(line) + "\n").collect();
     }
