@@ -67,7 +67,17 @@ fn version_5_matches_its_golden_file() {
     let (entry, _) = replay(VERSION_5);
     let kinds = entry.events.iter().map(|event| format!("{:?}", event.kind)).collect::<Vec<_>>();
     // Fields of later versions are absent.
-    let later = ["isolation", "secrets", "options", "origin", "job", "vm_written", "cluster_image", "build"];
+    let later = [
+        "isolation",
+        "secrets",
+        "options",
+        "origin",
+        "job",
+        "vm_written",
+        "cluster_image",
+        "build",
+        "on_expiry",
+    ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));
     insta::assert_snapshot!(text);
