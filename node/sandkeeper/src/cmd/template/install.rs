@@ -1,9 +1,11 @@
 //! Builds the built-in templates, for `template install` and `dev --install`.
 
+use std::time::Duration;
+
 use anyhow::Context as _;
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser};
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::{Client, ClientError, v1};
 use sandkeeper_gateway::builtin;
 
 use super::build::{exists, find};
@@ -15,6 +17,8 @@ use crate::output::note;
 
 /// The name of an image that `--base-image` imports.
 const IMPORTED_BASE: &str = "template-base";
+/// How long the first sandbox of a new template may take to start.
+const FIRST_START: Duration = Duration::from_mins(5);
 
 /// A parser for the name of a built-in template.
 pub fn names() -> PossibleValuesParser {
@@ -68,8 +72,31 @@ impl InstallFlags {
             } else {
                 note(format!("Installing template {name}."));
                 session::run(client, self.prepare(name, client, "default").await?).await?;
+                note(format!("Starting template {name} once, so that its image is unpacked."));
+                if let Err(error) = Box::pin(start_once(client, name)).await {
+                    note(format!("warning: cannot start a sandbox of template {name}: {error}"));
+                }
             }
         }
         Ok(())
     }
+}
+
+/// Starts a sandbox and terminates it. A user's first create could otherwise outlast the timeout of E2B's SDKs.
+async fn start_once(client: &Client, template: &str) -> Result<(), ClientError> {
+    let request = v1::CreateSandboxRequest {
+        namespace: "default".to_owned(),
+        name: format!("{template}-first-start"),
+        template: template.to_owned(),
+        expiry: FIRST_START.try_into().ok().map(v1::create_sandbox_request::Expiry::Ttl),
+        ..Default::default()
+    };
+    let sandbox_id =
+        client.with_deadline(FIRST_START).create(request).await?.sandbox.unwrap_or_default().sandbox_id;
+    let terminate = v1::TerminateSandboxRequest {
+        r#ref: Some(v1::SandboxRef { sandbox_id, ..Default::default() }),
+        termination_grace: Duration::ZERO.try_into().ok(),
+        ..Default::default()
+    };
+    client.terminate(terminate).await.map(drop)
 }
