@@ -19,6 +19,8 @@ BLOCK = re.compile(r"(?:`([^`\n]+)`:\n\n)?^```\w+\n(.*?)^```$", re.DOTALL | re.M
 def install(template):
     flags = os.environ["SANDKEEPER_TEST_INSTALL_FLAGS"].splitlines()
     sandkeeper("template", "install", template, "--base-image=debian:12", *flags)
+    # A debug build may take minutes to unpack the image.
+    sandkeeper("run", "--deadline=5m", "--template", template, "--", "true")
 
 
 @pytest.fixture(scope="module")

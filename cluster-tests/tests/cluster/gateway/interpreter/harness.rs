@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use cluster_tests::{Cluster, eventually};
-use sandkeeper_client::v1;
 
 use crate::builds::harness::{debian_root, pack, run};
 use crate::conformance::network::{ALLOWED, World, page};
@@ -83,9 +82,9 @@ impl Packages {
 
     /// Installs the template in a secured cluster whose agents have the runtime `oci` and [`World::agent_flags`].
     pub async fn install(&self, cluster: &Cluster, world: &World) {
-        let token = cluster.create_token("installer", v1::Role::Admin, "").await;
-        let mut command = cluster.command(&format!("template install {TEMPLATE}"));
-        command.env("SANDKEEPER_CA_FILE", cluster.ca_file()).env("SANDKEEPER_TOKEN", token);
-        run(command.arg("--base-image").arg(self.base_image()).args(self.serve(world).await));
+        let mut install = cluster.admin_command(&format!("template install {TEMPLATE}"));
+        run(install.arg("--base-image").arg(self.base_image()).args(self.serve(world).await));
+        // A debug build may take minutes to unpack the image.
+        run(&mut cluster.admin_command(&format!("run --deadline 5m --template {TEMPLATE} -- true")));
     }
 }

@@ -7,7 +7,6 @@ use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::Cluster;
-use sandkeeper_client::v1;
 use serde_json::json;
 use test_networks::alone;
 
@@ -40,7 +39,8 @@ fn cells_run_through_the_sdk_and_mcp() {
 }
 
 async fn a_model_runs_code(cluster: &Cluster) {
-    let token = cluster.create_token("model", v1::Role::User, "default").await;
+    // The server refuses a token with a grant.
+    let token = cluster.cli("token create model --role user").await.trim().to_owned();
     let line = format!("mcp --ca-file {} --template {TEMPLATE}", cluster.ca_file().display());
     let mut session = Session::start(cluster, &token, &line).await;
     session.call("create_sandbox", json!({ "name": "lab", "env": { "COLOUR": "green" } })).await;
