@@ -12,7 +12,7 @@ use test_networks::alone;
 
 use super::harness::{Gateways, Scripts};
 use super::interpreter::harness::Packages;
-use crate::builds::harness::{BASE, options, start};
+use crate::builds::harness::{BASE, options, run, start};
 use crate::builds::mirror::Mirror;
 use crate::conformance::network::World;
 
@@ -36,7 +36,7 @@ fn the_examples_of_the_guides_work() {
         let flags = packages.serve(&world).await.join("\n");
         let cluster = start(Mirror::options(1, 1)).await;
         let gateways = Gateways::start(&cluster, 1).await;
-        cluster.cli(&format!("image import {} --name debian:12", packages.base_image().display())).await;
+        run(cluster.admin_command("image import --name debian:12").arg(packages.base_image()));
         let scripts = scripts(&cluster, &gateways).await.env("SANDKEEPER_TEST_INSTALL_FLAGS", flags);
         scripts.pytest(&["../frameworks/test_guides.py"]).await;
     });
