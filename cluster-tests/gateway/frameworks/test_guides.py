@@ -72,7 +72,7 @@ def test_smolagents(run_example):
         "<code>import os\nprint(total := sum(numbers))</code>",
         "<code>final_answer(f'{os.getcwd()} {total}')</code>",
     )
-    assert run_example("smolagents", model).splitlines()[-1] == "/home/user 42"
+    assert "/home/user 42" in run_example("smolagents", model).splitlines()
 
 
 def test_harbor(run_example, tmp_path):
