@@ -97,6 +97,7 @@ fn an_ordinary_user_gets_a_chart_from_dev() {
         let mut flags = vec!["--install", TEMPLATE, "--base-image", "../debian.tar"];
         flags.extend(egress.iter().chain(&mirror).map(String::as_str));
         let banner = dev.start(&flags).await;
+        assert!(!banner.contains("template install"), "{banner}");
 
         let exports = banner.lines().filter_map(|line| line.trim().strip_prefix("export ")?.split_once('='));
         let variables: Vec<_> = exports.filter(|(name, _)| name.starts_with("E2B_")).collect();

@@ -267,7 +267,7 @@ impl Cluster {
     }
 
     /// The banner of a running cluster.
-    pub async fn welcome(&self, took: Duration) -> Result<String, CliError> {
+    pub async fn welcome(&self, took: Duration, has_templates: bool) -> Result<String, CliError> {
         let layout = &self.layout;
         let mut rows = self.rows().await;
         for (row, node) in rows.iter_mut().zip(&layout.nodes) {
@@ -290,8 +290,8 @@ impl Cluster {
             Some(why) => format!("\n{why}"),
             None => format!("store  {}", layout.store),
         };
-        let gateway =
-            self.api_key.as_ref().map(|key| gateway::banner(layout, key, &program)).unwrap_or_default();
+        let gateway = self.api_key.as_ref().map(|key| gateway::banner(layout, key, &program, has_templates));
+        let gateway = gateway.unwrap_or_default();
         Ok(format!(
             "Ready in {}: {} control nodes, {}.\n\n{table}\n\ndata   {root}\nlogs   {logs}\n{volumes}\n\n{isolation}Try this in another terminal:\n\
              {setup}{container}  {program} create web{image} -- sh -c 'echo hello; sleep 600'\n  {program} logs web\n  \

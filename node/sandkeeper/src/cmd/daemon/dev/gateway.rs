@@ -155,13 +155,18 @@ fn exports(layout: &Layout, api_key: &str, indent: &str) -> String {
 }
 
 /// The gateway's part of the banner, with an empty line at its end.
-pub fn banner(layout: &Layout, api_key: &str, program: &str) -> String {
+pub fn banner(layout: &Layout, api_key: &str, program: &str, has_templates: bool) -> String {
     let image = if layout.has_images() { " --image python:3" } else { "" };
     let base = if layout.has_images() { "install base" } else { "create base -- :pause" };
+    let (also, create) = if has_templates {
+        ("", String::new())
+    } else {
+        (" and create their default template", format!("  {program} template {base}\n"))
+    };
     format!(
         "Console and HTTP API: {}/\nToken: {api_key}\n\n\
-         For E2B's SDKs, set these variables (also in {}) and create their default template:\n\
-         {}  {program} template {base}\n\n{}",
+         For E2B's SDKs, set these variables (also in {}){also}:\n\
+         {}{create}\n{}",
         url(layout),
         layout.root().join(ENV_FILE).display(),
         exports(layout, api_key, "  "),

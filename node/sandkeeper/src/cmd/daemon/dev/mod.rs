@@ -280,7 +280,8 @@ async fn session(args: &DevArgs, cluster: &mut Cluster, transcript: &mut Transcr
     let took = cluster.start().await? + cluster.start_gateway().await?;
     let installing = Instant::now();
     Box::pin(args.install_flags.install_missing(&args.install, &cluster.client)).await?;
-    Pipe::Stdout.write(format!("{}\n", cluster.welcome(took + installing.elapsed()).await?)).await?;
+    let banner = cluster.welcome(took + installing.elapsed(), !args.install.is_empty()).await?;
+    Pipe::Stdout.write(format!("{banner}\n")).await?;
     loop {
         note(cluster.unexpected_exit().await?);
     }
