@@ -169,6 +169,13 @@ fn dev_isolates_images_with_egress_and_across_a_restart() {
         let mut dev = Dev::prepare("nobody:200000:65536").await;
         dev.start(&["--nodes=1", "--agents=1", "--slots=8", "--network-nat", "--network-dns", ALLOWED]).await;
         dev.check_isolation(true).await;
+        // A distant server does not acknowledge a request at once. pasta then sends a segment without flags.
+        let lose = "add table ip loss; add chain ip loss input { type filter hook input priority 0; }; \
+                    add rule ip loss input tcp flags psh numgen inc mod 1000 0 drop";
+        assert!(
+            Command::new("nsenter").args(["--net=/run/netns/world", "nft", lose]).status().unwrap().success()
+        );
+        assert_eq!(dev.cluster.cli(&format!("exec probe -- timeout 8 wget -qO- {ALLOWED}")).await, "world");
 
         let (_, agent) =
             processes_with(&format!("agent-1\0--data-dir\0{}/", dev.cluster.folder().display())).remove(0);

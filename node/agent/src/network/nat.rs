@@ -126,6 +126,9 @@ impl Nat {
 
     /// In the agent's network: gives packets to pasta under one address. pasta connects as a program of the host, so the
     /// host's addresses are blocked here.
+    ///
+    /// Debian 12's pasta updates windows with segments that have no flags. These are not translated, and this
+    /// network's own stack must not answer them with a reset.
     pub(super) fn translate_for_pasta(&self, host: &[Ipv4Addr]) -> io::Result<()> {
         let special = [([0, 0, 0, 0], 8), ([127, 0, 0, 0], 8), ([224, 0, 0, 0], 3)]
             .map(|(first, prefix)| Ipv4Net::new_assert(first.into(), prefix));
@@ -137,6 +140,10 @@ impl Nat {
                 type filter hook forward priority filter;
                 {name_servers}
                 iifname \"bridge\" ip daddr {{ {blocked} }} reject with icmp type admin-prohibited
+            }}
+            chain input {{
+                type filter hook input priority filter;
+                iifname \"uplink\" ct state invalid drop
             }}
             chain postrouting {{
                 type nat hook postrouting priority srcnat;
