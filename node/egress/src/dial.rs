@@ -1,0 +1,271 @@
+//! Decides where a connection goes, and opens it. No name is looked up before the policy has allowed that.
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hickory_resolver::TokioResolver;
+use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
+use hickory_resolver::lookup::Lookup;
+use hickory_resolver::net::NetError;
+use hickory_resolver::net::runtime::TokioRuntimeProvider;
+use hickory_resolver::proto::rr::{RData, RecordType};
+use ipnet::Ipv4Net;
+use rustls::ClientConfig;
+use rustls::pki_types::ServerName;
+use socket2::{SockRef, TcpKeepalive};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::runtime::Handle;
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
+
+use crate::log::Stopped;
+use crate::name::Name;
+use crate::policy::{Destination, Policy};
+use crate::sandbox::{Connection, Route};
+use crate::upstream::UpstreamProxy;
+
+/// Private ranges, where services may trust any caller, as Sandkeeper does, and where clouds serve instance metadata:
+/// RFC 1918, RFC 6598, RFC 3927, and Azure's agent configuration address.
+pub const PRIVATE_NETWORKS: [Ipv4Net; 6] = [
+    network([10, 0, 0, 0], 8),
+    network([172, 16, 0, 0], 12),
+    network([192, 168, 0, 0], 16),
+    network([100, 64, 0, 0], 10),
+    network([169, 254, 0, 0], 16),
+    network([168, 63, 129, 16], 32),
+];
+/// These never lead to a server.
+const SPECIAL_NETWORKS: [Ipv4Net; 3] =
+    [network([0, 0, 0, 0], 8), network([127, 0, 0, 0], 8), network([224, 0, 0, 0], 3)];
+/// Sandboxes get addresses of this range (RFC 2544) for names that only the upstream proxy can resolve.
+pub(crate) const PLACEHOLDERS: Ipv4Net = network([198, 18, 0, 0], 15);
+
+/// The limit on each attempt to connect, and on a TLS handshake.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most addresses of a name that are tried.
+const MAX_ATTEMPTS: usize = 3;
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A connection that is idle for this long is probed, so that a vanished server frees it.
+const KEEPALIVE: Duration = Duration::from_secs(60);
+
+const fn network([a, b, c, d]: [u8; 4], prefix: u8) -> Ipv4Net {
+    Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, d), prefix)
+}
+
+pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+/// What a connection to a server carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// Bytes that the proxy does not read.
+    Opaque,
+    /// The sandbox's own TLS.
+    PassedTls,
+    /// Requests without TLS.
+    Http,
+    /// The proxy's own TLS.
+    Https,
+}
+
+/// A connection to a server.
+pub(crate) struct Dialed {
+    pub stream: Box<dyn Io>,
+    /// Set if it leads only to this proxy, which needs requests in absolute form.
+    pub proxy: Option<UpstreamProxy>,
+}
+
+pub(crate) struct Dialer {
+    resolver: TokioResolver,
+    /// An address rule for it allows all lookups.
+    name_server: Option<Ipv4Addr>,
+    subnet: Ipv4Net,
+    allowed_private: Vec<Ipv4Net>,
+    /// With a runtime in the host's network, since the proxy may be in a private network or on the host.
+    upstream: Option<(UpstreamProxy, Handle)>,
+    tls: ClientConfig,
+}
+
+impl Dialer {
+    /// Blocks while it reads the host's authorities.
+    pub(crate) fn new(
+        name_servers: &[Ipv4Addr],
+        subnet: Ipv4Net,
+        allowed_private: Vec<Ipv4Net>,
+        upstream: Option<(UpstreamProxy, Handle)>,
+    ) -> io::Result<Self> {
+        let servers = name_servers.iter().map(|server| NameServerConfig::udp_and_tcp((*server).into()));
+        let config = ResolverConfig::from_name_servers(servers.collect());
+        let mut resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+        let options = resolver.options_mut();
+        (options.timeout, options.attempts, options.use_hosts_file) =
+            (LOOKUP_TIMEOUT, 1, ResolveHosts::Never);
+        let tls = crate::tls::client_config().map_err(io::Error::other)?;
+        let resolver = resolver.build().map_err(io::Error::other)?;
+        Ok(Self {
+            resolver,
+            name_server: name_servers.first().copied(),
+            subnet,
+            allowed_private,
+            upstream,
+            tls,
+        })
+    }
+
+    pub(crate) fn has_upstream(&self) -> bool {
+        self.upstream.is_some()
+    }
+
+    /// `Err`: why the policy forbids looking up `name`.
+    pub(crate) fn check_lookup(&self, policy: &Policy, name: &Name) -> Result<(), Stopped> {
+        policy.check_lookup(name, self.name_server).map_err(Stopped::Refused)
+    }
+
+    /// The caller must have checked the name.
+    pub(crate) async fn look_up(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
+        self.resolver.lookup(format!("{name}."), kind).await
+    }
+
+    /// Connects to the server that a sandbox wants, if it may. `chosen` is the address that the sandbox connected to.
+    pub(crate) async fn dial(
+        &self,
+        connection: &Connection,
+        name: Option<&Name>,
+        chosen: SocketAddrV4,
+        content: Content,
+    ) -> Result<Dialed, Stopped> {
+        let mut failure = None;
+        for route in self.routes(&connection.sandbox.policy(), name, chosen, content).await? {
+            connection.follow(route.clone())?;
+            match timeout(CONNECT_TIMEOUT, self.connect(&route, content)).await {
+                Ok(Ok(dialed)) => return Ok(dialed),
+                Ok(Err(error)) => failure = Some(format!("cannot connect: {error}")),
+                Err(_) => failure = Some(format!("cannot connect: no response within {CONNECT_TIMEOUT:?}")),
+            }
+        }
+        Err(Stopped::Failed(failure.unwrap_or_else(|| "the name has no IPv4 address".to_owned())))
+    }
+
+    /// The permitted ways to the server, in the order in which they are tried.
+    async fn routes(
+        &self,
+        policy: &Policy,
+        name: Option<&Name>,
+        chosen: SocketAddrV4,
+        content: Content,
+    ) -> Result<Vec<Route>, Stopped> {
+        let route = |address, is_by_name| Route {
+            to: Destination { name: name.cloned(), address, port: chosen.port() },
+            is_by_name,
+            passes_tls: content == Content::PassedTls,
+        };
+        let direct = route(Some(*chosen.ip()), false);
+        // An upstream proxy has rules for names, and the chosen address may be a placeholder.
+        let is_for_upstream = |name| self.has_upstream() && self.check_lookup(policy, name).is_ok();
+        let needs_name =
+            |name| content == Content::Https || direct.check(policy).is_err() || is_for_upstream(name);
+        let mut routes = match name.filter(|name| needs_name(name)) {
+            None => vec![direct],
+            Some(name) => {
+                self.check_lookup(policy, name)?;
+                match self.look_up(name, RecordType::A).await {
+                    Ok(found) => addresses(&found).map(|address| route(Some(address), true)).collect(),
+                    Err(_) if self.has_upstream() => vec![route(None, true)],
+                    Err(error) => return Err(lookup_failure(&error)),
+                }
+            }
+        };
+        let mut refusal = None;
+        routes.retain(|route| {
+            let checked =
+                route.check(policy).and_then(|()| route.to.address.map_or(Ok(()), |to| self.check(to)));
+            checked.map_err(|reason| refusal = Some(reason)).is_ok()
+        });
+        routes.truncate(MAX_ATTEMPTS);
+        refusal.filter(|_| routes.is_empty()).map_or(Ok(routes), |reason| Err(Stopped::Refused(reason)))
+    }
+
+    /// Applies the agent's own rules. Its packet filter also keeps the proxy from the host's addresses.
+    fn check(&self, address: Ipv4Addr) -> Result<(), String> {
+        if is_in(&SPECIAL_NETWORKS, address) || self.subnet.contains(&address) {
+            return Err(format!("{address} is a local or reserved address"));
+        }
+        if is_in(&PRIVATE_NETWORKS, address) && !is_in(&self.allowed_private, address) {
+            return Err(format!(
+                "{address} is a private address, which the agent's --network-allow does not list"
+            ));
+        }
+        Ok(())
+    }
+
+    async fn connect(&self, Route { to, is_by_name, .. }: &Route, content: Content) -> io::Result<Dialed> {
+        let is_nearby = to.address.is_some_and(|address| is_in(&self.allowed_private, address));
+        let Some((proxy, host)) = self.upstream.as_ref().filter(|_| !is_nearby) else {
+            let stream =
+                tuned(TcpStream::connect((to.address.ok_or(io::ErrorKind::NotFound)?, to.port)).await?)?;
+            return Ok(Dialed { stream: Box::new(stream), proxy: None });
+        };
+        let address = proxy.address.clone();
+        let connecting =
+            host.spawn(async move { timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await });
+        let stream =
+            connecting.await??.map_err(|error| io::Error::other(format!("upstream proxy: {error}")))?;
+        // Register it with this runtime, so that its traffic does not wake the host's.
+        let stream = tuned(TcpStream::from_std(stream.into_std()?)?)?;
+        // Proxies usually refuse tunnels to port 80.
+        if content == Content::Http && *is_by_name {
+            return Ok(Dialed { stream: Box::new(stream), proxy: Some(proxy.clone()) });
+        }
+        let server = Destination { name: to.name.clone().filter(|_| *is_by_name), ..to.clone() }.host();
+        Ok(Dialed {
+            stream: Box::new(proxy.tunnel(stream, &format!("{server}:{}", to.port)).await?),
+            proxy: None,
+        })
+    }
+
+    /// Starts TLS, and verifies that the server is `name`. `protocols` are offered with ALPN.
+    pub(crate) async fn secure(
+        &self,
+        stream: Box<dyn Io>,
+        name: &Name,
+        protocols: Vec<Vec<u8>>,
+    ) -> Result<TlsStream<Box<dyn Io>>, Stopped> {
+        let mut config = self.tls.clone();
+        config.alpn_protocols = protocols;
+        let handshake = async {
+            let name = ServerName::try_from(name.to_string()).map_err(io::Error::other)?;
+            timeout(CONNECT_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream)).await?
+        };
+        handshake.await.map_err(|error| Stopped::Failed(format!("TLS with the server failed: {error:.200}")))
+    }
+}
+
+/// The IPv4 addresses in an answer.
+pub(crate) fn addresses(found: &Lookup) -> impl Iterator<Item = Ipv4Addr> {
+    found.answers().iter().filter_map(|record| match &record.data {
+        RData::A(address) => Some(address.0),
+        _ => None,
+    })
+}
+
+pub(crate) fn lookup_failure(error: &NetError) -> Stopped {
+    Stopped::Failed(if error.is_no_records_found() {
+        "the name has no IPv4 address".to_owned()
+    } else {
+        format!("cannot look up the name: {error}")
+    })
+}
+
+fn is_in(networks: &[Ipv4Net], address: Ipv4Addr) -> bool {
+    networks.iter().any(|network| network.contains(&address))
+}
+
+fn tuned(stream: TcpStream) -> io::Result<TcpStream> {
+    stream.set_nodelay(true)?;
+    SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
+    Ok(stream)
+}

@@ -1,0 +1,31 @@
+//! Egress rules, and the transparent proxy that enforces those with names
+//! (`docs/develop/decisions/065-egress-by-name.md`).
+//!
+//! [`Rule`] and [`HeaderRule`] are the only parsers of rules, for control nodes, gateways and agents alike. The agent's
+//! packet filter redirects a sandbox's TCP connections and DNS queries to the [`Proxy`].
+
+mod connection;
+mod dial;
+mod dns;
+mod header;
+mod http;
+mod log;
+mod name;
+mod policy;
+mod proxy;
+mod rule;
+mod rule_set;
+mod sandbox;
+mod sniff;
+mod tls;
+mod upstream;
+
+pub use dial::PRIVATE_NETWORKS;
+pub use header::{HeaderRule, check_secret_name, check_secret_value};
+pub use log::Log;
+pub use name::Name;
+pub use policy::{NetworkRules, Policy};
+pub use proxy::{Config, DNS_PORT, Proxy, TCP_PORT};
+pub use rule::{NameRule, Rule};
+pub use rule_set::RuleSet;
+pub use upstream::UpstreamProxy;

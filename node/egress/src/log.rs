@@ -1,0 +1,84 @@
+//! What a sandbox has tried to reach.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use parking_lot::Mutex;
+use sandkeeper_proto::v1::{self, EgressOutcome};
+
+const MAX_ENTRIES: usize = 512;
+
+/// Why a query, connection or request did not pass. The texts are for users.
+#[derive(Clone, Debug)]
+pub(crate) enum Stopped {
+    /// A rule or a limit forbids it.
+    Refused(String),
+    /// The server could not be found, reached or verified.
+    Failed(String),
+}
+
+impl Stopped {
+    pub(crate) fn parts(&self) -> (EgressOutcome, &str) {
+        match self {
+            Self::Refused(reason) => (EgressOutcome::Refused, reason),
+            Self::Failed(reason) => (EgressOutcome::Failed, reason),
+        }
+    }
+}
+
+/// A bounded log in memory. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Log(Arc<Mutex<Entries>>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    kept: VecDeque<v1::EgressLogEntry>,
+    dropped: u64,
+    recording: bool,
+}
+
+impl Log {
+    /// Its current content.
+    pub fn read(&self) -> v1::EgressLog {
+        let Entries { kept, dropped, recording } = &*self.0.lock();
+        v1::EgressLog { entries: kept.iter().cloned().collect(), dropped: *dropped, recording: *recording }
+    }
+
+    pub(crate) fn set_recording(&self, recording: bool) {
+        self.0.lock().recording = recording;
+    }
+
+    /// Merges a repeat with its first occurrence, so that retries do not displace other entries.
+    pub(crate) fn add(&self, mut entry: v1::EgressLogEntry) {
+        let mut log = self.0.lock();
+        let repeated = log.kept.iter().rposition(|kept| {
+            (kept.outcome, kept.protocol, kept.port, &kept.host, &kept.reason)
+                == (entry.outcome, entry.protocol, entry.port, &entry.host, &entry.reason)
+        });
+        entry.count = repeated.and_then(|index| log.kept.remove(index)).map_or(1, |kept| kept.count + 1);
+        entry.time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos() as i64);
+        if log.kept.len() == MAX_ENTRIES {
+            log.kept.pop_front();
+            log.dropped += 1;
+        }
+        log.kept.push_back(entry);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeats_are_counted_and_the_oldest_entries_are_dropped() {
+        let log = Log::default();
+        for port in 1..=600 {
+            log.add(v1::EgressLogEntry { port, ..v1::EgressLogEntry::default() });
+            log.add(v1::EgressLogEntry::default());
+        }
+        let read = log.read();
+        assert_eq!((read.entries.len(), read.dropped), (MAX_ENTRIES, 601 - MAX_ENTRIES as u64));
+        assert_eq!(read.entries.last().unwrap().count, 600);
+    }
+}

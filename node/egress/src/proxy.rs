@@ -1,0 +1,216 @@
+//! The proxy's listeners, and its table of sandboxes.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use ipnet::Ipv4Net;
+use parking_lot::Mutex;
+use sandkeeper_proto::v1::{EgressOutcome, EgressProtocol};
+use socket2::{Domain, SockRef, Socket, Type};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+use crate::dial::Dialer;
+use crate::log::{Log, Stopped};
+use crate::policy::Policy;
+use crate::sandbox::{Counter, MAX_QUERIES, Sandbox, reset_on_close};
+use crate::upstream::UpstreamProxy;
+use crate::{connection, dns};
+
+/// The port to which the packet filter redirects TCP connections.
+pub const TCP_PORT: u16 = 15_001;
+/// The port to which it redirects DNS, over UDP and TCP.
+pub const DNS_PORT: u16 = 15_053;
+
+const MAX_THREADS: usize = 4;
+const BACKLOG: i32 = 4_096;
+/// The pause after a failure of a listener, such as for lack of file descriptors.
+const ERROR_PAUSE: Duration = Duration::from_millis(100);
+
+/// The settings of an agent's proxy.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The address to listen on.
+    pub address: Ipv4Addr,
+    /// The network of the sandboxes, to which it never connects.
+    pub subnet: Ipv4Net,
+    /// The servers that it asks for names.
+    pub name_servers: Vec<Ipv4Addr>,
+    /// The parts of [`crate::PRIVATE_NETWORKS`] that it may connect to.
+    pub allowed_private: Vec<Ipv4Net>,
+    /// An HTTP proxy for all other networks, and a runtime whose threads can reach it.
+    pub upstream: Option<(UpstreamProxy, Handle)>,
+    /// The most connections of all sandboxes together. Each takes two file descriptors.
+    pub max_connections: usize,
+    /// Counts each decision.
+    pub count: fn(EgressProtocol, EgressOutcome),
+}
+
+/// A running proxy. Dropping it closes its connections.
+pub struct Proxy {
+    /// Its own threads, so that traffic does not delay the agent's other work.
+    runtime: Option<Runtime>,
+    shared: Arc<Shared>,
+}
+
+struct Shared {
+    /// By source address, which the packet filter checks.
+    sandboxes: Mutex<HashMap<IpAddr, Arc<Sandbox>>>,
+    dialer: Arc<Dialer>,
+    connections: Arc<Semaphore>,
+    max_connections: usize,
+    count: Counter,
+}
+
+impl Proxy {
+    /// Starts it in the calling thread's network namespace, which its threads inherit. Blocks.
+    pub fn start(config: Config) -> io::Result<Self> {
+        let Config { address, subnet, name_servers, allowed_private, upstream, max_connections, count } =
+            config;
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
+        let runtime =
+            Builder::new_multi_thread().worker_threads(threads).thread_name("egress").enable_all().build()?;
+        let entered = runtime.enter();
+        let shared = Arc::new(Shared {
+            sandboxes: Mutex::default(),
+            dialer: Arc::new(Dialer::new(&name_servers, subnet, allowed_private, upstream)?),
+            connections: Arc::new(Semaphore::new(max_connections)),
+            max_connections,
+            count,
+        });
+        let udp = std::net::UdpSocket::bind((address, DNS_PORT))?;
+        udp.set_nonblocking(true)?;
+        runtime.spawn(Arc::clone(&shared).answer(Arc::new(UdpSocket::from_std(udp)?)));
+        for port in [TCP_PORT, DNS_PORT] {
+            runtime.spawn(Arc::clone(&shared).accept(listen((address, port).into())?, port == DNS_PORT));
+        }
+        drop(entered);
+        Ok(Self { runtime: Some(runtime), shared })
+    }
+
+    /// Whether it serves the sandbox at `address`.
+    pub fn knows(&self, address: Ipv4Addr) -> bool {
+        self.shared.sandbox(address.into()).is_some()
+    }
+
+    /// Serves the sandbox at `address` under `policy`. Returns when the connections that this forbids are closed.
+    pub async fn set_policy(&self, address: Ipv4Addr, policy: Arc<Policy>, log: &Log) {
+        let new = || Arc::new(Sandbox::new(Arc::clone(&policy), log.clone(), self.shared.count));
+        let sandbox = Arc::clone(self.shared.sandboxes.lock().entry(address.into()).or_insert_with(new));
+        sandbox.log.set_recording(policy.needs_proxy());
+        sandbox.set_policy(policy).await;
+    }
+
+    /// Closes the connections of the sandbox at `address`, and forgets it, so that the address can be reused.
+    pub fn remove(&self, address: Ipv4Addr) {
+        if let Some(sandbox) = self.shared.sandboxes.lock().remove(&address.into()) {
+            sandbox.gone.cancel();
+        }
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        for sandbox in self.shared.sandboxes.lock().values() {
+            sandbox.gone.cancel();
+        }
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
+
+impl fmt::Debug for Proxy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Proxy").finish_non_exhaustive()
+    }
+}
+
+impl Shared {
+    fn sandbox(&self, address: IpAddr) -> Option<Arc<Sandbox>> {
+        self.sandboxes.lock().get(&address).cloned()
+    }
+
+    async fn accept(self: Arc<Self>, listener: TcpListener, is_dns: bool) {
+        loop {
+            match listener.accept().await {
+                Ok((stream, from)) => drop(self.serve(stream, from, is_dns)),
+                Err(error) => pause(&error).await,
+            }
+        }
+    }
+
+    /// `None`: the connection is closed at once.
+    fn serve(&self, stream: TcpStream, from: SocketAddr, is_dns: bool) -> Option<()> {
+        let sandbox = self.sandbox(from.ip())?;
+        let chosen = SockRef::from(&stream).original_dst_v4().ok()?.as_socket_ipv4()?;
+        stream.set_nodelay(true).ok()?;
+        let accepted = if let Ok(share) = Arc::clone(&self.connections).try_acquire_owned() {
+            sandbox.accept(stream, share)
+        } else {
+            reset_on_close(&stream);
+            Err(Stopped::Refused(format!(
+                "the agent has too many connections (limit {})",
+                self.max_connections
+            )))
+        };
+        let record = |stopped| {
+            sandbox.record(EgressProtocol::Tcp, chosen.ip().to_string(), chosen.port(), Err(&stopped))
+        };
+        let ((connection, socket), dialer) = (accepted.map_err(record).ok()?, Arc::clone(&self.dialer));
+        if is_dns {
+            connection.spawn(async move { dns::serve(&dialer, &sandbox, socket).await });
+        } else {
+            connection.spawn(Box::pin(connection::serve(dialer, connection.clone(), socket, chosen)));
+        }
+        Some(())
+    }
+
+    async fn answer(self: Arc<Self>, socket: Arc<UdpSocket>) {
+        let mut buffer = [0; dns::MAX_QUERY_BYTES];
+        loop {
+            let (length, from) = match socket.recv_from(&mut buffer).await {
+                Ok(received) => received,
+                Err(error) => {
+                    pause(&error).await;
+                    continue;
+                }
+            };
+            let Some(sandbox) = self.sandbox(from.ip()) else { continue };
+            let Ok(turn) = Arc::clone(&sandbox.queries).try_acquire_owned() else {
+                let stopped =
+                    Stopped::Refused(format!("the sandbox has too many queries (limit {MAX_QUERIES})"));
+                sandbox.record(EgressProtocol::Dns, String::new(), 0, Err(&stopped));
+                continue;
+            };
+            let (query, socket, dialer) =
+                (buffer[..length].to_vec(), Arc::clone(&socket), Arc::clone(&self.dialer));
+            tokio::spawn(async move {
+                let responding = dns::respond(&dialer, &sandbox, &query, true);
+                if let Some(Some(response)) = sandbox.gone.run_until_cancelled(responding).await {
+                    // The sandbox repeats a query whose response is lost.
+                    let _ = socket.send_to(&response, from).await;
+                }
+                drop(turn);
+            });
+        }
+    }
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(BACKLOG)?;
+    TcpListener::from_std(socket.into())
+}
+
+async fn pause(error: &io::Error) {
+    tracing::warn!(%error, "a listener of the egress proxy has failed; retrying");
+    sleep(ERROR_PAUSE).await;
+}

@@ -1,0 +1,261 @@
+//! What the proxy keeps for one sandbox: its policy, its limits, and its open connections.
+
+use std::collections::{HashMap, VecDeque};
+use std::io;
+use std::net::Ipv4Addr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use sandkeeper_proto::v1::{self, EgressOutcome, EgressProtocol};
+use socket2::SockRef;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::log::{Log, Stopped};
+use crate::name::Name;
+use crate::policy::{Destination, Policy};
+
+const MAX_CONNECTIONS: usize = 256;
+pub(crate) const MAX_QUERIES: usize = 64;
+/// The most DNS answers that are remembered.
+const MAX_ANSWERS: usize = 1_024;
+
+/// Counts a decision.
+pub(crate) type Counter = fn(EgressProtocol, EgressOutcome);
+
+#[derive(Debug)]
+pub(crate) struct Sandbox {
+    state: Mutex<State>,
+    pub queries: Arc<Semaphore>,
+    /// The parent of its connections' tokens.
+    pub gone: CancellationToken,
+    pub log: Log,
+    count: Counter,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    policy: Arc<Policy>,
+    open: HashMap<u64, Open>,
+    next_id: u64,
+    /// The addresses that the sandbox was given for names, with the most recent last.
+    answers: VecDeque<(Ipv4Addr, Name)>,
+}
+
+#[derive(Debug)]
+struct Open {
+    /// `None`: it has not reached a server yet.
+    route: Option<Route>,
+    cancel: CancellationToken,
+    closed: CancellationToken,
+}
+
+/// Where a connection leads, and on which grounds.
+#[derive(Clone, Debug)]
+pub(crate) struct Route {
+    pub to: Destination,
+    /// The proxy has resolved the name itself. Otherwise the sandbox chose the address.
+    pub is_by_name: bool,
+    /// It carries TLS that the proxy does not decrypt.
+    pub passes_tls: bool,
+}
+
+impl Route {
+    pub(crate) fn check(&self, policy: &Policy) -> Result<(), String> {
+        let name = self.to.name.as_ref();
+        if self.passes_tls && name.is_some_and(|name| policy.host(name, self.to.port).is_some()) {
+            return Err("a header rule has been added for this server; connect again".to_owned());
+        }
+        if self.is_by_name { policy.check(&self.to) } else { policy.check_address(&self.to) }
+    }
+}
+
+impl Sandbox {
+    pub(crate) fn new(policy: Arc<Policy>, log: Log, count: Counter) -> Self {
+        let state = Mutex::new(State { policy, ..State::default() });
+        Self {
+            state,
+            queries: Arc::new(Semaphore::new(MAX_QUERIES)),
+            gone: CancellationToken::new(),
+            log,
+            count,
+        }
+    }
+
+    pub(crate) fn policy(&self) -> Arc<Policy> {
+        Arc::clone(&self.state.lock().policy)
+    }
+
+    /// Replaces the policy, and returns when the connections that it forbids are closed.
+    pub(crate) async fn set_policy(&self, policy: Arc<Policy>) {
+        let mut closing = Vec::new();
+        {
+            let mut state = self.state.lock();
+            for open in state.open.values() {
+                if let Some(route) = &open.route
+                    && let Err(reason) = route.check(&policy)
+                {
+                    open.cancel.cancel();
+                    closing.push((open.closed.clone(), route.to.clone(), reason));
+                }
+            }
+            state.policy = policy;
+        }
+        for (closed, to, reason) in closing {
+            let stopped = Stopped::Refused(format!("closed: {reason}"));
+            self.record(EgressProtocol::Tcp, to.host(), to.port, Err(&stopped));
+            closed.cancelled().await;
+        }
+    }
+
+    /// Logs and counts a decision. `Ok` has a note.
+    pub(crate) fn record(
+        &self,
+        protocol: EgressProtocol,
+        host: String,
+        port: u16,
+        result: Result<&str, &Stopped>,
+    ) {
+        let (outcome, reason) = result.map_or_else(Stopped::parts, |note| (EgressOutcome::Allowed, note));
+        (self.count)(protocol, outcome);
+        self.log.add(v1::EgressLogEntry {
+            outcome: outcome.into(),
+            protocol: protocol.into(),
+            host,
+            port: port.into(),
+            reason: reason.to_owned(),
+            ..v1::EgressLogEntry::default()
+        });
+    }
+
+    pub(crate) fn remember(&self, address: Ipv4Addr, name: &Name) {
+        let answers = &mut self.state.lock().answers;
+        answers.retain(|known| (known.0, &known.1) != (address, name));
+        if answers.len() == MAX_ANSWERS {
+            answers.pop_front();
+        }
+        answers.push_back((address, name.clone()));
+    }
+
+    /// The name for which the sandbox got `address`: the most recent one that may use `port`, or else the most recent.
+    pub(crate) fn name_of(&self, address: Ipv4Addr, port: u16) -> Option<Name> {
+        let state = self.state.lock();
+        let mut names = state.answers.iter().rev().filter(|known| known.0 == address).map(|known| &known.1);
+        let to = |name: &Name| Destination { name: Some(name.clone()), address: Some(address), port };
+        names.clone().find(|name| state.policy.check(&to(name)).is_ok()).or_else(|| names.next()).cloned()
+    }
+
+    /// Registers a new connection, which holds a `share` of the agent's limit. `Err`: the limit that is reached.
+    pub(crate) fn accept(
+        self: &Arc<Self>,
+        stream: TcpStream,
+        share: OwnedSemaphorePermit,
+    ) -> Result<(Connection, Socket), Stopped> {
+        let mut state = self.state.lock();
+        if state.open.len() >= MAX_CONNECTIONS {
+            reset_on_close(&stream);
+            return Err(Stopped::Refused(format!(
+                "the sandbox has too many connections (limit {MAX_CONNECTIONS})"
+            )));
+        }
+        let (id, cancel, closed) = (state.next_id, self.gone.child_token(), CancellationToken::new());
+        state.next_id += 1;
+        state.open.insert(id, Open { route: None, cancel: cancel.clone(), closed: closed.clone() });
+        let connection = Connection { sandbox: Arc::clone(self), id, cancel };
+        Ok((connection.clone(), Socket { stream, connection, _closed: closed.drop_guard(), _share: share }))
+    }
+}
+
+/// A handle of one connection of a sandbox.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection {
+    pub sandbox: Arc<Sandbox>,
+    id: u64,
+    cancel: CancellationToken,
+}
+
+impl Connection {
+    /// Checks a route against the current policy. From then on, a policy that forbids it closes the connection.
+    pub(crate) fn follow(&self, route: Route) -> Result<(), Stopped> {
+        let mut state = self.sandbox.state.lock();
+        route.check(&state.policy).map_err(Stopped::Refused)?;
+        if let Some(open) = state.open.get_mut(&self.id) {
+            open.route = Some(route);
+        }
+        Ok(())
+    }
+
+    /// Resets the connection, and ends its tasks.
+    pub(crate) fn abort(&self) {
+        self.cancel.cancel();
+    }
+
+    /// Runs a task until the connection is closed.
+    pub(crate) fn spawn(&self, task: impl Future + Send + 'static) {
+        let cancel = self.cancel.clone();
+        tokio::spawn(async move {
+            cancel.run_until_cancelled(task).await;
+        });
+    }
+}
+
+impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Connection {
+    fn execute(&self, task: F) {
+        self.spawn(task);
+    }
+}
+
+/// The sandbox's side of a connection. Dropping it ends the connection's tasks.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    stream: TcpStream,
+    connection: Connection,
+    _closed: DropGuard,
+    _share: OwnedSemaphorePermit,
+}
+
+/// Makes the close discard unsent data, and tell the peer that the stream is incomplete.
+pub(crate) fn reset_on_close(stream: &TcpStream) {
+    // This fails only if the connection is already gone.
+    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        let Connection { sandbox, id, cancel } = &self.connection;
+        if cancel.is_cancelled() {
+            reset_on_close(&self.stream);
+        }
+        cancel.cancel();
+        sandbox.state.lock().open.remove(id);
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_read(cx, to)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

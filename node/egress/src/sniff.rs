@@ -1,0 +1,109 @@
+//! Recognizes the protocol of a connection from the sandbox's first bytes.
+
+use std::io::{self, Cursor};
+use std::time::Duration;
+
+use rustls::server::Acceptor;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::time::timeout;
+
+use crate::dial::Io;
+use crate::name::Name;
+
+/// How long a sandbox may take to show its protocol.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The most bytes that are read for that.
+const MAX_BYTES: usize = 32 * 1024;
+/// The first byte of a TLS handshake.
+const HANDSHAKE: u8 = 0x16;
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Tls {
+        /// The server name, if there is a valid one.
+        name: Option<Name>,
+        /// The offers of ALPN.
+        protocols: Vec<Vec<u8>>,
+    },
+    /// It begins like a request of HTTP/1.
+    Http,
+    Other,
+}
+
+/// Returns the protocol, and a stream that yields the bytes that were read again.
+pub(crate) async fn sniff(mut stream: impl Io + 'static) -> io::Result<(Protocol, Box<dyn Io>)> {
+    let mut seen = Vec::with_capacity(2_048);
+    let protocol =
+        timeout(TIMEOUT, recognize(&mut stream, &mut seen)).await.unwrap_or(Ok(Protocol::Other))?;
+    let (reader, writer) = tokio::io::split(stream);
+    Ok((protocol, Box::new(tokio::io::join(Cursor::new(seen).chain(reader), writer))))
+}
+
+async fn recognize(stream: &mut (impl AsyncRead + Unpin), seen: &mut Vec<u8>) -> io::Result<Protocol> {
+    let mut acceptor = Acceptor::default();
+    while seen.len() < MAX_BYTES {
+        let known = seen.len();
+        if stream.read_buf(seen).await? == 0 {
+            return if seen.is_empty() {
+                Err(io::ErrorKind::UnexpectedEof.into())
+            } else {
+                Ok(Protocol::Other)
+            };
+        }
+        if seen[0] != HANDSHAKE {
+            // A method and a space. hyper checks the rest. HTTP/2 without TLS begins with PRI.
+            match seen[known..].iter().find(|byte| !byte.is_ascii_uppercase()) {
+                Some(b' ') if !seen.starts_with(b"PRI ") => return Ok(Protocol::Http),
+                Some(_) => break,
+                None => continue,
+            }
+        }
+        let mut unread = &seen[known..];
+        while !unread.is_empty() {
+            acceptor.read_tls(&mut unread)?;
+            match acceptor.accept() {
+                Ok(None) => {}
+                Ok(Some(accepted)) => {
+                    let hello = accepted.client_hello();
+                    let protocols = hello.alpn().into_iter().flatten().map(<[u8]>::to_vec).collect();
+                    return Ok(Protocol::Tls {
+                        name: hello.server_name().and_then(|name| name.parse().ok()),
+                        protocols,
+                    });
+                }
+                Err(_) => return Ok(Protocol::Tls { name: None, protocols: Vec::new() }),
+            }
+        }
+    }
+    Ok(Protocol::Other)
+}
+
+#[cfg(test)]
+mod tests {
+    use rustls::ClientConnection;
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn bytes_that_arrive_one_by_one_are_recognized_and_replayed() {
+        let config = crate::tls::client_config().unwrap();
+        let mut hello = Vec::new();
+        ClientConnection::new(config.into(), "A.test".try_into().unwrap())
+            .unwrap()
+            .write_tls(&mut hello)
+            .unwrap();
+        for (bytes, expected) in [
+            (hello, Protocol::Tls { name: "a.test".parse().ok(), protocols: Vec::new() }),
+            (b"GET / HTTP/1.1\r\n".to_vec(), Protocol::Http),
+            (b"SSH-2.0-OpenSSH\r\n".to_vec(), Protocol::Other),
+        ] {
+            let ((mut client, server), sent) = (tokio::io::duplex(1), bytes.clone());
+            tokio::spawn(async move { client.write_all(&sent).await });
+            let (protocol, mut stream) = sniff(server).await.unwrap();
+            let mut replayed = Vec::new();
+            stream.read_to_end(&mut replayed).await.unwrap();
+            assert_eq!((protocol, replayed), (expected, bytes));
+        }
+    }
+}
