@@ -25,9 +25,9 @@ pub(crate) async fn serve(
     chosen: SocketAddrV4,
 ) -> io::Result<()> {
     let sandbox = Arc::clone(&connection.sandbox);
-    if !sandbox.policy().inspects(chosen.port()) {
-        // The server may speak first, so only the sandbox's own lookups tell its name.
-        let name = sandbox.name_of(*chosen.ip(), chosen.port());
+    // The server may speak first, and then only the sandbox's own lookups tell its name.
+    let name = sandbox.name_of(*chosen.ip(), chosen.port());
+    if !sandbox.policy().inspects(name.as_ref(), chosen.port()) {
         return pass(&dialer, &connection, Box::new(socket), name, chosen, Content::Opaque).await;
     }
     match sniff(socket).await? {
@@ -67,7 +67,10 @@ async fn pass(
     connection.sandbox.record(protocol, host, chosen.port(), dialed.as_ref().map(|_| ""));
     match dialed {
         Ok(server) => relay(connection, client, server.stream).await,
-        Err(Stopped::Refused(_)) if content == Content::PassedTls => client.write_all(&ACCESS_DENIED).await?,
+        Err(Stopped::Refused(_)) if content == Content::PassedTls => {
+            client.write_all(&ACCESS_DENIED).await?;
+            client.shutdown().await?;
+        }
         Err(_) => connection.abort(),
     }
     Ok(())

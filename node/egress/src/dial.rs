@@ -26,6 +26,7 @@ use crate::log::Stopped;
 use crate::name::Name;
 use crate::policy::{Destination, Policy};
 use crate::sandbox::{Connection, Route};
+use crate::stream::Stream;
 use crate::upstream::UpstreamProxy;
 
 /// Private ranges, where services may trust any caller, as Sandkeeper does, and where clouds serve instance metadata:
@@ -165,7 +166,8 @@ impl Dialer {
         };
         let direct = route(Some(*chosen.ip()), false);
         // An upstream proxy has rules for names, and the chosen address may be a placeholder.
-        let is_for_upstream = |name| self.has_upstream() && self.check_lookup(policy, name).is_ok();
+        let is_far = !is_in(&self.allowed_private, *chosen.ip());
+        let is_for_upstream = |name| self.has_upstream() && is_far && self.check_lookup(policy, name).is_ok();
         let needs_name =
             |name| content == Content::Https || direct.check(policy).is_err() || is_for_upstream(name);
         let mut routes = match name.filter(|name| needs_name(name)) {
@@ -264,8 +266,7 @@ fn is_in(networks: &[Ipv4Net], address: Ipv4Addr) -> bool {
     networks.iter().any(|network| network.contains(&address))
 }
 
-fn tuned(stream: TcpStream) -> io::Result<TcpStream> {
-    stream.set_nodelay(true)?;
+fn tuned(stream: TcpStream) -> io::Result<Stream> {
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
-    Ok(stream)
+    Stream::new(stream)
 }

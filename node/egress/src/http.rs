@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http_body_util::{Either, Full};
+use http_body_util::combinators::BoxBody;
+use http_body_util::{BodyExt, Either, Full};
 use hyper::body::Incoming;
 use hyper::client::conn as client;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, UPGRADE};
@@ -18,9 +19,10 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use rustls::ServerConfig;
 use sandkeeper_proto::v1::EgressProtocol;
 use tokio::io::copy_bidirectional_with_sizes;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, Semaphore};
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
+use tokio_util::either::Either as EitherFuture;
 
 use crate::dial::{CONNECT_TIMEOUT, Content, Dialed, Dialer, Io};
 use crate::log::Stopped;
@@ -35,12 +37,16 @@ const BUFFER_BYTES: usize = 64 * 1024;
 /// The most concurrent requests of an HTTP/2 connection, and the send buffer of each.
 const MAX_STREAMS: u32 = 100;
 const STREAM_BUFFER_BYTES: usize = 16 * 1024;
-/// The most unread bytes of one HTTP/2 stream. A connection has twice as many.
+/// The most unread bytes of one HTTP/2 stream.
 const WINDOW_BYTES: u32 = 512 * 1024;
+/// This many unread responses, or requests, stall their connection.
+const UNREAD_RESPONSES: u32 = 16;
+const UNREAD_REQUESTS: u32 = 4;
 /// How long an HTTP/1 connection may wait for its next request.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
 
 type Body = Either<Incoming, Full<Bytes>>;
+type RequestBody = BoxBody<Bytes, hyper::Error>;
 
 pub(crate) struct Forwarder {
     dialer: Arc<Dialer>,
@@ -52,6 +58,8 @@ pub(crate) struct Forwarder {
     /// The sandbox and the server use the same version, so that nothing needs translating.
     is_http2: bool,
     server: Mutex<Option<Server>>,
+    /// Bounds the requests that wait for the server, which include those that the sandbox has cancelled.
+    unsent: Arc<Semaphore>,
 }
 
 /// The connection to the server of the last request.
@@ -62,8 +70,8 @@ struct Server {
 }
 
 enum Sender {
-    Http1(client::http1::SendRequest<Incoming>),
-    Http2(client::http2::SendRequest<Incoming>),
+    Http1(client::http1::SendRequest<RequestBody>),
+    Http2(client::http2::SendRequest<RequestBody>),
 }
 
 /// The proxy's own response to a request.
@@ -84,7 +92,8 @@ impl From<Stopped> for Rejection {
 
 impl Forwarder {
     pub(crate) fn new(dialer: Arc<Dialer>, connection: Connection, chosen: SocketAddrV4) -> Self {
-        Self { dialer, connection, chosen, tls_name: None, is_http2: false, server: Mutex::default() }
+        let unsent = Arc::new(Semaphore::new(MAX_STREAMS as usize));
+        Self { dialer, connection, chosen, tls_name: None, is_http2: false, server: Mutex::default(), unsent }
     }
 
     /// Serves the requests on a stream that is not, or no longer, encrypted.
@@ -98,7 +107,9 @@ impl Forwarder {
                 .max_concurrent_streams(MAX_STREAMS)
                 .max_send_buf_size(STREAM_BUFFER_BYTES)
                 .auto_date_header(false);
-            http2.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(2 * WINDOW_BYTES);
+            http2
+                .initial_stream_window_size(WINDOW_BYTES)
+                .initial_connection_window_size(UNREAD_REQUESTS * WINDOW_BYTES);
             http2.max_header_list_size(BUFFER_BYTES as u32).serve_connection(stream, service).await
         } else {
             let mut http1 = server::http1::Builder::new();
@@ -117,7 +128,8 @@ impl Forwarder {
         tls: &ServerConfig,
         mut protocols: Vec<Vec<u8>>,
     ) -> io::Result<()> {
-        protocols.retain(|protocol| protocol == HTTP1 || protocol == HTTP2);
+        let http2_share = Arc::clone(&self.connection.sandbox.http2_connections).try_acquire_owned().ok();
+        protocols.retain(|protocol| protocol == HTTP1 || (protocol == HTTP2 && http2_share.is_some()));
         self.tls_name = Some(name.clone());
         // After a failure, the first request tries again, and its response has the reason.
         let server = self.connect(Some(name), protocols.clone()).await.ok();
@@ -126,6 +138,7 @@ impl Forwarder {
             None => protocols == [HTTP2],
         };
         self.server = Mutex::new(server);
+        let _share = http2_share.filter(|_| self.is_http2);
         let mut tls = tls.clone();
         tls.alpn_protocols = protocols.into_iter().filter(|protocol| protocol == self.protocol()).collect();
         match timeout(CONNECT_TIMEOUT, TlsAcceptor::from(Arc::new(tls)).accept(stream)).await? {
@@ -152,7 +165,7 @@ impl Forwarder {
     }
 
     /// An error resets the connection or stream, as the server has done.
-    async fn respond(self: Arc<Self>, mut request: Request<Incoming>) -> hyper::Result<Response<Body>> {
+    async fn respond(self: Arc<Self>, mut request: Request<Incoming>) -> Result<Response<Body>, h2::Error> {
         let name = match self.name_in(&request) {
             Ok(name) => name,
             Err(reason) => {
@@ -170,14 +183,32 @@ impl Forwarder {
             request.headers_mut().remove(UPGRADE);
         }
         let upgrade = request.headers().contains_key(UPGRADE).then(|| hyper::upgrade::on(&mut request));
-        let mut slot = self.server.lock().await;
-        let sending = match self.prepare(&mut slot, name.as_ref(), &mut request).await {
-            Ok(Sender::Http1(sender)) => tokio_util::either::Either::Left(sender.send_request(request)),
-            Ok(Sender::Http2(sender)) => tokio_util::either::Either::Right(sender.send_request(request)),
-            Err(rejection) => return Ok(self.reject(name.as_ref(), rejection)),
+        let turn = Arc::clone(&self.unsent).acquire_owned().await;
+        let holding_turn = move |error| {
+            let _held = &turn;
+            error
         };
-        drop(slot);
-        let mut response = sending.await?;
+        let mut request = request.map(|body| body.map_err(holding_turn).boxed());
+        let mut is_repeat = false;
+        let mut response = loop {
+            let mut slot = self.server.lock().await;
+            let sending = match self.prepare(&mut slot, name.as_ref(), &mut request).await {
+                Ok(Sender::Http1(sender)) => EitherFuture::Left(sender.try_send_request(request)),
+                Ok(Sender::Http2(sender)) => EitherFuture::Right(sender.try_send_request(request)),
+                Err(rejection) => return Ok(self.reject(name.as_ref(), rejection)),
+            };
+            drop(slot);
+            let mut failure = match sending.await {
+                Ok(response) => break response,
+                Err(failure) => failure,
+            };
+            // The server was closing its connection. The next attempt opens another.
+            request = failure
+                .take_message()
+                .filter(|_| !is_repeat)
+                .ok_or_else(|| reset_for(&failure.into_error()))?;
+            is_repeat = true;
+        };
         if response.status() == StatusCode::SWITCHING_PROTOCOLS
             && let Some(client) = upgrade
         {
@@ -215,7 +246,7 @@ impl Forwarder {
         &self,
         slot: &'a mut Option<Server>,
         name: Option<&Name>,
-        request: &mut Request<Incoming>,
+        request: &mut Request<RequestBody>,
     ) -> Result<&'a mut Sender, Rejection> {
         // TRACE would return the headers to the sandbox.
         if [Method::CONNECT, Method::TRACE].contains(request.method()) {
@@ -254,7 +285,7 @@ impl Forwarder {
     }
 
     /// Gives an HTTP/1 request the form of target that its next hop expects.
-    fn set_target(&self, server: &Server, request: &mut Request<Incoming>) -> Option<()> {
+    fn set_target(&self, server: &Server, request: &mut Request<RequestBody>) -> Option<()> {
         if let Some(authority) = request.uri().authority() {
             let host = HeaderValue::from_str(authority.as_str()).ok()?;
             request.headers_mut().insert(HOST, host);
@@ -284,7 +315,9 @@ impl Forwarder {
         let sender = if is_http2 {
             let mut http2 = client::http2::Builder::new(self.connection.clone());
             http2.max_send_buf_size(STREAM_BUFFER_BYTES).max_header_list_size(BUFFER_BYTES as u32);
-            http2.initial_stream_window_size(WINDOW_BYTES).initial_connection_window_size(2 * WINDOW_BYTES);
+            http2
+                .initial_stream_window_size(WINDOW_BYTES)
+                .initial_connection_window_size(UNREAD_RESPONSES * WINDOW_BYTES);
             let (sender, driver) = http2.handshake(TokioIo::new(stream)).await.map_err(failed)?;
             self.connection.spawn(driver);
             Sender::Http2(sender)
@@ -306,6 +339,15 @@ impl Forwarder {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/plain"));
         response
     }
+}
+
+/// Tells the sandbox why a request has no response. It may repeat one that a closing server has not processed.
+fn reset_for(error: &hyper::Error) -> h2::Error {
+    let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<h2::Error>());
+    let is_unprocessed =
+        cause.is_some_and(|cause| cause.is_go_away() && cause.reason() == Some(h2::Reason::NO_ERROR));
+    let reason = cause.and_then(h2::Error::reason).unwrap_or(h2::Reason::INTERNAL_ERROR);
+    if is_unprocessed { h2::Reason::REFUSED_STREAM } else { reason }.into()
 }
 
 /// Copies both ways until both sides have closed. An error of the server reaches the sandbox as a reset.

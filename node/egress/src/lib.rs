@@ -17,6 +17,7 @@ mod rule;
 mod rule_set;
 mod sandbox;
 mod sniff;
+mod stream;
 mod tls;
 mod upstream;
 

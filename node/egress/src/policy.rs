@@ -131,8 +131,9 @@ impl Policy {
     }
 
     /// Whether connections to this port must be recognized by their TLS or HTTP host name.
-    pub(crate) fn inspects(&self, port: u16) -> bool {
-        WEB_PORTS.contains(&port) || self.hosts.iter().any(|host| host.port == port)
+    pub(crate) fn inspects(&self, looked_up: Option<&Name>, port: u16) -> bool {
+        let may_be = |host: &Host| host.port == port && looked_up.is_none_or(|name| *name == host.name);
+        WEB_PORTS.contains(&port) || self.hosts.iter().any(may_be)
     }
 
     pub(crate) fn host(&self, name: &Name, port: u16) -> Option<&Host> {

@@ -18,7 +18,8 @@ use tokio::time::sleep;
 use crate::dial::Dialer;
 use crate::log::{Log, Stopped};
 use crate::policy::Policy;
-use crate::sandbox::{Counter, MAX_QUERIES, Sandbox, reset_on_close};
+use crate::sandbox::{Counter, MAX_QUERIES, Sandbox};
+use crate::stream::Stream;
 use crate::upstream::UpstreamProxy;
 use crate::{connection, dns};
 
@@ -149,11 +150,10 @@ impl Shared {
     fn serve(&self, stream: TcpStream, from: SocketAddr, is_dns: bool) -> Option<()> {
         let sandbox = self.sandbox(from.ip())?;
         let chosen = SockRef::from(&stream).original_dst_v4().ok()?.as_socket_ipv4()?;
-        stream.set_nodelay(true).ok()?;
+        let stream = Stream::new(stream).ok()?;
         let accepted = if let Ok(share) = Arc::clone(&self.connections).try_acquire_owned() {
             sandbox.accept(stream, share)
         } else {
-            reset_on_close(&stream);
             Err(Stopped::Refused(format!(
                 "the agent has too many connections (limit {})",
                 self.max_connections

@@ -6,22 +6,22 @@ use std::net::Ipv4Addr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_proto::v1::{self, EgressOutcome, EgressProtocol};
-use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::log::{Log, Stopped};
 use crate::name::Name;
 use crate::policy::{Destination, Policy};
+use crate::stream::Stream;
 
 const MAX_CONNECTIONS: usize = 256;
 pub(crate) const MAX_QUERIES: usize = 64;
+/// The most decrypted HTTP/2 connections, whose buffers are larger. Further ones use HTTP/1.1.
+const MAX_HTTP2_CONNECTIONS: usize = 32;
 /// The most DNS answers that are remembered.
 const MAX_ANSWERS: usize = 1_024;
 
@@ -32,6 +32,7 @@ pub(crate) type Counter = fn(EgressProtocol, EgressOutcome);
 pub(crate) struct Sandbox {
     state: Mutex<State>,
     pub queries: Arc<Semaphore>,
+    pub http2_connections: Arc<Semaphore>,
     /// The parent of its connections' tokens.
     pub gone: CancellationToken,
     pub log: Log,
@@ -81,6 +82,7 @@ impl Sandbox {
         Self {
             state,
             queries: Arc::new(Semaphore::new(MAX_QUERIES)),
+            http2_connections: Arc::new(Semaphore::new(MAX_HTTP2_CONNECTIONS)),
             gone: CancellationToken::new(),
             log,
             count,
@@ -153,12 +155,11 @@ impl Sandbox {
     /// Registers a new connection, which holds a `share` of the agent's limit. `Err`: the limit that is reached.
     pub(crate) fn accept(
         self: &Arc<Self>,
-        stream: TcpStream,
+        stream: Stream,
         share: OwnedSemaphorePermit,
     ) -> Result<(Connection, Socket), Stopped> {
         let mut state = self.state.lock();
         if state.open.len() >= MAX_CONNECTIONS {
-            reset_on_close(&stream);
             return Err(Stopped::Refused(format!(
                 "the sandbox has too many connections (limit {MAX_CONNECTIONS})"
             )));
@@ -213,23 +214,17 @@ impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Connection {
 /// The sandbox's side of a connection. Dropping it ends the connection's tasks.
 #[derive(Debug)]
 pub(crate) struct Socket {
-    stream: TcpStream,
+    stream: Stream,
     connection: Connection,
     _closed: DropGuard,
     _share: OwnedSemaphorePermit,
-}
-
-/// Makes the close discard unsent data, and tell the peer that the stream is incomplete.
-pub(crate) fn reset_on_close(stream: &TcpStream) {
-    // This fails only if the connection is already gone.
-    let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
 }
 
 impl Drop for Socket {
     fn drop(&mut self) {
         let Connection { sandbox, id, cancel } = &self.connection;
         if cancel.is_cancelled() {
-            reset_on_close(&self.stream);
+            self.stream.reset_on_close();
         }
         cancel.cancel();
         sandbox.state.lock().open.remove(id);

@@ -12,8 +12,9 @@ use hyper::upgrade::Upgraded;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
-use tokio::net::TcpStream;
 use url::Url;
+
+use crate::stream::Stream;
 
 /// `http://[USER:PASSWORD@]HOST[:PORT]`. It is displayed without its credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ impl UpstreamProxy {
     }
 
     /// Turns a connection to the proxy into one to `server`, which is `HOST:PORT`.
-    pub(crate) async fn tunnel(&self, stream: TcpStream, server: &str) -> io::Result<TokioIo<Upgraded>> {
+    pub(crate) async fn tunnel(&self, stream: Stream, server: &str) -> io::Result<TokioIo<Upgraded>> {
         let request = Request::builder().method(Method::CONNECT).uri(server).header(HOST, server);
         let mut request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
         self.authorize(&mut request);
