@@ -20,7 +20,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 24] = [
+const ARROWS: [(&str, &[&str]); 25] = [
     (
         "sandkeeper",
         &[
@@ -29,6 +29,7 @@ const ARROWS: [(&str, &[&str]); 24] = [
             "builder",
             "client",
             "control",
+            "egress",
             "enrolment",
             "failpoints",
             "gateway",
@@ -48,6 +49,7 @@ const ARROWS: [(&str, &[&str]); 24] = [
             "archive",
             "builder",
             "containerd-api",
+            "egress",
             "enrolment",
             "failpoints",
             "supervisor",
@@ -64,16 +66,30 @@ const ARROWS: [(&str, &[&str]); 24] = [
     ("builder", &["proto"]),
     ("client", &["pki", "proto", "transport"]),
     ("containerd-api", &[]),
-    ("control", &["failpoints", "macros", "pki", "proto", "statemachine", "store", "telemetry", "transport"]),
+    (
+        "control",
+        &[
+            "egress",
+            "failpoints",
+            "macros",
+            "pki",
+            "proto",
+            "statemachine",
+            "store",
+            "telemetry",
+            "transport",
+        ],
+    ),
+    ("egress", &["proto"]),
     ("enrolment", &["pki", "proto", "transport"]),
     ("failpoints", &[]),
-    ("gateway", &["client", "proto", "telemetry", "transport"]),
+    ("gateway", &["client", "egress", "proto", "telemetry", "transport"]),
     ("supervisor", &["archive", "proto"]),
     ("guest", &["supervisor"]),
     ("ioctls", &[]),
     ("load", &["client"]),
     ("macros", &[]),
-    ("mcp", &["client"]),
+    ("mcp", &["client", "egress"]),
     ("pki", &[]),
     ("proto", &["transport"]),
     ("statemachine", &["failpoints"]),

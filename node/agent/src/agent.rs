@@ -25,6 +25,7 @@ use crate::plan::{Action, Fence, Input, State, plan};
 use crate::readiness::Marks;
 use crate::runtime::{Exited, Recovered, Runtime};
 use crate::session::{self, AgentStatus, Sessions};
+use crate::spec::{EgressPlan, NetworkMode};
 use crate::table::{Phase, Sandbox, Table};
 use crate::wire;
 
@@ -182,7 +183,11 @@ async fn resume(
     let mut probed = Vec::new();
     for Recovered { order, phase, expired, lease_over } in recovered {
         let unready = order.spec.readiness.is_some() && !ready.contains(&order.spec.sandbox_id);
-        let sandbox = Sandbox::starting(order.clone(), BootTime::now());
+        let mut sandbox = Sandbox::starting(order.clone(), BootTime::now());
+        // Its rules may have changed since its start, and their secrets were only in memory.
+        if order.spec.network != NetworkMode::Host {
+            sandbox.egress.enforced = EgressPlan::UNKNOWN;
+        }
         let mut phase = phase;
         if unready && phase == Phase::Running {
             phase = Phase::Probing;

@@ -176,11 +176,13 @@ pub struct NetworkConfig {
     pub dns: Vec<Ipv4Addr>,
     /// With `nat`: the private networks that they may reach. Others are blocked, as is this host.
     pub allow: Vec<Ipv4Net>,
+    /// With `nat`: an HTTP proxy for the sandboxes whose egress rules have names or headers.
+    pub proxy: Option<sandkeeper_egress::UpstreamProxy>,
 }
 
 impl Default for NetworkConfig {
     fn default() -> Self {
-        Self { subnet: DEFAULT_SUBNET, nat: false, dns: Vec::new(), allow: Vec::new() }
+        Self { subnet: DEFAULT_SUBNET, nat: false, dns: Vec::new(), allow: Vec::new(), proxy: None }
     }
 }
 

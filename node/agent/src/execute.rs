@@ -209,6 +209,9 @@ impl<R: Runtime> Executor<R> {
                 self.repeated_probes.remove(&sandbox_id);
                 self.jobs.remove(&sandbox_id);
                 self.build_logs.remove(&sandbox_id);
+                if let Some(networks) = self.runtime.networks() {
+                    networks.forget_egress(&sandbox_id);
+                }
             }
             Action::Create(order) => {
                 // The previous generation's log has ended.
@@ -260,6 +263,17 @@ impl<R: Runtime> Executor<R> {
             }
             Action::SetFrozen { sandbox_id, generation, frozen } => {
                 self.set_frozen(sandbox_id, generation, frozen)
+            }
+            Action::SetEgress { sandbox_id, generation, plan } => {
+                let runtime = Arc::clone(&self.runtime);
+                self.spawn(async move {
+                    if let Some(networks) = runtime.networks() {
+                        let change =
+                            || async { Ok(networks.set_egress(&sandbox_id, generation, &plan).await?) };
+                        retry("change a sandbox's egress rules", &sandbox_id, change).await;
+                    }
+                    Some(Input::EgressEnforced { sandbox_id, generation, digest: plan.digest })
+                });
             }
             Action::Save { sandbox_id, generation } => self.save(sandbox_id, generation),
             Action::CountIdle { sandbox_id, count } => self.count_idle(sandbox_id, count),

@@ -64,4 +64,6 @@ pub use run::run;
 pub use runtime::oci::{ContainerSupport, check_containers};
 pub use runtime::qemu::missing_for_qemu;
 pub use runtime::{RuntimeFault, clean_up_volumes};
+pub use sandkeeper_egress::UpstreamProxy;
+pub use sandkeeper_supervisor::trust::SYSTEM_BUNDLES;
 pub use shim::rootless;

@@ -32,6 +32,15 @@ static STARTS: LazyLock<Operations> = LazyLock::new(|| {
 });
 static PULLS: LazyLock<Operations> =
     LazyLock::new(|| Operations::new(&[Outcome::Ok, Outcome::Failed, Outcome::Cancelled]));
+static EGRESS: LazyLock<Family<Labels<2>, Counter>> = LazyLock::new(|| {
+    let decisions = Family::<Labels<2>, Counter>::default();
+    for outcome in ["allowed", "refused", "failed"] {
+        for protocol in ["dns", "tcp", "tls", "http", "https"] {
+            decisions.get_or_create(&[("outcome", outcome), ("protocol", protocol)]).inc_by(0);
+        }
+    }
+    decisions
+});
 static SOURCES: Mutex<Vec<Weak<Source>>> = Mutex::new(Vec::new());
 static CREDENTIALS: Mutex<Option<Credentials>> = Mutex::new(None);
 
@@ -142,6 +151,23 @@ impl Source {
     }
 }
 
+/// Counts a decision of the egress proxy.
+pub(crate) fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutcome) {
+    let protocol = match protocol {
+        v1::EgressProtocol::Dns => "dns",
+        v1::EgressProtocol::Tcp | v1::EgressProtocol::Unspecified => "tcp",
+        v1::EgressProtocol::Tls => "tls",
+        v1::EgressProtocol::Http => "http",
+        v1::EgressProtocol::Https => "https",
+    };
+    let outcome = match outcome {
+        v1::EgressOutcome::Allowed => "allowed",
+        v1::EgressOutcome::Refused => "refused",
+        v1::EgressOutcome::Failed | v1::EgressOutcome::Unspecified => "failed",
+    };
+    EGRESS.get_or_create(&[("outcome", outcome), ("protocol", protocol)]).inc();
+}
+
 /// Makes scrapes report on this certificate.
 pub(crate) fn report_credentials(credentials: Credentials) {
     *CREDENTIALS.lock() = Some(credentials);
@@ -191,6 +217,11 @@ impl Monitored for Process {
             "agent_image_pull_seconds",
             "Time to download and unpack an image",
             PULLS.seconds.clone(),
+        );
+        to.register(
+            "agent_egress_decisions",
+            "Decisions of the egress proxy, by outcome and protocol",
+            EGRESS.clone(),
         );
         register_volumes(to, &sources);
         if let Ok(disk) = statvfs(&self.data_dir) {

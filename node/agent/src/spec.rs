@@ -1,8 +1,10 @@
 //! A sandbox's spec: the immutable part of a create command.
 
+mod egress;
 mod environment;
 mod options;
 mod saved_memory;
+mod trust;
 mod volume;
 
 use std::collections::BTreeMap;
@@ -13,8 +15,10 @@ use ipnet::IpNet;
 use sandkeeper_proto::v1;
 use serde::{Deserialize, Serialize};
 
+pub use self::egress::EgressPlan;
 pub use self::environment::Environment;
 pub use self::saved_memory::SavedMemory;
+pub use self::trust::*;
 pub use self::volume::{HOME, VolumeKind, VolumeSpec, in_mount_order, is_reserved};
 use crate::capacity::Capacity;
 
@@ -94,6 +98,12 @@ pub struct SandboxSpec {
     /// The only networks that it may connect to. `None`: all that the agent allows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub egress: Option<Vec<IpNet>>,
+    /// The rules that it starts with, instead of `egress`. Its network stores the current ones.
+    #[serde(skip)]
+    pub egress_plan: Option<EgressPlan>,
+    /// The certificate, in PEM, of the proxy's authority, if the sandbox must trust it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authority: Option<String>,
     /// Its other options, as the leader sent them.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "options")]
     pub options: Option<Box<v1::SandboxOptions>>,
@@ -161,6 +171,12 @@ impl SandboxSpec {
     /// The capacity that it needs.
     pub fn needs(&self) -> Capacity {
         Capacity { slots: 1, cpu_millis: self.cpu_millis, memory_bytes: self.memory_bytes }
+    }
+
+    /// The egress rules that it starts with. `None`: it has none.
+    pub fn first_egress_plan(&self) -> Option<EgressPlan> {
+        let plan = self.egress_plan.clone().or_else(|| self.egress.as_deref().map(EgressPlan::of_networks));
+        plan.filter(|plan| !plan.policy.is_open())
     }
 
     /// The name of its image in the store.

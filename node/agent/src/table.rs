@@ -7,7 +7,7 @@ use std::time::Duration;
 use crate::boottime::BootTime;
 use crate::capacity::Capacity;
 use crate::lease::LeaseTerms;
-use crate::spec::{SandboxSpec, SavedMemory};
+use crate::spec::{EgressPlan, SandboxSpec, SavedMemory};
 
 /// What a create command asks for.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +59,26 @@ pub struct Sandbox {
     pub idle_count: Option<IdleCount>,
     /// Nobody has used it for its idle timeout.
     pub idle: bool,
+    /// The progress of changing its egress rules.
+    pub egress: Egress,
+}
+
+/// The state of a sandbox's egress rules.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Egress {
+    /// The digest of the plan that it has, or starts with.
+    pub enforced: u64,
+    /// A change is in progress.
+    pub is_changing: bool,
+    /// The newest plan, if its change has not begun.
+    pub wanted: Option<EgressPlan>,
+}
+
+impl Egress {
+    /// Whether a newer plan is not in force yet.
+    pub fn is_outdated(&self) -> bool {
+        self.is_changing || self.wanted.as_ref().is_some_and(|plan| plan.digest != self.enforced)
+    }
 }
 
 /// The freeze state of a sandbox.
@@ -163,9 +183,12 @@ impl Sandbox {
     /// A placeholder for `order`.
     pub fn creating(order: Order) -> Self {
         let generation = order.spec.generation;
+        let of_networks = || order.spec.egress.as_ref().map_or(0, |_| EgressPlan::UNKNOWN);
+        let enforced = order.spec.egress_plan.as_ref().map_or_else(of_networks, |plan| plan.digest);
         Self {
             generation,
             order,
+            egress: Egress { enforced, ..Egress::default() },
             guarded: None,
             phase: Phase::Creating { late: false },
             expired: false,

@@ -87,7 +87,8 @@ impl<R: Runtime> Executor<R> {
         match kind? {
             v1::open_tunnel::Kind::Logs(_)
             | v1::open_tunnel::Kind::Exec(v1::ExecTask {
-                task: Some(v1::exec_task::Task::Stats(_)), ..
+                task: Some(v1::exec_task::Task::Stats(_) | v1::exec_task::Task::EgressLog(_)),
+                ..
             }) => None,
             v1::open_tunnel::Kind::Exec(_) => self.enter(sandbox_id),
         }

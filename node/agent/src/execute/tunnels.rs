@@ -49,6 +49,15 @@ impl<R: Runtime> Executor<R> {
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::BuildLog(task)), .. })) => {
                 self.build_log(&sandbox_id).map_or(Purpose::NotRunning, |log| Purpose::BuildLog(log, task))
             }
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::EgressLog(_)), .. })) => {
+                let log = || {
+                    self.runtime
+                        .networks()
+                        .map(|networks| networks.egress_log(&sandbox_id))
+                        .unwrap_or_default()
+                };
+                self.state.table.get(&sandbox_id).map_or(Purpose::NotRunning, |_| Purpose::EgressLog(log()))
+            }
             Some(Kind::Exec(task)) => Purpose::of_task(
                 Arc::clone(&self.runtime),
                 self.state.table.get(&sandbox_id),

@@ -1,9 +1,16 @@
 //! What the steps of a build need from their sandbox's network.
 
-use super::{NetworkFault, Networks, links, pasta, plan, port_filter};
+use std::collections::BTreeSet;
+
+use sandkeeper_proto::v1::EgressOutcome;
+
+use super::{NetworkFault, Networks, links, pasta, plan};
 use crate::netns;
 use crate::spec::{NetworkMode, SandboxSpec};
 use crate::userns::is_rootless;
+
+/// The most refused hosts that a failed build names.
+const NAMED_REFUSALS: usize = 5;
 
 impl Networks {
     /// Why a sandbox cannot reach all of the internet, and what to do about it. Blocks.
@@ -19,7 +26,17 @@ impl Networks {
                 ))
             }
             NetworkMode::Bridge => {
-                spec.egress.as_ref().map(|_| "egress rules restrict the sandbox".to_owned())
+                let log = self.egress_log(&spec.sandbox_id).entries;
+                let refused = log.iter().rev().filter(|entry| entry.outcome() == EgressOutcome::Refused);
+                let hosts: BTreeSet<_> =
+                    refused.take(NAMED_REFUSALS).map(|entry| entry.host.as_str()).collect();
+                if hosts.is_empty() {
+                    return spec.first_egress_plan().map(|_| "egress rules restrict the sandbox".to_owned());
+                }
+                Some(format!(
+                    "egress rules restrict the sandbox, and have refused {}",
+                    Vec::from_iter(hosts).join(", ")
+                ))
             }
         }
     }
@@ -29,11 +46,7 @@ impl Networks {
         let Some(address) = self.addresses().of(&spec.sandbox_id) else { return Ok(()) };
         let (own, gateway) =
             (netns::path(&self.names.of_sandbox(&spec.sandbox_id)), plan::gateway(self.hub.subnet));
-        let routes = if self.hub.nat.is_some() {
-            port_filter::destinations(spec.egress.as_deref())
-        } else {
-            Vec::new()
-        };
+        let routes = self.hub.routes();
         let restore = move || netns::enter(&own).and_then(|()| links::restore(address, gateway, &routes));
         self.change_networks("cannot restore the sandbox's address", restore).await
     }

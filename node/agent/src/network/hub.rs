@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
+use sandkeeper_egress::Policy;
 
 use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
@@ -61,6 +62,8 @@ impl Hub {
             return self.remove_uplink(&machine);
         };
         nat.restrict_sandboxes()?;
+        // Each refusal must reach its sandbox, however many there are.
+        set("/proc/sys/net/ipv4/icmp_ratemask", "0")?;
         // A source route would carry a packet past the filter on its destination.
         set("/proc/sys/net/ipv4/conf/all/accept_source_route", "0")?;
         if let Some(host_addresses) = host_addresses {
@@ -81,18 +84,28 @@ impl Hub {
         Ok(self.nat.is_none() || (Nat::is_there(&self.uplink)? && self.host_forwarding.is_whole()?))
     }
 
-    /// Links the namespace `own` to the bridge, with routes to `destinations`. `alias` names the link for operators.
+    /// The networks that sandboxes have routes to. Rules do not affect them, because a guest's routes cannot be changed.
+    pub(super) fn routes(&self) -> Vec<Ipv4Net> {
+        self.nat.iter().map(|_| Ipv4Net::default()).collect()
+    }
+
+    /// From inside the agent's network: installs or replaces the filter of the sandbox at `address`.
+    pub(super) fn filter(&self, address: Ipv4Addr, policy: &Policy) -> io::Result<()> {
+        let name_servers = self.nat.as_ref().map_or(&[][..], |nat| &nat.dns);
+        port_filter::install(address, plan::gateway(self.subnet), name_servers, policy)
+    }
+
+    /// Links the namespace `own` to the bridge, with a filter if there is a `policy`. `alias` names the link for operators.
     pub(super) fn plug_in(
         &self,
         own: &File,
         address: Ipv4Addr,
-        destinations: &[Ipv4Net],
-        is_filtered: bool,
+        policy: Option<&Policy>,
         alias: &str,
     ) -> io::Result<()> {
         let bridge = File::open(&self.path)?;
         let (outside, gateway) = (plan::link_name(address), plan::gateway(self.subnet));
-        let routes = if self.nat.is_some() { destinations } else { &[] };
+        let routes = &self.routes();
         let connect = || {
             netns::enter_open(own).and_then(|()| links::connect(&bridge, &outside, address, gateway, routes))
         };
@@ -107,8 +120,8 @@ impl Hub {
         }
         netns::enter_open(&bridge)?;
         // The link is down until it is plugged in.
-        if is_filtered {
-            port_filter::install(address, gateway, destinations)?;
+        if let Some(policy) = policy {
+            self.filter(address, policy)?;
         }
         links::plug_in(&outside, alias)
     }

@@ -17,6 +17,7 @@
 mod builds;
 mod connections;
 mod dial;
+mod egress;
 mod forwarder;
 mod host_forwarding;
 mod hub;
@@ -114,7 +115,7 @@ struct Record {
 
 /// The networks of one agent's sandboxes.
 #[derive(Debug)]
-pub(crate) struct Networks {
+pub struct Networks {
     dir: PathBuf,
     boot_id: String,
     names: Names,
@@ -137,6 +138,7 @@ pub(crate) struct Networks {
     places: Mutex<BTreeMap<String, Arc<tokio::sync::Mutex<Place>>>>,
     addresses: Mutex<Addresses>,
     connections: tokio::sync::Mutex<connections::Snapshot>,
+    proxied: egress::Proxied,
     permits: Semaphore,
     tasks: TaskTracker,
     released: CancellationToken,
@@ -145,8 +147,12 @@ pub(crate) struct Networks {
 /// The state of one sandbox's network. Its lock is held during changes.
 #[derive(Debug, Default)]
 struct Place {
-    /// It is known to be connected.
+    /// It is known to exist.
     attached: bool,
+    /// It is linked to the bridge.
+    is_connected: bool,
+    /// The generation that it belongs to. It is unknown after a restart of the agent.
+    generation: Option<u64>,
     /// It was a spare, so it is already linked to the bridge.
     was_spare: bool,
     supervisor: Option<Supervisor>,
@@ -200,6 +206,7 @@ impl Networks {
             places: Mutex::default(),
             addresses: Mutex::new(addresses),
             connections: tokio::sync::Mutex::default(),
+            proxied: egress::Proxied::default(),
             permits: Semaphore::new(CONCURRENT_CHANGES),
             tasks: TaskTracker::new(),
             released: CancellationToken::new(),
@@ -215,8 +222,9 @@ impl Networks {
     pub(crate) fn planned(&self, spec: &SandboxSpec) -> Attached {
         let own = || netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         // Egress rules need the filter only if there is egress. Setuid programs need it for raw sockets.
-        let needs_filter = self.has_guests || (spec.egress.is_some() && self.hub.nat.is_some());
-        let may_use_filter = (spec.egress.is_some() || spec.allow_setuid) && self.can_filter;
+        let has_rules = spec.first_egress_plan().is_some();
+        let needs_filter = self.has_guests || (has_rules && self.hub.nat.is_some());
+        let may_use_filter = (has_rules || spec.allow_setuid) && self.can_filter;
         Attached {
             is_filtered: spec.network == NetworkMode::Bridge && (needs_filter || may_use_filter),
             namespace: (spec.network != NetworkMode::Host
@@ -231,7 +239,7 @@ impl Networks {
     /// that closes.
     pub(crate) async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, String> {
         if spec.network == NetworkMode::Host {
-            if spec.egress.is_some() {
+            if spec.first_egress_plan().is_some() {
                 return Err(
                     "egress rules cannot be enforced on the host's network; use --network bridge".to_owned()
                 );
@@ -264,6 +272,8 @@ impl Networks {
         if !place.was_spare {
             self.plug_in(spec).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         }
+        self.apply_early_egress(id, spec.generation).await.map_err(|fault| with_causes(&fault))?;
+        place.is_connected = true;
         if !spec.ports.is_empty() {
             let files = Files::new(&self.dir.join(id), &self.program);
             files.start().await?;
@@ -286,6 +296,7 @@ impl Networks {
         self.tasks.close();
         self.tasks.wait().await;
         self.spares.lock().clear();
+        self.proxied.stop().await;
         if let Err(fault) = self.remove_hub().await {
             tracing::warn!(
                 fault = with_causes(&fault),
@@ -334,7 +345,7 @@ impl Networks {
         let connected = spec.network == NetworkMode::Bridge;
         let published = connected && !spec.ports.is_empty();
         let filtered = self.planned(spec).is_filtered;
-        let spare = if connected { self.allocate(id, !filtered && spec.egress.is_none())? } else { None };
+        let spare = if connected { self.allocate(id, !filtered)? } else { None };
         let address = self.addresses().of(id);
         let record = Record { version: VERSION, boot_id: self.boot_id.clone(), address, published, filtered };
         let dir = self.dir.join(id);
@@ -356,7 +367,8 @@ impl Networks {
             write_record(&dir.join("network.json"), &record, Durability::UntilReboot)
         };
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
-        place.attached = true;
+        (place.attached, place.generation) = (true, Some(spec.generation));
+        self.proxied.clear_log(id);
         place.was_spare = spare.is_some();
         match (spare, self.planned(spec).namespace) {
             (Some(spare), Some(path)) => {
@@ -397,15 +409,18 @@ impl Networks {
 
     /// Links a sandbox's network to the bridge.
     async fn plug_in(&self, spec: &SandboxSpec) -> Result<(), NetworkFault> {
-        let (id, is_filtered) = (&spec.sandbox_id, self.planned(spec).is_filtered);
-        let destinations = port_filter::destinations(spec.egress.as_deref());
+        const FAILURE: &str = "cannot connect the sandbox's network";
+        let (id, plan) = (&spec.sandbox_id, spec.first_egress_plan());
         self.make_hub().await?;
         let address = self.addresses().of(id);
-        let (own, hub) = (netns::path(&self.names.of_sandbox(id)), self.hub.clone());
-        let alias = id.clone();
-        self.change_networks("cannot connect the sandbox's network", move || {
-            let address = address.ok_or(io::ErrorKind::NotFound)?;
-            hub.plug_in(&File::open(own)?, address, &destinations, is_filtered, &alias)
+        let address = address.ok_or_else(|| NetworkFault::of(FAILURE)(io::ErrorKind::NotFound.into()))?;
+        if let Some(plan) = &plan {
+            self.prepare_egress(id, address, plan).await?;
+        }
+        let policy = self.planned(spec).is_filtered.then(|| plan.unwrap_or_default().policy);
+        let (own, hub, alias) = (netns::path(&self.names.of_sandbox(id)), self.hub.clone(), id.clone());
+        self.change_networks(FAILURE, move || {
+            hub.plug_in(&File::open(own)?, address, policy.as_deref(), &alias)
         })
         .await
     }
@@ -442,6 +457,9 @@ impl Networks {
             Files::new(&dir, &self.program).end().await?;
             let (hub, address) = (self.hub.path.clone(), self.addresses().of(id));
             let record = dir.join("network.json");
+            if let Some(address) = address {
+                self.proxied.remove(address).await;
+            }
             // Deleting a link takes tens of milliseconds. The kernel does it in the background when the namespace ends.
             let may_defer = self.has_spares && self.addresses().has_plenty();
             self.change_networks("cannot remove the sandbox's network", move || {
@@ -462,7 +480,7 @@ impl Networks {
             blocking(move || files::remove(&dir)).await?;
         }
         self.addresses().release(id);
-        place.attached = false;
+        (place.attached, place.is_connected) = (false, false);
         Ok(())
     }
 }
@@ -470,7 +488,7 @@ impl Networks {
 /// Checks that this host supports egress, and writes the sandboxes' resolv.conf.
 async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> Result<Nat, NetworkFault> {
     let (uplink, subnet) = (uplink.to_owned(), config.subnet);
-    let (dns, allow) = (config.dns.clone(), config.allow.clone());
+    let (dns, allow, proxy) = (config.dns.clone(), config.allow.clone(), config.proxy.clone());
     let resolv_conf = data_dir.join(RESOLV_CONF);
     let prepared = netns::on_a_thread(move || {
         if is_rootless() {
@@ -485,7 +503,7 @@ async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> R
         let dns = if dns.is_empty() { nat::name_servers()? } else { dns };
         let lines: Vec<_> = dns.iter().map(|server| format!("nameserver {server}\n")).collect();
         files::write_for_all(&resolv_conf, lines.concat()).map_err(io::Error::other)?;
-        Ok(Nat { dns, allow })
+        Ok(Nat { dns, allow, proxy })
     });
     prepared.await.map_err(NetworkFault::of("cannot enable egress on this host (--network-nat)"))
 }

@@ -7,6 +7,7 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
 use ipnet::Ipv4Net;
+use sandkeeper_egress::{PRIVATE_NETWORKS, UpstreamProxy};
 
 use crate::files::find_program;
 use crate::userns::is_rootless;
@@ -18,11 +19,9 @@ pub(super) struct Nat {
     pub dns: Vec<Ipv4Addr>,
     /// Other networks.
     pub allow: Vec<Ipv4Net>,
+    /// The HTTP proxy that the agent's own proxy connects through.
+    pub proxy: Option<UpstreamProxy>,
 }
-
-/// Private ranges, where services may trust any caller, as Sandkeeper does, and where clouds serve instance metadata:
-/// RFC 1918, RFC 6598, RFC 3927, and Azure's agent configuration address.
-const NEAR: &str = "10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, 169.254.0.0/16, 168.63.129.16";
 
 /// Lowers the maximum segment size that a SYN announces. The kernel takes the smaller MTU of the routes to both ends.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
@@ -63,10 +62,11 @@ impl Nat {
                     iifname \"bridge\" oifname \"bridge\" drop
                     {}
                     {}
-                    iifname \"bridge\" ip daddr {{ {NEAR} }} reject with icmp type admin-prohibited
+                    iifname \"bridge\" ip daddr {{ {} }} reject with icmp type admin-prohibited
                 }}",
                 self.name_servers("bridge"),
-                self.allowed("bridge", "ip daddr")
+                self.allowed("bridge", "ip daddr"),
+                list(&PRIVATE_NETWORKS)
             ),
         )
     }
@@ -125,7 +125,7 @@ impl Nat {
     }
 
     /// In the agent's network: gives packets to pasta under one address. pasta connects as a program of the host, so the
-    /// host's addresses are blocked here.
+    /// host's addresses are blocked here, also for the egress proxy.
     ///
     /// Debian 12's pasta updates windows with segments that have no flags. These are not translated, and this
     /// network's own stack must not answer them with a reset.
@@ -134,12 +134,17 @@ impl Nat {
             .map(|(first, prefix)| Ipv4Net::new_assert(first.into(), prefix));
         let blocked =
             list(&Ipv4Net::aggregate(&host.iter().copied().map(Ipv4Net::from).chain(special).collect()));
-        let name_servers = self.name_servers("bridge");
+        let (name_servers, dns) = (self.name_servers("bridge"), list(&self.dns));
         let rules = format!(
             "chain forward {{
                 type filter hook forward priority filter;
                 {name_servers}
                 iifname \"bridge\" ip daddr {{ {blocked} }} reject with icmp type admin-prohibited
+            }}
+            chain output {{
+                type filter hook output priority filter;
+                ip daddr {{ {dns} }} meta l4proto {{ tcp, udp }} th dport 53 accept
+                oifname \"uplink\" ip daddr {{ {blocked} }} reject
             }}
             chain input {{
                 type filter hook input priority filter;

@@ -1,62 +1,156 @@
-//! Filters what one sandbox sends, at its port of the bridge.
+//! Filters what one sandbox sends.
 //!
 //! The filter is in the agent's network namespace, which outlives the agent and which the host's firewall does not
-//! touch. It identifies the sandbox by its link, so a forged address does not evade it. Packets that pass are still
-//! subject to the agent's own policy ([`super::nat`]). Everything here blocks, and works in the calling thread's network.
+//! touch. A table at the sandbox's port of the bridge drops forged addresses, so its egress rules and the proxy can
+//! identify it by its address. The rules keep no state, so a change applies to open connections too. Packets that pass
+//! are still subject to the agent's own policy ([`super::nat`]). Everything here blocks, and works in the calling
+//! thread's network.
 
 use std::io;
 use std::net::Ipv4Addr;
 
-use ipnet::{IpNet, Ipv4Net};
 use nix::sched::{CloneFlags, unshare};
+use sandkeeper_egress::{DNS_PORT, NetworkRules, Policy, TCP_PORT};
 
 use super::nat::{list, nft};
 use super::plan;
 
-/// The networks that a sandbox with these egress rules may send to. Sandboxes have no IPv6.
-pub(super) fn destinations(egress: Option<&[IpNet]>) -> Vec<Ipv4Net> {
-    let Some(allowed) = egress else { return vec![Ipv4Net::default()] };
-    let ipv4 = allowed.iter().filter_map(|network| match network {
-        IpNet::V4(network) => Some(*network),
-        IpNet::V6(_) => None,
-    });
-    Ipv4Net::aggregate(&ipv4.collect())
-}
+/// The table that has the egress rules of all sandboxes.
+const TABLE: &str = "ip sandkeeper_egress";
+/// The most new connections and DNS queries a second that the proxy gets from one sandbox.
+const RATE: u32 = 1_000;
 
-/// Lets the sandbox at `address` send only from its own addresses, and only to `destinations` and the gateway.
-/// Connections to published ports come from the gateway, on which nothing listens.
-pub(super) fn install(address: Ipv4Addr, gateway: Ipv4Addr, destinations: &[Ipv4Net]) -> io::Result<()> {
-    nft(&script(&plan::link_name(address), address, gateway, destinations))
+/// Lets the sandbox at `address` send only from its own addresses, and only what `policy` allows. `name_servers` is
+/// empty if the agent has no proxy.
+pub(super) fn install(
+    address: Ipv4Addr,
+    gateway: Ipv4Addr,
+    name_servers: &[Ipv4Addr],
+    policy: &Policy,
+) -> io::Result<()> {
+    let link = plan::link_name(address);
+    let mut script = removal(address) + &source_check(&link, address);
+    if !policy.is_open() {
+        script += &rules(&link, address, policy);
+    }
+    if policy.needs_proxy() && !name_servers.is_empty() {
+        script += &redirection(address, gateway, name_servers);
+    }
+    nft(&script)
 }
 
 /// Removes the filter of the sandbox at `address`, if it has one.
 pub(super) fn remove(address: Ipv4Addr) -> io::Result<()> {
-    nft(&removal(&plan::link_name(address)))
+    nft(&removal(address))
 }
 
 /// Checks that this host can filter ports. Moves the calling thread into a new network namespace.
 pub(super) fn probe() -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;
-    nft(&script("lo", Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST, &[]))
+    nft(&source_check("lo", Ipv4Addr::LOCALHOST))
 }
 
-/// A missing table cannot be deleted, so it is created first.
-fn removal(link: &str) -> String {
-    format!("table netdev {link}\ndelete table netdev {link}\n")
-}
-
-fn script(link: &str, address: Ipv4Addr, gateway: Ipv4Addr, destinations: &[Ipv4Net]) -> String {
-    let hardware = plan::hardware_address(address).map(|byte| format!("{byte:02x}")).join(":");
-    let allowed = list(&Ipv4Net::aggregate(&[destinations, &[Ipv4Net::from(gateway)]].concat()));
+/// What is missing cannot be deleted, so it is created first.
+fn removal(address: Ipv4Addr) -> String {
+    let link = plan::link_name(address);
     format!(
-        "{}table netdev {link} {{
+        "table netdev {link}
+        delete table netdev {link}
+        add table {TABLE}
+        add map {TABLE} sandboxes {{ type ipv4_addr : verdict; }}
+        add set {TABLE} proxied {{ type ipv4_addr; }}
+        add chain {TABLE} {link}
+        add element {TABLE} sandboxes {{ {address} : goto {link} }}
+        delete element {TABLE} sandboxes {{ {address} }}
+        add element {TABLE} proxied {{ {address} }}
+        delete element {TABLE} proxied {{ {address} }}
+        flush chain {TABLE} {link}
+        delete chain {TABLE} {link}\n"
+    )
+}
+
+fn source_check(link: &str, address: Ipv4Addr) -> String {
+    let hardware = plan::hardware_address(address).map(|byte| format!("{byte:02x}")).join(":");
+    format!(
+        "table netdev {link} {{
             chain from_sandbox {{
                 type filter hook ingress device \"{link}\" priority filter; policy drop;
                 ether saddr != {hardware} drop
                 arp saddr ether {hardware} arp saddr ip {address} accept
-                ip saddr {address} ip daddr {{ {allowed} }} accept
+                ip saddr {address} accept
             }}
-        }}\n",
-        removal(link)
+        }}\n"
     )
+}
+
+/// Creates a chain of [`TABLE`], or replaces its rules. `hook` is empty for a chain that others go to.
+fn chain(name: &str, hook: &str, rules: impl IntoIterator<Item = String>) -> String {
+    let rules = rules.into_iter().map(|rule| format!("add rule {TABLE} {name} {rule}\n"));
+    [format!("add chain {TABLE} {name} {hook}\nflush chain {TABLE} {name}\n")]
+        .into_iter()
+        .chain(rules)
+        .collect()
+}
+
+/// The rules for packets that are routed.
+fn rules(link: &str, address: Ipv4Addr, policy: &Policy) -> String {
+    let mut refused = Vec::new();
+    for (direction, address, port) in [("iifname", "daddr", "dport"), ("oifname", "saddr", "sport")] {
+        let mut refuse =
+            |packets: String| refused.push(format!("{direction} \"bridge\" {packets} goto refuse"));
+        if policy.needs_proxy() {
+            // These would bypass the proxy: connections from before the rules, and QUIC.
+            refuse("meta l4proto tcp".to_owned());
+            refuse(format!("udp {port} 443"));
+        }
+        for NetworkRules { allow, deny } in policy.networks() {
+            if !deny.is_empty() {
+                refuse(format!("ip {address} {{ {} }}", list(&deny)));
+            }
+            match allow.as_deref() {
+                Some([]) => refuse(String::new()),
+                Some(allow) => refuse(format!("ip {address} != {{ {} }}", list(allow))),
+                None => {}
+            }
+        }
+    }
+    // A reset ends a connection at once. An ICMP message does not, if it arrives while the sender holds its socket.
+    let refusals = ["meta l4proto tcp reject with tcp reset", "reject with icmp type admin-prohibited"];
+    // Incoming TCP passes, so that the sandbox's acknowledgement earns it the reset.
+    let dispatch = [
+        "iifname \"bridge\" ip saddr vmap @sandboxes",
+        "oifname \"bridge\" meta l4proto udp ip daddr vmap @sandboxes",
+    ];
+    [
+        chain("refuse", "", refusals.map(str::to_owned)),
+        chain(link, "", refused),
+        chain("forward", "{ type filter hook forward priority filter; }", dispatch.map(str::to_owned)),
+        format!("add element {TABLE} sandboxes {{ {address} : goto {link} }}\n"),
+    ]
+    .concat()
+}
+
+/// Sends TCP and DNS to the proxy. Connections to published ports come from the gateway, and stay as they are.
+fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, name_servers: &[Ipv4Addr]) -> String {
+    let (from, servers) = ("iifname \"bridge\" ip saddr @proxied", list(name_servers));
+    let redirects = [
+        format!(
+            "{from} ip daddr {{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{DNS_PORT}"
+        ),
+        format!("{from} ip daddr != {gateway} meta l4proto tcp redirect to :{TCP_PORT}"),
+    ];
+    // All sandboxes share the queues of the listeners.
+    let limit =
+        format!("update @rates {{ ip saddr limit rate over {RATE}/second burst {RATE} packets }} drop");
+    let limits = [format!("udp dport {DNS_PORT}"), "tcp flags & (syn | ack) == syn".to_owned()]
+        .map(|packets| format!("iifname \"bridge\" {packets} {limit}"));
+    [
+        format!(
+            "add set {TABLE} rates {{ type ipv4_addr; size 4096; flags dynamic, timeout; timeout 10s; }}\n"
+        ),
+        chain("prerouting", "{ type nat hook prerouting priority dstnat; }", redirects),
+        chain("input", "{ type filter hook input priority filter; }", limits),
+        format!("add element {TABLE} proxied {{ {address} }}\n"),
+    ]
+    .concat()
 }

@@ -43,10 +43,20 @@ impl Networks {
                     fault = crate::causes::with_causes(&fault),
                     "cannot restore the agent's network"
                 );
-                Ok(())
             }
-            made => made,
+            made => made?,
         }
+        // Until this succeeds, the filter keeps the earlier rules, and the proxy refuses the sandbox.
+        for id in running {
+            if let Err(fault) = self.resume_egress(id).await {
+                tracing::error!(
+                    id,
+                    fault = crate::causes::with_causes(&fault),
+                    "cannot restore egress rules"
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Restores the rules that keep sandboxes from this host. A reload of the firewall removes them.
@@ -79,7 +89,7 @@ impl Networks {
         let path = dir.join("network.json");
         let read = path.clone();
         let record = blocking(move || read_record::<Record>(&read)).await;
-        place.attached = true;
+        (place.attached, place.is_connected) = (true, true);
         if record.map_err(FileFault::of("read", &path))?.is_some_and(|record| record.published) {
             let files = Files::new(&dir, &self.program);
             place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));

@@ -5,8 +5,6 @@
 
 use std::fs::File;
 
-use ipnet::Ipv4Net;
-
 use super::{Networks, hub};
 use crate::netns;
 use crate::userns::IdMap;
@@ -38,7 +36,7 @@ impl Networks {
             let created = self.change_networks("cannot prepare a network", move || {
                 let namespace = netns::create_unnamed()?;
                 hub::configure_sandbox(ids)?;
-                hub.plug_in(&namespace, address, &[Ipv4Net::default()], false, "prepared")?;
+                hub.plug_in(&namespace, address, None, "prepared")?;
                 Ok(namespace)
             });
             let Ok(namespace) = created.await else { return self.addresses().release(&holder) };

@@ -12,7 +12,7 @@ use ipnet::Ipv4Net;
 
 use super::links::{self, INSIDE};
 use super::nat::nft;
-use super::{Networks, plan, port_filter};
+use super::{Networks, plan};
 use crate::netns;
 use crate::spec::{NetworkMode, SandboxSpec};
 
@@ -73,7 +73,7 @@ impl Networks {
             mac: plan::hardware_address(address),
             address,
             gateway: plan::gateway(self.hub.subnet),
-            routes: egress.map(|_| port_filter::destinations(spec.egress.as_deref())).unwrap_or_default(),
+            routes: self.hub.routes(),
             name_servers: egress.map(|nat| nat.dns.clone()).unwrap_or_default(),
         }))
     }

@@ -409,6 +409,7 @@ fn nat_reaches_the_internet_but_not_private_networks() {
             dns: vec![world],
             // The second has no effect, because it is this host.
             allow: vec!["10.77.0.8/30".parse().unwrap(), Ipv4Net::new(machine, 32).unwrap()],
+            proxy: None,
         };
         let collides = Networks::open(dir.path(), "this boot", &program(), &nat("203.0.113.128/25")).await;
         let why = with_causes(&collides.unwrap_err());

@@ -1,5 +1,6 @@
 //! Plans commands: fencing first, then the request.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
@@ -240,6 +241,9 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
         && next.spec.generation == generation
     {
         apply(next);
+        if let Some(plan) = &terms.egress_plan {
+            Arc::make_mut(&mut next.spec).egress_plan = Some(plan.clone());
+        }
         return vec![Action::Put(Box::new(changed)), report];
     }
     if generation < sandbox.generation {
@@ -250,6 +254,7 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
     }
     apply(&mut changed.order);
     (changed.freeze.wanted, changed.keep_probing) = (frozen, terms.keep_probing);
+    changed.egress.wanted = terms.egress_plan.clone().or(changed.egress.wanted);
     let mut actions = vec![Action::Put(Box::new(changed))];
     if matches!(sandbox.phase, Phase::Probing | Phase::Running) {
         actions.push(Action::Instruct { sandbox_id: id.to_owned(), expires_at, lease });

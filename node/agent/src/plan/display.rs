@@ -36,6 +36,9 @@ impl fmt::Display for Action {
                 let lease = lease.map_or("no lease".to_owned(), |lease| lease.to_string());
                 write!(f, "runtime: instruct {sandbox_id}: expires {end}, {lease}")
             }
+            Self::SetEgress { sandbox_id, plan, .. } => {
+                write!(f, "runtime: give {sandbox_id} the egress rules {:x}", plan.digest)
+            }
             Self::SetFrozen { sandbox_id, frozen: true, .. } => write!(f, "runtime: freeze {sandbox_id}"),
             Self::SetFrozen { sandbox_id, frozen: false, .. } => write!(f, "runtime: thaw {sandbox_id}"),
             Self::Save { sandbox_id, .. } => write!(f, "runtime: save {sandbox_id}"),

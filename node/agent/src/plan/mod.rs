@@ -7,6 +7,7 @@
 mod admission;
 mod commands;
 mod display;
+mod egress;
 mod runtime;
 mod state;
 mod suspend;
@@ -19,7 +20,7 @@ use crate::boottime::BootTime;
 use crate::ended::Ended;
 use crate::lease::LeaseTerms;
 use crate::ledger::Incarnation;
-use crate::spec::SandboxSpec;
+use crate::spec::{EgressPlan, SandboxSpec};
 use crate::table::{IdleCount, Order, Sandbox, StartFailure};
 
 pub use state::{Fence, Origin, State};
@@ -112,6 +113,15 @@ pub enum Input {
         generation: u64,
         /// Whether it is frozen now. A failed freeze leaves it thawed.
         frozen: bool,
+    },
+    /// A sandbox's new egress rules are in force.
+    EgressEnforced {
+        /// The sandbox.
+        sandbox_id: String,
+        /// Its generation.
+        generation: u64,
+        /// The digest of the plan.
+        digest: u64,
     },
     /// A save has failed, and the sandbox is still frozen. A save that succeeds is followed by an exit instead.
     SaveFailed {
@@ -207,6 +217,8 @@ pub struct Update {
     pub frozen: bool,
     /// See [`Sandbox::keep_probing`].
     pub keep_probing: bool,
+    /// `None` keeps its egress rules.
+    pub egress_plan: Option<EgressPlan>,
 }
 
 /// The command that delivered a volume plan.
@@ -316,6 +328,8 @@ pub enum Action {
     Instruct { sandbox_id: String, expires_at: Option<BootTime>, lease: Option<LeaseTerms> },
     /// Have the runtime freeze or thaw it.
     SetFrozen { sandbox_id: String, generation: u64, frozen: bool },
+    /// Replace its egress rules.
+    SetEgress { sandbox_id: String, generation: u64, plan: EgressPlan },
     /// Have the runtime save its memory to its machine volume, and end it.
     Save { sandbox_id: String, generation: u64 },
     /// Stop its idle count, and start this one.
@@ -358,13 +372,16 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
         Input::Frozen { sandbox_id, generation, frozen } => {
             suspend::frozen(state, sandbox_id, *generation, *frozen)
         }
+        Input::EgressEnforced { sandbox_id, generation, digest } => {
+            egress::enforced(state, sandbox_id, *generation, *digest)
+        }
         Input::SaveFailed { sandbox_id, generation, reason } => {
             suspend::save_failed(state, sandbox_id, *generation, reason)
         }
         Input::Idle { sandbox_id, count, idle } => suspend::idle(state, sandbox_id, *count, *idle),
         Input::Tick => runtime::tick(state, now),
     };
-    suspend::reconcile(actions, now)
+    egress::reconcile(suspend::reconcile(actions, now))
 }
 
 fn welcome(state: &State, session: u64, cluster_id: &str, predecessor_id: &str) -> Vec<Action> {

@@ -115,6 +115,7 @@ impl State {
             | Action::Remove { .. }
             | Action::Instruct { .. }
             | Action::SetFrozen { .. }
+            | Action::SetEgress { .. }
             | Action::Save { .. }
             | Action::CountIdle { .. }
             | Action::Adopt { .. }

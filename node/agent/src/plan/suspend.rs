@@ -30,6 +30,10 @@ fn reconcile_freeze(sandbox: &mut Sandbox) -> Option<Action> {
         return None;
     }
     let frozen = sandbox.freeze.wanted && sandbox.phase == Phase::Running;
+    // A sandbox must not continue under rules that have been replaced.
+    if !frozen && sandbox.phase == Phase::Running && sandbox.egress.is_outdated() {
+        return None;
+    }
     (sandbox.freeze.pending.is_none() && frozen != sandbox.freeze.frozen).then(|| begin(sandbox, frozen))
 }
 
@@ -101,7 +105,7 @@ pub(super) fn idle(state: &State, id: &str, count: IdleCount, idle: bool) -> Vec
     }
 }
 
-fn put_and_report(sandbox: Sandbox) -> Vec<Action> {
+pub(super) fn put_and_report(sandbox: Sandbox) -> Vec<Action> {
     let report =
         Action::Report { sandbox_id: sandbox.order.spec.sandbox_id.clone(), generation: sandbox.generation };
     vec![Action::Put(Box::new(sandbox)), report]

@@ -43,7 +43,7 @@ use crate::files::FileFault;
 use crate::images::{ContainerdFault, ImageError, Images};
 use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
-use crate::network::{Connection, NetworkFault};
+use crate::network::{Connection, NetworkFault, Networks};
 use crate::spec::SandboxSpec;
 use crate::table::{Order, Phase};
 
@@ -318,6 +318,11 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// The volumes of its sandboxes.
     fn volumes(&self) -> &SandboxVolumes;
+
+    /// The networks of its sandboxes. `None`: this runtime creates none.
+    fn networks(&self) -> Option<&Networks> {
+        None
+    }
 
     /// The image store. `None`: this runtime has no images.
     fn images(&self) -> Option<Images> {

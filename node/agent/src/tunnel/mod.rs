@@ -68,6 +68,8 @@ pub(crate) enum Purpose<R> {
     Job(PendingResult),
     /// A part of a build's log.
     BuildLog(sandkeeper_builder::Log, v1::BuildLogTask),
+    /// What the proxy has decided about a sandbox.
+    EgressLog(v1::EgressLog),
     /// A connection, statistics or a job, but the sandbox is not running.
     NotRunning,
     /// A request that this agent does not recognize.
@@ -167,6 +169,16 @@ impl Up {
         let output = Some(v1::ExecOutput { output: Some(output) });
         self.0.send(v1::TunnelUp { output, ..v1::TunnelUp::default() }).await.map_err(|_| Gone)
     }
+
+    /// Sends the whole output of a task that has only a result.
+    async fn send_result(&self, result: v1::TaskResult) {
+        let (started, exited) = (v1::ExecStarted::default(), v1::ExecExited::default());
+        for output in [Output::Started(started), Output::Result(result), Output::Exited(exited)] {
+            if self.send(output).await.is_err() {
+                break;
+            }
+        }
+    }
 }
 
 /// Dials the control node that requested a tunnel, and serves it until it is done, the caller is gone, or the agent
@@ -211,6 +223,13 @@ pub(crate) async fn run<R: Runtime>(
             }
             Ok(Purpose::Job(result)) => job::run(&mut tunnel, result).await,
             Ok(Purpose::BuildLog(log, task)) => job::read_log(&mut tunnel, &log, &task).await,
+            Ok(Purpose::EgressLog(log)) => {
+                tunnel
+                    .up
+                    .send_result(v1::TaskResult { egress_log: Some(log.into()), ..Default::default() })
+                    .await;
+                Ok(())
+            }
             Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
             Ok(Purpose::Unknown) => Err(Failure::too_old()),
             Err(failure) => Err(failure),

@@ -1,7 +1,6 @@
 //! Sends the statistics of a sandbox to a caller.
 
 use sandkeeper_proto::v1;
-use sandkeeper_proto::v1::exec_output::Output;
 
 use super::{Failure, Up};
 use crate::history::History;
@@ -17,12 +16,6 @@ pub(super) async fn run<R: Runtime>(
 ) -> Result<(), Failure> {
     let mut stats = runtime.stats(sandbox).await?;
     stats.history = history.map(History::samples).unwrap_or_default();
-    let result = v1::TaskResult { stats: Some(stats), ..v1::TaskResult::default() };
-    let (started, exited) = (v1::ExecStarted::default(), v1::ExecExited::default());
-    for output in [Output::Started(started), Output::Result(result), Output::Exited(exited)] {
-        if up.send(output).await.is_err() {
-            break;
-        }
-    }
+    up.send_result(v1::TaskResult { stats: Some(stats), ..v1::TaskResult::default() }).await;
     Ok(())
 }

@@ -27,6 +27,8 @@ const IDLE_TIMEOUT: &str = "idle-timeout";
 const SETUID: &str = "setuid";
 /// The agent enforces a sandbox's egress rules.
 const EGRESS_RULES: &str = "egress-rules";
+/// The agent obeys egress plans: names, denies, headers and policies, also while a sandbox runs.
+const EGRESS_NAMES: &str = "egress-names";
 /// The agent runs jobs, and sandboxes whose command is [`sandkeeper_supervisor::PAUSE`].
 const JOBS: &str = "jobs";
 /// The agent fetches images from the cluster.
@@ -55,7 +57,10 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.push(SECRETS);
     // The setuid programs of a process sandbox would be those of the host.
     features.extend(features.contains(&IMAGES).then_some(SETUID));
-    features.extend(runtime.networks().contains(&NetworkMode::Bridge).then_some(EGRESS_RULES));
+    let has_bridge = runtime.networks().contains(&NetworkMode::Bridge);
+    features.extend(has_bridge.then_some(EGRESS_RULES));
+    // Containers beside host programs imply the former feature, but not this one.
+    features.extend((has_bridge || features.contains(&CONTAINERS)).then_some(EGRESS_NAMES));
     // The memory and the verdict of a job cannot be measured outside a virtual machine.
     features.extend(
         matches!(runtime, RuntimeConfig::Process(_) | RuntimeConfig::Containerd(_) | RuntimeConfig::Oci(_))
@@ -90,7 +95,7 @@ mod tests {
         };
         assert_eq!(
             declared(&[]).features,
-            ["images", "secrets", "setuid", "egress-rules", "jobs", "cluster-images"]
+            ["images", "secrets", "setuid", "egress-rules", "egress-names", "jobs", "cluster-images"]
         );
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
         assert_eq!(declared(&["kata", "runc", "gvisor"]).runtime_classes, ["runc", "gvisor", "kata"]);
@@ -105,7 +110,17 @@ mod tests {
         );
         assert_eq!(
             features(RuntimeConfig::Containerd(ContainerdConfig::default())),
-            ["images", "volumes", "disks", "secrets", "setuid", "egress-rules", "jobs", "cluster-images"]
+            [
+                "images",
+                "volumes",
+                "disks",
+                "secrets",
+                "setuid",
+                "egress-rules",
+                "egress-names",
+                "jobs",
+                "cluster-images"
+            ]
         );
     }
 
@@ -114,7 +129,9 @@ mod tests {
         let declared = capabilities(&RuntimeConfig::Process(ProcessConfig::default()), false);
         let mut expected = vec!["host-programs", "secrets"];
         // Only root can give a sandbox its own network.
-        expected.extend(nix::unistd::geteuid().is_root().then_some("egress-rules"));
+        if nix::unistd::geteuid().is_root() {
+            expected.extend(["egress-rules", "egress-names"]);
+        }
         expected.push("jobs");
         assert_eq!(declared.features, expected);
         assert!(declared.runtime_classes.is_empty());

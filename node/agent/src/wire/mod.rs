@@ -12,7 +12,7 @@ use crate::images::ImageName;
 use crate::lease::LeaseTerms;
 use crate::ledger::Incarnation;
 use crate::plan::{Body, Command, Update};
-use crate::spec::{Check, NetworkMode, Probe, SandboxSpec, is_usable_id};
+use crate::spec::{Check, EgressPlan, NetworkMode, Probe, SandboxSpec, is_usable_id};
 use crate::table::Order;
 
 mod capabilities;
@@ -67,6 +67,7 @@ pub(crate) fn command(
             idle_timeout: idle_timeout(update.idle_timeout_millis),
             frozen: update.frozen,
             keep_probing: update.keep_probing,
+            egress_plan: update.egress_plan.map(|plan| EgressPlan::or_closed(Ok(*plan))),
         }),
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
         Wire::VolumePlan(plan) => Body::VolumePlan(plan),
@@ -174,6 +175,12 @@ fn order(
             allow_setuid: create.allow_setuid || create.build,
             options: create.options,
             egress: create.egress.as_ref().map(egress).transpose()?,
+            authority: create
+                .egress_plan
+                .as_ref()
+                .map(|plan| plan.authority.clone())
+                .filter(|pem| !pem.is_empty()),
+            egress_plan: create.egress_plan.map(|plan| EgressPlan::new(*plan)).transpose()?,
         }),
     })
 }

@@ -9,7 +9,7 @@ use sandkeeper_transport::address::join_host_port;
 use super::network;
 use crate::lease::LeaseTerms;
 use crate::plan::{Fence, Origin, Refusal, RefusalKind, State};
-use crate::spec::SandboxSpec;
+use crate::spec::{EgressPlan, SandboxSpec};
 use crate::table::{Phase, Sandbox};
 
 /// The most reports in one message: some 200 bytes each, far below what a message may hold.
@@ -52,13 +52,14 @@ fn lease(terms: LeaseTerms) -> v1::Lease {
 /// The response to a ping about `sandbox`.
 pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1::AgentMessage {
     let frozen = sandbox.is_some_and(Sandbox::is_frozen);
-    let terms = sandbox.map(|Sandbox { order, expired, lease_over, .. }| v1::SandboxTerms {
+    let terms = sandbox.map(|Sandbox { order, expired, lease_over, egress, .. }| v1::SandboxTerms {
         generation: order.spec.generation,
         // Terms outlive the agent only once the shim has them. Without an expiry, a node confirms none of them.
         expire_time: order.expires_at.map_or(Some(0), |_| order.expire_time).filter(|_| is_delivered),
         lease: order.lease.map(lease),
         ended: *expired || *lease_over,
         frozen,
+        egress_digest: if egress.is_outdated() { EgressPlan::UNKNOWN } else { egress.enforced },
     });
     message(v1::agent_message::Body::Pong(v1::Pong { id, terms }))
 }
@@ -116,6 +117,7 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         not_ready: if sandbox.repeats_probe() { short(&sandbox.waits_for) } else { String::new() },
         memory_lost: matches!(&sandbox.phase, Phase::Failed(failure) if failure.memory_lost),
         saved_memory,
+        egress_digest: sandbox.egress.enforced,
     }
 }
 

@@ -37,6 +37,7 @@ async fn the_hello_identifies_the_agent_and_every_node_gets_heartbeats() {
             "secrets",
             "setuid",
             "egress-rules",
+            "egress-names",
             "cluster-images",
             "freeze",
             "idle-timeout"

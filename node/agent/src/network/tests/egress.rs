@@ -14,8 +14,12 @@ const PRIVATE: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 1);
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
 async fn with_nat(data_dir: &Path, subnet: &str) -> Agent {
-    let config =
-        NetworkConfig { subnet: subnet.parse().unwrap(), nat: true, dns: vec![WORLD], allow: Vec::new() };
+    let config = NetworkConfig {
+        subnet: subnet.parse().unwrap(),
+        nat: true,
+        dns: vec![WORLD],
+        ..NetworkConfig::default()
+    };
     let networks = Networks::open(data_dir, "this boot", &program(), &config).await.unwrap();
     Agent { networks: Arc::new(networks), data_dir: data_dir.to_owned() }
 }
@@ -86,16 +90,21 @@ fn egress_rules_narrow_the_agents_policy_and_outlive_the_agent() {
         assert_eq!(ask(20_000, "hello").await.unwrap(), "none heard hello");
         assert_eq!(ask(20_001, "hello").await.unwrap(), "some heard hello");
 
-        // The rules do not depend on the sandbox's routes or on its source address. They also apply to the name server.
+        // The rules do not depend on the sandbox's source address. They also apply to the name server.
         let (server, address) = (listen(&world).await, agent.address("some"));
-        let gateway = plan::gateway(agent.networks.hub.subnet);
-        let route = move || links::route_back("eth0", address, Ipv4Net::from(WORLD), gateway);
-        in_namespace(some.clone(), route).await.unwrap();
         send(&some, address, WORLD, "forbidden").await;
         send(&some, agent.address("free"), WORLD, "forged").await;
         send(&some, agent.address("free"), ALLOWED, "forged").await;
         send(&some, address, ALLOWED, "allowed").await;
         assert_eq!(receive(&server), "allowed");
+
+        // Rules change in both directions while the sandboxes run.
+        let only_world = crate::spec::EgressPlan::of_networks(&[Ipv4Net::from(WORLD).into()]);
+        for (id, from) in [("free", &free), ("none", &none)] {
+            agent.networks.set_egress(id, 1, &only_world).await.unwrap();
+            connects(from, WORLD).await.unwrap();
+            assert_eq!(connects(from, ALLOWED).await.unwrap_err().kind(), io::ErrorKind::ConnectionRefused);
+        }
 
         let hub = agent.networks.hub.path.clone();
         assert!(in_namespace(hub.clone(), rules).await.unwrap().contains("198.51.100.0/24"));

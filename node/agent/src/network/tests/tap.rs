@@ -32,7 +32,7 @@ fn a_guest_cannot_forge_addresses_or_evade_egress_rules() {
         let server = listen(&world).await;
         let dir = tempfile::tempdir().unwrap();
         let subnet = "10.9.0.0/24".parse().unwrap();
-        let config = NetworkConfig { subnet, nat: true, dns: vec![WORLD], allow: Vec::new() };
+        let config = NetworkConfig { subnet, nat: true, dns: vec![WORLD], ..NetworkConfig::default() };
         let networks = Networks::open(dir.path(), "this boot", &program(), &config).await.unwrap();
         let networks = Arc::new(networks.for_virtual_machines());
         networks.check_virtual_machines().unwrap();
@@ -48,7 +48,7 @@ fn a_guest_cannot_forge_addresses_or_evade_egress_rules() {
             let guest = agent.networks.add_tap(&spec, 65_534).await.unwrap().unwrap();
             let GuestNetwork { mac, address, gateway, .. } = guest;
             assert_eq!((address, &guest.name_servers[..]), (agent.address(id), &[WORLD][..]));
-            assert_eq!(guest.routes, port_filter::destinations(spec.egress.as_deref()));
+            assert_eq!(guest.routes, [Ipv4Net::default()]);
             let tap = File::from(in_namespace(namespace, || sandkeeper_ioctls::open_tap(TAP)).await.unwrap());
             let send_to = |to: [u8; 6], from: [u8; 6], payload: &[u8]| {
                 (&tap).write_all(&[&[0; VIRTIO_HEADER][..], &to, &from, payload].concat()).unwrap();

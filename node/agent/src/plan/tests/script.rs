@@ -147,6 +147,7 @@ impl Script {
             "update" => {
                 let (sandbox_id, frozen) = (line.word(1), line.words.contains(&"frozen"));
                 Body::Update(Update {
+                    egress_plan: None,
                     sandbox_id,
                     generation,
                     expires_at,

@@ -306,6 +306,10 @@ impl Runtime for ContainerdRuntime {
         images::waits_for(volumes, waiting, store, sandbox_id)
     }
 
+    fn networks(&self) -> Option<&crate::network::Networks> {
+        Some(&self.shared.guards.networks)
+    }
+
     fn volumes(&self) -> &SandboxVolumes {
         &self.shared.volumes
     }

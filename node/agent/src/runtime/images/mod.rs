@@ -12,7 +12,8 @@ use sandkeeper_telemetry::trace::{Span, SpanKind};
 pub(super) use self::connection::{call, connect, wait_for_containerd};
 pub(super) use self::start_error::{CREATE, StartError};
 pub(super) use self::workload::{
-    command_line, environment, has_own_init, hosts, image_volumes, stop_signal, user_name, working_dir,
+    command_line, environment, has_own_init, hosts, image_variables, image_volumes, stop_signal, user_name,
+    working_dir,
 };
 use super::SandboxVolumes;
 use super::waiting::Waiting;

@@ -5,6 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
 use sandkeeper_supervisor::PAUSE;
+use sandkeeper_supervisor::trust::BUNDLE;
 
 use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE};
 use crate::spec::{SandboxSpec, is_reserved};
@@ -55,6 +56,11 @@ pub(in crate::runtime) fn stop_signal(sandbox: &SandboxSpec, image: &ImageConfig
     super::stop_signal::stop_signal(named.filter(|_| sandbox.command != [PAUSE]))
 }
 
+/// The image's `ENV`, as `NAME=VALUE`.
+pub(in crate::runtime) fn image_variables(image: &ImageConfiguration) -> Vec<String> {
+    image.config().as_ref().and_then(|config| config.env().clone()).unwrap_or_default()
+}
+
 /// The variables as `NAME=VALUE`: defaults, then the image's, the caller's, and the sandbox's identity. `user_home` is
 /// the default of `HOME`.
 pub(in crate::runtime) fn environment(
@@ -72,7 +78,8 @@ pub(in crate::runtime) fn environment(
         ("SANDKEEPER_SANDBOX_NAME", &sandbox.name),
     ];
     let mut all: Vec<_> = defaults.into_iter().flatten().collect();
-    all.extend(image.config().as_ref().and_then(|config| config.env().clone()).unwrap_or_default());
+    all.extend(image_variables(image));
+    all.extend(sandbox.trust_variables().map(|name| format!("{name}={BUNDLE}")));
     all.extend(sandbox.home().map(home));
     all.extend(sandbox.variables().map(|(name, value)| format!("{name}={value}")));
     all.extend(identity.map(|(name, value)| format!("{name}={value}")));

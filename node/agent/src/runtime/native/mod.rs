@@ -171,6 +171,10 @@ impl Runtime for NativeRuntime {
         self.containers.as_ref().map(|containers| containers.images.clone())
     }
 
+    fn networks(&self) -> Option<&crate::network::Networks> {
+        Some(&self.shims.guards.networks)
+    }
+
     fn volumes(&self) -> &SandboxVolumes {
         &self.shims.volumes
     }

@@ -316,6 +316,10 @@ impl Runtime for QemuRuntime {
         Some(Arc::clone(&self.shims.guards.lease))
     }
 
+    fn networks(&self) -> Option<&crate::network::Networks> {
+        Some(&self.shims.guards.networks)
+    }
+
     fn volumes(&self) -> &SandboxVolumes {
         &self.shims.volumes
     }

@@ -10,12 +10,12 @@ pub(super) use self::supervisor::connect;
 use super::{CreateError, Shims};
 use crate::blocking::blocking;
 use crate::config::ProcessConfig;
-use crate::files::FileFault;
+use crate::files::{self, FileFault};
 use crate::network::Attached;
 use crate::runtime::shim_client::{self, create_empty_dir};
 use crate::runtime::volumes::{self, MountedVolume};
 use crate::shim::{Bind, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VolumeMounts};
-use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
+use crate::spec::{NetworkMode, SandboxSpec, VolumeKind, bundle_in};
 use crate::table::Order;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -40,6 +40,15 @@ pub(super) fn admit(shims: &Shims, spec: &SandboxSpec) -> Result<(), String> {
     }
     if spec.volume(VolumeKind::Disk).is_some() {
         return Err("the process runtime has no writable layer to put on a disk; use a home".to_owned());
+    }
+    if spec.authority.is_some()
+        && let dir = shims.guards.dir(&spec.sandbox_id)
+        && let Some(volume) = spec.volumes.iter().find(|volume| dir.path().starts_with(&volume.path))
+    {
+        return Err(format!(
+            "{volume} would hide the agent's data directory, which has the authorities that egress headers need; \
+             mount it at another path"
+        ));
     }
     Ok(())
 }
@@ -71,9 +80,12 @@ async fn start(
     }
     let dir = shims.guards.dir(&spec.sandbox_id);
     let work = spec.working_dir.is_empty().then(|| shims.work(&spec.sandbox_id));
-    let instructions = first.clone();
+    let (instructions, sandbox) = (first.clone(), Arc::clone(&spec));
     let prepare = move || {
         shim_client::prepare(&dir, &instructions)?;
+        if let Some(trust) = sandbox.trust(&[]) {
+            files::write_for_all(&bundle_in(dir.path()), trust.bundle(|_| String::new()))?;
+        }
         work.map_or(Ok(()), |work| create_empty_dir(&work))
     };
     blocking(prepare).await.map_err(failed)?;
@@ -129,6 +141,9 @@ fn shim_spec(
         // Temporary files, such as a killed compiler's, are removed with the sandbox.
         envs.insert(text("TMPDIR"), work.to_string_lossy().into_owned());
     }
+    // The host's `/dev` has no place for the bundle.
+    let bundle = || bundle_in(shims.guards.dir(&spec.sandbox_id).path()).to_string_lossy().into_owned();
+    envs.extend(spec.trust_variables().map(|name| (text(name), bundle())));
     envs.extend(spec.variables().map(|(name, value)| (name.clone(), value.clone())));
     // The caller must not override the sandbox's identity, by which leftovers are found.
     envs.extend([

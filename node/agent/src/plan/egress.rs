@@ -1,0 +1,77 @@
+//! When a sandbox gets new egress rules.
+
+use super::suspend::put_and_report;
+use super::{Action, State};
+use crate::spec::NetworkMode;
+use crate::table::{Phase, Sandbox};
+
+/// Completes a plan: every sandbox that it changes gets its newest rules. One change runs at a time.
+pub(super) fn reconcile(mut actions: Vec<Action>) -> Vec<Action> {
+    let begin = |action: &mut Action| {
+        let Action::Put(sandbox) = action else { return None };
+        let (spec, egress) = (&sandbox.order.spec, &mut sandbox.egress);
+        // The host's network has no filter, so rules for it are never confirmed.
+        let can_begin = !matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_))
+            && spec.network != NetworkMode::Host;
+        let plan = egress.wanted.take_if(|_| can_begin && !egress.is_changing)?;
+        egress.is_changing = plan.digest != egress.enforced;
+        egress.is_changing.then(|| Action::SetEgress {
+            sandbox_id: spec.sandbox_id.clone(),
+            generation: spec.generation,
+            plan,
+        })
+    };
+    let more: Vec<_> = actions.iter_mut().filter_map(begin).collect();
+    actions.extend(more);
+    actions
+}
+
+pub(super) fn enforced(state: &State, id: &str, generation: u64, digest: u64) -> Vec<Action> {
+    let found = state.table.get(id).filter(|sandbox| sandbox.order.spec.generation == generation);
+    let Some(mut sandbox): Option<Sandbox> = found.cloned() else { return Vec::new() };
+    (sandbox.egress.enforced, sandbox.egress.is_changing) = (digest, false);
+    put_and_report(sandbox)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::boottime::BootTime;
+    use crate::spec::{EgressPlan, SandboxSpec};
+    use crate::table::Order;
+
+    /// Plans a change of `sandbox`, and returns what the runtime is told.
+    fn step(sandbox: &mut Sandbox, wanted: Option<u64>) -> Vec<String> {
+        if let Some(digest) = wanted {
+            sandbox.egress.wanted = Some(EgressPlan { digest, ..EgressPlan::default() });
+        }
+        let put = vec![Action::Put(Box::new(sandbox.clone()))];
+        let mut actions = reconcile(crate::plan::suspend::reconcile(put, BootTime(0))).into_iter();
+        let Some(Action::Put(changed)) = actions.next() else { panic!() };
+        *sandbox = *changed;
+        actions.map(|action| action.to_string()).collect()
+    }
+
+    #[test]
+    fn changes_wait_for_each_other_and_a_thaw_waits_for_them() {
+        let spec = Arc::new(SandboxSpec {
+            sandbox_id: "a".into(),
+            network: NetworkMode::Bridge,
+            ..SandboxSpec::default()
+        });
+        let order =
+            Order { spec, expires_at: None, expire_time: None, lease: None, heard: None, idle_timeout: None };
+        let mut sandbox = Sandbox::creating(order);
+        assert_eq!(step(&mut sandbox, Some(2)), ["runtime: give a the egress rules 2"]);
+        (sandbox.phase, sandbox.freeze.frozen) = (Phase::Running, true);
+        assert!(step(&mut sandbox, Some(3)).is_empty() && step(&mut sandbox, Some(4)).is_empty());
+        (sandbox.egress.enforced, sandbox.egress.is_changing) = (2, false);
+        assert_eq!(step(&mut sandbox, None), ["runtime: give a the egress rules 4"]);
+        assert!(sandbox.egress.is_outdated());
+        (sandbox.egress.enforced, sandbox.egress.is_changing) = (4, false);
+        assert_eq!(step(&mut sandbox, Some(4)), ["runtime: thaw a"]);
+        assert!(!sandbox.egress.is_outdated());
+    }
+}
