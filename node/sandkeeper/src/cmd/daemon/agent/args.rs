@@ -15,7 +15,7 @@ use crate::cmd::daemon::image::{self, RegistryArgs};
 use crate::cmd::daemon::join_token::JoinTokenArgs;
 use crate::cmd::daemon::service::ServiceArgs;
 use crate::cmd::daemon::settings::SettingsFile;
-use crate::parse::{self, Entry};
+use crate::parse::{self, Confidential, Entry};
 
 /// Run an agent, which runs the sandboxes that the leader assigns to it
 ///
@@ -133,6 +133,10 @@ pub struct AgentArgs {
         hide_env_values = true
     )]
     pub(super) network_allow: Vec<Entry<Ipv4Net>>,
+    /// With --network-nat: HTTP proxy, as `http://[USER:PASSWORD@]HOST:PORT`, for the connections of sandboxes whose
+    /// egress rules have names or headers. The networks of --network-allow are reached directly [default: none]
+    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(parse::proxy), hide_env_values = true)]
+    pub(super) network_proxy: Option<String>,
     /// Time between SIGTERM and SIGKILL for sandboxes that set no grace period [default: 10s]
     #[arg(long, env = "SANDKEEPER_TERMINATE_GRACE", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) terminate_grace: Option<Duration>,
@@ -290,6 +294,7 @@ impl AgentArgs {
         file.boolean(&mut self.network_nat, "network_nat");
         file.list(&mut self.network_dns, "network_dns", ipv4_address);
         file.list(&mut self.network_allow, "network_allow", subnet);
+        file.value(&mut self.network_proxy, "network_proxy", parse::proxy);
         file.value(&mut self.terminate_grace, "terminate_grace", parse::duration);
         file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
     }
@@ -307,6 +312,7 @@ fn ipv4_address(text: &str) -> Result<Ipv4Addr, String> {
     parse::typed(text, "an IPv4 address without a port, such as 9.9.9.9")
 }
 
-fn subnet(text: &str) -> Result<Ipv4Net, String> {
+/// An IPv4 network in CIDR notation.
+pub fn subnet(text: &str) -> Result<Ipv4Net, String> {
     parse::typed(text, "an IPv4 subnet, such as 10.1.2.0/24, or 10.1.2.3/32 for one host")
 }

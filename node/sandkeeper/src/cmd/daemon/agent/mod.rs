@@ -21,7 +21,7 @@ use sandkeeper_agent::{
 use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
-pub use self::args::{AgentArgs, QemuArgs, Runtime};
+pub use self::args::{AgentArgs, QemuArgs, Runtime, subnet};
 use super::reload::{Loaded, Reload};
 use super::settings::{self, Origins};
 use super::{image, service};
@@ -144,7 +144,11 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         nat: args.network_nat.unwrap_or_default(),
         dns: args.network_dns.into_iter().flatten().collect(),
         allow: args.network_allow.into_iter().flatten().collect(),
+        proxy: args.network_proxy.map(|url| url.parse()).transpose().map_err(CliError::Usage)?,
     };
+    if network.proxy.is_some() && !network.nat {
+        return Err(origins.error("network_proxy", "sandboxes have no egress without NAT; set --network-nat"));
+    }
     let mut defaults = AgentConfig::new(agent_id, data_dir, servers);
     defaults.tls.join_token = args.join_token.source();
     defaults.tls.dir = args.tls_dir.or_else(|| default_tls_dir(&defaults));

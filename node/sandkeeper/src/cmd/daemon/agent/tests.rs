@@ -57,6 +57,21 @@ fn flags_override_the_file_and_the_file_overrides_defaults() {
 }
 
 #[test]
+fn an_upstream_proxy_needs_nat_and_keeps_its_password_hidden() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("agent.toml");
+    std::fs::write(&path, "data_dir = '/d'\nnetwork_proxy = 'http://me:hunter2@a.test:3128'\n").unwrap();
+    let with = |flags: &[&str]| resolved(&[&["--config", path.to_str().unwrap()], flags].concat());
+    let config = with(&["--network-nat"]).unwrap();
+    assert!(!format!("{config:?}").contains("hunter2"));
+    assert_eq!(config.network.proxy.unwrap().to_string(), "http://a.test:3128");
+    let config = with(&["--network-nat", "--network-proxy", "http://b.test:8080"]).unwrap();
+    assert_eq!(config.network.proxy.unwrap().to_string(), "http://b.test:8080");
+    let refused = with(&[]).unwrap_err().message().unwrap();
+    assert!(refused.contains("key `network_proxy`") && refused.contains("--network-nat"), "{refused}");
+}
+
+#[test]
 fn virtual_machine_settings_need_their_runtime() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.toml");

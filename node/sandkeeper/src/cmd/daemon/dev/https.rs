@@ -3,19 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use sandkeeper_agent::SYSTEM_BUNDLES;
 use sandkeeper_pki::{Authority, CertificateInfo, Error, Identity, Profile, files};
 
 /// Clients reject a wildcard directly below a top-level domain, so `localhost` itself cannot be the domain.
 pub const DOMAIN: &str = "sandkeeper.localhost";
 /// The system's authorities, followed by ours.
 const BUNDLE: &str = "bundle.crt";
-/// Where distributions keep their authorities.
-const SYSTEM_BUNDLES: [&str; 4] = [
-    "/etc/ssl/certs/ca-certificates.crt",
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// Issues a certificate unless `dir` has a current one, and writes the bundle. The key of the authority is never stored,
 /// so nobody can use it for other names.

@@ -31,12 +31,14 @@ pub struct Program {
     /// The name of the child and of its log.
     pub name: String,
     args: Vec<String>,
+    /// The flag, variable and value of each setting that is passed in the environment.
+    secrets: Vec<(&'static str, &'static str, String)>,
 }
 
 impl Program {
     /// Creates a program that runs `subcommand` without arguments.
     pub fn new(name: &str, subcommand: &str) -> Self {
-        Self { name: name.to_owned(), args: vec![subcommand.to_owned()] }
+        Self { name: name.to_owned(), args: vec![subcommand.to_owned()], secrets: Vec::new() }
     }
 
     /// Adds a flag and its value.
@@ -51,11 +53,17 @@ impl Program {
         self
     }
 
+    /// Sets the variable of a flag, so that neither the process list nor [`Self::arguments`] shows the value.
+    pub fn secret(&mut self, flag: &'static str, variable: &'static str, value: &str) {
+        self.secrets.push((flag, variable, value.to_owned()));
+    }
+
     /// The arguments, quoted for a shell, without those that only apply to a child of this process.
     pub fn arguments(&self) -> String {
         let children_only = self.args.windows(2).position(|pair| pair[0] == EXIT_WITH_PARENT);
         let typed = children_only.map_or(self.args.as_slice(), |at| &self.args[..at]);
-        typed.iter().map(|argument| quoted(argument)).collect::<Vec<_>>().join(" ")
+        let secrets = self.secrets.iter().map(|(flag, variable, _)| format!("{flag} \"${variable}\""));
+        typed.iter().map(|argument| quoted(argument)).chain(secrets).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -123,6 +131,7 @@ impl Launcher {
         {
             command.env_remove(variable);
         }
+        command.envs(program.secrets.iter().map(|(_, variable, value)| (variable, value)));
         // Use a separate process group, so that Ctrl-C reaches only this process, which stops the children in order.
         command.env_remove("RUST_LOG").process_group(0).kill_on_drop(true);
         let mut child = command.spawn().with_context(|| format!("cannot start {}", program.name))?;

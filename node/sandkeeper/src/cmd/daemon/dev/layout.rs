@@ -65,6 +65,8 @@ pub struct Layout {
     /// Each agent's sandbox subnet; empty without NAT.
     networks: Vec<Ipv4Net>,
     network_dns: Vec<Ipv4Addr>,
+    network_allow: Vec<Ipv4Net>,
+    network_proxy: Option<String>,
     /// The volume store.
     pub store: StoreUrl,
     volumes: VolumeSettings,
@@ -175,6 +177,8 @@ impl Layout {
             userns: args.userns,
             virtual_machines: args.virtual_machines.clone(),
             network_dns: args.network_dns.clone(),
+            network_allow: args.network_allow.clone(),
+            network_proxy: args.network_proxy.clone(),
             store,
             volumes: args.volumes.clone(),
             ssh: args.ssh.clone(),
@@ -366,6 +370,16 @@ impl Layout {
             for server in &self.network_dns {
                 program.arg("--network-dns", server);
             }
+            for network in &self.network_allow {
+                program.arg("--network-allow", network);
+            }
+            match &self.network_proxy {
+                Some(url) if url.contains('@') => {
+                    program.secret("--network-proxy", "SANDKEEPER_NETWORK_PROXY", url)
+                }
+                Some(url) => _ = program.arg("--network-proxy", url),
+                None => {}
+            }
         }
         self.volumes.configure_agent(&mut program);
         if self.played > 1 {
@@ -512,6 +526,20 @@ mod tests {
         let node = made.program("node-1").arguments();
         assert!(node.starts_with("server --name node-1 --data-dir '") && !node.contains("parent"), "{node}");
         assert!(made.program("agent-1").arguments().starts_with("agent --agent-id agent-1"));
+    }
+
+    #[test]
+    fn network_settings_are_passed_on_without_printing_a_password() {
+        let agent = |proxy| {
+            let line = ["--network-nat", "--network-allow", "10.1.2.0/24", "--network-proxy", proxy];
+            layout(&line).unwrap().program("agent-1").arguments()
+        };
+        let plain = agent("http://a.test:3128");
+        assert!(plain.contains("--network-allow 10.1.2.0/24 --network-proxy http://a.test:3128"), "{plain}");
+        let hidden = agent("http://me:hunter2@a.test:3128");
+        assert!(
+            hidden.ends_with("--network-proxy \"$SANDKEEPER_NETWORK_PROXY\"") && !hidden.contains("hunter2")
+        );
     }
 
     #[test]

@@ -31,7 +31,7 @@ pub use self::cluster::Cluster;
 use self::layout::Layout;
 use self::transcript::Transcript;
 use self::volumes::VolumeSettings;
-use super::agent::{QemuArgs, Runtime};
+use super::agent::{QemuArgs, Runtime, subnet};
 use super::gateway::SshArgs;
 use super::settings::Origins;
 use super::traces::TraceArgs;
@@ -40,6 +40,7 @@ use crate::error::CliError;
 use crate::interrupt::Hangup;
 use crate::logging::{self, filter};
 use crate::output::{Pipe, note};
+use crate::parse::Confidential;
 
 /// Run a local cluster of control nodes and agents
 ///
@@ -91,6 +92,13 @@ pub struct DevArgs {
     /// With --network-nat: DNS server for sandboxes; repeatable [default: this machine's DNS servers]
     #[arg(long, value_name = "ADDRESS", requires = "network_nat")]
     network_dns: Vec<Ipv4Addr>,
+    /// With --network-nat: private network that sandboxes may reach, such as 10.1.2.0/24; repeatable [default: none]
+    #[arg(long, value_name = "SUBNET", value_parser = subnet, value_delimiter = ',', requires = "network_nat")]
+    network_allow: Vec<Ipv4Net>,
+    /// With --network-nat: HTTP proxy for sandboxes whose egress rules have names or headers (sets the agents'
+    /// --network-proxy)
+    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(crate::parse::proxy), requires = "network_nat", hide_env_values = true)]
+    network_proxy: Option<String>,
     /// Keep the cluster's data in this directory [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR", value_parser = crate::parse::path())]
     data_dir: Option<PathBuf>,
@@ -142,6 +150,8 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         network_nat: false,
         network_subnet: Ipv4Net::default(),
         network_dns: Vec::new(),
+        network_allow: Vec::new(),
+        network_proxy: None,
         data_dir: None,
         base_port: None,
         secure,
