@@ -13,11 +13,11 @@ use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
 use crate::cmd::sandbox::{create, explain, fork, get, list, reset, start, stop, terminate, update, wait};
 use crate::cmd::version_check::{
-    explain_no_access_service, explain_no_ssh_keys, explain_no_tasks, explain_no_templates,
-    explain_unimplemented,
+    explain_no_access_service, explain_no_egress, explain_no_ssh_keys, explain_no_tasks,
+    explain_no_templates, explain_unimplemented,
 };
 use crate::cmd::workload::{attach, cp, exec, files, logs, port_forward, process, run, stats};
-use crate::cmd::{bench, cluster, completion, image, inspect, template, volume};
+use crate::cmd::{bench, cluster, completion, egress, image, inspect, template, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
 use crate::output::{self, note};
@@ -129,6 +129,12 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Volume(args) => {
                 volume::run(args, &context).await.map_err(|error| explain_unimplemented("volume", error))
             }
+            Command::Egress(args) => Box::pin(egress::run(args, &context))
+                .await
+                .map_err(|error| explain_no_egress("egress", error)),
+            Command::Secret(args) => Box::pin(egress::secret::run(args, &context))
+                .await
+                .map_err(|error| explain_no_egress("secret", error)),
             Command::Terminate(args) => terminate::run(&args, &context).await,
             Command::Wait(args) => wait::run(&args, &context).await,
             Command::Logs(args) => logs::run(&args, &context).await,

@@ -121,6 +121,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 Some("IMAGE_NOT_FOUND") => "List the images with `sandkeeper image list -A`.",
                 Some("BUILD_NOT_FOUND") => "List the builds with `sandkeeper image builds list -A`.",
                 Some("BLOB_NOT_FOUND") => "An unused upload may have been pruned. Run the command again.",
+                Some("SECRET_NOT_FOUND") => "List the secrets with `sandkeeper secret list`.",
                 Some("TOKEN_NOT_FOUND") => "List the tokens with `sandkeeper token list`.",
                 Some("SSH_KEY_NOT_FOUND") => "List the keys with `sandkeeper ssh-key list -A`.",
                 Some("AGENT_NOT_FOUND") => "List the agents with `sandkeeper agents list`.",

@@ -152,6 +152,13 @@ pub fn note(message: impl AsRef<str>) {
     logging::write_line(&escape(message.as_ref()));
 }
 
+/// Prints a warning, such as that of a response, unless it is empty.
+pub fn warning(message: &str) {
+    if !message.is_empty() {
+        note(format!("warning: {message}"));
+    }
+}
+
 /// Prints an error to standard error and returns its exit code.
 pub fn report(error: &CliError) -> ExitCode {
     if let Some(message) = error.message() {

@@ -1,15 +1,18 @@
 //! Parsers for the values of flags, environment variables and files. Each error says how to write the value.
 
+use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use clap::ValueEnum;
 use clap::builder::{PathBufValueParser, TypedValueParser};
+use clap::error::ErrorKind;
+use clap::{Arg, Command, ValueEnum};
 pub use sandkeeper_client::parse_size as bytes;
 use sandkeeper_client::v1;
+use sandkeeper_egress::{Rule, UpstreamProxy};
 use sandkeeper_transport::address::{Address, AddressError, Host};
 
 use crate::suggest;
@@ -119,11 +122,29 @@ pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     }
 }
 
-/// A network in CIDR notation, or one address. Returns it in CIDR notation.
-pub fn cidr(text: &str) -> Result<String, String> {
-    let host = text.parse::<std::net::IpAddr>().map(ipnet::IpNet::from);
-    let network = host.or_else(|_| typed(text, "a network such as 10.1.0.0/16, or an IP address"))?;
-    Ok(network.to_string())
+/// A destination of an egress rule. Returns its normal form.
+pub fn destination(text: &str) -> Result<String, String> {
+    text.trim().parse::<Rule>().map(|rule| rule.to_string())
+}
+
+/// The URL of an upstream proxy. Returns it with its password, which no error contains.
+pub fn proxy(text: &str) -> Result<String, String> {
+    text.parse::<UpstreamProxy>().map(|_| text.to_owned())
+}
+
+/// A parser for a value that may hold a credential. Unlike clap's own errors, its errors do not quote the value.
+#[derive(Clone)]
+pub struct Confidential<T>(pub fn(&str) -> Result<T, String>);
+
+impl<T: Clone + Send + Sync + 'static> TypedValueParser for Confidential<T> {
+    type Value = T;
+
+    fn parse_ref(&self, _: &Command, arg: Option<&Arg>, value: &OsStr) -> Result<T, clap::Error> {
+        value.to_str().ok_or_else(|| "it is not valid UTF-8".to_owned()).and_then(self.0).map_err(|why| {
+            let arg = arg.map(ToString::to_string).unwrap_or_default();
+            clap::Error::raw(ErrorKind::ValueValidation, format!("invalid value for '{arg}': {why}"))
+        })
+    }
 }
 
 /// A fraction from 0 to 1.

@@ -4,6 +4,9 @@ use sandkeeper_client::text::{self, MAX_ERROR_BYTES, REDACTED};
 
 /// The longest error of several lines, such as a list of the problems in a file.
 const MAX_BYTES: usize = 8 * MAX_ERROR_BYTES;
+/// The flags whose values may be credentials.
+const SECRET_FLAGS: [&str; 4] =
+    ["--secret-env", "--egress-header", "--build-egress-header", "--allow-header"];
 
 /// The words of this process's command line.
 pub fn command_line() -> Vec<String> {
@@ -31,7 +34,7 @@ fn after_secret_flags(line: &[String]) -> impl Iterator<Item = &str> {
         if !word.starts_with('-') {
             return follows.then_some(word.as_str());
         }
-        follows = word.starts_with("--secret-env");
+        follows = SECRET_FLAGS.iter().any(|flag| word.starts_with(flag));
         word.split_once('=').filter(|_| follows).map(|(_, value)| value)
     })
 }

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
+use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use sandkeeper_client::v1;
 
 /// The size of the terminal on standard input, or `None` if that is not a terminal.
@@ -11,26 +11,41 @@ pub fn size() -> Option<v1::TerminalSize> {
     Some(v1::TerminalSize { rows: size.ws_row.into(), columns: size.ws_col.into() })
 }
 
-/// Passes every key through unchanged, including Ctrl-C. Dropping it restores the terminal.
+/// A temporary mode of the terminal on standard input. Dropping it restores the terminal.
 #[must_use]
-pub struct RawMode {
+pub struct TerminalMode {
     before: Termios,
+    restore: OptionalActions,
 }
 
-impl RawMode {
-    /// Puts the terminal on standard input into raw mode.
-    pub fn enter() -> io::Result<Self> {
+impl TerminalMode {
+    /// Passes every key through unchanged, including Ctrl-C.
+    pub fn raw() -> io::Result<Self> {
+        Self::enter(Termios::make_raw, OptionalActions::Now)
+    }
+
+    /// Shows only the line breaks of what is typed. Unread input is discarded at the end, so that the rest of a pasted
+    /// secret does not reach the shell.
+    pub fn without_echo() -> io::Result<Self> {
+        let hide = |mode: &mut Termios| {
+            mode.local_modes.remove(LocalModes::ECHO);
+            mode.local_modes.insert(LocalModes::ECHONL);
+        };
+        Self::enter(hide, OptionalActions::Flush)
+    }
+
+    fn enter(change: fn(&mut Termios), restore: OptionalActions) -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
-        let mut raw = before.clone();
-        raw.make_raw();
-        tcsetattr(io::stdin(), OptionalActions::Drain, &raw)?;
-        Ok(Self { before })
+        let mut changed = before.clone();
+        change(&mut changed);
+        tcsetattr(io::stdin(), OptionalActions::Drain, &changed)?;
+        Ok(Self { before, restore })
     }
 }
 
-impl Drop for RawMode {
+impl Drop for TerminalMode {
     fn drop(&mut self) {
         // If the terminal is gone there is nothing to restore.
-        let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.before);
+        let _ = tcsetattr(io::stdin(), self.restore, &self.before);
     }
 }

@@ -150,6 +150,9 @@ pub enum Command {
     Template(cmd::template::TemplateArgs),
     #[command(alias = "volumes")]
     Volume(cmd::volume::VolumeArgs),
+    Egress(cmd::egress::EgressCommandArgs),
+    #[command(alias = "secrets")]
+    Secret(cmd::egress::secret::SecretCommandArgs),
     Mcp(cmd::mcp::McpArgs),
     Agents(cmd::fleet::agents::AgentsArgs),
     Capacity(cmd::fleet::capacity::CapacityArgs),

@@ -6,13 +6,14 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 use sandkeeper_client::v1;
+use sandkeeper_egress::HeaderRule;
 use sandkeeper_mcp::{Config, serve_stdio};
 
 use super::version_check::{explain_no_access_service, explain_no_templates};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
-use crate::parse;
+use crate::parse::{self, Confidential};
 
 /// Offer sandboxes to an AI model, as a Model Context Protocol server on standard input and output
 ///
@@ -36,6 +37,10 @@ pub struct McpArgs {
     /// Accept credentials that let the model run commands directly on an agent's machine or use its network
     #[arg(long)]
     allow_host: bool,
+    /// Let the model give its sandboxes exactly this rule of --egress-header. Without it, the model can use only the
+    /// secrets that its template does; repeatable
+    #[arg(long, value_name = "HOST=NAME: VALUE", value_parser = Confidential(str::parse::<HeaderRule>))]
+    allow_header: Vec<HeaderRule>,
 }
 
 /// Checks the credentials and the template, and serves until standard input is closed.
@@ -65,6 +70,7 @@ pub async fn run(args: McpArgs, context: &Context) -> Result<(), CliError> {
         found.map_err(|error| explain_no_templates(error.into()))?;
     }
     config.template = args.template;
+    config.allowed_headers = args.allow_header;
     if io::stdin().is_terminal() {
         note("Waiting for an MCP client on standard input. Press Ctrl-D to exit.");
     }

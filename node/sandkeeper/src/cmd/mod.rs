@@ -8,6 +8,7 @@ pub mod completion;
 pub mod daemon;
 mod destination;
 mod durations;
+pub mod egress;
 pub mod events;
 pub mod fleet;
 pub mod image;

@@ -1,7 +1,7 @@
 //! Explains the errors of a control node that predates a command.
 
 use anyhow::anyhow;
-use sandkeeper_client::versions::{BOXES, SECURITY, TASKS, TEMPLATES, VOLUMES};
+use sandkeeper_client::versions::{BOXES, EGRESS_NAMES, SECURITY, TASKS, TEMPLATES, VOLUMES};
 use sandkeeper_client::{ClientError, Code};
 
 use crate::error::CliError;
@@ -34,6 +34,11 @@ pub fn explain_no_templates(error: CliError) -> CliError {
 /// Like [`explain_unimplemented`], for `sandkeeper ssh-key`.
 pub fn explain_no_ssh_keys(error: CliError) -> CliError {
     explain("ssh-key", BOXES, error)
+}
+
+/// Like [`explain_unimplemented`], for `sandkeeper egress` and `sandkeeper secret`.
+pub fn explain_no_egress(command: &str, error: CliError) -> CliError {
+    explain(command, EGRESS_NAMES, error)
 }
 
 fn explain(command: &str, version: u64, error: CliError) -> CliError {

@@ -10,14 +10,10 @@ use crate::json::descriptor;
 /// The messages whose fields have flags of their own. Any other message is replaced as a whole.
 const MERGED: [&str; 5] = ["Resources", "Probe", "OwnedVolume", "IdlePolicy", "SandboxOptions"];
 /// The fields without which their message would be invalid, or would mean something else than the default.
-const ESSENTIAL: [&str; 6] = [
-    "egress.allow",
-    "idle.timeout",
-    "options.on_expiry",
-    "readiness.command.command",
-    "readiness.http",
-    "readiness.tcp.port",
-];
+const ESSENTIAL: [&str; 5] =
+    ["egress.allow", "idle.timeout", "readiness.command.command", "readiness.http", "readiness.tcp.port"];
+/// The options that are invalid without `on_expiry`.
+const OF_EXPIRY: [&str; 3] = ["options.paused_retention", "options.resume_ttl", "options.auto_resume"];
 
 /// Replaces the fields of `base` that are set in `given`. Maps are merged.
 pub fn overlay(
@@ -56,7 +52,13 @@ pub fn unset(create: &mut v1::CreateSandboxRequest, key: &str) -> anyhow::Result
         path.truncate(path.find('.').unwrap_or(path.len()));
     }
     clear(&mut message, &path);
+    if path == "options.on_expiry" {
+        for option in OF_EXPIRY {
+            clear(&mut message, option);
+        }
+    }
     *create = message.transcode_to()?;
+    create.options.take_if(|options| **options == v1::SandboxOptions::default());
     match path.as_str() {
         "command" => create.args.clear(),
         "exposed_ports" => create.host_ports.clear(),

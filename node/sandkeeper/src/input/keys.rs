@@ -1,6 +1,7 @@
 //! The keys of a sandbox file: the fields of the API's messages, and the flags of `create` as aliases for them.
 
 use prost_reflect::MessageDescriptor;
+use sandkeeper_egress::HeaderRule;
 
 use super::scalars::{boolean, integer};
 use crate::document::{Error, Key, Node, Value};
@@ -12,6 +13,8 @@ type Convert = fn(&Node) -> Result<Node, Error>;
 /// A key, the path of the field that it sets, and the conversion of its value if it needs one.
 type Alias = (&'static str, &'static str, Option<Convert>);
 
+/// What a viewer gets in place of a header's value.
+const HIDDEN_VALUE: &str = "***";
 /// One entry of a map.
 const PUBLIC_PORTS: &str = "labels.sandkeeper/public-ports";
 const PREVIEW_ORIGINS: &str = "labels.sandkeeper/preview-origins";
@@ -19,7 +22,10 @@ const OF_CREATE: &[Alias] = &[
     ("agent_label", "agent_selector", None),
     ("agent_labels", "agent_selector", None),
     ("cpu", "resources.cpu_millis", Some(cpu)),
-    ("egress_allow", "egress.allow", Some(networks)),
+    ("egress_allow", "egress.allow", Some(destinations)),
+    ("egress_deny", "options.egress_deny", Some(destinations)),
+    ("egress_header", "options.egress_headers", Some(headers)),
+    ("egress_headers", "options.egress_headers", Some(headers)),
     ("env", "envs", None),
     ("grace", "termination_grace", None),
     ("home_from", "home.from_snapshot", None),
@@ -49,11 +55,25 @@ const OF_CREATE: &[Alias] = &[
     ("volume", "volumes", None),
 ];
 const OF_RESOURCES: &[Alias] = &[("cpu", "cpu_millis", Some(cpu)), ("memory", "memory_bytes", Some(size))];
+const OF_OPTIONS: &[Alias] = &[
+    ("egress_deny", "egress_deny", Some(destinations)),
+    ("egress_headers", "egress_headers", Some(headers)),
+];
 const OF_OWNED_VOLUME: &[Alias] = &[("size", "size_bytes", Some(size))];
 
 /// The path of the field that `key` sets in `message`, and the conversion for its value.
 pub fn resolve(message: &MessageDescriptor, key: &Key) -> Result<(String, Option<Convert>), Error> {
     let name = snake_case(&key.text);
+    let aliases = match message.name() {
+        "CreateSandboxRequest" => OF_CREATE,
+        "Resources" => OF_RESOURCES,
+        "SandboxOptions" => OF_OPTIONS,
+        "OwnedVolume" => OF_OWNED_VOLUME,
+        _ => &[],
+    };
+    if let Some((_, path, convert)) = aliases.iter().find(|(alias, ..)| *alias == name) {
+        return Ok(((*path).to_owned(), *convert));
+    }
     if message.get_field_by_name(&name).is_some() {
         return Ok((name, None));
     }
@@ -62,15 +82,6 @@ pub fn resolve(message: &MessageDescriptor, key: &Key) -> Result<(String, Option
     if options.is_some_and(|kind| kind.as_message().is_some_and(|all| all.get_field_by_name(&name).is_some()))
     {
         return Ok((format!("options.{name}"), None));
-    }
-    let aliases = match message.name() {
-        "CreateSandboxRequest" => OF_CREATE,
-        "Resources" => OF_RESOURCES,
-        "OwnedVolume" => OF_OWNED_VOLUME,
-        _ => &[],
-    };
-    if let Some((_, path, convert)) = aliases.iter().find(|(alias, ..)| *alias == name) {
-        return Ok(((*path).to_owned(), *convert));
     }
     let fields: Vec<_> = message.fields().collect();
     let fields = || fields.iter().map(prost_reflect::FieldDescriptor::name);
@@ -142,9 +153,26 @@ fn origin_list(node: &Node) -> Result<Node, Error> {
     Ok(text(node, &preview_origins::value(&origins.collect::<Result<Vec<_>, _>>()?)))
 }
 
-fn networks(node: &Node) -> Result<Node, Error> {
-    let networks = items(node).iter().map(|item| Ok(text(item, &item.parse(parse::cidr)?)));
-    Ok(Node { line: node.line, value: Value::List(networks.collect::<Result<_, Error>>()?) })
+/// As in the flags, commas also separate destinations.
+fn destinations(node: &Node) -> Result<Node, Error> {
+    let mut all = Vec::new();
+    for item in items(node) {
+        let parsed =
+            item.parse(|list| list.split(',').map(parse::destination).collect::<Result<Vec<_>, _>>())?;
+        all.extend(parsed.iter().map(|destination| text(item, destination)));
+    }
+    Ok(Node { line: node.line, value: Value::List(all.into()) })
+}
+
+fn headers(node: &Node) -> Result<Node, Error> {
+    let rule = |text: &str| match text.parse::<HeaderRule>()? {
+        rule if rule.value == HIDDEN_VALUE => {
+            Err(format!("the value of {} was hidden from a viewer; fill it in", rule.name))
+        }
+        rule => Ok(rule.to_string()),
+    };
+    let rules = items(node).iter().map(|item| Ok(text(item, &item.parse(rule)?)));
+    Ok(Node { line: node.line, value: Value::List(rules.collect::<Result<_, Error>>()?) })
 }
 
 /// `true` allows no network, and `false` sets nothing.

@@ -45,7 +45,7 @@ impl Filler {
                 }
                 // Leaving it unset would allow every connection.
                 (Value::Null, _) if path == "egress.allow" => Err(value.error(
-                    "the value is empty; list networks in `egress-allow`, or write `no-egress: true`",
+                    "the value is empty; list destinations in `egress-allow`, or write `no-egress: true`",
                 )),
                 (Value::Null, _) => Ok(()),
                 (_, None) => self.set(message, &path, key, value),

@@ -2,6 +2,7 @@
 
 mod commands;
 mod dev;
+mod egress;
 mod logging;
 mod public_paths;
 mod reload;

@@ -19,6 +19,13 @@ const ACCESS_EVENTS: [v1::EventType; 6] = [
 ];
 const SSH_EVENTS: [v1::EventType; 3] =
     [v1::EventType::SshKeyAdded, v1::EventType::SshKeyRemoved, v1::EventType::SshHostKeyCreated];
+const EGRESS_EVENTS: [v1::EventType; 5] = [
+    v1::EventType::SecretSet,
+    v1::EventType::SecretDeleted,
+    v1::EventType::EgressPolicySet,
+    v1::EventType::EgressPolicyDeleted,
+    v1::EventType::EgressAuthoritySet,
+];
 
 /// Show the events of a sandbox, a volume, an agent or a namespace, with time, actor and reason
 ///
@@ -42,7 +49,7 @@ pub struct HistoryArgs {
     /// Show every volume that has had this name, such as data or dev.home
     #[arg(long, value_name = "NAME", conflicts_with_all = ["name", "sandbox_id", "agent"])]
     volume: Option<String>,
-    /// Show the changes to tokens, revocations, quotas, SSH keys and the cluster's security
+    /// Show the changes to tokens, revocations, quotas, SSH keys, secrets, egress policies and the cluster's security
     #[arg(long, conflicts_with_all = ["name", "sandbox_id", "agent", "volume"])]
     access: bool,
     /// Show at most this many of the newest events, up to 5,000
@@ -61,6 +68,9 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         types.extend(ACCESS_EVENTS.map(i32::from));
         if context.client.has_version(versions::BOXES).await? {
             types.extend(SSH_EVENTS.map(i32::from));
+        }
+        if context.client.has_version(versions::EGRESS_NAMES).await? {
+            types.extend(EGRESS_EVENTS.map(i32::from));
         }
     }
     let by_id = args.sandbox_id.is_some() || args.agent.is_some() || args.access;

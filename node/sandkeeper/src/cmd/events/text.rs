@@ -53,7 +53,7 @@ impl EventDescriber {
         if let Some(verb) = text.strip_prefix("template ").filter(|_| !why.is_empty()) {
             return format!("{verb} {why}");
         }
-        if let Some(text) = about_images(event).filter(|_| !why.is_empty()) {
+        if let Some(text) = with_named_subject(event).filter(|_| !why.is_empty()) {
             return text;
         }
         if why.is_empty() || says_why(event) { text } else { format!("{text}: {why}") }
@@ -170,13 +170,17 @@ fn ports(event: &v1::Event) -> String {
     if pairs.is_empty() { String::new() } else { format!(", publishing {}", pairs.join(", ")) }
 }
 
-/// The reason of these events names the image or the build.
-fn about_images(event: &v1::Event) -> Option<String> {
+/// The reason of these events names their subject, such as an image or a secret.
+fn with_named_subject(event: &v1::Event) -> Option<String> {
     let verb = match event.r#type() {
         EventType::ImageTagged => "tagged ",
         EventType::ImageUntagged => "untagged ",
         EventType::BuildStarted => "started ",
         EventType::BuildFinished => "",
+        EventType::SecretSet => "set ",
+        EventType::SecretDeleted => "deleted ",
+        EventType::EgressPolicySet => "set the egress policy of ",
+        EventType::EgressPolicyDeleted => "deleted the egress policy of ",
         _ => return None,
     };
     Some(format!("{verb}{}", event.reason))
@@ -189,6 +193,7 @@ fn about_the_rest(event: &v1::Event) -> String {
         EventType::SshKeyAdded => "SSH key added".to_owned(),
         EventType::SshKeyRemoved => "SSH key removed".to_owned(),
         EventType::SshHostKeyCreated => "SSH host key stored".to_owned(),
+        EventType::EgressAuthoritySet => "authority for egress headers".to_owned(),
         EventType::AgentLost => format!("{agent} lost"),
         EventType::AgentReturned => format!("{agent} returned"),
         EventType::AgentCordoned => format!("{agent} cordoned"),
@@ -235,6 +240,8 @@ mod tests {
             at(80_000, EventType::AgentLost, 0),
             because(at(90_000, EventType::QuotaSet, 0), "10 sandboxes"),
             because(at(91_000, EventType::TemplateDeleted, 0), "template base"),
+            because(at(92_000, EventType::SecretSet, 0), "secret KEY: version 2"),
+            because(at(93_000, EventType::EgressPolicyDeleted, 0), "namespace a"),
         ];
         let mut describer = EventDescriber::default();
         let story: Vec<_> = events.iter().map(|event| describer.describe(event)).collect();
@@ -256,6 +263,8 @@ mod tests {
         a1 lost
         quota set: 10 sandboxes
         deleted template base
+        set secret KEY: version 2
+        deleted the egress policy of namespace a
         ");
     }
 }

@@ -6,10 +6,11 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::{create_batch, create_stream};
+use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::LifecycleArgs;
 use crate::cmd::spec::mounts::{MountArgs, create_when_released};
 use crate::cmd::spec::secret_env::SecretArgs;
-use crate::cmd::spec::{Mode, STRONG_DEADLINE, SpecArgs, origin, request};
+use crate::cmd::spec::{Mode, STRONG_DEADLINE, SpecArgs, given, origin, request};
 use crate::cmd::target;
 use crate::cmd::volume::transfers;
 use crate::context::Context;
@@ -34,6 +35,7 @@ use crate::output::note;
     sandkeeper create session-17 --template python --ttl 1h --idle-timeout 10m\n  \
     sandkeeper create dev --home --volume data:/data:ro -- :pause\n  \
     sandkeeper create bot --secret-env API_KEY --secret-env-file bot.env -- /srv/bot\n  \
+    sandkeeper create coder --image python:3 --egress-allow pypi.org,files.pythonhosted.org -- :pause\n  \
     sandkeeper create late --wait-for-capacity --capacity-timeout 10m -- sleep 60\n  \
     sandkeeper create --batch fleet.yaml --request-id release-17\n  \
     printf '{\"name\": \"job-%d\", \"command\": [\"/srv/judge\"]}\\n' 1 2 3 | sandkeeper create --stream -")]
@@ -55,6 +57,8 @@ pub struct CreateArgs {
     #[command(flatten)]
     life: LifecycleArgs,
     #[command(flatten)]
+    egress: EgressArgs,
+    #[command(flatten)]
     mounts: MountArgs,
     #[command(flatten)]
     secrets: SecretArgs,
@@ -67,7 +71,7 @@ pub struct CreateArgs {
 
 /// The flags that create sandboxes from a file.
 #[derive(Args, Debug)]
-#[group(id = "many", multiple = false, conflicts_with_all = ["one", "life", "mounts", "secrets"])]
+#[group(id = "many", multiple = false, conflicts_with_all = ["one", "life", "egress", "mounts", "secrets"])]
 struct ManyArgs {
     /// Create all sandboxes in FILE, or none. FILE is YAML (a list, or several documents) or JSON (a list, or
     /// consecutive objects); - reads standard input
@@ -81,7 +85,7 @@ struct ManyArgs {
 
 /// Creates the sandbox and prints it.
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
-    let CreateArgs { name, mode, spec, life, mounts, secrets, many, request_id } = args;
+    let CreateArgs { name, mode, spec, life, egress, mounts, secrets, many, request_id } = args;
     match many {
         ManyArgs { batch: Some(file), .. } => return create_batch::run(&file, request_id, context).await,
         ManyArgs { stream: Some(file), .. } => return create_stream::run(&file, context).await,
@@ -100,7 +104,8 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
         Mode::Fast => context.client.clone(),
         Mode::Strong => context.client_with_deadline(STRONG_DEADLINE + spec.waits_for_capacity()),
     };
-    let mut request = request(name, mode, spec, life, mounts, request_id, context.namespace())?;
+    let mut request =
+        request(name, mode, given(spec, life, &egress, mounts)?, request_id, context.namespace());
     request.secret_envs = secrets.read().await?;
     let doing = format!("creating {}", request.name);
     let named =
@@ -130,13 +135,11 @@ mod tests {
         let plain = request(
             args.name,
             args.mode.unwrap_or_default(),
-            args.spec,
-            args.life,
-            args.mounts,
+            given(args.spec, args.life, &args.egress, args.mounts).unwrap(),
             args.request_id,
             "default".into(),
         );
-        v1::CreateSandboxRequest { secret_envs, ..plain.unwrap() }
+        v1::CreateSandboxRequest { secret_envs, ..plain }
     }
 
     #[test]
@@ -207,11 +210,14 @@ mod tests {
             ready-timeout=3s ready-failures=4 start-timeout=1h grace=0s volume=data:/data:ro home home-size=1GiB \
             home-from=base secret-env=S=t disk=2GB request-id=r1 namespace=default template=shared/t no-init allow-setuid \
             idle-timeout=5m idle-action=stop on-expiry=suspend paused-retention=1h resume-ttl=2m auto-resume \
-            public-port=81 preview-origin=https://app.example.com";
+            public-port=81 preview-origin=https://app.example.com egress-deny=A.test,10.0.0.1 egress-intercept \
+            egress-header=a.test=Accept:a,${secret:B}";
         let mut covered = vec!["batch", "stream", "secret-env-file"];
-        for probe in
-            ["ready-tcp=80 no-egress", "ready-http=80/healthz egress-allow=10.0.0.1", "ready-command=true"]
-        {
+        for probe in [
+            "ready-tcp=80 no-egress",
+            "ready-http=80/healthz egress-allow=10.0.0.1,a.test:22",
+            "ready-command=true",
+        ] {
             let (mut line, mut file) = (vec!["web".to_owned()], vec!["name: web".to_owned()]);
             for flag in common.split(' ').chain(probe.split(' ')) {
                 let (key, value) = flag.split_once('=').unwrap_or((flag, "true"));
@@ -237,11 +243,12 @@ mod tests {
         for good in [&["web"][..], &["--batch", "f", "--request-id", "r1"], &["--stream", "-"]] {
             assert!(create(good).is_ok(), "{good:?}");
         }
-        let both: [&[&str]; 11] = [
+        let both: [&[&str]; 12] = [
             &[],
             &["web", "--batch", "f"],
             &["--batch", "f", "--image", "i"],
             &["--batch", "f", "--home"],
+            &["--batch", "f", "--egress-deny", "a.test"],
             &["--stream", "f", "--volume", "data:/data"],
             &["--batch", "f", "--runtime-class", "gvisor"],
             &["web", "--runtime-class", ""],
@@ -295,10 +302,20 @@ mod tests {
         assert_eq!(file("egress-allow: [10.0.0.0/8, 192.0.2.1]").unwrap(), Some(v1::Egress { allow }));
         assert_eq!(file("no-egress: true").unwrap(), Some(v1::Egress::default()));
         assert_eq!(file("no-egress: false").unwrap(), None);
-        for wrong in
-            ["egress-allow:", "egress-allow: example.com", "no-egress: true\negress-allow: 10.0.0.0/8"]
-        {
+        for wrong in ["egress-allow:", "egress-allow: '*.com'", "no-egress: true\negress-allow: 10.0.0.0/8"] {
             assert!(file(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_invalid_header_in_a_file_is_not_quoted() {
+        for keys in [
+            "egress-header: 'a.test=Host: hunter2'",
+            "options: {egress_headers: hunter2}",
+            "egress-header: 'a.test=A: ***'",
+        ] {
+            let error = crate::input::batch(keys).unwrap_err().to_string();
+            assert!(error.contains("header") && !error.contains("hunter2"), "{error}");
         }
     }
 

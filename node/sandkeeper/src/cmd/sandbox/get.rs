@@ -1,5 +1,6 @@
 //! `sandkeeper get`.
 
+use std::mem::take;
 use std::time::Duration;
 
 use clap::Args;
@@ -114,6 +115,10 @@ pub(in crate::cmd) fn specification(
         let action = if idle.action() == v1::IdleAction::Stop { "stop" } else { "suspend" };
         format!("{action} after {}", time(idle.timeout))
     };
+    // The egress options have rows of their own.
+    let mut options = sandbox.options.as_deref().cloned().unwrap_or_default();
+    let (deny, headers) = (take(&mut options.egress_deny), take(&mut options.egress_headers));
+    let intercepts = take(&mut options.egress_intercept);
     vec![
         ("image", sandbox.image.clone()),
         ("image digest", sandbox.image_digest.clone()),
@@ -125,13 +130,16 @@ pub(in crate::cmd) fn specification(
         ("network", network(sandbox.network()).to_owned()),
         ("ports", ports.join(", ")),
         ("egress", sandbox.egress.as_ref().map_or_else(String::new, egress)),
+        ("egress denied", deny.join(", ")),
+        ("egress headers", headers.join("\n")),
+        ("egress intercept", if intercepts { "enabled".to_owned() } else { String::new() }),
         ("ready when", sandbox.readiness.as_ref().map_or_else(String::new, readiness)),
         ("start timeout", time(sandbox.start_timeout)),
         ("grace", time(sandbox.termination_grace)),
         ("when idle", sandbox.idle.map_or_else(String::new, idle)),
         ("init", if sandbox.no_init { "none (the command is process 1)".to_owned() } else { String::new() }),
         ("setuid", if sandbox.allow_setuid { "allowed".to_owned() } else { String::new() }),
-        ("options", sandbox.options.as_deref().map_or_else(String::new, crate::json::set_fields)),
+        ("options", crate::json::set_fields(&options)),
         ("root", if sandbox.read_only_root { "read-only".to_owned() } else { String::new() }),
         ("volumes", sandbox.volumes.iter().map(|one| mount(one, volumes)).collect::<Vec<_>>().join("\n")),
         ("cpu", amount(resources.cpu_millis, human::cpu)),

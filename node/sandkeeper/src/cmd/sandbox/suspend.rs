@@ -13,7 +13,7 @@ use crate::cmd::target::{ChangeArgs, by_id};
 use crate::cmd::version_check::explain_no_suspend;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::{note, with_progress};
+use crate::output::{self, with_progress};
 
 /// The interval between queries while a sandbox is being saved.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -73,7 +73,7 @@ pub async fn suspend(
             let v1::GetSandboxResponse { header, sandbox, .. } = until_saved(&saving, context).await?;
             response = v1::SuspendSandboxResponse { header, sandbox, warning: String::new() };
         }
-        warn(&response.warning);
+        output::warning(&response.warning);
         Ok(response)
     };
     targets.change(guard, suspend, context).await?.print(|response| response.sandbox, context)
@@ -105,7 +105,7 @@ pub async fn resume(
             let v1::WaitSandboxResponse { header, sandbox } = until_restored(&starting, context).await?;
             response = v1::ResumeSandboxResponse { header, sandbox, warning: String::new() };
         }
-        warn(&response.warning);
+        output::warning(&response.warning);
         Ok(response)
     };
     targets.change(guard, resume, context).await?.print(|response| response.sandbox, context)
@@ -166,10 +166,4 @@ async fn until_restored(
         String::new()
     };
     Err(CliError::Failed(anyhow!("{}{advice}", wait::phase_and_reason(name, &sandbox))))
-}
-
-fn warn(warning: &str) {
-    if !warning.is_empty() {
-        note(format!("warning: {warning}"));
-    }
 }

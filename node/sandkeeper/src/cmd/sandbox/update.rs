@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, ValueEnum};
 use jiff::Timestamp;
 use sandkeeper_client::v1;
 use sandkeeper_control::config::MAX_DURATION_NANOS;
@@ -11,30 +11,38 @@ use sandkeeper_control::config::MAX_DURATION_NANOS;
 use super::wait;
 use crate::cmd::durations::whole_seconds;
 use crate::cmd::spec::FailurePolicy;
+use crate::cmd::spec::egress::{CONFIRMATION_DEADLINE, EgressArgs};
 use crate::cmd::spec::secret_env::SecretArgs;
 use crate::cmd::target::{ChangeArgs, Target};
 use crate::context::Context;
 use crate::error::CliError;
-use crate::output::note;
+use crate::output::{self, note};
 use crate::{human, parse, preview_origins, public_ports};
 
-/// Change a sandbox's expiry, labels, public ports, failure policy or environment
+/// Change a sandbox's expiry, labels, public ports, failure policy, environment or egress rules
 ///
 /// A change of the environment restarts a running sandbox as its next generation. The sandbox keeps its volumes, and
 /// files outside them are lost. A stopped sandbox gets the new environment at its next start.
+///
+/// A change of egress rules restarts nothing. Each egress flag replaces its whole list. The command returns when the
+/// agent enforces the rules and has closed the connections that they forbid, and fails if the agent does not confirm
+/// that. A header can be added only to a sandbox that was created with --egress-intercept or --egress-header.
 #[derive(Args, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper update web --ttl 1h\n  sandkeeper update web --no-expiry\n  \
     sandkeeper update web --env LEVEL=debug --unset-env TRACE --wait\n  \
     sandkeeper update web --label team=b --label tier=1\n  \
     sandkeeper update web --public-port 3000\n  \
+    sandkeeper update web --egress-allow 'pypi.org,*.github.com' --unset-egress deny\n  \
     sandkeeper update web --failure-policy auto-recreate --recovery-timeout 30s --expected-revision 17"
 )]
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs",
-        "secret_envs", "secret_env_files", "public_ports", "no_public_ports", "preview_origins", "no_preview_origins"]))]
+        "secret_envs", "secret_env_files", "public_ports", "no_public_ports", "preview_origins", "no_preview_origins",
+        "no-egress", "egress-allow", "egress-deny", "egress-header", "egress-intercept", "unset_egress"]))]
 #[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs", "secret_envs", "secret_env_files"]))]
 #[command(group = ArgGroup::new("expiry").args(["ttl", "expire_time", "no_expiry"]))]
+#[command(mut_arg("egress-intercept", |arg| arg.hide(true)))]
 pub struct UpdateArgs {
     #[command(flatten)]
     target: Target,
@@ -85,9 +93,31 @@ pub struct UpdateArgs {
     wait: bool,
     #[command(flatten)]
     guard: ChangeArgs,
+    #[command(flatten)]
+    egress: EgressArgs,
+    /// Remove these lists of egress rules, before the other flags apply; comma-separated or repeated
+    #[arg(long, value_enum, value_name = "LIST", value_delimiter = ',', help_heading = "Egress")]
+    unset_egress: Vec<EgressList>,
+}
+
+/// What `--unset-egress` removes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum EgressList {
+    /// The allow list, so that everything is allowed that is not denied
+    Allow,
+    /// The deny list
+    Deny,
+    /// The header rules
+    Headers,
+    /// All three
+    All,
 }
 
 impl UpdateArgs {
+    fn unsets(&self, list: EgressList) -> bool {
+        self.unset_egress.contains(&list) || self.unset_egress.contains(&EgressList::All)
+    }
+
     /// The labels that flags of their own set or remove.
     fn preview_labels(&self) -> Vec<&'static str> {
         let ports = self.no_public_ports || !self.public_ports.is_empty();
@@ -105,6 +135,7 @@ impl UpdateArgs {
 pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError> {
     let (target, wait) = (args.target.to_ref(context.namespace()), args.wait);
     let secrets = std::mem::take(&mut args.secrets).read().await?;
+    let changes_egress = args.egress != EgressArgs::default() || !args.unset_egress.is_empty();
     let sets_secrets = !secrets.is_empty();
     let preview_labels = args.preview_labels();
     let keeps_other_labels = !preview_labels.is_empty() && !args.no_labels && args.labels.is_empty();
@@ -124,10 +155,13 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
         before =
             context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
     }
-    let v1::UpdateSandboxResponse { header, sandbox, warning } = context.client.update(request).await?;
-    if !warning.is_empty() {
-        note(format!("warning: {warning}"));
-    }
+    let client = if changes_egress {
+        context.client_with_deadline(CONFIRMATION_DEADLINE)
+    } else {
+        context.client.clone()
+    };
+    let v1::UpdateSandboxResponse { header, sandbox, warning } = client.update(request).await?;
+    output::warning(&warning);
     if let (Some(before), Some(after)) = (&before, &sandbox) {
         note(effect(before, after, sets_secrets));
     }
@@ -161,6 +195,14 @@ fn request(
     namespace: String,
     now: i64,
 ) -> Result<v1::UpdateSandboxRequest, CliError> {
+    if args.egress.intercept {
+        let problem = "--egress-intercept cannot be changed, because programs read their trusted authorities when they \
+            start; create the sandbox with it";
+        return Err(CliError::Usage(problem.to_owned()));
+    }
+    let v1::EgressRules { egress, deny: egress_deny } = args.egress.rules();
+    let options =
+        v1::SandboxOptions { egress_deny, egress_headers: args.egress.header_rules(), ..Default::default() };
     let mut paths = Vec::new();
     let mut changes = |path: &str, changed: bool| {
         if changed {
@@ -173,6 +215,11 @@ fn request(
     changes("recovery_timeout_seconds", args.recovery_timeout.is_some());
     changes("envs", !args.envs.is_empty() || !args.unset_envs.is_empty());
     changes("secret_envs", !secret_envs.is_empty());
+    let sets_deny = !options.egress_deny.is_empty() || args.unsets(EgressList::Deny);
+    let sets_headers = !options.egress_headers.is_empty() || args.unsets(EgressList::Headers);
+    changes("egress", egress.is_some() || args.unsets(EgressList::Allow));
+    changes("egress_deny", sets_deny);
+    changes("egress_headers", sets_headers);
     let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
     let expire_time = match (args.ttl, args.expire_time) {
         // The request carries a time, so the server cannot apply its limit for a TTL.
@@ -188,7 +235,8 @@ fn request(
         (None, None) => 0,
     };
     Ok(v1::UpdateSandboxRequest {
-        options: None,
+        options: (sets_deny || sets_headers).then_some(options),
+        egress,
         request_id: args.guard.request_id,
         r#ref: Some(args.target.to_ref(namespace)),
         expected_revision: args.guard.expected_revision,
@@ -231,6 +279,25 @@ mod tests {
         assert_eq!(paths(&["--env", "A=1", "--wait"]), ["envs"]);
         assert_eq!(paths(&["--unset-env", "A"]), ["envs"]);
         assert!(parsed(&["--no-labels", "--wait"]).is_err());
+    }
+
+    #[test]
+    fn each_egress_flag_replaces_only_its_list() {
+        let changed = |line: &str| {
+            let request = parsed(&line.split(' ').collect::<Vec<_>>()).unwrap();
+            (
+                request.update_mask.unwrap().paths.join(" "),
+                request.egress.map(|egress| egress.allow.join(" ")),
+            )
+        };
+        assert_eq!(changed("--no-egress"), ("egress".into(), Some(String::new())));
+        assert_eq!(changed("--unset-egress allow"), ("egress".into(), None));
+        assert_eq!(changed("--egress-deny a.test"), ("egress_deny".into(), None));
+        assert_eq!(changed("--egress-header a.test=A:b,c"), ("egress_headers".into(), None));
+        assert_eq!(
+            changed("--unset-egress all --egress-allow a.test,b.test"),
+            ("egress egress_deny egress_headers".into(), Some("a.test b.test".into()))
+        );
     }
 
     #[test]

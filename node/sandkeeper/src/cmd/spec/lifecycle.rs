@@ -20,12 +20,6 @@ pub struct LifecycleArgs {
     /// Network mode [default: the agent's, which is host for processes and bridge for containers]
     #[arg(long, value_enum)]
     network: Option<Network>,
-    /// Forbid all outgoing connections
-    #[arg(long, conflicts_with = "egress_allow")]
-    no_egress: bool,
-    /// Allow outgoing connections only to this network, such as 10.1.0.0/16, or to this address; repeatable
-    #[arg(long, value_name = "CIDR", value_parser = parse::cidr)]
-    egress_allow: Vec<String>,
     /// Let setuid programs such as sudo gain privileges (containers only)
     #[arg(long)]
     allow_setuid: bool,
@@ -118,11 +112,6 @@ pub fn network_mode(network: Option<Network>) -> v1::NetworkMode {
     }
 }
 
-/// The rules of `--no-egress` and `--egress-allow`, if either is set.
-pub fn egress(no_egress: bool, allow: Vec<String>) -> Option<v1::Egress> {
-    (no_egress || !allow.is_empty()).then_some(v1::Egress { allow })
-}
-
 impl LifecycleArgs {
     /// Copies the given flags into the request.
     pub fn fill(self, request: &mut v1::CreateSandboxRequest) -> Result<(), CliError> {
@@ -138,7 +127,6 @@ impl LifecycleArgs {
         request.read_only_root = self.read_only;
         request.no_init = self.no_init;
         request.allow_setuid = self.allow_setuid;
-        request.egress = egress(self.no_egress, self.egress_allow);
         let action = match self.idle_action {
             None => v1::IdleAction::Unspecified,
             Some(IdleAction::Suspend) => v1::IdleAction::Suspend,
@@ -156,6 +144,9 @@ impl LifecycleArgs {
             paused_retention: time("--paused-retention", self.paused_retention)?,
             resume_ttl: time("--resume-ttl", self.resume_ttl)?,
             auto_resume: self.auto_resume,
+            egress_deny: Vec::new(),
+            egress_headers: Vec::new(),
+            egress_intercept: false,
         };
         request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));
         Ok(())

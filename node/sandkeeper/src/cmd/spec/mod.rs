@@ -1,5 +1,6 @@
 //! The sandbox spec flags that `create` and `run` share, and the request built from them.
 
+pub mod egress;
 pub mod lifecycle;
 pub mod mounts;
 pub mod secret_env;
@@ -13,6 +14,7 @@ use sandkeeper_client::v1;
 use super::durations::{proto_duration, whole_seconds};
 use crate::error::CliError;
 use crate::{parse, preview_origins, public_ports};
+use egress::EgressArgs;
 use lifecycle::LifecycleArgs;
 use mounts::MountArgs;
 
@@ -26,7 +28,7 @@ pub const DEFAULT_CAPACITY_TIMEOUT: Duration = Duration::from_hours(1);
 #[group(id = "one", multiple = true)]
 pub struct SpecArgs {
     /// Create the sandbox from this template; the other flags override it. A warm instance is claimed if they set only
-    /// labels, variables, the TTL, the failure policy, the idle timeout and --on-expiry
+    /// labels, variables, the TTL, the failure policy, the idle timeout, --on-expiry and egress rules
     #[arg(long, value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
     template: Option<(String, String)>,
     /// Container image to run
@@ -125,29 +127,28 @@ impl SpecArgs {
     }
 }
 
-/// Builds the create request. A create from a template is always STRONG, and has no defaults of its own.
+/// Completes the request of [`given`]. A create from a template is always STRONG, and has no defaults of its own.
 pub fn request(
     name: String,
     mode: Mode,
-    args: SpecArgs,
-    life: LifecycleArgs,
-    mounts: MountArgs,
+    given: v1::CreateSandboxRequest,
     request_id: String,
     namespace: String,
-) -> Result<v1::CreateSandboxRequest, CliError> {
-    let mut request = v1::CreateSandboxRequest { request_id, namespace, name, ..given(args, life, mounts)? };
+) -> v1::CreateSandboxRequest {
+    let mut request = v1::CreateSandboxRequest { request_id, namespace, name, ..given };
     let is_plain = request.template.is_empty();
     request.set_mode(if is_plain && mode == Mode::Fast { v1::Mode::Fast } else { v1::Mode::Strong });
     if is_plain && request.failure_policy() == v1::FailurePolicy::Unspecified {
         request.set_failure_policy(v1::FailurePolicy::Manual);
     }
-    Ok(request)
+    request
 }
 
 /// A request with only the fields that the flags set.
 pub fn given(
     args: SpecArgs,
     life: LifecycleArgs,
+    egress: &EgressArgs,
     mounts: MountArgs,
 ) -> Result<v1::CreateSandboxRequest, CliError> {
     let (template_namespace, template) = args.template.unwrap_or_default();
@@ -181,6 +182,7 @@ pub fn given(
         ..v1::CreateSandboxRequest::default()
     };
     life.fill(&mut request)?;
+    egress.fill(&mut request);
     mounts.fill(&mut request);
     Ok(request)
 }

@@ -9,6 +9,7 @@ use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
 
+use super::spec::egress::EgressArgs;
 use super::spec::lifecycle::LifecycleArgs;
 use super::spec::mounts::MountArgs;
 use super::spec::secret_env::SecretArgs;
@@ -82,13 +83,13 @@ enum TemplateCommand {
     },
     /// Change a template's specification or the size of its warm pool
     ///
-    /// Only what you give changes. Variables, secrets and labels are added to the existing ones; ports, egress rules and
-    /// the command replace them. A new specification replaces the warm instances. Sandboxes that were created from the
-    /// template do not change.
+    /// Only what you give changes. Variables, secrets and labels are added to the existing ones; ports, the command and
+    /// each list of egress rules replace them. A new specification replaces the warm instances. Sandboxes that were
+    /// created from the template do not change.
     #[command(after_help = "Examples:\n  sandkeeper template update python --warm-min 10 --warm-max 50\n  \
         sandkeeper template update python --image python:3.13 --env LEVEL=debug\n  \
         sandkeeper template update app --build .\n  \
-        sandkeeper template update python --unset-env LEVEL --unset memory --unset egress")]
+        sandkeeper template update python --unset-env LEVEL --unset memory --unset egress-allow")]
     #[command(mut_args = hide_unsupported)]
     Update(Box<update::UpdateArgs>),
     /// Delete a template and terminate its warm instances
@@ -120,6 +121,8 @@ struct CreateArgs {
     spec: SpecArgs,
     #[command(flatten)]
     life: LifecycleArgs,
+    #[command(flatten)]
+    egress: EgressArgs,
     #[command(flatten)]
     mounts: MountArgs,
     #[command(flatten)]
@@ -185,14 +188,25 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
 }
 
 async fn create(args: CreateArgs, context: &Context) -> Result<v1::CreateTemplateResponse, CliError> {
-    let CreateArgs { name, warm_min, warm_max, no_memory_snapshot, spec, life, mounts, secrets, id, build } =
-        args;
+    let CreateArgs {
+        name,
+        warm_min,
+        warm_max,
+        no_memory_snapshot,
+        spec,
+        life,
+        egress,
+        mounts,
+        secrets,
+        id,
+        build,
+    } = args;
     // The API reads 0 as the default.
     if warm_max.is_some_and(|warm_max| warm_max < warm_min) {
         return Err(CliError::Usage("--warm-max must be at least --warm-min".to_owned()));
     }
     let (namespace, warm_max) = (context.namespace(), warm_max.unwrap_or_default());
-    let given = v1::CreateSandboxRequest { no_memory_snapshot, ..spec::given(spec, life, mounts)? };
+    let given = v1::CreateSandboxRequest { no_memory_snapshot, ..spec::given(spec, life, &egress, mounts)? };
     let spec = Some(v1::CreateSandboxRequest { secret_envs: secrets.read().await?, ..given });
     if !build.is_given() {
         let r#ref = Some(v1::TemplateRef { namespace, name });

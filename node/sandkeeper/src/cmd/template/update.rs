@@ -5,6 +5,7 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::build::{self, TemplateBuildArgs};
+use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::LifecycleArgs;
 use crate::cmd::spec::mounts::MountArgs;
 use crate::cmd::spec::secret_env::SecretArgs;
@@ -26,7 +27,8 @@ pub struct UpdateArgs {
     /// Remove an environment variable or a secret; repeatable
     #[arg(long = "unset-env", value_name = "KEY")]
     unset_envs: Vec<String>,
-    /// Reset a key of a sandbox file to its default, such as memory, label, ttl, readiness, idle or egress; repeatable
+    /// Reset a key of a sandbox file to its default, such as memory, label, ttl, idle, egress-allow, egress-deny
+    /// or egress-header; repeatable
     #[arg(long, value_name = "KEY")]
     unset: Vec<String>,
     /// Fail unless the template is still at this revision
@@ -39,6 +41,8 @@ pub struct UpdateArgs {
     spec: SpecArgs,
     #[command(flatten)]
     life: LifecycleArgs,
+    #[command(flatten)]
+    egress: EgressArgs,
     #[command(flatten)]
     mounts: MountArgs,
     #[command(flatten)]
@@ -57,7 +61,7 @@ struct Changes {
 
 /// Updates the template.
 pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTemplateResponse, CliError> {
-    let mut given = spec::given(args.spec, args.life, args.mounts)?;
+    let mut given = spec::given(args.spec, args.life, &args.egress, args.mounts)?;
     given.no_memory_snapshot |= args.no_memory_snapshot;
     given.secret_envs = args.secrets.read().await?;
     let changes = Changes { unset: args.unset, unset_envs: args.unset_envs, given };
@@ -181,6 +185,25 @@ mod tests {
              grace: 0s, ready-command: 'true', ready-period: 5s, no-egress: true",
         );
         assert_eq!(updated(changes).unwrap(), (expected, vec!["S".to_owned()]));
+    }
+
+    #[test]
+    fn egress_rules_and_the_expiry_policy_change_independently() {
+        let changed = |unset: &[&str], given: &str| {
+            let template = v1::Template {
+                spec: Some(spec("on-expiry: stop, resume-ttl: 1m, egress-deny: a.test")),
+                ..Default::default()
+            };
+            let unset = unset.iter().map(ToString::to_string).collect();
+            Changes { unset, given: spec(given), ..Default::default() }.apply(template).unwrap().0
+        };
+        assert_eq!(changed(&["on-expiry"], ""), spec("egress-deny: a.test"));
+        assert_eq!(changed(&["egress-deny"], ""), spec("on-expiry: stop, resume-ttl: 1m"));
+        assert_eq!(changed(&["on-expiry", "egress-deny"], ""), spec(""));
+        assert_eq!(
+            changed(&[], "egress-deny: b.test"),
+            spec("on-expiry: stop, resume-ttl: 1m, egress-deny: b.test")
+        );
     }
 
     #[test]

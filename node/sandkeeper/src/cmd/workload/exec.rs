@@ -15,7 +15,7 @@ use crate::error::CliError;
 use crate::interrupt::Hangup;
 use crate::output::note;
 use crate::parse;
-use crate::terminal::{self, RawMode};
+use crate::terminal::{self, TerminalMode};
 
 /// This program exits at this many stop signals, because the command may ignore them or the connection may hang.
 const ENOUGH: u32 = 3;
@@ -116,7 +116,7 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
     let (input, mut output) = context.client.exec(target, task).await.map_err(explain_old_node)?.split();
     let signals = Signals::listen()?;
     // The terminal is restored on every return path.
-    let raw = if terminal.is_some() && args.interactive { Some(RawMode::enter()?) } else { None };
+    let raw = if terminal.is_some() && args.interactive { Some(TerminalMode::raw()?) } else { None };
     let typed = args.interactive.then(read_input);
     let exit_code = tokio::select! {
         end = show(&mut output) => end.map_err(explain_lost_connection)?,

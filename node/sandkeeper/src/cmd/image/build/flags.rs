@@ -8,13 +8,14 @@ use uuid::Uuid;
 
 use super::secrets;
 use crate::cmd::durations::proto_duration;
+use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::{self, Network};
 use crate::cmd::spec::resources;
 use crate::error::CliError;
 use crate::{labels, parse};
 
 /// The flags that have the prefix `build-` only in commands where the plain name means something else.
-const PREFIXED: [&str; 9] = [
+const PREFIXED: [&str; 12] = [
     "timeout",
     "cpu",
     "memory",
@@ -24,6 +25,9 @@ const PREFIXED: [&str; 9] = [
     "network",
     "no-egress",
     "egress-allow",
+    "egress-deny",
+    "egress-header",
+    "egress-intercept",
 ];
 
 /// Renames `--build-cpu` to `--cpu`, and so on.
@@ -68,12 +72,8 @@ pub struct BuildFlags {
     /// Network mode for the steps: none, host or bridge [default: bridge]
     #[arg(long, value_enum, value_name = "NETWORK", hide_possible_values = true)]
     build_network: Option<Network>,
-    /// Forbid all outgoing connections of the steps
-    #[arg(long, conflicts_with = "build_egress_allow")]
-    build_no_egress: bool,
-    /// Let the steps connect only to this network or address; repeatable
-    #[arg(long, value_name = "CIDR", value_parser = parse::cidr)]
-    build_egress_allow: Vec<String>,
+    #[command(flatten)]
+    egress: EgressArgs<true>,
 }
 
 impl BuildFlags {
@@ -99,15 +99,15 @@ impl BuildFlags {
             Some(v1::BuildRef { namespace: namespace.to_owned(), build_id: Uuid::new_v4().to_string() });
         request.timeout =
             self.build_timeout.map(|time| proto_duration("the build's timeout", time)).transpose()?;
-        request.sandbox = Some(v1::CreateSandboxRequest {
+        let sandbox = request.sandbox.insert(v1::CreateSandboxRequest {
             resources: resources(self.build_cpu, self.build_memory)?,
             pool_ref: self.build_pool.unwrap_or_default(),
             agent_selector: labels::to_require("--agent-label", &self.build_agent_label)?,
             runtime_class: self.build_runtime_class.unwrap_or_default(),
             network: lifecycle::network_mode(self.build_network).into(),
-            egress: lifecycle::egress(self.build_no_egress, self.build_egress_allow),
             ..Default::default()
         });
+        self.egress.fill(sandbox);
         let recipe = request.recipe.get_or_insert_default();
         recipe.no_cache_from_line = self.no_cache.into();
         if !self.no_registry_login {

@@ -18,7 +18,7 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::note;
-use crate::terminal::{self, RawMode};
+use crate::terminal::{self, TerminalMode};
 
 /// How long a broken stream is resumed without progress. An agent takes seconds to restart.
 const RESUME_FOR: Duration = Duration::from_secs(30);
@@ -99,7 +99,7 @@ pub async fn run(args: &AttachArgs, context: &Context) -> Result<i32, CliError> 
         && io::stdin().is_terminal()
         && (args.interactive || io::stdout().is_terminal());
     let mut interrupt = Interrupt::listen()?;
-    let raw = is_interactive.then(RawMode::enter).transpose()?;
+    let raw = is_interactive.then(TerminalMode::raw).transpose()?;
     let typed = (args.interactive || is_interactive).then(read_input);
     let session =
         Session { args, context, process, typed, keys: is_interactive.then(|| args.detach_keys.clone()) };

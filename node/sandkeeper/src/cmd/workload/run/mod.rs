@@ -10,6 +10,7 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::attach::{START, follow};
+use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::LifecycleArgs;
 use crate::cmd::spec::mounts::{MountArgs, create_when_released};
 use crate::cmd::spec::secret_env::SecretArgs;
@@ -36,6 +37,7 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
     sandkeeper run -- sh -c 'echo hello; exit 3'\n  \
     sandkeeper run --image python:3 --ttl 10m -- python -c 'print(6 * 7)'\n  \
     sandkeeper run --template python -- python -c 'print(6 * 7)'\n  \
+    sandkeeper run --image python:3 --egress-allow pypi.org,files.pythonhosted.org -- pip download six\n  \
     sandkeeper run --volume data:/data -- sh -c 'date >> /data/log'\n  \
     sandkeeper run build --keep --working-dir /srv/app -- make\n\n\
     Exit codes: the job's exit code, or 128 plus the number of the signal that killed it. 1: the job did not exit on \
@@ -49,6 +51,8 @@ pub struct RunArgs {
     spec: SpecArgs,
     #[command(flatten)]
     life: LifecycleArgs,
+    #[command(flatten)]
+    egress: EgressArgs,
     #[command(flatten)]
     mounts: MountArgs,
     #[command(flatten)]
@@ -69,15 +73,8 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     };
     let timeout = START + args.spec.waits_for_capacity();
     let request_id = Uuid::new_v4().to_string();
-    let request = spec::request(
-        name.clone(),
-        Mode::Fast,
-        args.spec,
-        args.life,
-        args.mounts,
-        request_id,
-        context.namespace(),
-    )?;
+    let given = spec::given(args.spec, args.life, &args.egress, args.mounts)?;
+    let request = spec::request(name.clone(), Mode::Fast, given, request_id, context.namespace());
     let mut request = v1::CreateSandboxRequest { secret_envs, ..request };
     let command = in_template::take_command(&mut request);
     let waits_for_start = request.mode() == v1::Mode::Strong;
