@@ -33,6 +33,9 @@ pub trait Host: Sync {
     /// ids. Returns the unpacked size. Fails beyond `max_bytes`, and at an entry whose path contains `..`.
     fn unpack(&self, tar: &mut dyn Read, root: &File, max_bytes: u64) -> io::Result<u64>;
 
+    /// The paths at which [`Self::run`] mounts files of its own, such as `/etc/hosts`.
+    fn mounted_files(&self) -> Vec<&'static str>;
+
     /// Runs a command in the sandbox, and passes on its standard output and standard error. Returns its exit code once
     /// all its processes are gone and its root is unmounted.
     fn run(&self, command: &Command, output: &mut (dyn FnMut(&[u8]) + Send)) -> io::Result<i32>;
@@ -86,7 +89,7 @@ pub struct RootFs {
 #[non_exhaustive]
 pub struct Command {
     /// Whatever is written to its upper directory enters the image. Its lower layers have the working directory, and
-    /// mount points for `mounts`, `/dev`, `/proc`, `/sys`, `/etc/hosts`, `/etc/hostname` and `/etc/resolv.conf`.
+    /// mount points for `mounts`, `/dev`, `/proc`, `/sys` and [`Host::mounted_files`].
     pub root: RootFs,
     /// The program and its arguments.
     pub args: Vec<String>,

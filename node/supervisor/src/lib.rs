@@ -32,6 +32,7 @@ mod system;
 mod tests;
 mod tmpfs;
 mod tree;
+pub mod trust;
 mod user;
 
 pub use config::{Config, PAUSE, ends_pause};

@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use ipnet::Ipv4Net;
+use sandkeeper_supervisor::trust::Trust;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -166,6 +167,10 @@ pub struct Identity {
     pub resolv_conf: String,
     /// Without one, the guest has only its loopback interface.
     pub network: Option<Network>,
+    /// The guest writes this bundle of authorities, and adds its variables to `envs`. One that predates this field does
+    /// neither, so the runner need not check its version.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trust: Option<Trust>,
 }
 
 /// The configuration of `eth0`.

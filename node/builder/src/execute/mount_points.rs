@@ -11,9 +11,6 @@ use crate::files::Tree;
 use crate::host::{Command, Mount, MountSource};
 use crate::plan::{RESERVED, SHARED_MEMORY, check_target};
 
-/// The files that the host mounts.
-const HOST_FILES: [&str; 3] = ["/etc/hosts", "/etc/hostname", "/etc/resolv.conf"];
-
 /// Puts the mount points into a layer of their own, so that they do not enter the image, and returns that layer.
 /// Replaces each target with its resolved path, so that the OCI runtime follows no link.
 pub(super) fn prepare(command: &mut Command, workspace: Workspace<'_>) -> Result<Scratch> {
@@ -25,7 +22,7 @@ pub(super) fn prepare(command: &mut Command, workspace: Workspace<'_>) -> Result
         }
         create(workspace, &tree, path, true)?;
     }
-    for path in HOST_FILES {
+    for path in workspace.host.mounted_files() {
         create(workspace, &tree, Path::new(path), false)?;
     }
     create(workspace, &tree, Path::new(&command.working_dir), true)?;

@@ -317,7 +317,14 @@ impl Server {
                 let _ = self.listener.reserve();
                 vec![signalled?]
             }
-            Some(Task::Connect(_) | Task::Stats(_) | Task::Job(_) | Task::Build(_) | Task::BuildLog(_))
+            Some(
+                Task::Connect(_)
+                | Task::Stats(_)
+                | Task::Job(_)
+                | Task::Build(_)
+                | Task::BuildLog(_)
+                | Task::EgressLog(_),
+            )
             | None => {
                 let reason = "the sandbox's supervisor does not support this request; restart the sandbox to upgrade it";
                 return Err(Failure::new(TunnelFailureKind::NotSupported, reason));

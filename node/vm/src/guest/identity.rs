@@ -1,12 +1,16 @@
-//! Gives the guest its host name, its files in `/etc` and its environment.
+//! Gives the guest its host name, its files in `/etc`, its authorities and its environment.
 //!
 //! The originals of the files are in `/run`. The sandbox gets copies that it can edit or replace. Where that is
 //! impossible, the originals are bound instead.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use sandkeeper_supervisor::trust::{BUNDLE, MAX_BUNDLE_BYTES};
 
 use crate::context::Context;
 use crate::protocol::Identity;
@@ -34,13 +38,37 @@ pub(super) fn set(identity: &Identity) -> io::Result<Vec<&'static str>> {
     Ok(changed)
 }
 
+/// Writes the bundle of authorities, if the sandbox has one, and returns the whole environment. `root` is the sandbox's
+/// root directory. Blocks.
+pub(super) fn environment(identity: &Identity, root: &Path) -> io::Result<BTreeMap<String, String>> {
+    let mut envs = identity.envs.clone();
+    let Some(trust) = &identity.trust else { return Ok(envs) };
+    let root = File::open(root)?;
+    let bundle = trust.bundle(|path| read_in(&root, path).unwrap_or_default());
+    write(bundle.as_bytes(), BUNDLE.as_ref()).cannot(format_args!("write {BUNDLE}"))?;
+    envs.extend(trust.variables.iter().map(|name| (name.clone(), BUNDLE.to_owned())));
+    Ok(envs)
+}
+
+/// Reads a regular file as if `root` were `/`.
+fn read_in(root: &File, path: &str) -> io::Result<String> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    let file = File::from(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)?);
+    let mut bytes = Vec::new();
+    if file.metadata()?.is_file() {
+        file.take(MAX_BUNDLE_BYTES as u64).read_to_end(&mut bytes)?;
+    }
+    Ok(String::from_utf8_lossy(&bytes).into_owned())
+}
+
 /// Gives a restored sandbox, whose first process is `pid`, a new identity. It keeps its edits to unchanged files. Blocks.
 pub(super) fn replace(identity: &Identity, pid: i32) -> io::Result<()> {
     for name in set(identity)? {
         // This fails for a bound file, which is already up to date, and must not keep a sandbox with a full disk down.
         let _ = copy(&Path::new("/run").join(name), format!("/proc/{pid}/root/etc/{name}").as_ref());
     }
-    let entries: Vec<_> = identity.envs.iter().map(|(name, value)| format!("{name}={value}\0")).collect();
+    let envs = environment(identity, format!("/proc/{pid}/root").as_ref())?;
+    let entries: Vec<_> = envs.iter().map(|(name, value)| format!("{name}={value}\0")).collect();
     let new = format!("{ENVS_FILE}.new");
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
     file.and_then(|mut file| file.write_all(entries.concat().as_bytes()))
@@ -50,7 +78,12 @@ pub(super) fn replace(identity: &Identity, pid: i32) -> io::Result<()> {
 
 /// Replaces `target`, which may be a link, with a copy of `original`. A failure leaves it unchanged.
 pub(super) fn copy(original: &Path, target: &Path) -> io::Result<()> {
-    let (content, new) = (fs::read(original)?, target.with_file_name(".sandkeeper-new"));
+    write(&fs::read(original)?, target)
+}
+
+/// Like [`copy`], with the content itself.
+fn write(content: &[u8], target: &Path) -> io::Result<()> {
+    let new = target.with_file_name(".sandkeeper-new");
     let is_same_size = |found: fs::Metadata| found.is_file() && found.len() == content.len() as u64;
     if fs::symlink_metadata(target).is_ok_and(is_same_size) && fs::read(target)? == content {
         return Ok(());
@@ -59,6 +92,6 @@ pub(super) fn copy(original: &Path, target: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let written = File::create_new(&new).and_then(|mut file| file.write_all(&content));
+    let written = File::create_new(&new).and_then(|mut file| file.write_all(content));
     written.and_then(|()| fs::rename(&new, target)).inspect_err(|_| drop(fs::remove_file(&new)))
 }

@@ -102,7 +102,7 @@ fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
         prctl::set_no_new_privs()?;
     }
     let mut config = Config::default();
-    config.envs = spec.identity.envs.clone();
+    config.envs = identity::environment(&spec.identity, "/".as_ref())?;
     let home = if user.uid == 0 && user.home == "/" { "/root".to_owned() } else { user.home };
     user.home = config.envs.get("HOME").cloned().unwrap_or(home);
     config.envs.insert("HOME".to_owned(), user.home.clone());

@@ -10,6 +10,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_supervisor::trust::BUNDLE;
 use sandkeeper_supervisor::{Tmpfs, passwd};
 
 use super::layers::{locate, path_of, read_file};
@@ -20,8 +21,8 @@ use crate::causes::with_causes;
 use crate::files::{self, FileFault};
 use crate::images::Image;
 use crate::network::Attached;
-use crate::runtime::images::{hosts, image_volumes, user_name};
-use crate::spec::{NetworkMode, SandboxSpec};
+use crate::runtime::images::{hosts, image_variables, image_volumes, user_name};
+use crate::spec::{NetworkMode, SandboxSpec, bundle_in};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The target of `/etc/mtab`.
@@ -104,8 +105,26 @@ pub(in crate::runtime) fn binds(
     sandbox: &SandboxSpec,
     no_etc: bool,
 ) -> Vec<(PathBuf, &'static str)> {
+    let mut binds = etc_binds(dir, sandbox, no_etc);
+    binds.extend(sandbox.authority.as_ref().map(|_| (bundle_in(dir), BUNDLE)));
+    binds
+}
+
+fn etc_binds(dir: &Path, sandbox: &SandboxSpec, no_etc: bool) -> Vec<(PathBuf, &'static str)> {
     let is_hidden = sandbox.volumes.iter().any(|volume| Path::new(&volume.path) == Path::new("/etc"));
     if is_hidden || no_etc { FILES.map(|path| (dir.join(name(path)), path)).to_vec() } else { Vec::new() }
+}
+
+/// Writes the bundle of authorities into `dir`, if the sandbox has one. `of_image`: the image's variables. `layers`: the
+/// uppermost first. Blocks.
+pub(in crate::runtime) fn write_bundle(
+    dir: &Path,
+    sandbox: &SandboxSpec,
+    of_image: &[String],
+    layers: &[PathBuf],
+) -> Result<(), FileFault> {
+    let Some(trust) = sandbox.trust(of_image) else { return Ok(()) };
+    files::write_for_all(&bundle_in(dir), trust.bundle(|path| read_file(layers, path)))
 }
 
 /// Writes the files and directories. `dir` is the sandbox's directory. `layers` is `None` if the agent cannot see them.
@@ -116,11 +135,21 @@ pub(in crate::runtime) async fn write(
     network: &Attached,
     layers: Option<Layers>,
 ) -> Result<(), String> {
+    if sandbox.authority.is_some() {
+        let (dir, sandbox, of_image) = (dir.to_owned(), sandbox.clone(), image_variables(&image.config));
+        let all: Vec<_> = layers
+            .iter()
+            .flat_map(|layers| [&layers.upper].into_iter().chain(&layers.lower))
+            .cloned()
+            .collect();
+        let written = blocking(move || write_bundle(&dir, &sandbox, &of_image, &all));
+        written.await.map_err(|fault| with_causes(&fault))?;
+    }
     let resolv_conf = match sandbox.network {
         NetworkMode::Host => Some(PathBuf::from(RESOLV_CONF)),
         _ => network.resolv_conf.clone(),
     };
-    let (usual, all) = (binds(dir, sandbox, layers.is_none()), binds(dir, sandbox, true));
+    let (usual, all) = (etc_binds(dir, sandbox, layers.is_none()), etc_binds(dir, sandbox, true));
     let volumes = image_volumes(sandbox, &image.config);
     let (hostname, user) = (sandbox.name.clone(), user_name(&image.config));
     let home = sandbox.home().filter(|_| sandbox.read_only_root);

@@ -81,7 +81,14 @@ async fn start(
     let (namespace, network) = network.map_err(CreateError::Here)?;
 
     let tap = network.as_ref().map(|network| Tap { name: TAP.to_owned(), mac: network.mac });
-    let guest = guest::spec(sandbox, &image.config, network, &runtime.config).map_err(CreateError::Start)?;
+    let trust = if sandbox.authority.is_some() {
+        let (sandbox, of_image) = (Arc::clone(sandbox), images::image_variables(&image.config));
+        blocking(move || sandbox.trust(&of_image)).await
+    } else {
+        None
+    };
+    let guest =
+        guest::spec(sandbox, &image.config, network, trust, &runtime.config).map_err(CreateError::Start)?;
     let dir = shims.guards.dir(id).path().to_owned();
     let spec = runner::Spec {
         machine: kind.machine.clone(),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use oci_spec::image::ImageConfiguration;
 use sandkeeper_supervisor::PAUSE;
+use sandkeeper_supervisor::trust::Trust;
 use sandkeeper_vm::protocol::{Identity, Network, Spec, Volume};
 
 use crate::config::QemuConfig;
@@ -49,11 +50,15 @@ pub(super) fn spec(
     sandbox: &SandboxSpec,
     image: &ImageConfiguration,
     network: Option<GuestNetwork>,
+    trust: Option<Trust>,
     config: &QemuConfig,
 ) -> Result<Spec, String> {
     let command = images::command_line(sandbox, image)?;
     let variables = images::environment(sandbox, image, None);
+    // The guest sets these itself. One that an older version saved has no bundle that they could name.
+    let left_out: Vec<_> = sandbox.trust_variables().collect();
     let pairs = variables.iter().filter_map(|variable| variable.split_once('='));
+    let pairs = pairs.filter(|(name, _)| !left_out.contains(name));
     let envs: BTreeMap<_, _> = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let name_servers = network.iter().flat_map(|network| &network.name_servers);
     let resolv_conf: Vec<_> = name_servers.map(|server| format!("nameserver {server}\n")).collect();
@@ -68,6 +73,7 @@ pub(super) fn spec(
             gateway,
             routes,
         }),
+        trust,
     };
     Ok(Spec {
         no_init: command != [PAUSE] && (sandbox.no_init || images::has_own_init(&command, &variables)),
@@ -100,12 +106,12 @@ mod tests {
             "config": { "Cmd": ["/sbin/init"], "Env": ["A=b=c"], "User": "app", "StopSignal": "SIGQUIT" },
         });
         let (image, config) = (serde_json::from_value(image).unwrap(), QemuConfig::default());
-        let guest = spec(&SandboxSpec::default(), &image, None, &config).unwrap();
+        let guest = spec(&SandboxSpec::default(), &image, None, None, &config).unwrap();
         assert_eq!((guest.user.as_str(), guest.stop_signal, guest.no_init), ("app", Some(3), true));
         assert_eq!(guest.identity.envs["A"], "b=c");
         assert!(!guest.identity.envs.contains_key("HOME"), "the guest looks it up");
         let paused = SandboxSpec { command: vec![PAUSE.to_owned()], no_init: true, ..SandboxSpec::default() };
-        let guest = spec(&paused, &image, None, &config).unwrap();
+        let guest = spec(&paused, &image, None, None, &config).unwrap();
         assert_eq!((guest.stop_signal, guest.no_init), (Some(15), false));
     }
 

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
+use sandkeeper_supervisor::trust::Trust;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use self::harness::{Disks, run};
@@ -26,16 +27,22 @@ fn identity(number: u8) -> Identity {
             gateway: [10, number, 0, 1].into(),
             routes: vec!["0.0.0.0/0".parse().unwrap()],
         }),
+        trust: Some(Trust {
+            authority: format!("-----BEGIN CERTIFICATE-----\nproxy{number}\n-----END CERTIFICATE-----"),
+            variables: vec!["SSL_CERT_FILE".into()],
+            ..Trust::default()
+        }),
     }
 }
 
 const SHOW_IDENTITY: &str = "echo $NAME $HOME $(hostname) $(cat /etc/hostname /etc/hosts /etc/resolv.conf \
-    /sys/class/net/eth0/address) $(ip -4 -o address show eth0 | awk '{print $4}') $(ip route | grep -o 'via [^ ]*')";
+    /sys/class/net/eth0/address) $(ip -4 -o address show eth0 | awk '{print $4}') $(ip route | grep -o 'via [^ ]*') \
+    $(grep proxy $SSL_CERT_FILE)";
 
 fn shown(n: u8) -> String {
     format!(
         "box{n} /home/app box{n} box{n} 127.0.1.1 box{n} nameserver 10.{n}.0.1 02:00:00:00:00:0{n} 10.{n}.0.2/32 \
-         via 10.{n}.0.1\n"
+         via 10.{n}.0.1 proxy{n}\n"
     )
 }
 

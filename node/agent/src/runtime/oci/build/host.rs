@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::step::Step;
 use crate::images::{Base, BuildStore, digest_of};
 use crate::overlay::Overlay;
+use crate::runtime::container::init_layer;
 use crate::runtime::oci::Containers;
 use crate::spec::SandboxSpec;
 use crate::userns::IdMap;
@@ -164,6 +165,12 @@ impl Host for BuildHost<'_> {
 
     fn unpack(&self, tar: &mut dyn Read, root: &File, max_bytes: u64) -> io::Result<u64> {
         self.store.unpack(tar, root, max_bytes, &|bytes| self.check(bytes))
+    }
+
+    fn mounted_files(&self) -> Vec<&'static str> {
+        // gVisor creates the bundle's mount point in the root file system, although it is below `/dev`.
+        let binds = init_layer::binds(Path::new(""), self.sandbox, true);
+        binds.into_iter().map(|(_, path)| path).collect()
     }
 
     fn run(&self, command: &Command, output: &mut (dyn FnMut(&[u8]) + Send)) -> io::Result<i32> {

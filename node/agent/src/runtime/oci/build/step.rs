@@ -16,6 +16,7 @@ use nix::sys::signal::Signal;
 use oci_spec::image::Config;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sandkeeper_builder::{Command, Mount, MountSource};
+use sandkeeper_supervisor::trust::BUNDLE;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use uuid::Uuid;
@@ -24,12 +25,13 @@ use crate::causes::with_causes;
 use crate::images::{Image, Layers};
 use crate::overlay::Overlay;
 use crate::runtime::CreateError;
+use crate::runtime::container::init_layer;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program;
 use crate::runtime::oci::Containers;
 use crate::shim::container::{ContainerSpec, Flavor};
 use crate::shim::{self, Outcome, SandboxDir, ShimSpec};
-use crate::spec::SandboxSpec;
+use crate::spec::{SandboxSpec, bundle_in, host_bundle};
 use crate::userns::IdMap;
 use crate::{download, files};
 
@@ -41,13 +43,6 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const OOM_SCORE: i32 = 1_000;
 /// The size of a tmpfs mount, unless the Dockerfile sets one.
 const TMPFS_BYTES: u64 = 1 << 30;
-/// Where distributions keep their certificate authorities.
-const HOST_AUTHORITIES: [&str; 4] = [
-    download::AUTHORITIES,
-    "/etc/pki/tls/certs/ca-bundle.crt",
-    "/etc/ssl/ca-bundle.pem",
-    "/etc/ssl/cert.pem",
-];
 
 /// A step. Its directory, which may contain secrets, is removed when this is dropped.
 pub(super) struct Step<'a> {
@@ -79,9 +74,10 @@ impl<'a> Step<'a> {
 
     pub(super) fn prepare_command(&self, command: &Command, root: Overlay) -> io::Result<()> {
         let mut config = self.prepare(root, &command.user, &command.mounts, command.network)?;
+        let mut env = command.env.clone();
+        self.add_trust(&mut config, &mut env, &command.root.lower)?;
         let process = &mut config["process"];
         // The sandbox's identity must not enter a cached layer.
-        let mut env = command.env.clone();
         let defaults = process["env"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let is_missing = |name: &str| !command.env.iter().any(|entry| entry.starts_with(name));
         let is_kept =
@@ -95,6 +91,20 @@ impl<'a> Step<'a> {
             namespaces.push(json!({ "type": "network" }));
         }
         fs::write(self.dir.oci_config(), config.to_string())
+    }
+
+    /// Replaces the sandbox's bundle of authorities, if it has one, with one for the step's `layers` and `env`.
+    fn add_trust(&self, config: &mut Value, env: &mut Vec<String>, layers: &[PathBuf]) -> io::Result<()> {
+        let mut mounts = config["mounts"].as_array_mut().into_iter().flatten();
+        let Some(mount) = mounts.find(|mount| mount["destination"] == BUNDLE) else { return Ok(()) };
+        let (dir, sandbox) = (self.dir.path(), &self.shim.sandbox);
+        init_layer::write_bundle(dir, sandbox, env, layers).map_err(|fault| fault.source)?;
+        mount["source"] = bundle_in(dir).to_string_lossy().into();
+        for name in sandbox.trust_variables() {
+            env.retain(|entry| entry.split('=').next() != Some(name));
+            env.push(format!("{name}={BUNDLE}"));
+        }
+        Ok(())
     }
 
     /// `to` must exist.
@@ -114,9 +124,10 @@ impl<'a> Step<'a> {
             bind(self.containers.supervisors.path(copy), program::MOUNT, true),
             bind(to.to_owned(), download::TARGET, false),
         ];
-        let chosen = std::env::var_os("SSL_CERT_FILE").map(PathBuf::from);
-        let mut authorities = chosen.into_iter().chain(HOST_AUTHORITIES.map(PathBuf::from));
-        let authorities = authorities.find_map(|path| path.canonicalize().ok());
+        let sandbox = &self.shim.sandbox;
+        let dir = self.containers.shims.guards.dir(&sandbox.sandbox_id);
+        let authorities =
+            if sandbox.authority.is_some() { Some(bundle_in(dir.path())) } else { host_bundle() };
         mounts.extend(authorities.map(|path| bind(path, download::AUTHORITIES, true)));
         let mut config = self.prepare(empty.scratch_overlay(self.dir.path())?, "", &mounts, true)?;
         let process = &mut config["process"];
