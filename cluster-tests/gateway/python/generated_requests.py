@@ -89,7 +89,8 @@ def harmless_target():
 
 @pytest.fixture(autouse=True)
 def objects(harmless_target):
-    """Creates what an earlier operation may have deleted."""
+    """Creates what an earlier operation may have deleted, and removes a policy that it may have set."""
+    session.delete(f"{URL}/v1/egress/policy", headers=AUTHORIZATION, timeout=60)
     for path, body in OBJECTS.items():
         response = session.post(URL + path, json=body, headers=AUTHORIZATION, timeout=60)
         assert response.status_code in (200, 201, 409), response.text

@@ -190,6 +190,24 @@ class OtherSite(http.server.BaseHTTPRequestHandler):
         self.wfile.write(f'<iframe src="{URL}/"></iframe>'.encode())
 
 
+def test_the_egress_log_stays_text(page, admin):
+    policy = {"rules": {"egress": {"allow": []}, "deny": [MARKUP]}}
+    entry = {"time": None, "outcome": "refused", "protocol": "dns", "port": 0, "count": 2}
+    log = {
+        "entries": [{**entry, "host": MARKUP, "reason": f"{MARKUP}\u202e"}],
+        "dropped": 3,
+        "recording": True,
+    }
+    page.route(re.compile("/egress/policies"), lambda route: route.fulfill(json={"policies": [policy]}))
+    page.route(re.compile("/egress/log"), lambda route: route.fulfill(json=log))
+    sign_in(page, admin)
+    open_sandbox(page, "web")
+    card = region(page, "Egress")
+    expect(card.get_by_role("cell")).to_have_text(["", "Refused", "DNS", MARKUP, "2", MARKUP + "\\u{202e}"])
+    expect(card.get_by_role("definition")).to_have_text(["Nothing", MARKUP])
+    expect(card).to_contain_text("3 older entries")
+
+
 def test_another_origin_cannot_drive_the_api(page, admin, errors):
     sign_in(page, admin)
     site = http.server.ThreadingHTTPServer(("127.0.0.1", 0), OtherSite)

@@ -42,6 +42,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "views/builds.js",
     "views/collection.js",
     "views/command.js",
+    "views/egress.js",
     "views/events.js",
     "views/list.js",
     "views/logs.js",

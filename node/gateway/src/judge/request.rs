@@ -10,6 +10,7 @@ use utoipa::ToSchema;
 
 use crate::error::ApiError;
 use crate::extract::Seconds;
+use crate::rest::{Egress, SandboxOptions};
 
 /// A smaller memory limit is most likely a number without its unit.
 const MIN_MEMORY_BYTES: u64 = 1 << 20;
@@ -49,6 +50,9 @@ pub(super) struct JobRequest {
     /// Who runs the command and owns the files: USER, UID or UID:GID. Only for containers.
     user: Option<String>,
     network: Option<JobNetwork>,
+    egress: Option<Egress>,
+    /// Such as `egress_deny` and `egress_headers`.
+    options: Option<SandboxOptions>,
     /// The pool of agents. Defaults to `default`.
     pool: Option<String>,
     /// For example `gvisor`.
@@ -110,7 +114,7 @@ enum MemoryLimit {
     Text(String),
 }
 
-/// Defaults to the template's network, and for an image to `none`.
+/// Defaults to the template's network, and for an image to `none`, or with egress rules to `bridge`.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum JobNetwork {
@@ -132,8 +136,14 @@ impl JobRequest {
         if self.output_limit == Some(0) {
             return Err(ApiError::invalid("output_limit", "must be at least 1"));
         }
+        let options = self.options.map(|options| options.0);
+        let has_rules = self.egress.is_some()
+            || options
+                .iter()
+                .any(|options| !options.egress_deny.is_empty() || !options.egress_headers.is_empty());
         let network = match self.network {
             None if image.is_empty() => v1::NetworkMode::Unspecified,
+            None if has_rules => v1::NetworkMode::Bridge,
             None | Some(JobNetwork::None) => v1::NetworkMode::None,
             Some(JobNetwork::Bridge) => v1::NetworkMode::Bridge,
             Some(JobNetwork::Host) => v1::NetworkMode::Host,
@@ -149,6 +159,8 @@ impl JobRequest {
             working_dir: self.working_dir.unwrap_or_default(),
             resources: Some(resources).filter(|resources| *resources != v1::Resources::default()),
             network: network.into(),
+            egress: self.egress.map(Into::into),
+            options,
             pool_ref: self.pool.unwrap_or_default(),
             runtime_class: self.runtime_class.unwrap_or_default(),
             capacity_timeout: self.queue_timeout.map(Into::into),

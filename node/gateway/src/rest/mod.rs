@@ -9,6 +9,7 @@ mod builds;
 mod call;
 mod cluster;
 mod commands;
+mod egress;
 mod events;
 mod files;
 mod fleet;
@@ -22,6 +23,7 @@ mod previews;
 mod processes;
 mod sandbox;
 mod sandboxes;
+mod secrets;
 mod spec;
 mod sse;
 mod templates;
@@ -34,6 +36,8 @@ use axum::http::header::CONTENT_TYPE;
 use axum::routing::get;
 use utoipa_axum::router::OpenApiRouter;
 
+pub(crate) use self::options::SandboxOptions;
+pub(crate) use self::spec::Egress;
 pub(crate) use self::values::Time;
 use crate::gateway::Gateway;
 
@@ -48,6 +52,8 @@ pub(crate) fn routes(others: OpenApiRouter<Gateway>) -> Router<Gateway> {
         .merge(files::routes())
         .merge(volumes::routes())
         .merge(templates::routes())
+        .merge(secrets::routes())
+        .merge(egress::routes())
         .merge(blobs::routes())
         .merge(images::routes())
         .merge(builds::routes())

@@ -21,12 +21,13 @@ const ERRORS: [(&str, &str, &str); 8] = [
 ];
 
 /// The name, description and example of each path parameter.
-const PATH_PARAMETERS: [(&str, &str, &str); 9] = [
+const PATH_PARAMETERS: [(&str, &str, &str); 10] = [
     ("sandbox", "The sandbox's name or id.", "web"),
     ("process", "The process's id or name.", "1"),
     ("volume", "The volume's name.", "data"),
     ("snapshot", "The snapshot's name.", "golden"),
     ("template", "The template's name.", "base"),
+    ("secret", "The secret's name.", "API_KEY"),
     ("image", "`NAME` or `NAME:TAG`, with each slash written as `%2F`.", "app:1"),
     (
         "digest",
@@ -43,7 +44,7 @@ pub(super) fn document(api: &OpenApi) -> Value {
         "title": "Sandkeeper",
         "version": sandkeeper_proto::PRODUCT_VERSION,
         "description": format!(
-            "Sandboxes, commands, files, volumes, templates, images, builds, events and jobs.\n\n\
+            "Sandboxes, commands, files, volumes, templates, images, builds, secrets, egress, events and jobs.\n\n\
              Times are RFC 3339, and durations are seconds. Unknown fields and query parameters are rejected. \
              A JSON body has at most {MAX_BODY_BYTES} bytes and must arrive within 60 s, and the cluster accepts \
              at most 1 MiB of it. Responses may gain fields, and enumerations may gain values."

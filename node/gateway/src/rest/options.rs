@@ -14,7 +14,7 @@ use utoipa::{PartialSchema, ToSchema};
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(sandkeeper_proto::descriptor_pool);
 
-pub(super) struct SandboxOptions(pub Box<v1::SandboxOptions>);
+pub(crate) struct SandboxOptions(pub Box<v1::SandboxOptions>);
 
 fn descriptor<M: Name>() -> MessageDescriptor {
     POOL.get_message_by_name(&M::full_name()).expect("every generated message has a descriptor")

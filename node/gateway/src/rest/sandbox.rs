@@ -194,7 +194,7 @@ impl From<v1::Sandbox> for Sandbox {
             runtime_class: wire.runtime_class,
             exposed_ports: wire.exposed_ports,
             host_ports: wire.host_ports,
-            egress: wire.egress.map(|v1::Egress { allow }| Egress { allow }),
+            egress: wire.egress.map(Into::into),
             readiness: wire.readiness.map(Into::into),
             start_timeout: Seconds::from_wire(wire.start_timeout),
             termination_grace: Seconds::from_wire(wire.termination_grace),

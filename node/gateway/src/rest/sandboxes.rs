@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::call::{Call, Namespace, is_id};
 use super::sandbox::{Phase, Sandbox};
-use super::spec::{FailurePolicy, SandboxSpec};
+use super::spec::{Egress, FailurePolicy, SandboxSpec};
 use super::values::{Time, all, items, mask};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Seconds};
@@ -173,9 +173,26 @@ struct SandboxUpdate {
     /// Variables and secrets to remove.
     #[serde(default)]
     unset_envs: Vec<String>,
+    /// Replaces the allow list. `null` allows everything. A change of egress rules restarts nothing, and the response
+    /// waits until the agent enforces it.
+    #[serde(default, deserialize_with = "present")]
+    #[schema(value_type = Option<Egress>)]
+    #[expect(clippy::option_option, reason = "absent and null differ")]
+    egress: Option<Option<Egress>>,
+    #[serde(default)]
+    options: OptionsUpdate,
     /// Fail with 409 unless the sandbox is still at this revision.
     #[serde(default)]
     expected_revision: u64,
+}
+
+/// Each list that is given replaces the sandbox's.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct OptionsUpdate {
+    egress_deny: Option<Vec<String>>,
+    /// The sandbox must have been created with `egress_headers` or `egress_intercept`.
+    egress_headers: Option<Vec<String>>,
 }
 
 fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> Result<Option<T>, D::Error> {
@@ -208,9 +225,18 @@ async fn update_sandbox(
         ("recovery_timeout_seconds", update.recovery_timeout_seconds.is_some()),
         ("envs", !update.envs.is_empty() || !update.unset_envs.is_empty()),
         ("secret_envs", !update.secret_envs.is_empty()),
+        ("egress", update.egress.is_some()),
+        ("egress_deny", update.options.egress_deny.is_some()),
+        ("egress_headers", update.options.egress_headers.is_some()),
     ])?;
+    let options = v1::SandboxOptions {
+        egress_deny: update.options.egress_deny.unwrap_or_default(),
+        egress_headers: update.options.egress_headers.unwrap_or_default(),
+        ..Default::default()
+    };
     let request = v1::UpdateSandboxRequest {
-        options: None,
+        options: Some(options).filter(|options| *options != v1::SandboxOptions::default()),
+        egress: update.egress.flatten().map(Into::into),
         request_id,
         r#ref: Some(call.sandbox(sandbox)),
         expected_revision: update.expected_revision,

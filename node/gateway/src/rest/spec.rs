@@ -107,9 +107,10 @@ pub(super) struct Resources {
 /// Restricts outgoing connections.
 #[derive(Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Egress {
-    /// At most 64 networks in CIDR notation. An empty list forbids all.
-    pub allow: Vec<String>,
+pub(crate) struct Egress {
+    /// At most 64 addresses or networks in CIDR notation, and 256 names such as `pypi.org`, `*.github.com` or
+    /// `example.com:22`. An empty list forbids all.
+    allow: Vec<String>,
 }
 
 /// What happens when nobody has been connected to the sandbox for `timeout`. The default action is `suspend`.
@@ -211,7 +212,7 @@ impl SandboxSpec {
             network: self.network.map_or(0, Into::into),
             exposed_ports: self.exposed_ports,
             host_ports: self.host_ports,
-            egress: self.egress.map(|Egress { allow }| v1::Egress { allow }),
+            egress: self.egress.map(Into::into),
             readiness: self.readiness.map(|probe| probe.into_wire(prefix)).transpose()?,
             start_timeout: self.start_timeout.map(Into::into),
             termination_grace: self.termination_grace.map(Into::into),
@@ -256,7 +257,7 @@ impl From<v1::CreateSandboxRequest> for SandboxSpec {
             runtime_class: wire.runtime_class,
             exposed_ports: wire.exposed_ports,
             host_ports: wire.host_ports,
-            egress: wire.egress.map(|v1::Egress { allow }| Egress { allow }),
+            egress: wire.egress.map(Into::into),
             readiness: wire.readiness.map(Into::into),
             start_timeout: Seconds::from_wire(wire.start_timeout),
             termination_grace: Seconds::from_wire(wire.termination_grace),
@@ -319,6 +320,18 @@ impl From<v1::Probe> for Probe {
             }
             None => probe,
         }
+    }
+}
+
+impl From<v1::Egress> for Egress {
+    fn from(v1::Egress { allow }: v1::Egress) -> Self {
+        Self { allow }
+    }
+}
+
+impl From<Egress> for v1::Egress {
+    fn from(Egress { allow }: Egress) -> Self {
+        Self { allow }
     }
 }
 

@@ -113,6 +113,24 @@ export interface Volume {
     checkpoint_time: string | null;
 }
 
+export interface EgressPolicy {
+    rules: { egress: { allow: string[] } | null; deny: string[] };
+}
+
+export interface EgressLog {
+    entries: {
+        time: string | null;
+        outcome: string | null;
+        protocol: string | null;
+        host: string;
+        port: number;
+        reason: string;
+        count: number;
+    }[];
+    dropped: number;
+    recording: boolean;
+}
+
 export interface Sandbox {
     id: string;
     namespace: string;
@@ -134,6 +152,11 @@ export interface Sandbox {
     envs: Record<string, string>;
     labels: Record<string, string>;
     resources: { cpu_millis: number | null; memory_bytes: number | null };
+    network: string | null;
+    egress: { allow: string[] } | null;
+    options?: { egress_deny?: string[]; egress_headers?: string[] };
+    saved_on_machine: string;
+    revision: number;
     volumes: { volume: string; path: string }[];
     warm: boolean;
     idle_timed_out: boolean;

@@ -35,6 +35,9 @@ export const rowName = (text) => h("strong", {}, text);
 /** One line of limited width. @param {string} text */
 export const clipped = (text) => h("span", { class: "clip", title: text }, text);
 
+/** One line of code for each item, or false if there is none. @param {string[]} items */
+export const lines = (items) => items.length > 0 && items.map((item) => h("code", { class: "line" }, item));
+
 /** The first digits of a digest. @param {string} text */
 export const digest = (text) =>
     text ? h("code", { title: text }, text.replace("sha256:", "").slice(0, 12)) : "–";

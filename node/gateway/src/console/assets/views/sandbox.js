@@ -7,9 +7,10 @@ import { h, update } from "../dom.js";
 import { age, bytes, clock, cpus, message, number } from "../format.js";
 import { listLink } from "../links.js";
 import { Repeater } from "../tasks.js";
-import { card, chips, definitions, digest, empty, muted, phaseBadge } from "../widgets.js";
+import { card, chips, definitions, digest, empty, lines, muted, phaseBadge } from "../widgets.js";
 import { actions } from "./actions.js";
 import { commandCard } from "./command.js";
+import { egressCard } from "./egress.js";
 import { eventTable } from "./events.js";
 import { logsCard } from "./logs.js";
 
@@ -24,6 +25,7 @@ export function sandboxPage({ api, feed, mayAct }, id, signal) {
     const history = h("div", {}, empty("Loading…"));
     const controls = mayAct ? actions(api, () => loader.restart()) : undefined;
     const panels = mayAct ? [logsCard(api, id, signal), commandCard(api, id, signal)] : [];
+    const egress = egressCard(api, id, signal);
     const viewerNote = !mayAct && card("Logs", empty("A viewer cannot read logs or run commands."));
     const body = h(
         "div",
@@ -39,6 +41,7 @@ export function sandboxPage({ api, feed, mayAct }, id, signal) {
                 panels.map(({ element }) => element),
             ),
         ),
+        egress.element,
         card("History", history),
     );
 
@@ -70,7 +73,7 @@ export function sandboxPage({ api, feed, mayAct }, id, signal) {
         update(details, detailsOf(sandbox));
         update(error);
         body.hidden = false;
-        for (const part of [controls, ...panels]) part?.show(sandbox);
+        for (const part of [controls, egress, ...panels]) part?.show(sandbox);
 
         /** @type {{ events: ClusterEvent[], truncated: boolean }} */
         const past = await api.call(sandboxPath(id, "history"), {
@@ -97,8 +100,6 @@ export function sandboxPage({ api, feed, mayAct }, id, signal) {
 function detailsOf(sandbox) {
     const { agent_id, create_time, expire_time, exit_code, resources, labels, generation, restart_count } =
         sandbox;
-    /** @param {string[]} items */
-    const lines = (items) => items.length > 0 && items.map((item) => h("code", { class: "line" }, item));
     /** @param {string} word */
     const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
     const command = [...sandbox.command, ...sandbox.args].map(quoted).join(" ");

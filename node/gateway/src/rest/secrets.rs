@@ -1,0 +1,116 @@
+//! The named secrets of a namespace. No response has a value.
+
+use std::collections::BTreeMap;
+
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace};
+use super::egress::EgressChange;
+use super::values::{Time, all};
+use crate::error::ApiError;
+use crate::extract::{IdempotencyKey, Json, Path};
+use crate::gateway::Gateway;
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new().routes(routes!(list_secrets)).routes(routes!(set_secret, delete_secret))
+}
+
+/// A value that header rules refer to as `${secret:NAME}`.
+#[derive(Serialize, ToSchema)]
+struct Secret {
+    namespace: String,
+    name: String,
+    /// A secret that is deleted and created again has another.
+    id: String,
+    /// Counts its values, starting at 1.
+    version: u64,
+    create_time: Option<Time>,
+    update_time: Option<Time>,
+    labels: BTreeMap<String, String>,
+    /// After a change: names the agents that have not confirmed it in time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    warning: Option<String>,
+}
+
+impl From<v1::Secret> for Secret {
+    fn from(wire: v1::Secret) -> Self {
+        Self {
+            namespace: wire.namespace,
+            name: wire.name,
+            id: wire.secret_id,
+            version: wire.version,
+            create_time: Time::of(wire.create_time),
+            update_time: Time::of(wire.update_time),
+            labels: wire.labels,
+            warning: None,
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct SecretList {
+    /// Ordered by name.
+    secrets: Vec<Secret>,
+}
+
+/// List the secrets of one namespace
+#[utoipa::path(get, path = "/v1/secrets", tag = "secrets", params(Namespace),
+    responses((status = 200, body = SecretList)))]
+async fn list_secrets(call: Call) -> Result<Json<SecretList>, ApiError> {
+    let request = v1::ListSecretsRequest { namespace: call.namespace.clone(), read: None };
+    Ok(Json(SecretList { secrets: all(call.client().list_secrets(request).await?.secrets) }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[schema(examples(json!({"value": "an API key"})))]
+struct SecretValue {
+    /// From 1 byte to 8 KiB, without control characters.
+    value: String,
+    /// Notes that are not secret. Without this field, an existing secret keeps its own.
+    labels: Option<BTreeMap<String, String>>,
+}
+
+/// Create or replace a secret
+///
+/// Running sandboxes use the new value at once.
+#[utoipa::path(put, path = "/v1/secrets/{secret}", tag = "secrets", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Secret)))]
+async fn set_secret(
+    call: Call,
+    Path(secret): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(new): Json<SecretValue>,
+) -> Result<Json<Secret>, ApiError> {
+    let request = v1::SetSecretRequest {
+        request_id,
+        namespace: call.namespace.clone(),
+        name: secret,
+        value: new.value,
+        set_labels: new.labels.is_some(),
+        labels: new.labels.unwrap_or_default(),
+        must_be_new: false,
+        expected_secret_id: String::new(),
+    };
+    let response = call.agent_client().set_secret(request).await?;
+    let warning = Some(response.warning).filter(|text| !text.is_empty());
+    Ok(Json(Secret { warning, ..response.secret.unwrap_or_default().into() }))
+}
+
+/// Delete a secret
+///
+/// Requests that need it fail from then on.
+#[utoipa::path(delete, path = "/v1/secrets/{secret}", tag = "secrets", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = EgressChange)))]
+async fn delete_secret(
+    call: Call,
+    Path(secret): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+) -> Result<Json<EgressChange>, ApiError> {
+    let request = v1::DeleteSecretRequest { request_id, namespace: call.namespace.clone(), name: secret };
+    Ok(EgressChange::json(call.agent_client().delete_secret(request).await?.warning))
+}
