@@ -14,7 +14,6 @@ from e2b import (
     SandboxNotFoundException,
     SandboxQuery,
     SandboxState,
-    Secret,
     Template,
     Volume,
 )
@@ -241,8 +240,8 @@ def test_volumes():
 def test_network_rules():
     with Sandbox.create(allow_internet_access=False, network={"allow_out": ["192.0.2.1"]}) as sandbox:
         assert sandbox.get_info().network["allow_out"] == ["192.0.2.1/32"]
-        with pytest.raises(Exception, match="set them when you create it"):
-            sandbox.update_network({"deny_out": []})
+        sandbox.update_network({"deny_out": []})
+        assert "allow_out" not in sandbox.get_info().network
 
 
 @pytest.mark.parametrize(
@@ -254,9 +253,7 @@ def test_network_rules():
         (lambda: Sandbox.create(metadata={"long": "x" * 257}), "metadata: .*256"),
         (lambda: Sandbox.create(lifecycle={"on_timeout": FILES_ONLY}), "template update base --disk"),
         (lambda: Sandbox.create(network={"allow_public_traffic": True}), "sandkeeper/public-ports"),
-        (lambda: Sandbox.create(network={"allow_out": ["example.test"]}), "domain names are not supported"),
         (lambda: Sandbox.delete_snapshot("base"), "sandkeeper template delete"),
-        (lambda: Secret.create("name", "value"), "--secret-env"),
     ],
 )
 def test_errors_say_what_to_do(call, message):

@@ -85,7 +85,8 @@ pub(super) async fn find(caller: &Caller, name: &TemplateName) -> Result<Option<
     Ok(of_build.max_by_key(|tagged| tagged.template.warm_max))
 }
 
-async fn get(caller: &Caller, template: &str) -> Result<Option<Tagged>, ClientError> {
+/// Reads a template by its name in the cluster.
+pub(super) async fn get(caller: &Caller, template: &str) -> Result<Option<Tagged>, ClientError> {
     let found = caller.client.get_template(template_ref(caller, template), v1::ReadOptions::default()).await;
     Ok(unless("TEMPLATE_NOT_FOUND", found)?.and_then(|found| found.template).map(Tagged::from))
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
+use sandkeeper_client::v1;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
-use sandkeeper_client::{ClientError, v1};
 use serde::Deserialize;
 
 use super::creation::Creation;
-use super::network::{Allowed, NetworkOptions};
+use super::network::{NetworkOptions, Wanted};
 use super::sandbox::{self, Change, Connection, MIB, RESERVED_PREFIX, RETENTION_LABEL, STARTED_LABEL};
 use super::template_name::TemplateName;
 use super::unsupported::{self, OtherOptions};
@@ -76,6 +76,7 @@ impl NewSandbox {
             paused_retention: retention.or(sandbox::DEFAULT_RETENTION.try_into().ok()),
             resume_ttl: sandbox::lifetime(self.timeout).max(MIN_RESUME_TTL).try_into().ok(),
             auto_resume,
+            ..Default::default()
         }))
     }
 }
@@ -100,11 +101,11 @@ pub(super) async fn create(
 ) -> Result<(StatusCode, Json<Connection>), ApiError> {
     new.other.reject()?;
     let network = new.network.take().unwrap_or_default();
-    let allowed = network.allowed(new.allow_internet_access != Some(false))?;
+    let egress = network.wanted(&caller, new.allow_internet_access).await?;
     let mut request = request(new, &caller, &creation)?;
     request.labels.extend(network.public_label(gateway.config())?);
     let names = vec![request.name.clone()];
-    let work = Box::pin(start(caller.clone(), request, allowed));
+    let work = Box::pin(start(caller.clone(), request, egress));
     let sandbox = creation.run(&gateway, &caller, names, work).await?;
     Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &caller, &sandbox))))
 }
@@ -158,19 +159,16 @@ fn request(
 async fn start(
     caller: Caller,
     request: v1::CreateSandboxRequest,
-    allowed: Option<Allowed>,
+    egress: Option<Wanted>,
 ) -> Result<v1::Sandbox, ApiError> {
-    let restricted = allowed.is_some();
     // Only snapshots have upper-case names, so the snapshot `Base` is not hidden by the template `base`.
     if request.template.contains(char::is_uppercase)
         && !snapshots::named(&caller, &request.template).await?.is_empty()
     {
-        return from_snapshot(&caller, request, restricted).await;
+        return from_snapshot(&caller, request, egress).await;
     }
-    let Some(created) =
-        Box::pin(from_template(&caller, request.clone(), allowed)).await.map_err(sandbox::in_e2b_terms)?
-    else {
-        return from_snapshot(&caller, request, restricted).await;
+    let Some(created) = Box::pin(from_template(&caller, request.clone(), egress.clone())).await? else {
+        return from_snapshot(&caller, request, egress).await;
     };
     let mut created_sandbox = created.sandbox.unwrap_or_default();
     if created.duplicate {
@@ -197,12 +195,12 @@ fn is_stopped_by_timeout(options: Option<&v1::SandboxOptions>) -> bool {
 async fn from_template(
     caller: &Caller,
     mut request: v1::CreateSandboxRequest,
-    allowed: Option<Allowed>,
-) -> Result<Option<v1::CreateSandboxResponse>, ClientError> {
+    egress: Option<Wanted>,
+) -> Result<Option<v1::CreateSandboxResponse>, ApiError> {
     let Ok(name) = TemplateName::parse("templateID", &request.template) else { return Ok(None) };
     request.template = name.template();
     // Most creates need not read the template.
-    if allowed.is_some() || name.build_id().is_some() {
+    if egress.is_some() || name.build_id().is_some() {
         let tagged = if let Some(tagged) = catalog::find(caller, &name).await? {
             tagged
         } else {
@@ -212,11 +210,14 @@ async fn from_template(
             request = overriding(request, built);
             current
         };
-        request.egress = allowed.map(|allowed| allowed.within(tagged.spec().egress.as_ref()));
+        if let Some(egress) = egress {
+            egress.apply_to(&mut request, &tagged.spec())?;
+        }
         request.template = tagged.template.name;
     }
     let client = caller.client.with_deadline(sandbox::START_DEADLINE);
-    catalog::unless("TEMPLATE_NOT_FOUND", holder::evicting(&client, || client.create(request.clone())).await)
+    let created = holder::evicting(&client, || client.create(request.clone())).await;
+    catalog::unless("TEMPLATE_NOT_FOUND", created).map_err(sandbox::in_e2b_terms)
 }
 
 /// Makes a request run an earlier build, with the current settings of its template.
@@ -239,7 +240,7 @@ fn overriding(
 async fn from_snapshot(
     caller: &Caller,
     request: v1::CreateSandboxRequest,
-    restricted: bool,
+    egress: Option<Wanted>,
 ) -> Result<v1::Sandbox, ApiError> {
     let v1::CreateSandboxRequest {
         name,
@@ -255,15 +256,12 @@ async fn from_snapshot(
     let Some(snapshot) = snapshots::named(caller, &template).await?.pop() else {
         return Err(catalog::missing(caller, &template));
     };
-    let overrides = [
-        ("cpuCount and memoryMB", resources.is_some()),
-        ("volumeMounts", !volumes.is_empty()),
-        ("network", restricted),
-    ];
+    let overrides = [("cpuCount and memoryMB", resources.is_some()), ("volumeMounts", !volumes.is_empty())];
     if let Some((field, _)) = overrides.into_iter().find(|(_, set)| *set) {
         return Err(unsupported::option(field, "a sandbox from a snapshot has the settings of its source"));
     }
     labels.insert(sandbox::TEMPLATE_LABEL.to_owned(), template);
+    labels.extend(sandbox::origin_label(&snapshot));
     let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };
     let mut request =
         v1::ForkSandboxRequest { from_last_checkpoint: true, ..fork::request(&snapshot, &name, ttl) };
@@ -271,7 +269,13 @@ async fn from_snapshot(
     if !snapshot.saved_on_machine.is_empty() {
         request.envs = std::mem::take(&mut envs);
     }
-    let forked = fork::copy(caller, request).await?;
-    let change = Change { envs, expiry_policy: options.as_deref().copied(), ..Change::default() };
+    let forked = match egress {
+        Some(egress) => {
+            let rules = egress.for_sandbox(caller, &snapshot).await?;
+            Box::pin(fork::copy_with_rules(caller, request, &rules)).await?
+        }
+        None => fork::copy(caller, request).await?,
+    };
+    let change = Change { envs, expiry_policy: options.map(|options| *options), ..Change::default() };
     fork::finish(caller, forked, labels, change).await
 }

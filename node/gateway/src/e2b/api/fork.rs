@@ -8,9 +8,11 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use futures::future::join_all;
 use sandkeeper_client::{v1, versions};
+use sandkeeper_egress::RuleSet;
 use serde::{Deserialize, Serialize};
 
 use super::creation::{self, Creation};
+use super::network;
 use super::sandbox::{self, Change, Connection, RETAINED_LABEL, TEMPLATE_LABEL};
 use super::unsupported::OtherOptions;
 use crate::auth::Caller;
@@ -85,6 +87,7 @@ async fn fork_all(
     let mut labels = source.labels.clone();
     labels.remove(RETAINED_LABEL);
     labels.insert(TEMPLATE_LABEL.to_owned(), sandbox::template(&source).to_owned());
+    labels.extend(sandbox::origin_label(&source));
     let mut forks = Vec::new();
     for (name, forked) in names.into_iter().zip(copies) {
         // The start has replaced the timeout of a sandbox with an expiry policy.
@@ -137,6 +140,25 @@ pub(super) async fn copy(caller: &Caller, request: v1::ForkSandboxRequest) -> Re
     Ok(caller.client.fork(request).await.map_err(sandbox::in_e2b_terms)?.sandbox.unwrap_or_default())
 }
 
+/// Like [`copy`], but the copy gets other egress rules before it starts.
+pub(super) async fn copy_with_rules(
+    caller: &Caller,
+    request: v1::ForkSandboxRequest,
+    rules: &RuleSet,
+) -> Result<v1::Sandbox, ApiError> {
+    let stopped = copy(caller, v1::ForkSandboxRequest { stopped: true, ..request }).await?;
+    if is_finished(&stopped) {
+        return Ok(stopped);
+    }
+    network::replace(caller, &stopped.sandbox_id, rules).await?;
+    start(caller, &stopped).await
+}
+
+/// A repeated request must not change a finished copy, which may be in use.
+fn is_finished(copy: &v1::Sandbox) -> bool {
+    copy.labels.get(LABELED_LABEL) == Some(&copy.sandbox_id)
+}
+
 /// Gives a copy its own labels and the rest of `change`, and waits until it runs.
 pub(super) async fn finish(
     caller: &Caller,
@@ -147,8 +169,7 @@ pub(super) async fn finish(
     let id = forked.sandbox_id.clone();
     labels.extend([sandbox::started_now(), (LABELED_LABEL.to_owned(), id.clone())]);
     let plan = |sandbox: &v1::Sandbox| {
-        // A repeated request must not change a sandbox that is already in use.
-        if sandbox.labels.get(LABELED_LABEL) == Some(&id) {
+        if is_finished(sandbox) {
             return Change::default();
         }
         Change { labels: Some(labels.clone()), ..change.clone() }

@@ -10,13 +10,13 @@ use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::network;
 use super::paging::{MAX_LIMIT, Order, Paging};
 use super::sandbox::{self, Identity, MIB, RESERVED_PREFIX, State};
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
 use crate::gateway::Gateway;
-use crate::preview::PUBLIC_TRAFFIC_LABEL;
 use crate::signing::Purpose;
 
 #[derive(Serialize)]
@@ -53,14 +53,7 @@ impl Info {
         let expiry = (sandbox.expire_time != 0).then(|| sandbox::timestamp(sandbox.expire_time));
         let resources = sandbox.resources.unwrap_or_default();
         let named = sandbox.volumes.iter().filter(|mount| mount.kind() == v1::VolumeKind::Named);
-        let is_public = gateway.config().allow_public_traffic
-            && sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true");
-        let mut network = json!({ "allowPublicTraffic": is_public });
         let policy = sandbox::expiry_policy(sandbox);
-        if let Some(egress) = &sandbox.egress {
-            network["allowOut"] = json!(egress.allow);
-            network["denyOut"] = json!(["0.0.0.0/0"]);
-        }
         Self {
             identity: Identity::of(gateway, sandbox),
             state,
@@ -77,7 +70,7 @@ impl Info {
                 .egress
                 .as_ref()
                 .and_then(|egress| egress.allow.is_empty().then_some(false)),
-            network,
+            network: network::describe(gateway.config(), sandbox),
             lifecycle: json!({
                 "onTimeout": if policy.is_some() { "pause" } else { "kill" },
                 "autoResume": policy.is_some_and(|policy| policy.auto_resume),

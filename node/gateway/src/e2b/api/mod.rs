@@ -11,6 +11,7 @@ mod metrics;
 mod network;
 mod paging;
 mod sandbox;
+mod secrets;
 mod snapshots;
 mod template_name;
 mod templates;
@@ -33,6 +34,7 @@ pub(crate) fn routes() -> Router<Gateway> {
         .route("/sandboxes/{id}/timeout", post(lifecycle::set_timeout))
         .route("/sandboxes/{id}/pause", post(lifecycle::pause))
         .route("/sandboxes/{id}/paused-retention", put(lifecycle::set_paused_retention))
+        .route("/sandboxes/{id}/network", put(network::update))
         .route("/sandboxes/{id}/fork", post(fork::fork))
         .route("/sandboxes/{id}/snapshots", post(snapshots::create))
         .route("/snapshots", get(snapshots::list))
@@ -42,6 +44,7 @@ pub(crate) fn routes() -> Router<Gateway> {
         .route("/sandboxes/{id}/logs", get(logs::lines))
         .route("/sandboxes/{id}/resume", post(lifecycle::resume))
         .route("/sandboxes/{id}/refreshes", post(lifecycle::refresh))
+        .merge(secrets::routes())
         .merge(templates::routes())
         .merge(volumes::routes())
         .merge(unsupported::routes())

@@ -24,6 +24,8 @@ pub(super) const RESERVED_PREFIX: &str = "sandkeeper/";
 pub(super) const STARTED_LABEL: &str = "sandkeeper/started-at";
 /// E2B's name for the template or snapshot. Built templates have it, and forks, for which the cluster records none.
 pub(super) const TEMPLATE_LABEL: &str = "sandkeeper/template";
+/// On forks and snapshots: the cluster's template that limits their egress rules.
+const ORIGIN_LABEL: &str = "sandkeeper/origin";
 /// How many seconds the sandbox is kept while it is paused, or `forever`.
 pub(super) const RETENTION_LABEL: &str = "sandkeeper/paused-retention";
 /// Present from a pause until the next timeout is set. The sandbox's expiry is then the end of its retention.
@@ -131,6 +133,18 @@ pub(super) fn template(sandbox: &v1::Sandbox) -> &str {
     sandbox.labels.get(TEMPLATE_LABEL).unwrap_or(&sandbox.template)
 }
 
+/// The template of its own namespace that the sandbox, or the source of a copy, was created from.
+pub(super) fn origin(sandbox: &v1::Sandbox) -> Option<&String> {
+    Some(&sandbox.template)
+        .filter(|name| !name.is_empty() && !name.contains('/'))
+        .or_else(|| sandbox.labels.get(ORIGIN_LABEL))
+}
+
+/// The label that gives a copy the origin of its source.
+pub(super) fn origin_label(source: &v1::Sandbox) -> Option<(String, String)> {
+    origin(source).map(|template| (ORIGIN_LABEL.to_owned(), template.clone()))
+}
+
 pub(super) fn metadata(sandbox: &v1::Sandbox) -> BTreeMap<String, String> {
     let mut labels = sandbox.labels.clone();
     labels.retain(|key, _| !key.starts_with(RESERVED_PREFIX));
@@ -150,7 +164,11 @@ pub(super) fn started_now() -> (String, String) {
 /// The options of a sandbox that its timeout pauses. The cluster itself moves the expiry of such a sandbox when it is paused
 /// or resumed, so the labels for the retention do not apply.
 pub(super) fn expiry_policy(sandbox: &v1::Sandbox) -> Option<v1::SandboxOptions> {
-    sandbox.options.as_deref().copied().filter(|options| options.on_expiry() != v1::ExpiryAction::Unspecified)
+    let options = sandbox.options.as_deref()?;
+    let v1::SandboxOptions { on_expiry, paused_retention, resume_ttl, auto_resume, .. } = *options;
+    let policy =
+        v1::SandboxOptions { on_expiry, paused_retention, resume_ttl, auto_resume, ..Default::default() };
+    (policy.on_expiry() != v1::ExpiryAction::Unspecified).then_some(policy)
 }
 
 /// Whether the sandbox is a virtual machine whose memory can be saved and copied.
@@ -346,6 +364,7 @@ pub(super) fn in_e2b_terms(error: ClientError) -> ApiError {
             "template" => "templateID",
             "volumes" => "volumeMounts",
             "egress" => "network",
+            "options" if violation.field.starts_with("options.egress") => "network",
             _ => return None,
         };
         Some(ApiError::invalid(field, &violation.description))

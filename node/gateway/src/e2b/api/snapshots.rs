@@ -133,8 +133,10 @@ async fn take(
             }
         };
     }
-    let labels =
+    let origin = sandbox::origin_label(&source);
+    let mut labels =
         BTreeMap::from([(ID_LABEL.to_owned(), id.clone()), (SOURCE_LABEL.to_owned(), source.sandbox_id)]);
+    labels.extend(origin);
     let plan = |snapshot: &v1::Sandbox| Change {
         expire_time: Some(0),
         // A create from the snapshot chooses its own.

@@ -14,24 +14,15 @@ use crate::gateway::Gateway;
 
 const TEMPLATES: &str = "this route of E2B's template API is not supported; build with `Template.build` or `e2b template \
                          create`, and see `sandkeeper template` and `sandkeeper image` for the rest";
-const SECRETS: &str = "E2B's secrets are not supported; give the template secret variables with \
-                       `sandkeeper template update NAME --secret-env KEY`";
-const NETWORK: &str =
-    "changing the network rules of an existing sandbox is not supported; set them when you create it";
 
 pub(super) fn routes() -> Router<Gateway> {
-    let routes = [
-        ("/default-templates", TEMPLATES),
-        ("/templates/{id}/builds/{build}", TEMPLATES),
-        ("/templates/{id}/builds/{build}/logs", TEMPLATES),
-        ("/templates/{id}/tags/{*rest}", TEMPLATES),
-        ("/secrets", SECRETS),
-        ("/secrets/{id}", SECRETS),
-        ("/sandboxes/{id}/network", NETWORK),
+    let paths = [
+        "/default-templates",
+        "/templates/{id}/builds/{build}",
+        "/templates/{id}/builds/{build}/logs",
+        "/templates/{id}/tags/{*rest}",
     ];
-    routes.into_iter().fold(Router::new(), |router, (path, message)| {
-        router.route(path, any(move |_: Caller| async move { not_implemented(message) }))
-    })
+    paths.into_iter().fold(Router::new(), |router, path| router.route(path, any(templates)))
 }
 
 pub(super) async fn templates(_: Caller) -> ApiError {
@@ -74,6 +65,10 @@ fn is_off(value: &Value) -> bool {
 fn advice(field: &str) -> &'static str {
     match field {
         "cpuCount" | "memoryMB" => "a sandbox keeps the size that it was created with",
+        "egressProxy" => "an operator can give agents an HTTP proxy with --network-proxy",
+        "dnsServers" => "an operator chooses the name servers of agents with --network-dns",
+        "iam" => "store a token with `Secret.create`, and send it with `rules`",
+        "randomizedPlaceholder" => "a secret is referred to by its name",
         _ => "remove it from the request",
     }
 }
