@@ -30,6 +30,10 @@ pub(crate) fn check(schema: &JsonObject, arguments: &mut JsonObject) -> Result<(
                 value.as_object().is_some_and(|map| map.values().all(Value::is_string)),
                 "an object of strings",
             ),
+            Some("array") => (
+                value.as_array().is_some_and(|items| items.iter().all(Value::is_string)),
+                "an array of strings",
+            ),
             _ => continue,
         };
         if !fits {

@@ -7,6 +7,7 @@ mod arguments;
 mod cell;
 mod code;
 mod commands;
+mod egress;
 mod error;
 mod files;
 mod outline;
@@ -16,5 +17,6 @@ mod scope;
 mod server;
 mod stdio;
 
+pub use sandkeeper_egress::HeaderRule;
 pub use scope::{Config, DEFAULT_TTL};
 pub use server::{ServeError, serve_stdio};

@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use rmcp::handler::server::wrapper::{Json, Parameters};
 use rmcp::{schemars, tool, tool_router};
 use sandkeeper_client::{v1, versions};
+use sandkeeper_egress::RuleSet;
 use serde::{Deserialize, Serialize};
 
+use crate::egress::{self, Egress};
 use crate::error::ToolError;
 use crate::scope::{CREATED_BY, START_DEADLINE, Scope, now};
 
@@ -34,6 +36,15 @@ struct Create {
     /// The memory limit in MiB. Default: the template's.
     #[schemars(range(min = 1))]
     memory_mib: Option<u32>,
+    /// The only destinations that the sandbox may connect to, such as `pypi.org` or `*.github.com`. An empty list allows
+    /// nothing. Default: all that the template allows.
+    egress_allow: Option<Vec<String>>,
+    /// Destinations that it may not connect to, even if they are allowed.
+    #[serde(default)]
+    egress_deny: Vec<String>,
+    /// Headers that its HTTPS requests get, each as `HOST=Name: value`. One with a secret must come from list_secrets.
+    #[serde(default)]
+    egress_headers: Vec<String>,
 }
 
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -66,6 +77,8 @@ struct Sandbox {
     image: String,
     /// When the sandbox is terminated unless it is used again. Null: never.
     expires_in_seconds: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    egress: Option<Egress>,
 }
 
 #[derive(Serialize, schemars::JsonSchema)]
@@ -99,9 +112,10 @@ impl From<v1::Sandbox> for Sandbox {
             v1::Phase::Failed if sandbox.exit_code == Some(0) => "exited".to_owned(),
             phase => phase.as_str_name().trim_start_matches("PHASE_").to_ascii_lowercase(),
         };
+        let egress = Egress::of(&sandbox);
         let v1::Sandbox { name, reason, template, image, expire_time, .. } = sandbox;
         let expires_in_seconds = (expire_time != 0).then(|| (expire_time - now()).max(0) / 1_000_000_000);
-        Self { name, phase, reason, template, image, expires_in_seconds }
+        Self { name, phase, reason, template, image, expires_in_seconds, egress }
     }
 }
 
@@ -153,6 +167,15 @@ impl Scope {
                 let template = template.or_else(|| self.config.template.clone());
                 request.template = template.ok_or_else(|| ToolError::invalid("template", problem))?;
             }
+        }
+        let wanted = self.wanted_egress(create.egress_allow, create.egress_deny, create.egress_headers)?;
+        // A sandbox from a template inherits its rules.
+        if wanted != RuleSet::default() || request.template.is_empty() {
+            let missing = "The template does not exist. An image gets its egress rules from the server's default \
+                           template, so it needs that one. Call list_templates.";
+            let limit = self.egress_limit(&request.template).await?;
+            egress::narrowed(wanted, &limit.ok_or_else(|| ToolError(missing.to_owned()))?)?
+                .apply_to(&mut request);
         }
         let created = self.client.with_deadline(START_DEADLINE).create(request).await?;
         Ok(Json(created.sandbox.unwrap_or_default().into()))

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sandkeeper_client::{Client, v1};
+use sandkeeper_egress::HeaderRule;
 
 use crate::error::ToolError;
 
@@ -25,12 +26,14 @@ pub struct Config {
     pub ttl: Duration,
     /// Whether sandboxes may lack isolation from their agent's machine. The model is told so.
     pub reaches_host: bool,
+    /// The only header rules with secrets that the model may give to a sandbox.
+    pub allowed_headers: Vec<HeaderRule>,
 }
 
 impl Config {
     /// The default settings for a namespace.
     pub fn new(namespace: String) -> Self {
-        Self { namespace, template: None, ttl: DEFAULT_TTL, reaches_host: false }
+        Self { namespace, template: None, ttl: DEFAULT_TTL, reaches_host: false, allowed_headers: Vec::new() }
     }
 }
 
@@ -101,11 +104,16 @@ fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
+/// Whether this server, or an earlier one, has created the sandbox.
+pub(crate) fn is_ours(sandbox: &v1::Sandbox) -> bool {
+    sandbox.labels.get(CREATED_BY.0).is_some_and(|creator| creator == CREATED_BY.1)
+}
+
 /// The new expiry of a sandbox that this server has created. To save writes, it moves by at least a tenth of the TTL.
 fn postponed_expiry(sandbox: &v1::Sandbox, now: i64, ttl: Duration, busy_for: Duration) -> Option<i64> {
-    let is_ours = sandbox.labels.get(CREATED_BY.0).is_some_and(|creator| creator == CREATED_BY.1);
     let wanted = now.saturating_add(nanos(ttl.saturating_add(busy_for)));
-    (is_ours && sandbox.expire_time != 0 && wanted - sandbox.expire_time >= nanos(ttl / 10)).then_some(wanted)
+    (is_ours(sandbox) && sandbox.expire_time != 0 && wanted - sandbox.expire_time >= nanos(ttl / 10))
+        .then_some(wanted)
 }
 
 #[cfg(test)]

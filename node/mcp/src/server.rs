@@ -52,8 +52,11 @@ fn boxed(client: Client, config: Config) -> Pin<Box<dyn Future<Output = Result<(
 }
 
 async fn serve(client: Client, config: Config) -> Result<(), ServeError> {
-    let mut tools =
-        Scope::sandbox_tools() + Scope::command_tools() + Scope::code_tools() + Scope::file_tools();
+    let mut tools = Scope::sandbox_tools()
+        + Scope::command_tools()
+        + Scope::code_tools()
+        + Scope::file_tools()
+        + Scope::egress_tools();
     for tool in tools.map.values_mut() {
         arguments::simplify(Arc::make_mut(&mut tool.attr.input_schema));
     }

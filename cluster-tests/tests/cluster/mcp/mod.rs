@@ -57,8 +57,14 @@ async fn tools_are_described(session: &mut Session) {
         let hinted = tools.iter().filter(|tool| tool["annotations"][hint] == true);
         hinted.map(|tool| tool["name"].as_str().unwrap()).collect()
     };
-    assert_eq!(with("readOnlyHint"), ["list_sandboxes", "list_templates", "read_file"]);
-    assert_eq!(with("destructiveHint"), ["run_code", "run_command", "terminate_sandbox", "write_file"]);
+    assert_eq!(
+        with("readOnlyHint"),
+        ["list_sandboxes", "list_secrets", "list_templates", "read_egress_log", "read_file"]
+    );
+    assert_eq!(
+        with("destructiveHint"),
+        ["run_code", "run_command", "set_egress", "terminate_sandbox", "write_file"]
+    );
     for tool in tools {
         assert!(tool["description"].is_string() && tool["outputSchema"].is_object(), "{tool}");
         let arguments = tool["inputSchema"]["properties"].as_object().unwrap();
