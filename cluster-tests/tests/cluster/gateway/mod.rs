@@ -5,6 +5,7 @@ mod commands;
 mod console;
 mod dns;
 mod e2b;
+mod egress;
 mod files;
 mod frameworks;
 mod grants;
