@@ -72,7 +72,7 @@ fn a_model_can_only_narrow_its_egress() {
         std::fs::write(&secret, "mcp-value").unwrap();
         cluster.cli(&format!("secret set KEY --from-file {}", secret.display())).await;
         let rules = "--egress-allow api.test --egress-allow pypi.test";
-        cluster.cli(&format!("template create base --image {DEBIAN} {rules} -- :pause")).await;
+        cluster.cli(&format!("template create base --image {DEBIAN} {rules} -- exec sleep 600")).await;
         cluster.cli("create theirs --template base --no-egress").await;
         let ca = cluster.ca_file();
         let line =
