@@ -16,6 +16,7 @@ mod containers;
 mod creates;
 mod divergence;
 mod drain;
+mod egress;
 mod exec;
 mod expiry;
 mod gateway;

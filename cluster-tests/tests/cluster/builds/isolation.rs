@@ -112,8 +112,8 @@ async fn no_cache_refreshes_a_base_and_the_agents_copy_outlasts_its_registry() {
     assert!(ended.code == Some(0) && ended.stderr.contains("without the registry login"), "{ended:#?}");
 }
 
-/// The files below `dir` that contain `text`.
-fn files_with(dir: &Path, text: &str) -> String {
+/// The files below `dir` that contain any line of `text`.
+pub fn files_with(dir: &Path, text: &str) -> String {
     let found = Command::new("grep").args(["-rlFs", "--devices=skip", text]).arg(dir).output().unwrap();
     String::from_utf8_lossy(&found.stdout).into_owned()
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
@@ -37,6 +38,8 @@ pub struct Dev {
     pub cluster: Cluster,
     registry: Registry,
     pub world: World,
+    /// Extra variables for `dev`.
+    pub environment: Vec<(&'static str, PathBuf)>,
 }
 
 impl Dev {
@@ -47,7 +50,7 @@ impl Dev {
         let (world, mut sh) = (World::start(), Command::new("sh"));
         sh.args(["-ec", PREPARE]).arg(cluster.binary()).arg(subordinate_ids).current_dir(cluster.folder());
         assert!(sh.status().unwrap().success());
-        Self { cluster, registry: Registry::anonymous(), world }
+        Self { cluster, registry: Registry::anonymous(), world, environment: Vec::new() }
     }
 
     fn as_user(&self, arguments: &[&str]) -> Command {
@@ -55,6 +58,7 @@ impl Dev {
             (command_of(&self.cluster.folder().join("sandkeeper")), self.cluster.folder().join("home"));
         command.args(arguments).uid(NOBODY).gid(NOBODY).current_dir(&home);
         command.env_clear().env("PATH", "/usr/bin:/bin").env("HOME", &home).env("TMPDIR", &home);
+        command.envs(self.environment.iter().cloned());
         command
     }
 

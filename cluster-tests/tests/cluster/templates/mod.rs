@@ -13,7 +13,7 @@ async fn pool(cluster: &Cluster, template: &str) -> v1::WarmPoolStatus {
 }
 
 /// Waits until the status of a template's pool meets a condition.
-async fn wait_pool(
+pub async fn wait_pool(
     cluster: &Cluster,
     template: &str,
     what: &str,

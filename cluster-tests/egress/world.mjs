@@ -1,0 +1,139 @@
+// The servers of the egress tests: `node world.mjs RECORDS`, in a directory that world.sh has filled.
+// Each event is appended to RECORDS before it is answered. tests/cluster/egress/world.rs describes what is served.
+import { spawn } from "node:child_process";
+import { createHash } from "node:crypto";
+import dgram from "node:dgram";
+import { once } from "node:events";
+import { appendFileSync, readFileSync } from "node:fs";
+import http from "node:http";
+import http2 from "node:http2";
+import net from "node:net";
+import { pipeline, Readable } from "node:stream";
+import tls from "node:tls";
+
+const [HOST, SERVER, OTHER, PROXY, NAME_SERVER] = [1, 2, 3, 8, 53].map((last) => `198.51.100.${last}`);
+const ADDRESSES = {
+  "forbidden.test": OTHER,
+  "private.test": "10.99.0.2",
+  "host.test": HOST,
+  "loopback.test": "127.0.0.1",
+  "intranet.test": null,
+};
+const WHEEL = "greeting-1.0-py3-none-any.whl";
+const MEBIBYTE = Buffer.alloc(1 << 20);
+
+const record = (kind, address, fields) =>
+  appendFileSync(process.argv[2], JSON.stringify({ kind, address, ...fields }) + "\n");
+const ignore = () => {};
+
+function answer(query, address) {
+  const labels = [];
+  let end = 12;
+  for (; query[end] > 0; end += query[end] + 1) labels.push(query.toString("latin1", end + 1, end + 1 + query[end]));
+  const host = labels.join(".").toLowerCase();
+  record("query", address, { host });
+  const found = host in ADDRESSES ? ADDRESSES[host] : SERVER;
+  const hasAnswer = found && query.readUInt16BE(end + 1) === 1;
+  const header = [query[0], query[1], 0x81, found ? 0x80 : 0x83, 0, 1, 0, hasAnswer ? 1 : 0, 0, 0, 0, 0];
+  const answers = hasAnswer ? [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, ...found.split(".").map(Number)] : [];
+  return Buffer.from([...header, ...query.subarray(12, end + 5), ...answers]);
+}
+
+function echoDatagram(datagram, address) {
+  record("datagram", address);
+  return datagram;
+}
+
+function recordRequest(request, kind = "request") {
+  const { headers, socket, url: path, httpVersion: version } = request;
+  record(kind, socket.localAddress, { host: headers[":authority"] ?? headers.host, path, version, headers });
+}
+
+function repeat(response, text) {
+  const timer = setInterval(() => response.write(text()), 10);
+  response.on("close", () => clearInterval(timer));
+}
+
+function serveGit(request, response) {
+  const isList = request.method === "GET";
+  response.setHeader("content-type", `application/x-git-upload-pack-${isList ? "advertisement" : "result"}`);
+  if (isList) response.write("001e# service=git-upload-pack\n0000");
+  const flags = ["--stateless-rpc", ...(isList ? ["--advertise-refs"] : [])];
+  const git = spawn("/usr/bin/git", ["upload-pack", ...flags, "repository"]);
+  request.pipe(git.stdin.on("error", ignore));
+  git.stdout.pipe(response);
+}
+
+function serve(request, response) {
+  const [, first, second] = request.url.split("/");
+  if (first === "mebibytes") return pipeline(Readable.from(Array(Number(second)).fill(MEBIBYTE)), response, ignore);
+  recordRequest(request);
+  if (first === "repository.git") return serveGit(request, response);
+  if (first === WHEEL) return response.end(readFileSync(WHEEL));
+  if (first === "endless") return repeat(response, () => `${Date.now()}\n`);
+  response.setHeader("content-type", first === "events" ? "text/event-stream" : "text/html");
+  if (first === "events") {
+    // A proxy that waits for more would never deliver these.
+    response.write("data: first\n\n");
+    return setTimeout(() => response.write("data: second\n\n"), 50);
+  }
+  if (first === "simple") return response.end(`<!DOCTYPE html><a href="/${WHEEL}">${WHEEL}</a>`);
+  response.end(`hello from ${request.socket.localAddress}\n`);
+}
+
+// Accepts any upgrade, and echoes WebSocket frames of up to 125 bytes.
+function upgrade(request, socket) {
+  recordRequest(request);
+  const key = `${request.headers["sec-websocket-key"]}258EAFA5-E914-47DA-95CA-C5AB0DC85B11`;
+  socket.write(
+    `HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: ${request.headers.upgrade}\r\n` +
+      `Sec-WebSocket-Accept: ${createHash("sha1").update(key).digest("base64")}\r\n\r\n`,
+  );
+  socket.on("error", ignore).on("data", (frame) => {
+    const payload = frame.subarray(6).map((byte, index) => byte ^ frame[2 + (index % 4)]);
+    socket.write(Buffer.from([frame[0], payload.length, ...payload]));
+  });
+}
+
+function secureServer() {
+  const pair = (name) => ({ key: readFileSync(`${name}.key`), cert: readFileSync(`${name}.crt`) });
+  const untrusted = tls.createSecureContext(pair("untrusted"));
+  const SNICallback = (name, done) => done(null, name === "untrusted.test" ? untrusted : undefined);
+  return http2.createSecureServer({ ...pair("server"), allowHTTP1: true, SNICallback }, serve).on("upgrade", upgrade);
+}
+
+// It sends everything to SERVER, whatever the name.
+function upstreamProxy() {
+  const server = http.createServer((request, response) => {
+    recordRequest(request, "upstream");
+    const options = { host: SERVER, path: new URL(request.url).pathname, headers: { host: request.headers.host } };
+    http.get(options, (page) => page.pipe(response));
+  });
+  return server.on("connect", (request, client) => {
+    recordRequest(request, "upstream");
+    client.write("HTTP/1.1 200 OK\r\n\r\n");
+    pipeline(client, net.connect(Number(request.url.split(":")[1]), SERVER), client, ignore);
+  });
+}
+
+function listen(server, port, address = "0.0.0.0") {
+  server.on("connection", (socket) => record("connection", socket.localAddress, { port }));
+  return once(server.listen(port, address), "listening");
+}
+
+function bind(respond, port, address) {
+  const socket = dgram.createSocket("udp4");
+  socket.on("message", (message, from) => socket.send(respond(message, address), from.port, from.address));
+  return once(socket.bind(port, address), "listening");
+}
+
+const greet = (socket) => socket.on("error", ignore).resume().write("SSH-2.0-world\n");
+await Promise.all([
+  listen(http.createServer(serve).on("upgrade", upgrade), 80),
+  listen(upstreamProxy(), 3128, PROXY),
+  ...[443, 8443].map((port) => listen(secureServer(), port)),
+  ...[22, 53, 853].map((port) => listen(net.createServer(greet), port)),
+  ...[NAME_SERVER, OTHER].map((address) => bind(answer, 53, address)),
+  ...[SERVER, OTHER].flatMap((address) => [443, 4000].map((port) => bind(echoDatagram, port, address))),
+]);
+record("ready", "");

@@ -1,0 +1,14 @@
+//! Egress rules, secrets in headers, and the policies of namespaces. Real clients call the servers of [`world`].
+
+mod bad_input;
+mod benchmark;
+mod bypasses;
+mod clients;
+mod failures;
+mod policy;
+mod rig;
+mod rules;
+mod runtimes;
+mod secrets;
+mod updates;
+pub mod world;
