@@ -82,7 +82,6 @@ pub async fn egress_rules_hold(subject: &Subject<'_>) {
     let fetch = |address| format!("busybox wget -Y off -qO- http://{address}/");
     assert_eq!(subject.exec("web", &fetch(ALLOWED)).await, "world");
     let forbidden = subject.try_cli(&format!("exec web -- {}", fetch(FORBIDDEN))).await;
-    let is_unreachable = ["unreachable", "No route"].iter().any(|text| forbidden.stderr.contains(text));
-    assert!(forbidden.code == Some(1) && is_unreachable, "{forbidden:#?}");
+    assert!(forbidden.code == Some(1) && forbidden.stderr.contains("Connection refused"), "{forbidden:#?}");
     assert_eq!(subject.exec("web", "cat /etc/resolv.conf").await, format!("nameserver {ALLOWED}"));
 }

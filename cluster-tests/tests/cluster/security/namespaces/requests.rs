@@ -53,6 +53,11 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             one(json!({"start": {"ref": job, "task": {"command": {"command": ["true"]}}}})),
         ),
         ("GetSandboxStats", Reads, one(json!({"ref": job}))),
+        ("GetEgressLog", Reads, one(json!({"ref": job}))),
+        ("ListEgressPolicies", Reads, one(json!({}))),
+        ("ListSecrets", Reads, one(json!({}))),
+        ("DeleteSecret", Changes, one(json!({"name": format!("{prefix}-key")}))),
+        ("SetSecret", Creates, one(json!({"name": new, "value": "x"}))),
         (
             "StartProcess",
             Enters,
@@ -177,6 +182,8 @@ pub enum Named {
     SnapshotPage,
     TemplatePage,
     SshKey,
+    Secret,
+    HeaderRule,
     LogPosition,
 }
 
@@ -209,10 +216,15 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         ("ListVolumeSnapshotsRequest", "page_token") => Named::SnapshotPage,
         ("ListTemplatesRequest" | "ListImagesRequest", "page_token") => Named::TemplatePage,
         ("RemoveSshKeyRequest", "id") | ("ListSshKeysRequest", "page_token") => Named::SshKey,
+        ("SetSecretRequest" | "DeleteSecretRequest", "name") => Named::Secret,
+        ("SandboxOptions", "egress_headers") => Named::HeaderRule,
         ("StreamLogsRequest", "position") => Named::LogPosition,
         // The server ignores this output field, and a cluster id belongs to no namespace.
         ("VolumeMount", "volume_id")
         | ("Egress", "allow")
+        | ("SandboxOptions", "egress_deny")
+        // The id is only compared with that of the named secret.
+        | ("SetSecretRequest", "value" | "expected_secret_id")
         // A gateway may name any. The test checks separately that a user may not.
         | ("CreateSandboxRequest", "template_namespace")
         // A key that another namespace has is rejected, without the name of that namespace.

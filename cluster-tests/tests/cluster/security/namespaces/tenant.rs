@@ -134,6 +134,7 @@ impl Tenant {
         let public_key = ssh_key(namespace);
         let key = v1::AddSshKeyRequest { namespace: namespace.into(), public_key, ..Default::default() };
         let ssh_key_id = client.add_ssh_key(key).await.unwrap().key.unwrap().id;
+        add_secret(cluster, namespace).await;
         Self { namespace, sandbox_ids: sandbox_ids.try_into().unwrap(), stream_client, job_id, ssh_key_id }
     }
 
@@ -176,7 +177,9 @@ impl Tenant {
     pub fn markers(&self, names: bool) -> Vec<String> {
         let texts = ["value", "image", "label"].into_iter();
         let texts = texts.chain(
-            ["job", "dev", "old", "streamed", "data", "snap", "base", "app"].into_iter().filter(|_| names),
+            ["job", "dev", "old", "streamed", "data", "snap", "base", "app", "key"]
+                .into_iter()
+                .filter(|_| names),
         );
         let texts = texts.map(|text| format!("{}-{text}", self.namespace));
         let namespace = [format!("\"{}\"", self.namespace), format!("{}/", self.namespace)];
@@ -209,6 +212,8 @@ impl Tenant {
                 (Named::Blob, image(prefix).digest()),
                 (Named::TemplatePage, format!("{prefix}/a")),
                 (Named::SshKey, if prefix == namespace { &self.ssh_key_id } else { &unused_key_id }.clone()),
+                (Named::Secret, format!("{prefix}-key")),
+                (Named::HeaderRule, format!("api.test=A: ${{secret:{prefix}-key}}")),
                 (Named::Agent, "a0".to_owned()),
                 (Named::RequestId, format!("{prefix}-{short}")),
                 (Named::StreamClient, stream_client.to_owned()),
@@ -227,6 +232,12 @@ impl Tenant {
         };
         ["job", "dev", "old"].into_iter().zip(&self.sandbox_ids).map(pair).collect()
     }
+}
+
+async fn add_secret(cluster: &Cluster, namespace: &str) {
+    let (name, value) = (format!("{namespace}-key"), format!("{namespace}-value"));
+    let secret = v1::SetSecretRequest { namespace: namespace.into(), name, value, ..Default::default() };
+    cluster.client().set_secret(secret).await.unwrap();
 }
 
 /// The JSON form of a position in the log of a sandbox's first generation. The sandbox in it overrides the request's.
