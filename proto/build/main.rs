@@ -10,11 +10,12 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 23] = [
+const FILES: [&str; 26] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
     "sandkeeper/v1/build_task.proto",
+    "sandkeeper/v1/egress_log.proto",
     "sandkeeper/v1/exec.proto",
     "sandkeeper/v1/volume.proto",
     "sandkeeper/v1/sandbox.proto",
@@ -27,6 +28,8 @@ const FILES: [&str; 23] = [
     "sandkeeper/v1/build.proto",
     "sandkeeper/v1/event.proto",
     "sandkeeper/v1/fleet.proto",
+    "sandkeeper/v1/egress.proto",
+    "sandkeeper/v1/secret.proto",
     "sandkeeper/v1/agent_volume.proto",
     "sandkeeper/v1/agent.proto",
     "sandkeeper/v1/cluster.proto",
@@ -70,6 +73,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".sandkeeper.v1.Sandbox.options")
         .boxed(".sandkeeper.v1.CreateCommand.options")
         .boxed(".sandkeeper.v1.CreateCommand.cluster_image")
+        .boxed(".sandkeeper.v1.CreateCommand.egress_plan")
+        .boxed(".sandkeeper.v1.UpdateCommand.egress_plan")
+        .boxed(".sandkeeper.v1.TaskResult.egress_log")
         .boxed(".sandkeeper.v1.ExecTask.task.build")
         .boxed(".sandkeeper.v1.TaskResult.build")
         // The generated `connect` of a transport would clash with AgentService.Connect; clients take a channel.
