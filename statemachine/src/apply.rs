@@ -5,6 +5,7 @@
 
 mod access;
 mod catalog;
+mod egress;
 mod jobs;
 mod requests;
 mod status;
@@ -320,22 +321,26 @@ impl State {
         assert!(found, "event {revision} refers to sandbox {id}, which does not exist");
         self.mark_pins_used(used.as_deref().unwrap_or_default());
         if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
-            self.change_spec(id, |spec| change.applied_to(spec));
+            self.change_spec(id, |_, spec| change.applied_to(spec));
         }
         if let EventKind::SandboxUpdated(SandboxUpdate { on_expiry: Some(on_expiry), .. }) = *kind {
-            self.change_spec(id, |spec| SharedSpec {
+            self.change_spec(id, |_, spec| SharedSpec {
                 options: SandboxOptions { on_expiry, ..spec.options().clone() }.stored(),
                 ..spec.clone()
             });
         }
+        if let EventKind::SandboxUpdated(SandboxUpdate { egress: Some(change), .. }) = kind {
+            self.change_spec(id, |sandbox, spec| spec.with_egress(change, sandbox.mode_for_egress()));
+        }
     }
 
     /// Replaces the whole record, because the indexes assume that a spec does not change in place.
-    fn change_spec(&mut self, id: &SandboxId, change: impl FnOnce(&SharedSpec) -> SharedSpec) {
+    fn change_spec(&mut self, id: &SandboxId, change: impl FnOnce(&Sandbox, &SharedSpec) -> SharedSpec) {
         let mut sandbox = self.remove_sandbox(id).expect("the caller has found the sandbox");
         let mut spec = (*sandbox.spec).clone();
-        spec.template = change(&spec.template).into();
+        spec.template = change(&sandbox, &spec.template).into();
         sandbox.record_mut().spec = Hashed::new(spec);
+        self.intern(sandbox.record_mut());
         self.put_sandbox(sandbox);
     }
 

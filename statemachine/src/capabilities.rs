@@ -104,6 +104,8 @@ impl Capabilities {
     pub const SETUID: &str = "setuid";
     /// The agent enforces a sandbox's egress rules.
     pub const EGRESS_RULES: &str = "egress-rules";
+    /// Where the agent enforces egress rules, it also enforces names, headers, policies and changes of the rules.
+    pub const EGRESS_NAMES: &str = "egress-names";
     /// The agent freezes and thaws sandboxes.
     pub const FREEZE: &str = "freeze";
     /// The agent reports sandboxes that nobody is connected to.
@@ -168,6 +170,11 @@ impl Capabilities {
         self.features.contains(feature) || (self.adds_container(shape) && OF_CONTAINERS.contains(&feature))
     }
 
+    /// Whether the agent can change the egress rules of a running sandbox of this shape.
+    pub(crate) fn updates_egress(&self, shape: &Shape) -> bool {
+        self.offers(Self::EGRESS_RULES, shape) && self.features.contains(Self::EGRESS_NAMES)
+    }
+
     /// The first capability that a sandbox of this shape needs and the agent lacks.
     pub(crate) fn missing<'a>(&self, shape: &'a Shape) -> Option<Missing<'a>> {
         let has = |feature: &str| self.offers(feature, shape);
@@ -207,6 +214,7 @@ impl Capabilities {
         let features = [
             (needs.setuid, Self::SETUID),
             (needs.egress, Self::EGRESS_RULES),
+            (needs.egress_names.is_some(), Self::EGRESS_NAMES),
             (needs.idle.is_some(), Self::IDLE_TIMEOUT),
             (needs.idle == Some(IdleAction::Suspend) || needs.freeze.is_some(), Self::FREEZE),
         ];

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::catalog::{BlobAction, CatalogAction, CatalogCommand, NewBuild};
-use crate::access::{AccessCommand, SshCommand};
+use crate::access::{AccessCommand, EgressCommand, SshCommand};
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
 use crate::encoding::{digest_of, tags, version_of_tags};
@@ -255,7 +255,7 @@ pub enum Command {
         /// The time between SIGTERM and SIGKILL, in nanoseconds. None: the sandbox's own setting.
         grace: Option<i64>,
     },
-    /// A command about tokens, certificates or quotas.
+    /// A command about tokens, certificates, quotas, secrets or egress policies.
     Access(Box<AccessCommand>),
     /// Freeze the processes of a running sandbox.
     SuspendSandbox(Target),
@@ -282,7 +282,11 @@ impl Command {
             Self::Template(command) => command.action == TemplateAction::Delete,
             Self::Job(command) => matches!(**command, JobCommand::Delete { .. }),
             Self::Catalog(command) => command.action.is_release(),
-            Self::Access(command) => matches!(**command, AccessCommand::Ssh(SshCommand::Remove { .. })),
+            Self::Access(command) => matches!(
+                **command,
+                AccessCommand::Ssh(SshCommand::Remove { .. })
+                    | AccessCommand::Egress(EgressCommand::DeleteSecret { .. })
+            ),
             _ => false,
         }
     }

@@ -10,6 +10,7 @@ use uuid::Uuid;
 use crate::access::AccessEvent;
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
+use crate::egress::EgressChange;
 use crate::encoding::{tags, version_of_tags};
 use crate::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
@@ -260,7 +261,7 @@ pub enum EventKind {
     Volume(Box<VolumeEvent>),
     /// Something happened to a volume snapshot.
     VolumeSnapshot(Box<SnapshotEvent>),
-    /// Something happened to a token, a certificate, a quota or the security mode.
+    /// Something happened to a token, a certificate, a quota, a secret, an egress policy or the security mode.
     Access(Box<AccessEvent>),
     /// The processes of its current generation are to be frozen. A STOPPED sandbox with saved memory counts as suspended.
     SandboxSuspended,
@@ -383,6 +384,9 @@ pub struct SandboxUpdate {
     /// Replaces [`crate::SandboxOptions::on_expiry`]. It does not change the expiry time.
     #[serde(with = "tags::OnExpiry")]
     pub on_expiry: Option<Option<ExpiryPolicy>>,
+    /// Changes the egress rules, without a restart.
+    #[serde(with = "tags::EgressChange")]
+    pub egress: Option<Box<EgressChange>>,
     /// Replaces all labels.
     pub labels: Option<Labels>,
     /// See [`FailurePolicy`].

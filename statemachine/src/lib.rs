@@ -17,6 +17,7 @@ mod context;
 mod credentials;
 mod decide;
 mod draft;
+mod egress;
 mod encoding;
 mod entry;
 mod event;
@@ -46,9 +47,10 @@ mod version;
 mod volume;
 
 pub use access::{
-    AccessCommand, AccessEvent, Credential, Grants, Isolation, JoinTerms, Joined, Principal, Quota,
-    QuotaChange, Role, SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token,
-    TokenId, TokenProof, TokenSpec, TokenState, Usage,
+    AccessCommand, AccessEvent, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants, Isolation,
+    JoinTerms, Joined, NewSecret, Principal, Quota, QuotaChange, Role, Secret, SshCommand, SshEvent,
+    SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId, TokenProof, TokenSpec,
+    TokenState, Usage,
 };
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;
@@ -66,6 +68,7 @@ pub use decide::{
     decide,
 };
 pub use draft::Draft;
+pub use egress::{EgressChange, EgressHeader, EgressOptions, EgressRules};
 pub use encoding::{EncodingError, decode};
 pub use entry::{DecodeError, ENTRY_FORMAT, Entry, EntryHead, MAX_ENTRY_BYTES};
 pub use event::{

@@ -7,8 +7,10 @@ use smol_str::SmolStr;
 
 use crate::agent_spec::AgentSpec;
 use crate::command::CreateSandbox;
+use crate::egress::{EgressRules, is_network};
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
+use crate::options::SandboxOptions;
 use crate::shared_spec::SharedSpec;
 use crate::spec::SandboxSpec;
 use crate::text_map::{Labels, TextMap};
@@ -143,8 +145,27 @@ pub const MAX_TEMPLATES_OF_NAMESPACE: usize = 4_096;
 pub const MAX_TEMPLATE_NAME_BYTES: usize = 48;
 /// The warm instances of one template.
 pub const MAX_WARM_INSTANCES: u32 = 1_000;
-/// The networks that a sandbox's egress rules allow. Each becomes a firewall entry.
+/// The networks in one list of egress rules. Each becomes a firewall entry.
 pub const MAX_EGRESS_NETWORKS: usize = 64;
+/// The names in one list of egress rules. An agent compares each with every new connection.
+pub const MAX_EGRESS_NAMES: usize = 256;
+/// The header rules of a sandbox, and also the references to secrets in all of them. Each reference adds up to 8 KiB to the
+/// message that starts the sandbox.
+pub const MAX_EGRESS_HEADERS: usize = 32;
+/// The bytes of all egress rules of a sandbox, or of a policy. Both fit in one message with the largest sandbox.
+pub const MAX_EGRESS_BYTES: usize = 64 * 1024;
+/// Namespaces with an egress policy. One response lists them all.
+pub const MAX_EGRESS_POLICIES: usize = 10_000;
+/// The sandboxes of a namespace when it gets an egress policy. One event rewrites all their records.
+pub const MAX_NEWLY_GOVERNED: u64 = 50_000;
+/// The named secrets of a namespace. One response lists them all.
+pub const MAX_SECRETS_OF_NAMESPACE: usize = 100;
+/// Named secrets. Every control node holds them in memory, with up to 20 KiB each.
+pub const MAX_SECRETS: usize = 20_000;
+/// The labels of a named secret.
+pub const MAX_SECRET_LABELS: usize = 32;
+/// The bytes of all labels of a named secret.
+pub const MAX_SECRET_LABEL_BYTES: usize = 8 * 1024;
 /// The shortest idle timeout, in nanoseconds: one second.
 pub const MIN_IDLE_NANOS: i64 = 1_000_000_000;
 /// The longest idle timeout, in nanoseconds: 30 days.
@@ -282,12 +303,26 @@ impl Checker {
         self.require(*mode != Some(NetworkMode::None) || !reached, "exposed_ports", description);
     }
 
+    fn destinations(&mut self, field: &str, rules: &[SmolStr]) {
+        let networks = rules.iter().filter(|rule| is_network(rule)).count();
+        self.at_most(field, "networks", networks as u64, MAX_EGRESS_NETWORKS as u64);
+        self.at_most(field, "names", (rules.len() - networks) as u64, MAX_EGRESS_NAMES as u64);
+    }
+
+    fn egress(&mut self, options: &SandboxOptions) {
+        let (rules, egress) = (options.egress_rules(), options.egress_options());
+        self.destinations("egress.allow", rules.allow.as_deref().unwrap_or_default());
+        self.destinations("options.egress_deny", &rules.deny);
+        let (field, most) = ("options.egress_headers", MAX_EGRESS_HEADERS as u64);
+        self.at_most(field, "headers", egress.headers.len() as u64, most);
+        self.at_most(field, "references to secrets", egress.secrets().count() as u64, most);
+        self.at_most("egress", "bytes in all rules", options.egress_bytes() as u64, MAX_EGRESS_BYTES as u64);
+    }
+
     fn options(&mut self, template: &SharedSpec) {
         let options = template.options();
-        if let Some(networks) = &options.egress {
-            self.at_most("egress.allow", "networks", networks.len() as u64, MAX_EGRESS_NETWORKS as u64);
-            let longest = networks.iter().map(SmolStr::len).max().unwrap_or(0);
-            self.at_most("egress.allow", "bytes in a network", longest as u64, MAX_LABEL_TEXT_BYTES as u64);
+        if options.controls_egress() {
+            self.egress(options);
             let description = "cannot be enforced with network HOST; choose network BRIDGE";
             self.require(template.network.mode != Some(NetworkMode::Host), "egress", description);
         }
@@ -444,9 +479,40 @@ pub fn check_update(update: &crate::event::SandboxUpdate) -> Result<(), Vec<Viol
     if let Some(Some(policy)) = &update.on_expiry {
         check.expiry_policy(policy);
     }
+    if let Some(change) = &update.egress {
+        let mut options = SandboxOptions::default();
+        options.change_egress(change);
+        check.egress(&options);
+    }
     if let Some(timeout) = update.recovery_timeout_seconds {
         check.recovery_timeout(timeout);
     }
+    check.done()
+}
+
+/// Checks all egress rules of a sandbox.
+pub(crate) fn check_egress(options: &SandboxOptions) -> Result<(), Vec<Violation>> {
+    let mut check = Checker(Vec::new());
+    check.egress(options);
+    check.done()
+}
+
+/// Checks the rules of an egress policy.
+pub(crate) fn check_egress_policy(rules: &EgressRules) -> Result<(), Vec<Violation>> {
+    let mut check = Checker(Vec::new());
+    check.destinations("rules.egress.allow", rules.allow.as_deref().unwrap_or_default());
+    check.destinations("rules.deny", &rules.deny);
+    check.at_most("rules", "bytes in total", rules.text_bytes() as u64, MAX_EGRESS_BYTES as u64);
+    check.done()
+}
+
+/// Checks the labels of a named secret.
+pub(crate) fn check_secret_labels(labels: &Labels) -> Result<(), Vec<Violation>> {
+    let mut check = Checker(Vec::new());
+    check.at_most("labels", "entries", labels.len() as u64, MAX_SECRET_LABELS as u64);
+    let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();
+    check.at_most("labels", "bytes in total", bytes as u64, MAX_SECRET_LABEL_BYTES as u64);
+    check.require(labels.get("").is_none(), "labels", "a key must not be empty");
     check.done()
 }
 

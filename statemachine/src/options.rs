@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::egress::{EgressChange, EgressOptions, EgressRules, is_network};
 use crate::encoding::tags;
 
 /// Optional behaviour of a sandbox. The default selects none of it.
@@ -19,6 +20,9 @@ pub struct SandboxOptions {
     /// It is paused when it expires. None: it is terminated.
     #[serde(with = "tags::OnExpiry")]
     pub on_expiry: Option<ExpiryPolicy>,
+    /// Its other egress settings; never the default. Read it through [`Self::egress_options`].
+    #[serde(with = "tags::EgressOptions")]
+    pub egress_options: Option<Box<EgressOptions>>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
@@ -73,6 +77,8 @@ pub struct OptionNeeds {
     pub(crate) setuid: bool,
     #[serde(with = "tags::OnExpiry")]
     pub(crate) freeze: Option<()>,
+    #[serde(with = "tags::EgressOptions")]
+    pub(crate) egress_names: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -84,20 +90,78 @@ impl SandboxOptions {
         allow_setuid: false,
         no_memory_snapshot: None,
         on_expiry: None,
+        egress_options: None,
         egress: None,
         idle: None,
     };
 
     /// The options of a create from a template: these, and the template's where these are not set.
     pub(crate) fn over(&self, inherited: &Self) -> Self {
-        Self {
+        let mut merged = Self {
             no_init: self.no_init || inherited.no_init,
             allow_setuid: self.allow_setuid || inherited.allow_setuid,
             no_memory_snapshot: self.no_memory_snapshot.or(inherited.no_memory_snapshot),
             on_expiry: self.on_expiry.or(inherited.on_expiry),
-            egress: self.egress.as_ref().or(inherited.egress.as_ref()).cloned(),
+            egress_options: inherited.egress_options.clone(),
+            egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
+        };
+        if self.egress.is_some() {
+            merged.set_allow(self.egress_rules().allow.as_deref());
         }
+        merged.edit_egress(|egress| egress.extend(self.egress_options()));
+        merged
+    }
+
+    /// Its egress settings other than the allowed networks.
+    pub fn egress_options(&self) -> &EgressOptions {
+        static NONE: EgressOptions = EgressOptions::NONE;
+        self.egress_options.as_deref().unwrap_or(&NONE)
+    }
+
+    /// Its own allow list and deny list. Allowed networks come before allowed names.
+    pub fn egress_rules(&self) -> EgressRules {
+        let EgressOptions { names, deny, .. } = self.egress_options();
+        let allow = self.egress.as_ref().map(|networks| [&networks[..], &names[..]].concat());
+        EgressRules { allow, deny: deny.clone() }
+    }
+
+    /// Whether it has any egress setting. Those cannot be enforced on the host's network.
+    pub fn controls_egress(&self) -> bool {
+        self.egress.is_some() || self.egress_options.is_some()
+    }
+
+    /// Replaces the lists that `change` sets. A header implies interception.
+    pub fn change_egress(&mut self, change: &EgressChange) {
+        if let Some(allow) = &change.allow {
+            self.set_allow(allow.as_deref());
+        }
+        self.edit_egress(|egress| {
+            if let Some(deny) = &change.deny {
+                egress.deny.clone_from(deny);
+            }
+            if let Some(headers) = &change.headers {
+                egress.headers.clone_from(headers);
+                egress.intercept |= !headers.is_empty();
+            }
+        });
+    }
+
+    /// Changes [`Self::egress_options`].
+    pub fn edit_egress(&mut self, edit: impl FnOnce(&mut EgressOptions)) {
+        let mut egress = self.egress_options.take().map(|boxed| *boxed).unwrap_or_default();
+        edit(&mut egress);
+        self.egress_options = (egress != EgressOptions::NONE).then(|| Box::new(egress));
+    }
+
+    fn set_allow(&mut self, allow: Option<&[SmolStr]>) {
+        let (networks, names) = allow.into_iter().flatten().cloned().partition(|rule| is_network(rule));
+        self.egress = allow.map(|_| networks);
+        self.edit_egress(|egress| egress.names = names);
+    }
+
+    pub(crate) fn egress_bytes(&self) -> usize {
+        self.egress.iter().flatten().map(SmolStr::len).sum::<usize>() + self.egress_options().text_bytes()
     }
 
     /// The form that a spec stores, which has no bytes for the default.
@@ -106,9 +170,10 @@ impl SandboxOptions {
     }
 
     pub(crate) fn needs(&self) -> Option<OptionNeeds> {
-        let (egress, idle) = (self.egress.is_some(), self.idle.map(|idle| idle.action));
+        let (egress, idle) = (self.controls_egress(), self.idle.map(|idle| idle.action));
+        let egress_names = self.egress_options.as_ref().map(drop);
         let freeze = self.on_expiry.filter(|policy| policy.action == IdleAction::Suspend).map(drop);
-        Some(OptionNeeds { setuid: self.allow_setuid, freeze, egress, idle })
+        Some(OptionNeeds { setuid: self.allow_setuid, freeze, egress_names, egress, idle })
             .filter(|needs| *needs != OptionNeeds::default())
     }
 }

@@ -4,6 +4,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 use uuid::Uuid;
 
 use crate::access::SshKeyId;
@@ -249,6 +250,17 @@ pub enum Rejection {
     /// There is no such build.
     #[error("there is no build {0}; a finished build is deleted after 7 days")]
     BuildNotFound(Uuid),
+    /// The namespace has no such secret.
+    #[error("there is no secret {name} in namespace {namespace}; `sandkeeper secret set {name}` creates it")]
+    SecretNotFound {
+        /// The namespace.
+        namespace: Label,
+        /// The secret.
+        name: SmolStr,
+    },
+    /// The name of a new secret is taken.
+    #[error("secret {0} already exists; replace its value or choose another name")]
+    SecretExists(SmolStr),
 }
 
 impl Rejection {
@@ -302,6 +314,8 @@ impl Rejection {
             Self::BlobNotFound(_) => "BLOB_NOT_FOUND",
             Self::ImageNotFound(_) => "IMAGE_NOT_FOUND",
             Self::BuildNotFound(_) => "BUILD_NOT_FOUND",
+            Self::SecretNotFound { .. } => "SECRET_NOT_FOUND",
+            Self::SecretExists(_) => "SECRET_EXISTS",
         }
     }
 }

@@ -6,10 +6,11 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::access::Isolation;
+use crate::egress::EgressChange;
 use crate::encoding::tags;
 use crate::ids::{Label, Revision, SandboxName};
 use crate::image_name::ClusterImage;
-use crate::network::Network;
+use crate::network::{Network, NetworkMode};
 use crate::options::{OptionNeeds, SandboxOptions};
 use crate::resources::Resources;
 use crate::text_map::{Labels, TextMap};
@@ -175,6 +176,30 @@ impl SharedSpec {
     /// The bytes of its plain and secret variables.
     pub(crate) fn environment_bytes(&self) -> usize {
         self.envs.text_bytes() + self.secrets.as_ref().map_or(0, TextMap::text_bytes)
+    }
+
+    /// The spec after a change of its egress rules. `network` becomes its mode if it names none.
+    pub(crate) fn with_egress(&self, change: &EgressChange, network: NetworkMode) -> Self {
+        let (mut spec, mut options) = (self.clone(), self.options().clone());
+        options.change_egress(change);
+        if options.controls_egress() {
+            spec.network.mode.get_or_insert(network);
+        }
+        spec.options = options.stored();
+        spec
+    }
+
+    /// The spec in a namespace with an egress policy, which placement must be able to enforce. `network` becomes its mode
+    /// if it names none.
+    pub(crate) fn governed(&self, network: NetworkMode) -> Self {
+        let (mut spec, mut options) = (self.clone(), self.options().clone());
+        if *spec.network.mode.get_or_insert(network) != NetworkMode::None {
+            options.edit_egress(|egress| egress.governed = true);
+        }
+        spec.options = options.stored();
+        // A host program could remove the filters.
+        spec.isolation = Some(Isolation::RuntimeAndNetwork);
+        spec
     }
 
     /// Its placement constraints. Sandboxes of one shape share a queue, whatever the order of their ports.

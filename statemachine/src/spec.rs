@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use smol_str::SmolStr;
 
 use crate::ids::{RequestId, SandboxName};
 use crate::lifecycle::{Check, Lifecycle};
@@ -29,7 +28,7 @@ pub enum FailurePolicy {
     AutoRecreate,
 }
 
-/// The spec that a sandbox was created with. Only a claim, or a change of its environment or expiry policy, replaces it.
+/// The spec that a sandbox was created with. Only a claim, an update or a new egress policy replaces it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxSpec {
     /// Its name.
@@ -65,7 +64,7 @@ impl SandboxSpec {
         let texts = [image, working_dir].into_iter().chain(command).chain(args);
         let class = self.template.runtime_class.as_deref().map_or(0, str::len);
         let pairs = self.template.environment_bytes() + agent_selector.text_bytes();
-        let egress: usize = self.template.options().egress.iter().flatten().map(SmolStr::len).sum();
+        let egress = self.template.options().egress_bytes();
         let paths = self.template.mounts().iter().map(|mount| &mount.path);
         (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class + egress)
             as u64

@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 13;
+pub const CLUSTER_VERSION: u32 = 14;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -47,3 +47,6 @@ pub(crate) const MISSING_CAPABILITY_SINCE: u32 = 11;
 
 /// The first version that has blobs, cluster images and builds.
 pub const IMAGES_SINCE: u32 = 12;
+
+/// The first version that has egress rules by name, changes of egress rules, named secrets and egress policies.
+pub(crate) const EGRESS_NAMES_SINCE: u32 = 14;

@@ -3,11 +3,12 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use super::egress::{EgressCommand, EgressEvent};
 use super::quota::{Quota, QuotaChange};
 use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, TokenSpec};
 use crate::ids::{Digest, Label, Timestamp};
-use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, SECURITY_SINCE};
+use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, EGRESS_NAMES_SINCE, SECURITY_SINCE};
 
 /// An access control command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +51,8 @@ pub enum AccessCommand {
     },
     /// A command about SSH keys.
     Ssh(SshCommand),
+    /// A command about secrets or egress policies.
+    Egress(EgressCommand),
 }
 
 /// What happened to access.
@@ -91,18 +94,25 @@ pub enum AccessEvent {
     },
     /// An event about SSH keys.
     Ssh(SshEvent),
+    /// An event about secrets or egress policies.
+    Egress(EgressEvent),
 }
 
 impl AccessCommand {
     /// The namespace in which the command's request id is remembered. None: among the requests about the cluster.
     pub(crate) fn namespace(&self) -> Option<&Label> {
-        if let Self::Ssh(SshCommand::Remove { namespace, .. }) = self { namespace.as_ref() } else { None }
+        match self {
+            Self::Ssh(SshCommand::Remove { namespace, .. }) => namespace.as_ref(),
+            Self::Egress(command) => command.secret_namespace(),
+            _ => None,
+        }
     }
 
     pub(crate) fn min_cluster_version(&self) -> u32 {
         match self {
             Self::Ssh(SshCommand::AddSigned { .. }) => DERIVED_ACCESS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
+            Self::Egress(_) => EGRESS_NAMES_SINCE,
             _ => SECURITY_SINCE,
         }
     }
@@ -110,6 +120,10 @@ impl AccessCommand {
 
 impl AccessEvent {
     pub(crate) fn min_cluster_version(&self) -> u32 {
-        if matches!(self, Self::Ssh(_)) { BOXES_SINCE } else { SECURITY_SINCE }
+        match self {
+            Self::Ssh(_) => BOXES_SINCE,
+            Self::Egress(_) => EGRESS_NAMES_SINCE,
+            _ => SECURITY_SINCE,
+        }
     }
 }

@@ -1,12 +1,15 @@
-//! Who may use the cluster, and how much of it: principals, tokens, revocations, quotas and SSH keys.
+//! Who may use the cluster, and how much of it: principals, tokens, revocations, quotas, SSH keys, secrets and
+//! egress policies.
 
 mod command;
+mod egress;
 mod principal;
 mod quota;
 mod ssh;
 mod token;
 
 pub use self::command::{AccessCommand, AccessEvent};
+pub use self::egress::{EgressAuthority, EgressCommand, EgressEvent, NewSecret, Secret};
 pub use self::principal::{Credential, Grants, Isolation, Principal, Role, TokenId, TokenProof};
 pub use self::quota::{Quota, QuotaChange, Usage};
 pub use self::ssh::{SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey};

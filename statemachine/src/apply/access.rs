@@ -42,6 +42,7 @@ impl State {
             }
             AccessEvent::QuotaSet { namespace, quota } => AccessRecord::Quota(namespace.clone(), *quota),
             AccessEvent::Ssh(event) => return self.apply_to_ssh(event),
+            AccessEvent::Egress(event) => return self.apply_to_egress(event),
         };
         self.put_access(&record);
     }

@@ -109,6 +109,7 @@ impl State {
             expire_time: Some(claim.expire_time),
             envs: None,
             on_expiry: None,
+            egress: None,
             labels: Some(claim.labels.clone()),
             failure_policy: Some(claim.failure_policy),
             recovery_timeout_seconds: Some(claim.recovery_timeout_seconds),

@@ -82,6 +82,12 @@ impl Draft {
                 "agent {agent} is lost; wait until it reconnects, then try again"
             )));
         }
+        if self.state().egress_policy(namespace).is_some() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "namespace {namespace} has an egress policy, and these sandboxes were started without it; adopt them \
+                 into another namespace"
+            )));
+        }
         let Some(there) = context.unknown().get(agent).cloned() else {
             return Err(Rejection::FailedPrecondition(format!(
                 "agent {agent} has not reported its sandboxes yet; try again shortly"

@@ -109,6 +109,7 @@ impl Draft {
             spec.template_mut().volumes = (!mounts.is_empty()).then(|| mounts.into());
         }
         self.confine(&mut spec)?;
+        self.govern(&mut spec)?;
         self.check_new_record(cause, &spec, &create.labels).map(|()| spec)
     }
 

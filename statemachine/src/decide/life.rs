@@ -75,7 +75,10 @@ impl Draft {
             }
         }
         let new_envs = update.envs.as_ref().map(|change| change.applied_to(old)).filter(|new| new != old);
+        let new_egress =
+            update.egress.as_ref().map_or(Ok(None), |change| self.changed_egress(&sandbox, change))?;
         let unchanged = new_envs.is_none()
+            && new_egress.is_none()
             && update.on_expiry.is_none_or(|policy| policy == old.options().on_expiry)
             && update.expire_time.is_none_or(|time| time == status.expire_time)
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)
@@ -90,7 +93,9 @@ impl Draft {
         let envs = new_envs
             .as_ref()
             .map_or(0, |new| new.environment_bytes().saturating_sub(old.environment_bytes()));
-        let more = (labels.saturating_sub(status.labels.text_bytes()) + envs) as u64;
+        let egress = new_egress
+            .map_or(0, |new| new.options().egress_bytes().saturating_sub(old.options().egress_bytes()));
+        let more = (labels.saturating_sub(status.labels.text_bytes()) + envs + egress) as u64;
         if more > 0 {
             self.check_kept_bytes(more)?;
         }
@@ -103,7 +108,9 @@ impl Draft {
         }
         if restarts {
             self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "its environment changed");
-            self.place_again(cause, &sandbox, None, context);
+            // The update may have changed what it needs of an agent.
+            let updated = self.state().sandbox(&sandbox.id).expect("a reset keeps the sandbox").clone();
+            self.place_again(cause, &updated, None, context);
         }
         Ok(self.answer_about(&sandbox, revision))
     }

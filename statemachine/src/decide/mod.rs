@@ -12,6 +12,7 @@ mod cluster;
 mod command_size;
 mod create;
 mod drain;
+mod egress;
 mod explain;
 mod housekeeping;
 mod jobs;
@@ -293,7 +294,7 @@ impl Draft {
             Command::CreateInStream { create, .. } => self.create_in_stream(cause, create, context),
             Command::UpgradeCluster { version } => Ok(self.upgrade_cluster(cause, *version)),
             Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, context),
-            Command::Access(command) => self.decide_access(cause, command),
+            Command::Access(command) => self.decide_access(cause, command, context),
             Command::SuspendSandbox(target) => self.suspend_sandbox(cause, target),
             Command::ResumeSandbox(target) => self.resume_sandbox(cause, target, false, context),
             Command::Template(command) => self.decide_template(cause, command, context),
@@ -379,7 +380,11 @@ fn is_callers(command: &Command) -> bool {
         Command::Job(command) => command.namespace().is_some(),
         Command::Catalog(command) => command.action.is_remembered(),
         Command::Access(command) => {
-            matches!(**command, AccessCommand::RevokeToken(_) | AccessCommand::Ssh(SshCommand::Remove { .. }))
+            command.namespace().is_some()
+                || matches!(
+                    **command,
+                    AccessCommand::RevokeToken(_) | AccessCommand::Ssh(SshCommand::Remove { .. })
+                )
         }
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)

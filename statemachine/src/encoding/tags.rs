@@ -84,6 +84,10 @@ pub(crate) type OnExpiry = Tag<13, 1>;
 pub(crate) type ForkStopped = Tag<13, 2>;
 /// [`crate::Fork::envs`].
 pub(crate) type ForkEnvs = Tag<13, 3>;
+/// [`crate::SandboxOptions::egress_options`].
+pub(crate) type EgressOptions = Tag<14, 1>;
+/// [`crate::SandboxUpdate::egress`].
+pub(crate) type EgressChange = Tag<14, 2>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::eviction::{fits_after_evictions, instances_to_evict};
 pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
-pub(crate) use self::ports::{connect, connectable};
+pub(crate) use self::ports::{connect, connectable, network_on};
 use crate::capabilities::{Missing, MissingCapability};
 use crate::context::{DecisionContext, Placement};
 use crate::encoding::tags;

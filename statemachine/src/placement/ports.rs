@@ -15,19 +15,22 @@ pub(crate) enum Obstacle {
 }
 
 /// The network mode that `agent` would give a sandbox of this shape.
-pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, Obstacle> {
+pub(crate) fn network_on(agent: &Agent, shape: &Shape) -> Option<NetworkMode> {
     const OF_CONTAINERS: &[NetworkMode] = &[NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None];
     let is_container = agent.spec.effective_capabilities().adds_container(shape);
-    let (wanted, offered) =
-        (&shape.network, if is_container { OF_CONTAINERS } else { &agent.spec.networks[..] });
-    let mode = match wanted.mode {
+    let offered = if is_container { OF_CONTAINERS } else { &agent.spec.networks[..] };
+    match shape.network.mode {
         Some(mode) => offered.iter().copied().find(|offer| *offer == mode),
         None if shape.isolation == Some(Isolation::RuntimeAndNetwork) => {
             offered.iter().copied().find(|offer| *offer != NetworkMode::Host)
         }
         None => offered.first().copied(),
-    };
-    let mode = mode.ok_or(Obstacle::Mode)?;
+    }
+}
+
+/// Like [`network_on`], if the agent also has the ports.
+pub(crate) fn connectable(agent: &Agent, shape: &Shape) -> Result<NetworkMode, Obstacle> {
+    let (wanted, mode) = (&shape.network, network_on(agent, shape).ok_or(Obstacle::Mode)?);
     let (possible, free) = match mode {
         NetworkMode::None => (shape.ports.is_empty(), true),
         NetworkMode::Host => {

@@ -1,4 +1,4 @@
-//! The table of tokens, revocations, quotas and SSH keys. A bare state keeps its index too.
+//! The table of tokens, revocations, quotas, SSH keys, secrets and egress policies. A bare state keeps its index too.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 
 use super::State;
 use super::digest::RecordSum;
+use super::egress::{EgressRecord, EgressTable};
 use super::ssh::{SshRecord, SshTable};
 use crate::access::{Quota, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenId, TokenState};
 use crate::encoding::digest_of;
@@ -21,6 +22,7 @@ pub(crate) struct AccessTable {
     revocations: OrdMap<SmolStr, Timestamp>,
     quotas: OrdMap<Label, Quota>,
     ssh: SshTable,
+    pub(super) egress: EgressTable,
     token_hashes: OrdMap<[u8; 32], Arc<Token>>,
 }
 
@@ -32,6 +34,7 @@ pub(crate) enum AccessRecord {
     Revocation(SmolStr, Timestamp),
     Quota(Label, Quota),
     Ssh(SshRecord),
+    Egress(EgressRecord),
 }
 
 impl AccessRecord {
@@ -54,6 +57,7 @@ impl AccessTable {
             .chain(revocations)
             .chain(quotas)
             .chain(self.ssh.records().map(AccessRecord::Ssh))
+            .chain(self.egress.records().map(AccessRecord::Egress))
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -153,6 +157,15 @@ impl State {
         old.inspect(|old| self.sum.remove(|| old.digest())).is_some()
     }
 
+    /// Removes the record that `take` takes out of the egress table. Returns whether there was one.
+    pub(crate) fn remove_egress(
+        &mut self,
+        take: impl FnOnce(&mut EgressTable) -> Option<EgressRecord>,
+    ) -> bool {
+        let old = take(&mut self.access.egress).map(AccessRecord::Egress);
+        old.inspect(|old| self.sum.remove(|| old.digest())).is_some()
+    }
+
     /// Inserts a record, or replaces the one with its key. Returns whether it is new.
     pub(crate) fn put_access(&mut self, record: &AccessRecord) -> bool {
         self.sum.add(|| record.digest());
@@ -174,6 +187,7 @@ impl State {
                 .insert(namespace.clone(), *quota)
                 .map(|old| AccessRecord::Quota(namespace.clone(), old)),
             AccessRecord::Ssh(record) => table.ssh.put(record).map(AccessRecord::Ssh),
+            AccessRecord::Egress(record) => table.egress.put(record).map(AccessRecord::Egress),
         };
         old.inspect(|old| self.sum.remove(|| old.digest())).is_none()
     }

@@ -238,6 +238,10 @@ impl State {
         move_in(&mut self.wait_ends, before.wait_end, after.wait_end, id);
         let leaves = |marks: Marks| (marks.phase == Some(Phase::Terminating)).then(|| spec.name.clone());
         move_in(&mut self.leaving, leaves(before), leaves(after), id);
+        if spec.template.options().egress_options.is_some() {
+            let namespace = |marks: Marks| marks.phase.map(|_| spec.name.namespace.clone());
+            move_in(&mut self.with_egress_options, namespace(before), namespace(after), id);
+        }
         if before.queued != after.queued {
             self.requeue(id, spec, before.queued, after.queued);
         }

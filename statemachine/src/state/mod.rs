@@ -17,6 +17,8 @@ mod copies;
 mod corrupt;
 pub(crate) mod digest;
 mod drain;
+mod egress;
+mod egress_plan;
 mod garbage;
 mod hashed;
 mod index;
@@ -50,6 +52,7 @@ pub use cluster::{Cluster, Restored};
 pub use copies::CopyVerdict;
 pub use drain::Drain;
 pub(crate) use drain::Leave;
+pub(crate) use egress::EgressRecord;
 pub use hashed::Hashed;
 use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;
@@ -118,6 +121,8 @@ pub struct State {
     pools: OrdMap<Label, Pool>,
     unsettled: OrdSet<AgentId>,
     recoverable: OrdSet<SandboxId>,
+    /// The sandboxes that a secret or an egress policy may concern, by namespace.
+    with_egress_options: OrdSet<(Label, SandboxId)>,
     /// What the sandboxes of each namespace use. The volume table counts storage.
     usage: OrdMap<Label, Usage>,
     phases: [u64; Phase::ALL.len()],

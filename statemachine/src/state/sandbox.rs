@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
-use crate::network::Connection;
+use crate::network::{Connection, NetworkMode};
 use crate::options::{ExpiryPolicy, IdlePolicy};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
@@ -280,6 +280,16 @@ impl Sandbox {
     /// The allocation of this generation, if it is held.
     pub fn allocation(&self, generation: Generation) -> Option<&Held> {
         self.status.held.iter().find(|held| held.generation == generation)
+    }
+
+    /// The network mode of its current generation, if that is held.
+    pub fn network_mode(&self) -> Option<NetworkMode> {
+        self.allocation(self.status.generation).map(|held| held.connection.mode)
+    }
+
+    /// The mode that it keeps from the time when it gets egress rules, unless its spec names one.
+    pub(crate) fn mode_for_egress(&self) -> NetworkMode {
+        self.network_mode().unwrap_or(NetworkMode::Bridge)
     }
 
     /// Whether its agent is to save its memory, and has not failed to.

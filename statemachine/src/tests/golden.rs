@@ -82,6 +82,7 @@ pub fn every_kind() -> Entry {
     let update = SandboxUpdate {
         envs: None,
         on_expiry: None,
+        egress: None,
         expire_time: Some(None),
         labels: Some(labels),
         failure_policy: Some(FailurePolicy::Manual),

@@ -377,6 +377,7 @@ fn update(words: &Words) -> SandboxUpdate {
     SandboxUpdate {
         envs: None,
         on_expiry: None,
+        egress: None,
         expire_time: words.get("expire").map(|at| (at != "never").then(|| START.plus(nanos(at)))),
         labels: words.get("labels").map(|_| words.labels("labels")),
         failure_policy: words.get("policy").map(|policy| match policy {

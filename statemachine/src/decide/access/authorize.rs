@@ -1,6 +1,6 @@
 //! Checks a command's principal again. The node that received the call has checked it, but on an older state.
 
-use crate::access::{AccessCommand, Principal, Role, SshCommand};
+use crate::access::{AccessCommand, EgressCommand, NewSecret, Principal, Role, SshCommand};
 use crate::actor::Actor;
 use crate::command::{CatalogAction, Command, Request, SandboxRef};
 use crate::draft::Draft;
@@ -82,10 +82,17 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | AccessCommand::RevokeToken(_)
             | AccessCommand::RevokeCertificates { .. }
             | AccessCommand::Secure { .. } => Needs::Admin,
-            AccessCommand::SetQuota { .. } => Needs::Operator,
+            AccessCommand::SetQuota { .. } | AccessCommand::Egress(EgressCommand::SetPolicy { .. }) => {
+                Needs::Operator
+            }
+            AccessCommand::Egress(EgressCommand::SetAuthority(_)) => Needs::ControlPlane,
             AccessCommand::Join { .. } => Needs::JoinToken,
             AccessCommand::Ssh(
                 SshCommand::Add { namespace, .. } | SshCommand::AddSigned { namespace, .. },
+            )
+            | AccessCommand::Egress(
+                EgressCommand::SetSecret(NewSecret { namespace, .. })
+                | EgressCommand::DeleteSecret { namespace, .. },
             ) => Needs::Writer(namespace),
             AccessCommand::Ssh(SshCommand::Remove { namespace, .. }) => {
                 namespace.as_ref().map_or(Needs::Operator, Needs::Writer)

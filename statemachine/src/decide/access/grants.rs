@@ -4,26 +4,29 @@ use crate::access::Isolation;
 use crate::draft::Draft;
 use crate::network::NetworkMode;
 use crate::rejection::Rejection;
+use crate::shared_spec::SharedSpec;
 use crate::spec::SandboxSpec;
 use crate::state::Agent;
 
 impl Draft {
+    /// Whether a sandbox of this spec would run directly on its host.
+    pub(in crate::decide) fn is_host_program(&self, spec: &SharedSpec) -> bool {
+        // Only simulated agents isolate a sandbox without an image.
+        let isolates = |agent: &Agent| agent.spec.effective_capabilities().isolates_without_image();
+        spec.image.is_empty() && !self.state().agents().any(isolates)
+    }
+
     /// Rejects what the caller has no grant for, and records the isolation that later placements must keep.
     pub(in crate::decide) fn confine(&self, spec: &mut SandboxSpec) -> Result<(), Rejection> {
         let Some(principal) = &self.principal else { return Ok(()) };
         let (template, isolation) = (&spec.template, principal.grants.isolation());
-        let needs_host_programs = || {
-            // Only simulated agents isolate a sandbox without an image.
-            let isolates = |agent: &Agent| agent.spec.effective_capabilities().isolates_without_image();
-            template.image.is_empty() && !self.state().agents().any(isolates)
-        };
         let missing = if !template.network.host_ports.is_empty() && !principal.grants.host_ports {
             Some(("a fixed host port", "host-ports", "let the cluster choose the port"))
         } else if template.network.mode == Some(NetworkMode::Host)
             && isolation == Some(Isolation::RuntimeAndNetwork)
         {
             Some(("host networking", "host-network", "choose another network"))
-        } else if isolation.is_some() && needs_host_programs() {
+        } else if isolation.is_some() && self.is_host_program(template) {
             Some(("a sandbox without an image runs directly on its host, which", "process", "name an image"))
         } else {
             None

@@ -1,6 +1,8 @@
-//! Decisions about access: who may give a command, grants, quotas, tokens, revocations and SSH keys.
+//! Decisions about access: who may give a command, grants, quotas, tokens, revocations, SSH keys, secrets and egress
+//! policies.
 
 mod authorize;
+mod egress;
 mod grants;
 mod quotas;
 mod shares;
@@ -10,6 +12,7 @@ mod tokens;
 use smol_str::SmolStr;
 
 use crate::access::{AccessCommand, AccessEvent, Credential, SshKeyOrigin};
+use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
@@ -22,6 +25,7 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         command: &AccessCommand,
+        context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         match command {
             AccessCommand::CreateToken { spec, ttl } => self.create_token(cause, spec, *ttl),
@@ -31,6 +35,7 @@ impl Draft {
             AccessCommand::Secure { keep } => self.secure(cause, keep),
             AccessCommand::SetQuota { namespace, change } => self.set_quota(cause, namespace, *change),
             AccessCommand::Ssh(command) => self.decide_ssh(cause, command),
+            AccessCommand::Egress(command) => self.decide_egress(cause, command, context),
         }
     }
 

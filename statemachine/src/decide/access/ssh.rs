@@ -268,12 +268,13 @@ fn is_permanent(key: &SshKey) -> bool {
     matches!(key.origin, SshKeyOrigin::Admin | SshKeyOrigin::SignUp)
 }
 
-/// Whether a namespace has no sandbox, volume, snapshot, template, job or SSH key.
+/// Whether a namespace has no sandbox, volume, snapshot, template, job, secret or SSH key.
 fn is_empty(state: &State, namespace: &Label) -> bool {
     state.usage(namespace) == Usage::default()
         && state.job_bytes(namespace).1 == 0
         && state.ssh().keys(Some(namespace), None).next().is_none()
         && !state.has_templates_in(namespace)
+        && state.secrets_in(namespace).next().is_none()
 }
 
 fn id_is_taken(id: SshKeyId) -> Rejection {

@@ -10,10 +10,12 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::limits::check_create;
 use crate::named_template::{FromTemplate, TemplateName};
+use crate::placement::network_on;
 use crate::rejection::Rejection;
 use crate::shared_spec::{TemplateOrigin, TemplateStart};
 use crate::spec::SandboxSpec;
 use crate::state::{NamedTemplate, Readiness, Sandbox};
+use crate::version::EGRESS_NAMES_SINCE;
 use crate::volume::Mount;
 
 impl Draft {
@@ -43,13 +45,15 @@ impl Draft {
         check_create(&create).map_err(Rejection::Invalid)?;
         create.spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         self.confine(&mut create.spec)?;
-        let (start, instance) = match can_take_on(&base, &create)
-            .then(|| self.ready_instance(&template, &create.spec, context))
-        {
-            Some(Some(instance)) => (TemplateStart::Claimed, Some(instance)),
-            Some(None) => (TemplateStart::Missed, None),
-            None => (TemplateStart::Customized, None),
-        };
+        self.govern(&mut create.spec)?;
+        let (start, instance) =
+            match can_take_on(&base, &create, self.state().cluster_version() >= EGRESS_NAMES_SINCE)
+                .then(|| self.ready_instance(&template, &create.spec, context))
+            {
+                Some(Some(instance)) => (TemplateStart::Claimed, Some(instance)),
+                Some(None) if self.pool_has_network(&template, &create.spec) => (TemplateStart::Missed, None),
+                _ => (TemplateStart::Customized, None),
+            };
         create.spec.template_mut().origin = Some(TemplateOrigin {
             name: from.name.clone(),
             namespace: foreign,
@@ -86,6 +90,11 @@ impl Draft {
                 "template {name} has secret variables, which never leave its namespace; use a template without them"
             )));
         }
+        if template.spec.instance.template.options().egress_options().secrets().next().is_some() {
+            return Err(Rejection::FailedPrecondition(format!(
+                "template {name} has headers with secrets, which never leave its namespace; use a template without them"
+            )));
+        }
         if create.volumes.as_ref().is_some_and(|volumes| volumes.home.is_some() || volumes.disk.is_some()) {
             return Err(Rejection::invalid("template_namespace", "cannot be combined with a home or a disk"));
         }
@@ -107,8 +116,29 @@ impl Draft {
                     && context.is_connected(&agent.spec.agent_id)
                     && agent.spec.effective_capabilities().missing(&shape).is_none()
             }) && self.principal.as_ref().is_none_or(|principal| state.may_enter(principal, instance).is_ok())
+                && self.has_network(instance, spec)
+                // The shape already demands that feature for the other egress settings.
+                && (instance.spec.template.options().egress == spec.template.options().egress
+                    || state.holder_updates_egress(instance))
         };
         state.instances(template, Readiness::Ready).find(is_usable).cloned()
+    }
+
+    /// Whether an instance was started with the network that `spec` asks for. Its template may have left that to the agent.
+    fn has_network(&self, instance: &Sandbox, spec: &SandboxSpec) -> bool {
+        let Some(wanted) = spec.template.network.mode else { return true };
+        let started_with = instance.network_mode().or(instance.spec.template.network.mode).or_else(|| {
+            network_on(self.state().agent(instance.status.agent.as_ref()?)?, &instance.spec.template.shape())
+        });
+        started_with.is_none_or(|mode| mode == wanted)
+    }
+
+    /// Whether a template's memory snapshot, or else a further warm instance, would have the network of `spec`.
+    fn pool_has_network(&self, template: &NamedTemplate, spec: &SandboxSpec) -> bool {
+        let conditions = [Readiness::Golden, Readiness::Ready, Readiness::Starting];
+        let sample =
+            conditions.into_iter().find_map(|condition| self.state().instances(template, condition).next());
+        sample.is_none_or(|instance| self.has_network(instance, spec))
     }
 
     fn claim(

@@ -160,6 +160,8 @@ impl Draft {
         super::command_size::check_command_version(&create.spec.template, self.state().cluster_version())?;
         let mut resolved = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         self.confine(&mut resolved)?;
+        // The policy applies to each sandbox, whose namespace may be another.
+        self.govern(&mut resolved.clone())?;
         // A template whose image has lost its name keeps the content.
         let old = self.state().template(name).map(|old| &old.spec.instance.template);
         let kept = || old.filter(|old| old.image == resolved.template.image)?.cluster_image.clone();

@@ -48,14 +48,26 @@ pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTe
     }
 }
 
-/// Whether an instance that was started as `base` can become `merged` without a restart.
-pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox) -> bool {
+/// Whether an instance that was started as `base` can become `merged` without a restart. With `other_egress`,
+/// it may also get other egress rules, if it happens to be on the bridge network.
+pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox, other_egress: bool) -> bool {
+    let fixed_options = |options: &SandboxOptions| {
+        let mut fixed = SandboxOptions { idle: None, on_expiry: None, ..options.clone() };
+        if other_egress {
+            (fixed.egress, fixed.egress_options) = (None, None);
+            // Programs read their trusted authorities when they start.
+            fixed.edit_egress(|egress| egress.intercept = options.egress_options().intercept);
+        }
+        fixed.stored()
+    };
+    let default_mode = other_egress.then_some(NetworkMode::Bridge);
     let fixed = |template: &SharedSpec| SharedSpec {
         envs: TextMap::new(),
         secrets: None,
         isolation: None,
         job: None,
-        options: SandboxOptions { idle: None, on_expiry: None, ..template.options().clone() }.stored(),
+        options: fixed_options(template.options()),
+        network: Network { mode: template.network.mode.or(default_mode), ..template.network.clone() },
         ..template.clone()
     };
     // A job's command gets the environment that its sandbox was started with.
@@ -76,7 +88,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         (options.idle, options.on_expiry) = (None, own.options().on_expiry);
     }
     let mode = own.network.mode.or(base.network.mode);
-    let mode = mode.or(options.egress.as_ref().map(|_| NetworkMode::Bridge));
+    let mode = mode.or(options.controls_egress().then_some(NetworkMode::Bridge));
     // Host ports belong to the exposed ports beside them, and arguments to their command.
     let with_ports = if own.ports.is_empty() { base } else { own };
     SharedSpec {

@@ -2,6 +2,7 @@
 
 mod catalog;
 mod claims;
+mod egress;
 mod expiry;
 mod golden;
 mod jobs;

@@ -13,7 +13,7 @@ const VERSION_10: &str = include_str!("../golden/version-10.hex");
 const VERSION_11: &str = include_str!("../golden/version-11.hex");
 
 /// A file is replayed rather than decided again, so that reasons can be reworded and decisions improved.
-fn replay(file: &str) -> (Entry, State) {
+pub(in crate::tests) fn replay(file: &str) -> (Entry, State) {
     let lines: Vec<_> = file.lines().collect();
     let entry = Entry::decode(&Bytes::from(unhex(lines[0]))).unwrap();
     assert_eq!(hex(Entry::new(0, TERM, START, entry.events.to_vec()).encoded()), lines[0]);
@@ -77,6 +77,7 @@ fn version_5_matches_its_golden_file() {
         "cluster_image",
         "build",
         "on_expiry",
+        "egress",
     ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));

@@ -3,7 +3,7 @@
 mod bounds;
 mod commands;
 mod drains;
-mod golden;
+pub(super) mod golden;
 mod hints;
 mod life_cycle;
 mod machines;

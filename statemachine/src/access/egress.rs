@@ -1,0 +1,148 @@
+//! Named secrets, egress policies and the interception authority, and the commands and events about them. Variants are
+//! append-only.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+use uuid::Uuid;
+
+use crate::egress::EgressRules;
+use crate::ids::{Label, Timestamp};
+use crate::text_map::Labels;
+
+/// A value that agents add to the requests of a namespace's sandboxes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Secret {
+    /// Its namespace.
+    pub namespace: Label,
+    /// Its name.
+    pub name: SmolStr,
+    /// A secret that is deleted and created again has another.
+    pub id: Uuid,
+    /// Counts its values, starting at 1.
+    pub version: u64,
+    /// When it was created.
+    pub created: Timestamp,
+    /// When its value was set.
+    pub updated: Timestamp,
+    /// Notes that are not secret.
+    pub labels: Labels,
+    /// Its value, which a control node has encrypted.
+    pub sealed: String,
+}
+
+/// See [`EgressCommand::SetSecret`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewSecret {
+    /// Its namespace.
+    pub namespace: Label,
+    /// Its name.
+    pub name: SmolStr,
+    /// See [`Secret::sealed`].
+    pub sealed: String,
+    /// Its labels.
+    pub labels: Labels,
+    /// The labels also replace those of an existing secret.
+    pub replaces_labels: bool,
+    /// No secret of this name may exist.
+    pub must_be_new: bool,
+    /// The secret must exist, with this id.
+    pub expected_id: Option<Uuid>,
+}
+
+/// The certificate authority with which agents decrypt the requests that get headers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EgressAuthority {
+    /// Its certificate, in PEM. It never changes, because sandboxes trust it.
+    pub certificate: String,
+    /// Its private key, which a control node has encrypted.
+    pub sealed_key: String,
+}
+
+/// A command about secrets, policies or the authority. The outcome is [`crate::Outcome::Done`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum EgressCommand {
+    /// Create or replace a secret.
+    SetSecret(NewSecret),
+    /// Delete a secret, even if it is in use.
+    DeleteSecret {
+        /// Its namespace.
+        namespace: Label,
+        /// Its name.
+        name: SmolStr,
+    },
+    /// Set the policy of a namespace.
+    SetPolicy {
+        /// The namespace.
+        namespace: Label,
+        /// None removes the policy.
+        rules: Option<EgressRules>,
+    },
+    /// From the leader: store the authority, unless the cluster has one with another certificate.
+    SetAuthority(EgressAuthority),
+}
+
+/// An event about secrets, policies or the authority.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum EgressEvent {
+    /// A secret is created or replaced.
+    SecretSet(Arc<Secret>),
+    /// A secret is deleted.
+    SecretDeleted {
+        /// Its namespace.
+        namespace: Label,
+        /// Its name.
+        name: SmolStr,
+    },
+    /// A namespace has this policy.
+    PolicySet {
+        /// The namespace.
+        namespace: Label,
+        /// The rules.
+        rules: Arc<EgressRules>,
+        /// It had sandboxes and no policy. They become [governed](crate::EgressOptions::governed).
+        governs_existing: bool,
+    },
+    /// A namespace has no policy any more.
+    PolicyDeleted(Label),
+    /// The cluster has this authority.
+    AuthoritySet(Arc<EgressAuthority>),
+}
+
+impl EgressCommand {
+    /// The namespace of a command about a secret.
+    pub(crate) fn secret_namespace(&self) -> Option<&Label> {
+        match self {
+            Self::SetSecret(NewSecret { namespace, .. }) | Self::DeleteSecret { namespace, .. } => {
+                Some(namespace)
+            }
+            Self::SetPolicy { .. } | Self::SetAuthority(_) => None,
+        }
+    }
+}
+
+impl EgressEvent {
+    /// The namespace in whose history it appears.
+    pub fn namespace(&self) -> Option<&Label> {
+        match self {
+            Self::SecretSet(secret) => Some(&secret.namespace),
+            Self::SecretDeleted { namespace, .. }
+            | Self::PolicySet { namespace, .. }
+            | Self::PolicyDeleted(namespace) => Some(namespace),
+            Self::AuthoritySet(_) => None,
+        }
+    }
+
+    /// The name of the secret that it is about.
+    pub fn secret_name(&self) -> Option<&str> {
+        match self {
+            Self::SecretSet(secret) => Some(&secret.name),
+            Self::SecretDeleted { name, .. } => Some(name),
+            Self::PolicySet { .. } | Self::PolicyDeleted(_) | Self::AuthoritySet(_) => None,
+        }
+    }
+}

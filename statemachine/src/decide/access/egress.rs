@@ -1,0 +1,122 @@
+//! Sets and deletes secrets and egress policies, and stores the interception authority.
+
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use crate::access::{AccessEvent, EgressAuthority, EgressCommand, EgressEvent, NewSecret, Secret};
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::draft::{Cause, Draft};
+use crate::egress::EgressRules;
+use crate::ids::Label;
+use crate::limits::{
+    MAX_EGRESS_POLICIES, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, check_egress_policy, check_secret_labels,
+};
+use crate::rejection::Rejection;
+
+impl Draft {
+    pub(super) fn decide_egress(
+        &mut self,
+        cause: &mut Cause,
+        command: &EgressCommand,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let decided = match command {
+            EgressCommand::SetSecret(new) => Some(self.set_secret(new, context)?),
+            EgressCommand::DeleteSecret { namespace, name } => {
+                self.secret_named(namespace, name)?;
+                let event = EgressEvent::SecretDeleted { namespace: namespace.clone(), name: name.clone() };
+                Some((event, format!("secret {name}")))
+            }
+            EgressCommand::SetPolicy { namespace, rules }
+                if self.state().egress_policy(namespace) == rules.as_ref() =>
+            {
+                None
+            }
+            EgressCommand::SetPolicy { namespace, rules: Some(rules) } => {
+                Some(self.set_policy(namespace, rules)?)
+            }
+            EgressCommand::SetPolicy { namespace, rules: None } => {
+                Some((EgressEvent::PolicyDeleted(namespace.clone()), format!("namespace {namespace}")))
+            }
+            EgressCommand::SetAuthority(authority) => self.set_authority(authority),
+        };
+        if let Some((event, reason)) = decided {
+            self.push_access(cause, AccessEvent::Egress(event), reason);
+        }
+        Ok(Outcome::Done)
+    }
+
+    fn set_secret(
+        &self,
+        new: &NewSecret,
+        context: &mut dyn DecisionContext,
+    ) -> Result<(EgressEvent, String), Rejection> {
+        let NewSecret { namespace, name, sealed, labels, replaces_labels, must_be_new, expected_id } =
+            new.clone();
+        check_secret_labels(&labels).map_err(Rejection::Invalid)?;
+        let (old, now) = (self.state().secret(&namespace, &name), self.next_time());
+        if expected_id.is_some() && expected_id != old.map(|old| old.id) {
+            return Err(Rejection::SecretNotFound { namespace, name });
+        }
+        let secret = match old {
+            Some(_) if must_be_new => return Err(Rejection::SecretExists(name)),
+            Some(old) => {
+                let labels = if replaces_labels { labels } else { old.labels.clone() };
+                Secret { version: old.version + 1, updated: now, labels, sealed, ..old.clone() }
+            }
+            None => {
+                self.check_room_for_secret(&namespace)?;
+                let id = context.new_uuid();
+                Secret { namespace, name, id, version: 1, created: now, updated: now, labels, sealed }
+            }
+        };
+        let reason = format!("secret {}: version {}", secret.name, secret.version);
+        Ok((EgressEvent::SecretSet(Arc::new(secret)), reason))
+    }
+
+    fn check_room_for_secret(&self, namespace: &Label) -> Result<(), Rejection> {
+        let (own, total) = (self.state().secrets_in(namespace).count(), self.state().secret_count());
+        if own >= MAX_SECRETS_OF_NAMESPACE {
+            return Err(Rejection::FailedPrecondition(format!(
+                "namespace {namespace} has reached its limit of {MAX_SECRETS_OF_NAMESPACE} secrets; delete some"
+            )));
+        }
+        if total >= MAX_SECRETS {
+            let text = format!("the limit of {MAX_SECRETS} secrets is reached; delete some");
+            return Err(Rejection::FailedPrecondition(text));
+        }
+        self.check_share("secrets", total as u64 + 1, MAX_SECRETS as u64, |_| own as u64)
+    }
+
+    fn set_policy(&self, namespace: &Label, rules: &EgressRules) -> Result<(EgressEvent, String), Rejection> {
+        check_egress_policy(rules).map_err(Rejection::Invalid)?;
+        let is_new = self.state().egress_policy(namespace).is_none();
+        if is_new && self.state().egress_policies().len() >= MAX_EGRESS_POLICIES {
+            return Err(Rejection::FailedPrecondition(format!(
+                "the limit of {MAX_EGRESS_POLICIES} namespaces with an egress policy is reached; delete some policies"
+            )));
+        }
+        let governs_existing = is_new && self.state().usage(namespace).sandboxes > 0;
+        if governs_existing {
+            self.check_governable(namespace)?;
+        }
+        let list = |rules: &[SmolStr]| if rules.is_empty() { "nothing".to_owned() } else { rules.join(", ") };
+        let allow = rules.allow.as_deref().map_or_else(|| "everything".to_owned(), list);
+        let reason = format!("namespace {namespace}: allow {allow}; deny {}", list(&rules.deny));
+        let (namespace, rules) = (namespace.clone(), Arc::new(rules.clone()));
+        Ok((EgressEvent::PolicySet { namespace, rules, governs_existing }, reason))
+    }
+
+    fn set_authority(&self, new: &EgressAuthority) -> Option<(EgressEvent, String)> {
+        let reason = match self.state().egress_authority() {
+            None => "created, and encrypted with the secrets key",
+            Some(old) if old.certificate == new.certificate && old != new => {
+                "the same authority, encrypted with the new secrets key"
+            }
+            Some(_) => return None,
+        };
+        Some((EgressEvent::AuthoritySet(Arc::new(new.clone())), reason.to_owned()))
+    }
+}

@@ -1,0 +1,101 @@
+//! What the egress of a sandbox depends on: its own rules, and the policy and the secrets of its namespace.
+
+use std::sync::Arc;
+
+use smol_str::SmolStr;
+
+use super::{Sandbox, State};
+use crate::access::{EgressAuthority, Secret};
+use crate::egress::EgressRules;
+use crate::encoding::digest_of;
+use crate::ids::{Label, SandboxId};
+use crate::shared_spec::SharedSpec;
+use crate::version::EGRESS_NAMES_SINCE;
+
+impl State {
+    /// A named secret.
+    pub fn secret(&self, namespace: &Label, name: &str) -> Option<&Secret> {
+        self.access.egress.secrets.get(&(namespace.clone(), SmolStr::new(name))).map(Arc::as_ref)
+    }
+
+    /// The secrets of a namespace, by name.
+    pub fn secrets_in<'a>(&'a self, namespace: &'a Label) -> impl Iterator<Item = &'a Secret> {
+        let from_first = self.access.egress.secrets.range((namespace.clone(), SmolStr::default())..);
+        from_first.map(|(_, secret)| secret.as_ref()).take_while(move |secret| secret.namespace == *namespace)
+    }
+
+    pub(crate) fn secret_count(&self) -> usize {
+        self.access.egress.secrets.len()
+    }
+
+    /// The egress policy of a namespace.
+    pub fn egress_policy(&self, namespace: &Label) -> Option<&EgressRules> {
+        self.access.egress.policies.get(namespace).map(Arc::as_ref)
+    }
+
+    /// All egress policies, by namespace.
+    pub fn egress_policies(&self) -> impl ExactSizeIterator<Item = (&Label, &EgressRules)> {
+        self.access.egress.policies.iter().map(|(namespace, rules)| (namespace, rules.as_ref()))
+    }
+
+    /// The interception authority, once a sandbox has needed it.
+    pub fn egress_authority(&self) -> Option<&EgressAuthority> {
+        self.access.egress.authority.as_deref()
+    }
+
+    /// The sandboxes that have an allocation and use this secret. Without one: those that the policy governs.
+    pub fn egress_dependents<'a>(
+        &'a self,
+        namespace: &'a Label,
+        secret: Option<&'a str>,
+    ) -> impl Iterator<Item = &'a Sandbox> {
+        let from_first = self.with_egress_options.range((namespace.clone(), SandboxId::MIN)..);
+        let own = from_first.take_while(move |(found, _)| found == namespace);
+        own.map(|(_, id)| self.indexed_sandbox(id)).filter(move |sandbox| {
+            let egress = sandbox.spec.template.options().egress_options();
+            !sandbox.status.held.is_empty()
+                && secret.map_or(egress.governed, |secret| egress.secrets().any(|name| name == secret))
+        })
+    }
+
+    /// Identifies everything that an agent enforces for a sandbox of this spec. It is 0 if that is nothing, and never 1.
+    /// It does not depend on the values of secrets.
+    pub fn egress_digest(&self, namespace: &Label, spec: &SharedSpec) -> u64 {
+        let (options, policy) =
+            (spec.options(), self.egress_policy(namespace).filter(|rules| !rules.is_open()));
+        let egress = options.egress_options();
+        if policy.is_none() && options.egress.is_none() && egress.deny.is_empty() && egress.headers.is_empty()
+        {
+            return 0;
+        }
+        // A restore from a backup can repeat a version, but not its time.
+        let version = |name: &SmolStr| {
+            self.secret(namespace, name).map(|secret| (secret.id, secret.version, secret.updated))
+        };
+        let versions: Vec<_> = egress.secrets().map(version).collect();
+        let digest =
+            digest_of(&(policy, &options.egress, &egress.names, &egress.deny, &egress.headers, versions));
+        digest.0[..8].iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte)).max(2)
+    }
+
+    /// Whether a sandbox was a warm instance, and may still run under the egress rules that it had then.
+    pub fn is_claim_with_egress(&self, sandbox: &Sandbox) -> bool {
+        let spec = &sandbox.spec;
+        let Some(origin) = spec.template.origin.as_ref().filter(|_| spec.template.is_claimed()) else {
+            return false;
+        };
+        let had_policy =
+            origin.namespace.as_ref().is_some_and(|namespace| self.egress_policy(namespace).is_some());
+        (had_policy || self.egress_digest(&spec.name.namespace, &spec.template) != 0)
+            && self.cluster_version() >= EGRESS_NAMES_SINCE
+            && self.holder_updates_egress(sandbox)
+    }
+
+    /// Whether the agent of a sandbox's current generation can change its egress rules.
+    pub(crate) fn holder_updates_egress(&self, sandbox: &Sandbox) -> bool {
+        let agent = sandbox.holder().and_then(|agent| self.agent(agent));
+        agent.is_some_and(|agent| {
+            agent.spec.effective_capabilities().updates_egress(&sandbox.spec.template.shape())
+        })
+    }
+}
