@@ -15,7 +15,7 @@ pub(crate) const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
 /// The reason that this client reports for a server that ignored a field of the request.
 pub(crate) const UPGRADE_REQUIRED: &str = "UPGRADE_REQUIRED";
 /// Reasons that apply to one server only.
-const ELSEWHERE: [&str; 3] = [AGENT_NOT_CONNECTED, "NODE_DISK_LOW", UPGRADE_REQUIRED];
+const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, "EGRESS_NOT_ENFORCED", "NODE_DISK_LOW", UPGRADE_REQUIRED];
 /// Reasons of a server that has too many streams. Streams last long, so each server is asked only once.
 pub(crate) const FULL: [&str; 3] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS", "TOO_MANY_TUNNELS"];
 

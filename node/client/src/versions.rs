@@ -21,3 +21,5 @@ pub const PAUSE_ON_ALL_AGENTS: u64 = 11;
 pub const IMAGES: u64 = 12;
 /// Expiry policies, and forks that are stopped or have variables of their own.
 pub const EXPIRY_POLICIES: u64 = 13;
+/// Egress rules by name, deny lists, headers, changes of egress rules, named secrets and egress policies.
+pub const EGRESS_NAMES: u64 = 14;

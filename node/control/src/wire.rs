@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
 use sandkeeper_statemachine::{
-    Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, ExpiryPolicy,
-    IdleAction, InvalidName, Label, NetworkMode, Probe, Request, Resources, SandboxOptions, SharedSpec,
-    StoredBlob, VolumeKind,
+    Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, EgressRules,
+    ExpiryPolicy, IdleAction, InvalidName, Label, NetworkMode, Probe, Request, Resources, SandboxOptions,
+    SharedSpec, StoredBlob, VolumeKind,
 };
 use sandkeeper_store::{BlobRef, CheckpointRef};
+use smol_str::SmolStr;
 
 pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// The main command that agents provide themselves. It only waits.
@@ -53,29 +54,41 @@ pub(crate) fn duration(nanos: i64) -> WireDuration {
     WireDuration { seconds: nanos / NANOS_PER_SECOND, nanos: part }
 }
 
-/// Encodes the egress rules of a sandbox, if it has any.
+pub(crate) fn texts(texts: &[SmolStr]) -> Vec<String> {
+    texts.iter().map(ToString::to_string).collect()
+}
+
+/// Encodes an allow list.
+pub(crate) fn allow_list(rules: &[SmolStr]) -> v1::Egress {
+    v1::Egress { allow: texts(rules) }
+}
+
+/// Encodes the allow list of a sandbox, if it has one.
 pub(crate) fn egress(options: &SandboxOptions) -> Option<v1::Egress> {
-    options
-        .egress
-        .as_ref()
-        .map(|networks| v1::Egress { allow: networks.iter().map(ToString::to_string).collect() })
+    options.egress_rules().allow.as_deref().map(allow_list)
+}
+
+/// Encodes an allow list and a deny list.
+pub(crate) fn egress_rules(rules: &EgressRules) -> v1::EgressRules {
+    v1::EgressRules { egress: rules.allow.as_deref().map(allow_list), deny: texts(&rules.deny) }
 }
 
 /// Encodes the options that are fields of [`v1::SandboxOptions`]. `None` if none of them is set.
 pub(crate) fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>> {
-    options.on_expiry.map(expiry_options).map(Box::new)
-}
-
-/// The options that encode an expiry policy.
-pub(crate) fn expiry_options(policy: ExpiryPolicy) -> v1::SandboxOptions {
-    let action =
-        if policy.action == IdleAction::Stop { v1::ExpiryAction::Stop } else { v1::ExpiryAction::Suspend };
-    v1::SandboxOptions {
-        on_expiry: action.into(),
-        paused_retention: policy.paused_retention.map(duration),
-        resume_ttl: Some(duration(policy.resume_ttl)),
-        auto_resume: policy.auto_resume,
-    }
+    let (expiry, egress) = (options.on_expiry, options.egress_options());
+    let action = |policy: ExpiryPolicy| {
+        if policy.action == IdleAction::Stop { v1::ExpiryAction::Stop } else { v1::ExpiryAction::Suspend }
+    };
+    let wire = v1::SandboxOptions {
+        on_expiry: expiry.map(action).unwrap_or_default().into(),
+        paused_retention: expiry.and_then(|policy| policy.paused_retention).map(duration),
+        resume_ttl: expiry.map(|policy| duration(policy.resume_ttl)),
+        auto_resume: expiry.is_some_and(|policy| policy.auto_resume),
+        egress_deny: texts(&egress.deny),
+        egress_headers: egress.headers.iter().map(|header| header.rule.clone()).collect(),
+        egress_intercept: egress.intercept,
+    };
+    (wire != v1::SandboxOptions::default()).then(|| Box::new(wire))
 }
 
 /// Encodes a probe.

@@ -26,7 +26,7 @@ const CA_LIFETIME: Duration = YEAR.saturating_mul(10);
 const MAX_LIFETIME: Duration = YEAR.saturating_mul(100);
 const MAX_HOSTS: usize = 64;
 /// The limit of a common name in RFC 5280.
-const MAX_COMMON_NAME_CHARS: usize = 64;
+pub(crate) const MAX_COMMON_NAME_CHARS: usize = 64;
 
 /// What to put into a certificate.
 #[derive(Clone, Debug)]
@@ -244,7 +244,7 @@ fn base_params(
     Ok(params)
 }
 
-fn host_name(host: &str) -> Result<SanType, Error> {
+pub(crate) fn host_name(host: &str) -> Result<SanType, Error> {
     if let Ok(ip) = host.trim_start_matches('[').trim_end_matches(']').parse::<IpAddr>() {
         return Ok(SanType::IpAddress(ip));
     }

@@ -10,6 +10,7 @@ pub mod files;
 #[cfg(test)]
 mod fuzz;
 mod identity;
+mod interception;
 mod keys;
 #[cfg(test)]
 mod tests;
@@ -18,4 +19,5 @@ pub use authority::{Authority, DEFAULT_LIFETIME, Issued, Profile};
 pub use certificate::{CertificateInfo, certificates_from_pem, fingerprint};
 pub use error::Error;
 pub use identity::{Identity, Kind};
+pub use interception::InterceptionAuthority;
 pub use keys::{KeyRequest, generate_secrets_key, parse_secrets_keys, request_key_digest};

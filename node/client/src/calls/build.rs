@@ -20,6 +20,8 @@ impl Client {
         mut request: v1::StartBuildRequest,
     ) -> Result<v1::StartBuildResponse, ClientError> {
         self.require_images().await?;
+        self.check_spec(request.sandbox.as_ref()).await?;
+        self.check_spec(request.template_spec.as_ref()).await?;
         let id = with_request_id(&mut request.r#ref.get_or_insert_default().build_id);
         let kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
         self.unary(kind, &request).await.map_err(|error| error.of_request(id))

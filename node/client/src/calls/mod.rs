@@ -3,6 +3,7 @@
 mod access;
 mod build;
 mod cluster;
+mod egress;
 mod event;
 mod file;
 mod fleet;

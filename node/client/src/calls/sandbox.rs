@@ -99,13 +99,14 @@ impl Client {
         Ok(all)
     }
 
-    /// Updates the fields that the request's mask names.
+    /// Updates the fields that the request's mask names. A change of egress rules returns when the agent enforces it.
     pub async fn update(
         &self,
         request: v1::UpdateSandboxRequest,
     ) -> Result<v1::UpdateSandboxResponse, ClientError> {
         self.check_update(&request).await?;
-        change!(self, Kind::SHORT, request)
+        let kind = if super::version::changes_egress(&request) { Kind::LONG } else { Kind::SHORT };
+        change!(self, kind, request)
     }
 
     /// Restarts a sandbox as its next generation.

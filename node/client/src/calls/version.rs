@@ -3,6 +3,7 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
@@ -14,7 +15,9 @@ use tonic_types::{ErrorDetails, StatusExt};
 use crate::client::{Client, Kind};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
 use crate::failure::upgrade_required;
-use crate::versions::{BOXES, EXPIRY_POLICIES, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES, VOLUMES};
+use crate::versions::{
+    BOXES, EGRESS_NAMES, EXPIRY_POLICIES, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES, VOLUMES,
+};
 
 /// How long a version that was read counts. A cluster's version never decreases, but a rollback puts an older cluster at the
 /// same addresses.
@@ -47,6 +50,11 @@ impl Outdated {
     }
 }
 
+/// Whether the mask of an update names egress rules.
+pub(super) fn changes_egress(update: &v1::UpdateSandboxRequest) -> bool {
+    update.update_mask.iter().flat_map(|mask| &mask.paths).any(|path| path.starts_with("egress"))
+}
+
 impl Client {
     /// Whether the cluster has at least this [version](crate::versions). A negative result is never stale.
     pub async fn has_version(&self, version: u64) -> Result<bool, ClientError> {
@@ -75,7 +83,11 @@ impl Client {
             let status = upgrade_required(&old.message(&subject("a secret")));
             return Err(ClientError::refused(&old.server, &status));
         }
+        let is_name =
+            |rule: &String| rule.split('/').next().is_some_and(|address| address.parse::<IpAddr>().is_err());
+        let has_name = spec.egress.iter().flat_map(|egress| &egress.allow).any(is_name);
         let fields = [
+            (EGRESS_NAMES, "an egress rule with a name", has_name),
             (BOXES, "a template of another namespace", !spec.template_namespace.is_empty()),
             (BOXES, "no_memory_snapshot", spec.no_memory_snapshot),
             (TEMPLATES, "a template", !spec.template.is_empty()),
@@ -100,6 +112,9 @@ impl Client {
     }
 
     pub(crate) async fn check_update(&self, update: &v1::UpdateSandboxRequest) -> Result<(), ClientError> {
+        if changes_egress(update) {
+            return self.require_version(EGRESS_NAMES, "changing egress rules").await;
+        }
         if update.options.is_some() {
             return self.require_version(EXPIRY_POLICIES, "on_expiry").await;
         }

@@ -44,6 +44,8 @@ async fn no_create_with_a_newer_field_is_sent() {
         (8, with(|create| create.allow_setuid = true)),
         (10, with(|create| create.template_namespace = "shared".into())),
         (10, with(|create| create.no_memory_snapshot = true)),
+        (14, with(|create| create.egress = Some(v1::Egress { allow: vec!["pypi.org".into()] }))),
+        (14, with(|create| create.options.get_or_insert_default().egress_intercept = true)),
     ] {
         assert_needs(version, client.create(create.clone()).await);
         let creates = vec![with(|_| {}), create.clone()];
@@ -63,6 +65,11 @@ async fn no_other_request_with_a_newer_field_is_sent() {
     let (_fake, client) = server(&[(3, 9)]).await;
     let update = v1::UpdateSandboxRequest { unset_envs: vec!["A".into()], ..Default::default() };
     assert_needs(5, client.update(update).await);
+    let mut update = v1::UpdateSandboxRequest::default();
+    update.update_mask.get_or_insert_default().paths.push("egress_deny".into());
+    assert_needs(14, client.update(update).await);
+    assert_needs(14, client.set_secret(v1::SetSecretRequest::default()).await);
+    assert_needs(14, client.set_egress_policy(v1::SetEgressPolicyRequest::default()).await);
     let filter = v1::EventFilter { volume: "data".into(), ..Default::default() };
     assert_needs(5, client.watch(1, filter.clone()).next().await);
     assert_needs(

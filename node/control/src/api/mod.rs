@@ -10,6 +10,7 @@
 //! | `runner` | the leader's reconciler for jobs and builds |
 //! | `task` | logs, commands, processes, files and ports: the calls that are relayed to a sandbox's agent |
 //! | `access` | tokens, quotas, certificates and SSH keys |
+//! | `egress` | named secrets, egress policies and logs, and waiting until agents enforce them |
 //! | `serve` | the server, its limits, health and reflection |
 //!
 //! Architecture invariants: the state changes only through [`Commands`]. Every wait has a deadline and ends at
@@ -20,6 +21,7 @@ mod call;
 mod catalog;
 mod cluster;
 pub mod convert;
+mod egress;
 mod event;
 mod fleet;
 mod job;
@@ -44,8 +46,8 @@ use std::time::Duration;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, CatalogAction, Command, JobCommand, Outcome, Request, Revision, SshCommand, State,
-    TemplateAction, VolumeCommand, VolumeId,
+    AccessCommand, CatalogAction, Command, EgressCommand, JobCommand, Outcome, Request, Revision, SshCommand,
+    State, TemplateAction, VolumeCommand, VolumeId,
 };
 use sandkeeper_telemetry::trace::Span;
 use sandkeeper_transport::shares::Pool;
@@ -362,6 +364,9 @@ fn kind_of(command: &Command) -> &'static str {
             AccessCommand::Ssh(SshCommand::Remove { .. }) => "remove_ssh_key",
             AccessCommand::Ssh(SshCommand::SignUp { .. }) => "sign_up_ssh_key",
             AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",
+            AccessCommand::Egress(EgressCommand::SetSecret(_)) => "set_secret",
+            AccessCommand::Egress(EgressCommand::DeleteSecret { .. }) => "delete_secret",
+            AccessCommand::Egress(EgressCommand::SetPolicy { .. }) => "set_egress_policy",
             _ => "internal",
         },
         Command::ConfirmRestore => "confirm_restore",

@@ -117,9 +117,11 @@ impl Api {
     async fn attempt_job(&self, term: Term, id: &SandboxId, claim: &Claim) -> Result<(), Status> {
         // A deposed leader must not start work that has since been cancelled.
         let state = self.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state;
-        let Some(agent) = state.sandbox(id).and_then(|sandbox| sandbox.holder()).cloned() else {
-            return Ok(());
-        };
+        let Some(sandbox) = state.sandbox(id) else { return Ok(()) };
+        let Some(agent) = sandbox.holder().cloned() else { return Ok(()) };
+        if state.is_claim_with_egress(sandbox) {
+            self.confirm_egress(id, state.revision(), None, Instant::now() + DEFAULT_DEADLINE).await?;
+        }
         let request = if let Some((namespace, build)) = state.build_in(id).cloned() {
             let result = async {
                 let task = self.build_task(&state, &namespace, &build).await?;

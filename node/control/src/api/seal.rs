@@ -20,6 +20,7 @@ type Variables = BTreeMap<String, String>;
 
 impl Api {
     pub(super) fn seal_create(&self, wire: &mut v1::CreateSandboxRequest) -> Result<(), Status> {
+        self.check_interception([&*wire])?;
         self.seal("secret_envs", &mut wire.secret_envs, &wire.namespace, &wire.request_id)
     }
 
@@ -29,6 +30,7 @@ impl Api {
         target: Option<&v1::TemplateRef>,
         request_id: &str,
     ) -> Result<(), Status> {
+        self.check_interception(spec.as_deref())?;
         let namespace = target.map_or("", |target| &target.namespace);
         spec.map_or(Ok(()), |spec| {
             self.seal("spec.secret_envs", &mut spec.secret_envs, namespace, request_id)
@@ -36,11 +38,13 @@ impl Api {
     }
 
     pub(super) fn seal_job(&self, wire: &mut v1::SubmitJobRequest) -> Result<(), Status> {
+        self.check_interception(&wire.sandbox)?;
         let secrets = &mut wire.sandbox.get_or_insert_default().secret_envs;
         self.seal("sandbox.secret_envs", secrets, &wire.namespace, &wire.request_id)
     }
 
     pub(super) fn seal_build(&self, wire: &mut v1::StartBuildRequest) -> Result<(), Status> {
+        self.check_interception(wire.sandbox.iter().chain(&wire.template_spec))?;
         let (Some(spec), build) = (&mut wire.template_spec, wire.r#ref.get_or_insert_default()) else {
             return Ok(());
         };
@@ -48,6 +52,7 @@ impl Api {
     }
 
     pub(super) fn seal_batch(&self, wire: &mut v1::BatchCreateSandboxesRequest) -> Result<(), Status> {
+        self.check_interception(&wire.creates)?;
         let mut sealed_bytes = 0;
         let creates = wire.creates.iter_mut().enumerate();
         for (index, create) in creates.filter(|(_, create)| !create.secret_envs.is_empty()) {
@@ -69,6 +74,7 @@ impl Api {
         stream: &StreamKey,
         sequence: u64,
     ) -> Result<(), Status> {
+        self.check_interception([&*create])?;
         if create.secret_envs.is_empty() {
             return Ok(());
         }
@@ -119,6 +125,18 @@ impl Api {
         let request = if request.is_empty() { Uuid::new_v4().to_string() } else { request.to_owned() };
         for (name, value) in secrets {
             *value = keys.seal(namespace, &request, name, value);
+        }
+        Ok(())
+    }
+
+    /// The key of the interception authority is stored encrypted, so a sandbox that trusts it needs a secrets key.
+    fn check_interception<'a>(
+        &self,
+        creates: impl IntoIterator<Item = &'a v1::CreateSandboxRequest>,
+    ) -> Result<(), Status> {
+        let mut options = creates.into_iter().filter_map(|create| create.options.as_deref());
+        if options.any(|options| options.egress_intercept || !options.egress_headers.is_empty()) {
+            self.secret_keys()?;
         }
         Ok(())
     }

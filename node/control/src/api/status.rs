@@ -103,6 +103,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::ImageNotFound(_)
         | Rejection::BuildNotFound(_)
         | Rejection::SshKeyNotFound(_)
+        | Rejection::SecretNotFound { .. }
         | Rejection::SnapshotNotFound(_) => Code::NotFound,
         Rejection::Unauthenticated(_) => Code::Unauthenticated,
         Rejection::PermissionDenied(_) => Code::PermissionDenied,
@@ -112,6 +113,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::VolumeExists(_)
         | Rejection::TokenExists(_)
         | Rejection::SshKeyExists(_)
+        | Rejection::SecretExists(_)
         | Rejection::TemplateExists(_)
         | Rejection::SnapshotExists { .. } => Code::AlreadyExists,
         Rejection::NoCapacity(_)
@@ -221,6 +223,9 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         Rejection::BlobNotFound(digest) => problem.with("digest", digest),
         Rejection::BuildNotFound(id) => problem.with("build_id", id),
         Rejection::SshKeyNotFound(id) | Rejection::SshKeyExists(id) => problem.with("key_id", id),
+        Rejection::SecretNotFound { name, .. } | Rejection::SecretExists(name) => {
+            problem.with("secret", name)
+        }
         Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
         Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
         Rejection::RolledBack { .. }

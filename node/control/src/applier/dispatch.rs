@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_statemachine::{AgentId, Event, EventKind, SandboxId, SnapshotEvent, VolumeEvent, VolumeId};
+use sandkeeper_statemachine::{
+    AccessEvent, AgentId, EgressEvent, Event, EventKind, SandboxId, SnapshotEvent, VolumeEvent, VolumeId,
+};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -126,8 +128,21 @@ fn wake_for_volumes(event: &Event, sessions: &Sessions) {
     }
 }
 
+/// Wakes the workers of the sandboxes that depend on a secret or a policy.
+fn wake_for_egress(event: &EgressEvent, replica: &Replica, sessions: &Sessions) {
+    let Some(namespace) = event.namespace() else { return };
+    for sandbox in replica.state().egress_dependents(namespace, event.secret_name()) {
+        for session in sandbox.status.held.iter().filter_map(|held| sessions.get(&held.agent)) {
+            session.dirty.mark(&sandbox.id);
+        }
+    }
+}
+
 fn wake(event: &Event, replica: &Replica, sessions: &Sessions) {
-    match event.kind {
+    match &event.kind {
+        EventKind::Access(event) if let AccessEvent::Egress(event) = &**event => {
+            return wake_for_egress(event, replica, sessions);
+        }
         // Sandboxes that were held back may be on any agent.
         EventKind::RestoreConfirmed => return wake_all(sessions),
         EventKind::ClusterUpgraded { .. }

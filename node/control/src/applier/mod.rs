@@ -8,6 +8,7 @@
 //! inventory in this leader's term, and forgets everything when the term ends.
 
 pub mod dispatch;
+mod egress_plan;
 pub mod losses;
 mod pause;
 mod reconcile;

@@ -14,7 +14,7 @@ use super::reconcile::{Actual, Heard, Unmanaged};
 use super::volumes;
 use crate::secrets::memory_keys;
 use crate::wire::{
-    allocated, cluster_image, duration, egress, mode_of, named, resources, wire_options, wire_probe,
+    allocated, allow_list, cluster_image, duration, mode_of, named, resources, wire_options, wire_probe,
 };
 
 pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
@@ -61,7 +61,8 @@ pub(super) fn create_command(
         volumes: volumes::attached(state, sandbox),
         no_init: spec.template.options().no_init,
         allow_setuid: spec.template.options().allow_setuid,
-        egress: egress(spec.template.options()),
+        egress: spec.template.options().egress.as_deref().map(allow_list),
+        egress_plan: None,
         options: wire_options(spec.template.options()),
         idle_timeout_millis: idle_timeout_millis(sandbox),
         restore,

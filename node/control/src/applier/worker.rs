@@ -2,6 +2,7 @@
 
 mod activity;
 mod create;
+mod egress;
 mod heartbeat;
 mod pending;
 mod progress;
@@ -20,7 +21,7 @@ use futures::stream::FuturesUnordered;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, server_message::Body};
 use sandkeeper_statemachine::{
-    Actor, AgentStatus, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
+    Actor, AgentStatus, Capabilities, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -34,6 +35,7 @@ use self::sending::{REPORT_DEADLINE, SentSettings};
 use self::turn::Turn;
 use self::unknown::Unknown;
 use self::volumes::VolumeSync;
+use super::egress_plan::Planner;
 use super::reconcile::{Actual, AgentView, Sent, SentKind, Step, reconcile};
 use super::wire;
 use crate::clock::LeaderClock;
@@ -83,6 +85,11 @@ pub(crate) struct Worker {
     metrics: Arc<Metrics>,
     clock: LeaderClock,
     secrets: Secrets,
+    /// The agent has the feature [`Capabilities::EGRESS_NAMES`].
+    obeys_plans: bool,
+    planner: Planner,
+    /// A command that stores the authority with a new key is in flight.
+    resealing: bool,
     /// An agent counts as alive if it was heard from within this time.
     alive: Duration,
     orphan_grace: Duration,
@@ -100,7 +107,7 @@ pub(crate) struct Worker {
     knowledge: LeaderKnowledge,
     progress: Progress,
     activity: Activity,
-    /// Their agent has not reported the wanted suspension. It is sent again with the next heartbeat.
+    /// Their agent has not reported the wanted suspension or egress plan. It is sent again with the next heartbeat.
     unconfirmed: BTreeSet<SandboxId>,
     unknown: Unknown,
     /// `None` if the agent does not support volumes.
@@ -136,6 +143,9 @@ impl Worker {
         });
         Self {
             term,
+            obeys_plans: session.spec.effective_capabilities().features.contains(Capabilities::EGRESS_NAMES),
+            planner: Planner::new(context.secrets.clone()),
+            resealing: false,
             session,
             commands,
             metrics,
@@ -244,6 +254,7 @@ impl Worker {
             return;
         }
         self.acknowledge(state);
+        self.reseal_authority(state);
         if self.asked.is_none() && self.lives() && self.has_turn() {
             self.asked = self.send(Body::InventoryRequest(v1::InventoryRequest {}));
         }
@@ -367,8 +378,9 @@ impl Worker {
                 if *generation == sandbox.status.generation && !state.is_held_back(sandbox) =>
             {
                 let (generation, runs) = (*generation, *actual != Actual::Creating);
-                self.send_update(sandbox, generation);
-                if runs && !self.activity.has_terms(sandbox) {
+                let egress = self.wanted_egress(state, sandbox);
+                self.send_update(state, sandbox, SentSettings::of(sandbox, generation, egress));
+                if runs && !(self.activity.has_terms(sandbox) && self.has_egress(sandbox, egress)) {
                     self.unconfirmed.insert(id.clone());
                 } else {
                     self.unconfirmed.remove(id);
@@ -386,6 +398,10 @@ impl Worker {
                         self.report(id, generation, ReportedState::Idle);
                     }
                 }
+            }
+            (Some(sandbox), Some((generation, Actual::Stopping))) if !state.is_held_back(sandbox) => {
+                let generation = *generation;
+                self.update_stopping(state, sandbox, generation);
             }
             _ => {}
         }

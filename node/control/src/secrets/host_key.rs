@@ -49,29 +49,16 @@ impl Secrets {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use parking_lot::RwLock;
-
     use super::*;
-
-    fn secrets(keys: &[u8]) -> Secrets {
-        let text = keys.iter().map(|byte| STANDARD.encode([*byte; 32])).collect::<Vec<_>>().join("\n");
-        Secrets {
-            node: "n1".into(),
-            file: None,
-            keys: Arc::new(RwLock::new(text.parse().ok().map(Arc::new))),
-        }
-    }
 
     #[test]
     fn the_seed_survives_a_rotation_of_the_secrets_key() {
         let seed = [0; 32];
-        let sealed = secrets(&[1]).seal_host_key(seed);
-        assert_eq!(secrets(&[1, 2]).reseal_host_key(&sealed), None);
-        let resealed = secrets(&[2, 1]).reseal_host_key(&sealed).unwrap();
-        assert_eq!(secrets(&[2]).open_host_key(&resealed), Ok(seed));
-        assert!(secrets(&[2]).open_host_key(&sealed).unwrap_err().contains("n1 lacks the key"));
-        assert_eq!(secrets(&[]).seal_host_key(seed), SshHostKey::Plain(seed));
+        let sealed = Secrets::with_keys(&[1]).seal_host_key(seed);
+        assert_eq!(Secrets::with_keys(&[1, 2]).reseal_host_key(&sealed), None);
+        let resealed = Secrets::with_keys(&[2, 1]).reseal_host_key(&sealed).unwrap();
+        assert_eq!(Secrets::with_keys(&[2]).open_host_key(&resealed), Ok(seed));
+        assert!(Secrets::with_keys(&[2]).open_host_key(&sealed).unwrap_err().contains("n1 lacks the key"));
+        assert_eq!(Secrets::with_keys(&[]).seal_host_key(seed), SshHostKey::Plain(seed));
     }
 }

@@ -66,6 +66,11 @@ impl Keys {
         self.all().map(|key| key.id.as_str())
     }
 
+    /// Whether a text was sealed with the key that encrypts now.
+    pub(super) fn is_current(&self, sealed: &str) -> bool {
+        split(sealed).is_some_and(|(id, _)| id == self.first.id)
+    }
+
     fn all(&self) -> impl Iterator<Item = &Key> {
         [&self.first].into_iter().chain(&self.older)
     }

@@ -1,7 +1,8 @@
-//! The keys that encrypt secret environment variables. They are in a file, never in the state or in a backup.
+//! The keys that encrypt secret variables and named secrets. They are in a file, never in the state or in a backup.
 //!
 //! The node that receives a request seals its secrets. The leader opens them only to send them to an agent.
 
+mod egress;
 mod host_key;
 mod keys;
 pub(crate) mod memory_keys;
@@ -61,6 +62,16 @@ impl Secrets {
             Err(error) if !error.is_missing || config.secrets_key_file.is_some() => Err(error),
             _ => Ok(secrets),
         }
+    }
+
+    /// The node n1, with a key for each of these bytes.
+    #[cfg(test)]
+    pub(crate) fn with_keys(keys: &[u8]) -> Self {
+        use base64::Engine as _;
+        let lines: Vec<_> =
+            keys.iter().map(|byte| base64::prelude::BASE64_STANDARD.encode([*byte; 32])).collect();
+        let keys = lines.join("\n").parse().ok().map(Arc::new);
+        Self { node: "n1".into(), file: None, keys: Arc::new(RwLock::new(keys)) }
     }
 
     /// Follows changes of the key file until `stop`. An unusable file leaves the previous keys in place.

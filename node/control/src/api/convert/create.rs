@@ -87,7 +87,7 @@ pub(super) fn what(
         read_only_root: wire.read_only_root,
     };
     // The decider does this for a create from a template, which may name the network.
-    if spec.template.options().egress.is_some() && from_template.is_none() {
+    if spec.template.options().controls_egress() && from_template.is_none() {
         spec.template_mut().network.mode.get_or_insert(NetworkMode::Bridge);
     }
     let create = CreateSandbox {

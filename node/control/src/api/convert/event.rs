@@ -2,8 +2,8 @@
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessEvent, AgentId, CatalogChange, Event, EventKind, Item, ItemKey, JobEvent, Label, Rejection,
-    Revision, SandboxId, SshEvent, TemplateChange, Timestamp, VolumeName,
+    AccessEvent, AgentId, CatalogChange, EgressEvent, Event, EventKind, Item, ItemKey, JobEvent, Label,
+    Rejection, Revision, SandboxId, SshEvent, TemplateChange, Timestamp, VolumeName,
 };
 
 use super::{Fields, sandbox, volume_event};
@@ -64,7 +64,9 @@ impl Filter {
         let by_name = filter.name.is_some() || filter.volume.is_some();
         // The events about access have no subject, so only their types can select them.
         let access = v1::EventType::ClusterSecured..=v1::EventType::SshHostKeyCreated;
-        let of_access = !filter.types.is_empty() && filter.types.iter().all(|kind| access.contains(kind));
+        let egress = v1::EventType::SecretSet..=v1::EventType::EgressAuthoritySet;
+        let of_access = !filter.types.is_empty()
+            && filter.types.iter().all(|kind| access.contains(kind) || egress.contains(kind));
         if nothing && !by_name && !of_access {
             let whose = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
             return Err(super::invalid("filter", whose));
@@ -187,8 +189,20 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
                 v1::EventType::SshKeyRemoved
             }
             AccessEvent::Ssh(SshEvent::HostKeySet(_)) => v1::EventType::SshHostKeyCreated,
+            AccessEvent::Egress(ref event) => egress_event_type(event),
             _ => v1::EventType::Unspecified,
         },
+    }
+}
+
+fn egress_event_type(event: &EgressEvent) -> v1::EventType {
+    match event {
+        EgressEvent::SecretSet(_) => v1::EventType::SecretSet,
+        EgressEvent::SecretDeleted { .. } => v1::EventType::SecretDeleted,
+        EgressEvent::PolicySet { .. } => v1::EventType::EgressPolicySet,
+        EgressEvent::PolicyDeleted(_) => v1::EventType::EgressPolicyDeleted,
+        EgressEvent::AuthoritySet(_) => v1::EventType::EgressAuthoritySet,
+        _ => v1::EventType::Unspecified,
     }
 }
 

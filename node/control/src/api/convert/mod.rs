@@ -10,6 +10,7 @@ pub(crate) mod access;
 pub(crate) mod build;
 pub(crate) mod cluster;
 pub(crate) mod create;
+pub(crate) mod egress;
 pub(crate) mod event;
 pub(crate) mod exec;
 mod fields;

@@ -5,17 +5,18 @@ use std::collections::BTreeMap;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{check_grace, check_update};
 use sandkeeper_statemachine::{
-    Actor, AgentId, CallerId, Command, EnvChange, FailurePolicy, Fork, Mode, Phase, Rejection, Request,
-    Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxRef, SandboxSpec, SandboxUpdate, StartMode,
-    State, TextMap, Timestamp,
+    Actor, AgentId, CallerId, Command, EgressChange, EnvChange, FailurePolicy, Fork, Mode, Phase, Rejection,
+    Request, Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxOptions, SandboxRef, SandboxSpec,
+    SandboxUpdate, StartMode, State, TextMap, Timestamp,
 };
 use sandkeeper_transport::address::join_host_port;
 
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
+use super::egress::{allow, deny, headers};
 use super::lifecycle::time;
 use super::target::{sandbox_ref, target};
 use super::{Fields, Retention, invalid, network, options, volume};
-use crate::wire::{allocated, duration, egress, expiry_options, resources, wire_options, wire_probe};
+use crate::wire::{allocated, duration, egress, resources, wire_options, wire_probe};
 
 /// Decodes an update.
 ///
@@ -32,7 +33,8 @@ pub(crate) fn update(
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
-    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry";
+    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry, egress, \
+                 egress_deny, egress_headers";
     fields.require(
         !paths.is_empty(),
         "update_mask",
@@ -49,15 +51,23 @@ pub(crate) fn update(
         envs.unset = wire.unset_envs.into_iter().map(Into::into).collect();
     }
     let mut envs = Some(Box::new(envs));
+    let new_options = wire.options.unwrap_or_default();
+    if ["egress", "egress_deny", "egress_headers"].into_iter().any(is_masked) {
+        update.egress = Some(Box::new(EgressChange {
+            allow: is_masked("egress").then(|| allow(&mut fields, wire.egress.as_ref())),
+            deny: is_masked("egress_deny").then(|| deny(&mut fields, &new_options.egress_deny)),
+            headers: is_masked("egress_headers").then(|| headers(&mut fields, &new_options.egress_headers)),
+        }));
+    }
     for path in &paths {
         match path.as_str() {
+            "egress" | "egress_deny" | "egress_headers" => {}
             "expire_time" => update.expire_time = Some(new_expire_time(&mut fields, wire.expire_time)),
             // A repeated path has no further effect.
             "labels" => update.labels = labels.take().or(update.labels),
             "envs" | "secret_envs" => update.envs = envs.take().or(update.envs),
             "on_expiry" => {
-                update.on_expiry =
-                    Some(options::expiry_policy(&mut fields, &wire.options.unwrap_or_default(), None));
+                update.on_expiry = Some(options::expiry_policy(&mut fields, &new_options, None));
             }
             "failure_policy" => {
                 update.failure_policy = Some(failure_policy(&mut fields, wire.failure_policy));
@@ -399,18 +409,33 @@ pub(super) fn created(id: &SandboxId, created: &SandboxCreated, time: Timestamp)
 
 /// The fields that an update changed, and their new values.
 pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
-    let SandboxUpdate { expire_time, envs, on_expiry, labels, failure_policy, recovery_timeout_seconds } =
-        update;
+    let SandboxUpdate {
+        expire_time,
+        envs,
+        on_expiry,
+        egress: rules,
+        labels,
+        failure_policy,
+        recovery_timeout_seconds,
+    } = update;
     let mut values = v1::Sandbox::default();
     let mut changed = Vec::new();
     if let Some(expire_time) = expire_time {
         values.expire_time = expire_time.map_or(0, |time| time.0);
         changed.push("expire_time".to_owned());
     }
+    let mut options = SandboxOptions::default();
     if let Some(policy) = on_expiry {
-        values.options = policy.map(expiry_options).map(Box::new);
+        options.on_expiry = *policy;
         changed.push("on_expiry".to_owned());
     }
+    if let Some(rules) = rules {
+        options.change_egress(rules);
+        changed.extend(rules.allow.as_ref().map(|_| "egress".to_owned()));
+        changed.extend(rules.deny.as_ref().map(|_| "egress_deny".to_owned()));
+        changed.extend(rules.headers.as_ref().map(|_| "egress_headers".to_owned()));
+    }
+    (values.egress, values.options) = (egress(&options), wire_options(&options));
     if let Some(labels) = labels {
         values.labels = labels.into();
         changed.push("labels".to_owned());

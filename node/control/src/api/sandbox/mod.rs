@@ -137,8 +137,13 @@ impl Api {
         let began = Instant::now();
         let written = match (waits_for, self.submit(Arc::clone(request), deadline).await?) {
             (Some(key), Outcome::Sandbox { sandbox, revision, duplicate }) => {
-                let (sandbox, at) = self.until_it_runs(&sandbox, revision, &key, deadline).await?;
-                Written { sandbox, at, revision, duplicate }
+                let (running, at) = self.until_it_runs(&sandbox, revision, &key, deadline).await?;
+                if sandbox.spec.template.is_claimed()
+                    && self.parts().raft.replica().look(|view| view.state.is_claim_with_egress(&sandbox))
+                {
+                    Box::pin(self.confirm_egress(&sandbox.id, at, Some(&key.id), deadline)).await?;
+                }
+                Written { sandbox: running, at, revision, duplicate }
             }
             (_, outcome) => self.written(outcome, deadline).await?,
         };
@@ -235,11 +240,17 @@ impl SandboxService for Api {
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
             if update.expire_time.is_some() || update.on_expiry.is_some()
                 || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
+        let changes_egress =
+            matches!(&command.command, Command::UpdateSandbox { update, .. } if update.egress.is_some());
+        let request_id = command.id.as_ref().map(|caller| caller.id.clone());
         let (Written { sandbox, at, .. }, warning) = if changes_terms {
             self.change_terms(command, deadline).await?
         } else {
             (self.change(command, deadline).await?, String::new())
         };
+        if changes_egress && let Ok(id) = sandbox.sandbox_id.parse() {
+            self.confirm_egress(&id, at, request_id.as_ref(), deadline).await?;
+        }
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::UpdateSandboxResponse { header, sandbox: Some(sandbox), warning }))
     }

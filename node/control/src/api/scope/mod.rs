@@ -118,7 +118,7 @@ impl Scope {
         self.is_viewer
     }
 
-    /// Removes the environment values of these sandboxes if the caller must not see them.
+    /// Removes the values of variables and headers from these sandboxes if the caller must not see them.
     pub(super) fn redact<'a>(&self, sandboxes: impl IntoIterator<Item = &'a mut v1::Sandbox>) {
         if !self.hides_values() {
             return;
@@ -126,15 +126,17 @@ impl Scope {
         for sandbox in sandboxes {
             sandbox.envs.values_mut().for_each(String::clear);
             sandbox.envs_redacted = !sandbox.envs.is_empty();
+            redact_headers(sandbox.options.as_deref_mut());
         }
     }
 
     /// Like [`Self::redact`], for templates.
     pub(super) fn redact_templates<'a>(&self, templates: impl IntoIterator<Item = &'a mut v1::Template>) {
         for template in templates.into_iter().filter(|_| self.hides_values()) {
-            let envs = &mut template.spec.get_or_insert_default().envs;
-            envs.values_mut().for_each(String::clear);
-            template.envs_redacted = !envs.is_empty();
+            let spec = template.spec.get_or_insert_default();
+            spec.envs.values_mut().for_each(String::clear);
+            redact_headers(spec.options.as_deref_mut());
+            template.envs_redacted = !spec.envs.is_empty();
         }
     }
 
@@ -174,5 +176,13 @@ impl Scope {
             secured: status.secured,
             ..v1::GetStatusResponse::default()
         }
+    }
+}
+
+/// Masks the value of each header rule, because a literal one may be a credential.
+fn redact_headers(options: Option<&mut v1::SandboxOptions>) {
+    for rule in options.into_iter().flat_map(|options| &mut options.egress_headers) {
+        // In the normal form, the value follows the first space.
+        rule.replace_range(rule.find(' ').unwrap_or(0).., " ***");
     }
 }

@@ -99,6 +99,13 @@ namespaced! {
     ListSshKeysRequest: namespace;
     RemoveSshKeyRequest: namespace;
 
+    SetSecretRequest: namespace;
+    ListSecretsRequest: namespace;
+    DeleteSecretRequest: namespace;
+    SetEgressPolicyRequest: namespace;
+    ListEgressPoliciesRequest: namespace;
+    GetEgressLogRequest: r#ref;
+
     VolumeRef: namespace;
     CreateVolumeRequest: namespace;
     GetVolumeRequest: r#ref;

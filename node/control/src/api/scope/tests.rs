@@ -28,3 +28,12 @@ fn a_rejected_batch_does_not_count_the_queue_of_other_namespaces() {
     user().redact_rejection(&mut redacted);
     assert_eq!(redacted, rejection(0));
 }
+
+#[test]
+fn a_viewer_sees_no_value_of_a_header() {
+    let egress_headers = vec!["api.test:8443=Authorization: Bearer hunter2".to_owned()];
+    let options = Some(Box::new(v1::SandboxOptions { egress_headers, ..Default::default() }));
+    let mut sandbox = v1::Sandbox { options, ..Default::default() };
+    Scope { is_viewer: true, ..user() }.redact([&mut sandbox]);
+    assert_eq!(sandbox.options.unwrap().egress_headers, ["api.test:8443=Authorization: ***"]);
+}

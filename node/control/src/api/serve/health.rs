@@ -29,8 +29,13 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SshKeyService",
 ];
 /// The public services that were added later.
-const LATER_SERVICES: [&str; 3] =
-    ["sandkeeper.v1.BlobService", "sandkeeper.v1.ImageService", "sandkeeper.v1.BuildService"];
+const LATER_SERVICES: [&str; 5] = [
+    "sandkeeper.v1.BlobService",
+    "sandkeeper.v1.ImageService",
+    "sandkeeper.v1.BuildService",
+    "sandkeeper.v1.SecretService",
+    "sandkeeper.v1.EgressService",
+];
 
 /// The peer protocol, which reflection omits.
 const PRIVATE_PACKAGE: &str = "sandkeeper.internal.v1";

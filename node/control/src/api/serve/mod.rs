@@ -15,12 +15,14 @@ use sandkeeper_proto::v1::blob_service_server::BlobServiceServer;
 use sandkeeper_proto::v1::build_service_server::BuildServiceServer;
 use sandkeeper_proto::v1::certificate_service_server::CertificateServiceServer;
 use sandkeeper_proto::v1::cluster_service_server::ClusterServiceServer;
+use sandkeeper_proto::v1::egress_service_server::EgressServiceServer;
 use sandkeeper_proto::v1::file_service_server::FileServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::image_service_server::ImageServiceServer;
 use sandkeeper_proto::v1::job_service_server::JobServiceServer;
 use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
+use sandkeeper_proto::v1::secret_service_server::SecretServiceServer;
 use sandkeeper_proto::v1::ssh_key_service_server::SshKeyServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
@@ -112,6 +114,8 @@ pub async fn serve<A: AgentService>(
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(TemplateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SshKeyServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(SecretServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(EgressServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(JobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(BuildServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ImageServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

@@ -62,18 +62,26 @@ impl Api {
     ) -> Result<RunningTask, Status> {
         sandbox.confine(&call.scope())?;
         // The agent serves these itself.
-        let enters = !matches!(task, Task::Stats(_) | Task::BuildLog(_));
+        let enters = !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_));
+        let outlasts_exit = matches!(task, Task::EgressLog(_));
         let task = exec_task(Some(v1::ExecTask::from(task))).map_err(|rejection| rejected(&rejection))?;
         let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(|rejection| rejected(&rejection))?;
         let is_command = matches!(task.task, Some(Task::Command(_) | Task::Start(_) | Task::Attach(_)));
         let mut repeats = 0;
         let (mut running, sandbox) = loop {
             let (state, sandbox) = self.started(&wanted, call, enters).await?;
-            let agent = agent_of_running(&sandbox, enters)?;
+            let agent = match (sandbox.status.phase, &sandbox.status.agent) {
+                (Phase::Failed, Some(agent)) if outlasts_exit => agent,
+                _ => agent_of_running(&sandbox, enters)?,
+            };
             if enters {
                 let allowed =
                     call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, &sandbox));
                 allowed.and_then(|()| check_not_warm(&sandbox)).map_err(|rejection| rejected(&rejection))?;
+            }
+            // Its name is visible before its create returns. After a detour, the other node asks the agent.
+            if enters && state.is_claim_with_egress(&sandbox) && self.parts().sessions.get(agent).is_some() {
+                Box::pin(self.confirm_egress(&sandbox.id, state.revision(), None, call.deadline)).await?;
             }
             // The node that the caller has reached wakes the sandbox, and reports its end.
             match self.open_task(call, &state, agent, &sandbox, task.clone()).await {

@@ -106,6 +106,7 @@ impl RunningTask {
                     }
                     merged.stats = result.stats.or(merged.stats);
                     merged.build_log = result.build_log.or(merged.build_log);
+                    merged.egress_log = result.egress_log.or(merged.egress_log);
                     merged.truncated |= result.truncated;
                     if bytes > MAX_RESULT_BYTES
                         || merged.processes.len() + merged.files.len() + merged.file_events.len()

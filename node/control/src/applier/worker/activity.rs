@@ -1,4 +1,5 @@
-//! Whether an agent's sandboxes are frozen, idle or no longer ready, and what follows from that.
+//! Whether an agent's sandboxes are frozen, idle or no longer ready, which egress plans they have, and what follows
+//! from that.
 
 use std::collections::HashMap;
 
@@ -36,13 +37,14 @@ pub(super) fn needs_probing(sandbox: &Sandbox) -> bool {
         && sandbox.spec.lifecycle.readiness.is_some()
 }
 
-/// The last report of each running sandbox that has such terms, or is no longer ready.
+/// The last report of each running sandbox that has such terms or egress rules, or is no longer ready.
 #[derive(Default)]
 pub(super) struct Activity(HashMap<SandboxId, Reported>);
 
 struct Reported {
     terms: SuspensionTerms,
     idle: bool,
+    egress_digest: u64,
     /// Why a frozen virtual machine is not saved.
     save_error: Option<String>,
     /// Why its repeated readiness probe fails.
@@ -53,11 +55,21 @@ impl Activity {
     pub(super) fn hear(&mut self, id: &SandboxId, report: &v1::SandboxReport) {
         let terms = SuspensionTerms::reported(report);
         let not_ready = (!report.not_ready.is_empty()).then(|| report.not_ready.clone());
-        let is_notable = terms != SuspensionTerms::default() || not_ready.is_some();
+        let is_notable =
+            terms != SuspensionTerms::default() || not_ready.is_some() || report.egress_digest != 0;
         if report.state() == v1::SandboxState::Running && is_notable {
             let save_error =
                 (terms.frozen && report.reason.starts_with("cannot save")).then(|| report.reason.clone());
-            self.0.insert(id.clone(), Reported { terms, idle: report.idle, save_error, not_ready });
+            self.0.insert(
+                id.clone(),
+                Reported {
+                    terms,
+                    idle: report.idle,
+                    egress_digest: report.egress_digest,
+                    save_error,
+                    not_ready,
+                },
+            );
         } else {
             self.0.remove(id);
         }
@@ -67,6 +79,11 @@ impl Activity {
     pub(super) fn has_terms(&self, sandbox: &Sandbox) -> bool {
         self.0.get(&sandbox.id).map(|reported| reported.terms).unwrap_or_default()
             == SuspensionTerms::wanted(sandbox)
+    }
+
+    /// The digest of the egress plan that the agent has reported for a running sandbox.
+    pub(super) fn egress_digest(&self, id: &SandboxId) -> u64 {
+        self.0.get(id).map_or(0, |reported| reported.egress_digest)
     }
 
     /// Why the agent has not saved a sandbox that the state expects it to save.

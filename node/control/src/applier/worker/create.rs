@@ -30,6 +30,9 @@ impl Worker {
             let reason = format!("the agent no longer supports {feature}");
             return self.report(id, generation, ReportedState::AdmissionRefused { reason });
         }
+        if self.awaits_authority(state, sandbox, generation) {
+            return;
+        }
         // The agent can mount only what its plan assigns to it.
         if has_volumes(sandbox) && !self.sync_volumes(state) {
             let retried =
@@ -52,6 +55,7 @@ impl Worker {
         let mut create = wire::create_command(state, sandbox, generation, remaining, secret_envs, restore);
         // The agent then counts the default memory of a virtual machine too.
         create.resources = Some(resources(self.session.spec.taken_by(sandbox.spec.template.resources)));
+        create.egress_plan = self.first_plan(state, sandbox);
         create.traceparent = span.traceparent();
         if self.session.spec.capabilities.is_none() && create.command == [PAUSE] && create.args.is_empty() {
             create.command = SLEEP.map(str::to_owned).into();
@@ -60,7 +64,8 @@ impl Worker {
         if self.command(id, generation, SentKind::Create, Body::Create(create))
             && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
         {
-            self.settings.insert(id.clone(), SentSettings::of(sandbox, generation));
+            let settings = SentSettings::of(sandbox, generation, self.wanted_egress(state, sandbox));
+            self.settings.insert(id.clone(), settings);
         }
     }
 
@@ -76,7 +81,10 @@ impl Worker {
         let vms = template.machine_mount().map(|_| Capabilities::VIRTUAL_MACHINES);
         let machine = state.saved_memory(sandbox).map(|memory| memory.machine.as_str());
         let mut needed = [secrets, vms, machine].into_iter().flatten();
-        needed.find(|feature| !capabilities.features.contains(*feature)).or_else(of_options)
+        needed
+            .find(|feature| !capabilities.features.contains(*feature))
+            .or_else(of_options)
+            .or_else(|| self.missing_for_policy(state, sandbox))
     }
 }
 

@@ -28,6 +28,8 @@ pub(super) enum Finished {
     Turn(OwnedSemaphorePermit),
     /// Whether the command about this volume or copy was decided.
     Proposed(Uuid, bool),
+    /// The attempt to store the authority with a new key has ended.
+    Resealed,
 }
 
 impl Worker {
@@ -55,6 +57,7 @@ impl Worker {
                         }
                     }
                 }
+                Finished::Resealed => self.resealing = false,
                 Finished::Turn(permit) => self.begin_turn(permit, replica),
                 Finished::Confirmed(number, by_quorum) => self.confirmed(number, by_quorum, replica),
                 Finished::Proposed(id, decided) => {

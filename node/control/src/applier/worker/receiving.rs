@@ -87,6 +87,7 @@ impl Worker {
                     lease: report.lease,
                     suspension: SuspensionTerms::reported(&report),
                     keep_probing: report.keeps_probing,
+                    egress_digest: report.egress_digest,
                 };
                 self.settings.entry(id).or_insert(settings);
             }

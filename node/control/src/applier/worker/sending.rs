@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1::{self, server_message::Body};
 use sandkeeper_statemachine::{
-    Actor, Command, Generation, Report, ReportedState, Request, Sandbox, SandboxId, Timestamp,
+    Actor, Command, Generation, Report, ReportedState, Request, Sandbox, SandboxId, State, Timestamp,
 };
 use tokio::time::Instant;
 use tracing::debug;
@@ -34,24 +34,27 @@ pub(super) struct SentSettings {
     pub(super) lease: Option<v1::Lease>,
     pub(super) suspension: SuspensionTerms,
     pub(super) keep_probing: bool,
+    /// 0 if it has no egress plan.
+    pub(super) egress_digest: u64,
 }
 
 impl SentSettings {
-    pub(super) fn of(sandbox: &Sandbox, generation: Generation) -> Self {
+    pub(super) fn of(sandbox: &Sandbox, generation: Generation, egress_digest: u64) -> Self {
         Self {
             generation,
             expire_time: sandbox.end_time(),
             lease: wire::lease(sandbox),
             suspension: SuspensionTerms::wanted(sandbox),
             keep_probing: needs_probing(sandbox),
+            egress_digest,
         }
     }
 }
 
 impl Worker {
     /// Sends an update if the settings differ from those last sent.
-    pub(super) fn send_update(&mut self, sandbox: &Sandbox, generation: Generation) {
-        let (id, settings) = (&sandbox.id, SentSettings::of(sandbox, generation));
+    pub(super) fn send_update(&mut self, state: &State, sandbox: &Sandbox, settings: SentSettings) {
+        let (id, generation) = (&sandbox.id, settings.generation);
         if self.settings.get(id) == Some(&settings) {
             return;
         }
@@ -73,6 +76,7 @@ impl Worker {
             frozen,
             idle_timeout_millis,
             keep_probing: settings.keep_probing,
+            egress_plan: self.changed_plan(state, sandbox, settings.egress_digest),
         };
         if self.send(Body::Update(update)).is_some() {
             self.settings.insert(id.clone(), settings);
@@ -82,6 +86,17 @@ impl Worker {
     }
 
     pub(super) fn report(&mut self, id: &SandboxId, generation: Generation, state: ReportedState) {
+        let agent = self.session.spec.agent_id.clone();
+        let incarnation = self.session.spec.incarnation;
+        let report = Report { agent: agent.clone(), incarnation, sandbox_id: id.clone(), generation, state };
+        self.submit_for(
+            id,
+            Request { actor: Actor::Agent(agent), id: None, command: Command::Report(report) },
+        );
+    }
+
+    /// Submits a request that a sandbox waits for, and reconciles the sandbox once that is decided.
+    pub(super) fn submit_for(&mut self, id: &SandboxId, request: Request) {
         if self.pending.len() >= MAX_REPORTS {
             self.wants_report.insert(id.clone());
             return;
@@ -89,10 +104,6 @@ impl Worker {
         if !self.reporting.insert(id.clone()) {
             return; // One is in flight. The next reconciliation sends the next.
         }
-        let agent = self.session.spec.agent_id.clone();
-        let incarnation = self.session.spec.incarnation;
-        let report = Report { agent: agent.clone(), incarnation, sandbox_id: id.clone(), generation, state };
-        let request = Request { actor: Actor::Agent(agent), id: None, command: Command::Report(report) };
         let (commands, term, id) = (self.commands.clone(), self.term, id.clone());
         let deadline = Instant::now() + REPORT_DEADLINE;
         self.begin_task(async move {

@@ -19,12 +19,13 @@ pub(crate) fn volume_of(event: &Event) -> Option<&VolumeName> {
     }
 }
 
-/// The namespace of an event about a template, a catalog or an SSH key, whose header names none.
+/// The namespace of an event about a template, a catalog, an SSH key, a secret or a policy, whose header names none.
 pub(crate) fn namespace_of_kind(event: &Event) -> Option<&Label> {
     match &event.kind {
         EventKind::Template(event) => Some(&event.name.namespace),
         EventKind::Catalog(event) => Some(&event.namespace),
         EventKind::Access(event) if let AccessEvent::Ssh(event) = &**event => event.namespace(),
+        EventKind::Access(event) if let AccessEvent::Egress(event) = &**event => event.namespace(),
         _ => None,
     }
 }

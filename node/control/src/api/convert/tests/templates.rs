@@ -3,7 +3,7 @@
 use prost_types::{Duration as WireDuration, FieldMask};
 use sandkeeper_proto::v1::{self, create_sandbox_request::Expiry};
 use sandkeeper_statemachine::{
-    Actor, Command, Rejection, Request, TEMPLATES_SINCE, TemplateAction, Timestamp,
+    Actor, CLUSTER_VERSION, Command, Rejection, Request, TemplateAction, Timestamp,
 };
 
 use super::{actor, cpu, one};
@@ -52,7 +52,13 @@ pub(super) fn full_spec() -> v1::CreateSandboxRequest {
         home: Some(v1::OwnedVolume { size_bytes: 1 << 30, ..Default::default() }),
         no_init: true,
         allow_setuid: true,
-        egress: Some(v1::Egress { allow: vec!["192.0.2.0/24".into()] }),
+        egress: Some(v1::Egress { allow: vec!["192.0.2.0/24".into(), "*.pypi.org".into()] }),
+        options: Some(Box::new(v1::SandboxOptions {
+            egress_deny: vec!["test.pypi.org".into()],
+            egress_headers: vec!["upload.pypi.org=Authorization: Basic abc".into()],
+            egress_intercept: true,
+            ..Default::default()
+        })),
         idle: Some(v1::IdlePolicy { timeout: time, action: v1::IdleAction::Stop.into() }),
         ..Default::default()
     }
@@ -60,7 +66,7 @@ pub(super) fn full_spec() -> v1::CreateSandboxRequest {
 
 pub(super) fn world_with(templates: impl IntoIterator<Item = v1::CreateTemplateRequest>) -> World {
     let mut world = World::with_volumes();
-    world.run(Command::UpgradeCluster { version: TEMPLATES_SINCE }, Actor::Leader);
+    world.run(Command::UpgradeCluster { version: CLUSTER_VERSION }, Actor::Leader);
     for wire in templates {
         world.ask(&template::create(&wire, actor(), &RETENTION).unwrap()).unwrap();
     }

@@ -1,0 +1,141 @@
+//! `SecretService` and `EgressService`.
+
+mod confirm;
+
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::egress_service_server::EgressService;
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::secret_service_server::SecretService;
+use sandkeeper_statemachine::{
+    AccessCommand, CallerId, Capabilities, EgressCommand, EgressRules, Label, Rejection,
+};
+use tonic::{Request, Response, Status};
+
+use super::call::{Call, DEFAULT_DEADLINE};
+use super::convert::target::only_sandbox_ref;
+use super::convert::{Fields, egress as convert};
+use super::status::rejected;
+use super::{Api, Read};
+use crate::wire::egress_rules;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+impl Api {
+    /// Submits a command, and returns a state that includes it.
+    async fn change_egress(
+        &self,
+        call: &Call,
+        id: Option<CallerId>,
+        command: EgressCommand,
+    ) -> Result<Read, Status> {
+        Ok(self.change_access(call, id, AccessCommand::Egress(command)).await?.1)
+    }
+}
+
+#[sandkeeper_macros::service]
+impl SecretService for Api {
+    async fn set_secret(&self, request: Request<v1::SetSecretRequest>) -> Answer<v1::SetSecretResponse> {
+        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let mut new = convert::new_secret(&mut fields, &wire);
+        let caller = self.parts().retention.caller_id(&mut fields, &wire.request_id);
+        fields.done().map_err(|rejection| rejected(&rejection))?;
+        let (namespace, name) = (new.namespace.clone(), new.name.clone());
+        new.sealed = self.secret_keys()?.seal_named(&namespace, &caller.id.to_string(), &name, &wire.value);
+        let read = self.change_egress(&call, Some(caller), EgressCommand::SetSecret(new)).await?;
+        let Some(secret) = read.state.secret(&namespace, &name).map(convert::secret) else {
+            return Err(rejected(&Rejection::SecretNotFound { namespace, name }));
+        };
+        let header = Some(self.header(&read));
+        let warning = self.confirm_dependents(read.state, &namespace, Some(&name), call.deadline).await;
+        Ok(Response::new(v1::SetSecretResponse { header, secret: Some(secret), warning }))
+    }
+
+    async fn list_secrets(
+        &self,
+        request: Request<v1::ListSecretsRequest>,
+    ) -> Answer<v1::ListSecretsResponse> {
+        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let namespace = fields.label_or_default("namespace", &wire.namespace);
+        fields.done().map_err(|rejection| rejected(&rejection))?;
+        let read = self.read(wire.read, call.deadline).await?;
+        let secrets = read.state.secrets_in(&namespace).map(convert::secret).collect();
+        Ok(Response::new(v1::ListSecretsResponse { header: Some(self.header(&read)), secrets }))
+    }
+
+    async fn delete_secret(
+        &self,
+        request: Request<v1::DeleteSecretRequest>,
+    ) -> Answer<v1::DeleteSecretResponse> {
+        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let namespace = fields.label_or_default("namespace", &wire.namespace);
+        let name = convert::secret_name(&mut fields, &wire.name);
+        let caller = self.parts().retention.caller_id(&mut fields, &wire.request_id);
+        fields.done().map_err(|rejection| rejected(&rejection))?;
+        let command = EgressCommand::DeleteSecret { namespace: namespace.clone(), name: name.clone() };
+        let read = self.change_egress(&call, Some(caller), command).await?;
+        let header = Some(self.header(&read));
+        let warning = self.confirm_dependents(read.state, &namespace, Some(&name), call.deadline).await;
+        Ok(Response::new(v1::DeleteSecretResponse { header, warning }))
+    }
+}
+
+#[sandkeeper_macros::service]
+impl EgressService for Api {
+    async fn set_egress_policy(
+        &self,
+        request: Request<v1::SetEgressPolicyRequest>,
+    ) -> Answer<v1::SetEgressPolicyResponse> {
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let (namespace, rules) = convert::policy(&wire).map_err(|rejection| rejected(&rejection))?;
+        let command = EgressCommand::SetPolicy { namespace: namespace.clone(), rules };
+        let read = self.change_egress(&call, None, command).await?;
+        let header = Some(self.header(&read));
+        let warning = self.confirm_dependents(read.state, &namespace, None, call.deadline).await;
+        Ok(Response::new(v1::SetEgressPolicyResponse { header, warning }))
+    }
+
+    async fn list_egress_policies(
+        &self,
+        request: Request<v1::ListEgressPoliciesRequest>,
+    ) -> Answer<v1::ListEgressPoliciesResponse> {
+        let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
+        let wanted: Option<Label> = fields.optional("namespace", &wire.namespace);
+        fields.done().map_err(|rejection| rejected(&rejection))?;
+        let read = self.read(wire.read, call.deadline).await?;
+        let encode = |(namespace, rules): (&Label, &EgressRules)| v1::EgressPolicy {
+            namespace: namespace.to_string(),
+            rules: Some(egress_rules(rules)),
+        };
+        let policies = match &wanted {
+            Some(namespace) => read
+                .state
+                .egress_policy(namespace)
+                .map(|rules| encode((namespace, rules)))
+                .into_iter()
+                .collect(),
+            None => read.state.egress_policies().map(encode).collect(),
+        };
+        Ok(Response::new(v1::ListEgressPoliciesResponse { header: Some(self.header(&read)), policies }))
+    }
+
+    async fn get_egress_log(
+        &self,
+        request: Request<v1::GetEgressLogRequest>,
+    ) -> Answer<v1::GetEgressLogResponse> {
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let state = self.read(None, call.deadline).await?.state;
+        let sandbox = call.scope().find(&state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        let agent = sandbox.status.agent.as_ref().and_then(|agent| state.agent(agent));
+        if agent.is_some_and(|agent| {
+            !agent.spec.effective_capabilities().features.contains(Capabilities::EGRESS_NAMES)
+        }) {
+            // It has no proxy, and may not know the task.
+            return Ok(Response::new(v1::GetEgressLogResponse { log: Some(v1::EgressLog::default()) }));
+        }
+        // Holding a state forces copy-on-write.
+        drop(state);
+        let result = self.run_task(&call, wire.r#ref, Task::EgressLog(v1::EgressLogTask {})).await?;
+        Ok(Response::new(v1::GetEgressLogResponse { log: Some(*result.egress_log.unwrap_or_default()) }))
+    }
+}

@@ -1,0 +1,153 @@
+//! Builds the egress plans of sandboxes: their rules, their headers with secrets filled in, and certificates.
+
+use std::collections::{BTreeMap, HashMap};
+
+use sandkeeper_egress::HeaderRule;
+use sandkeeper_pki::Issued;
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{Label, SandboxSpec, State};
+
+use crate::secrets::Secrets;
+use crate::wire::egress_rules;
+
+/// The most certificates that are kept for one agent.
+const MAX_CERTIFICATES: usize = 256;
+
+/// Builds the plans for one agent. Its sandboxes share the certificate of a server.
+pub(super) struct Planner {
+    secrets: Secrets,
+    certificates: HashMap<String, Issued>,
+}
+
+/// Why the requests to a server are refused.
+enum Unavailable {
+    /// The state lacks a secret.
+    Deleted(String),
+    /// This node cannot decrypt something. That may pass without a change of the state.
+    Unreadable(String),
+}
+
+impl Planner {
+    pub(super) fn new(secrets: Secrets) -> Self {
+        Self { secrets, certificates: HashMap::new() }
+    }
+
+    /// The plan of a sandbox. If this node cannot decrypt a part of it, its digest is not the one that the state wants.
+    pub(super) fn plan(&mut self, state: &State, spec: &SandboxSpec) -> v1::EgressPlan {
+        let (namespace, options) = (&spec.name.namespace, spec.template.options());
+        let (egress, wanted) = (options.egress_options(), state.egress_digest(namespace, &spec.template));
+        let mut servers: BTreeMap<_, Vec<HeaderRule>> = BTreeMap::new();
+        for rule in egress.headers.iter().filter_map(|header| header.rule.parse::<HeaderRule>().ok()) {
+            servers.entry((rule.host.to_string(), rule.port)).or_default().push(rule);
+        }
+        let (mut hosts, mut digest) = (Vec::new(), wanted);
+        for ((name, port), rules) in servers {
+            let mut host = v1::InterceptedHost { name, port: port.into(), ..v1::InterceptedHost::default() };
+            match self.fill(state, namespace, &rules, &mut host) {
+                Ok(()) => {}
+                Err(Unavailable::Deleted(why)) => host.unavailable = why,
+                Err(Unavailable::Unreadable(why)) => (host.unavailable, digest) = (why, (!wanted).max(2)),
+            }
+            hosts.push(host);
+        }
+        let authority = state.egress_authority().filter(|_| egress.intercept);
+        v1::EgressPlan {
+            digest,
+            own: Some(egress_rules(&options.egress_rules())).filter(|own| *own != v1::EgressRules::default()),
+            policy: state.egress_policy(namespace).map(egress_rules),
+            hosts,
+            authority: authority.map(|authority| authority.certificate.clone()).unwrap_or_default(),
+        }
+    }
+
+    /// Sets the certificate of a server, and then all of its headers or none.
+    fn fill(
+        &mut self,
+        state: &State,
+        namespace: &Label,
+        rules: &[HeaderRule],
+        host: &mut v1::InterceptedHost,
+    ) -> Result<(), Unavailable> {
+        let Issued { certificate, key } =
+            self.certificate(state, &host.name).map_err(Unavailable::Unreadable)?;
+        (host.certificate, host.key) = (certificate, key);
+        let value = |name: &str| match state.secret(namespace, name) {
+            Some(secret) => self.secrets.open_named(secret).map_err(Unavailable::Unreadable),
+            None => Err(Unavailable::Deleted(format!(
+                "the secret {name} was deleted; set it again with `sandkeeper secret set {name}`"
+            ))),
+        };
+        let headers = rules.iter().map(|rule| rule.expand(value).map(|value| (rule.name.clone(), value)));
+        host.headers = headers.collect::<Result<_, _>>()?;
+        Ok(())
+    }
+
+    fn certificate(&mut self, state: &State, host: &str) -> Result<Issued, String> {
+        if let Some(known) = self.certificates.get(host) {
+            return Ok(known.clone());
+        }
+        let stored = state.egress_authority().ok_or("the cluster has no egress authority")?;
+        let issued = self.secrets.open_authority(stored)?.issue(host);
+        let issued = issued.map_err(|error| format!("cannot issue a certificate for {host}: {error}"))?;
+        if self.certificates.len() >= MAX_CERTIFICATES {
+            self.certificates.clear();
+        }
+        self.certificates.insert(host.to_owned(), issued.clone());
+        Ok(issued)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::{
+        AccessCommand, Actor, CLUSTER_VERSION, Command, EgressChange, EgressCommand, EgressHeader, Labels,
+        NewSecret, SandboxOptions, SharedSpec,
+    };
+
+    use super::*;
+    use crate::api::testing::World;
+
+    fn run(world: &mut World, command: EgressCommand) {
+        world.run(Command::Access(Box::new(AccessCommand::Egress(command))), Actor::Leader);
+    }
+
+    #[test]
+    fn a_plan_has_the_values_of_secrets_or_says_why_not() {
+        let (mut world, secrets, namespace) =
+            (World::with_agent(), Secrets::with_keys(&[1]), Label::default_name());
+        world.run(Command::UpgradeCluster { version: CLUSTER_VERSION }, Actor::Leader);
+        run(&mut world, EgressCommand::SetAuthority(secrets.new_authority().unwrap()));
+        let new = NewSecret {
+            sealed: secrets.keys().unwrap().seal_named(&namespace, "1", "KEY", "hunter2"),
+            namespace: namespace.clone(),
+            name: "KEY".into(),
+            labels: Labels::new(),
+            replaces_labels: false,
+            must_be_new: false,
+            expected_id: None,
+        };
+        run(&mut world, EgressCommand::SetSecret(new));
+        let rule = "api.test=Authorization: Bearer ${secret:KEY}".to_owned();
+        let headers = Some(vec![EgressHeader { key: "a".into(), rule, secrets: vec!["KEY".into()] }]);
+        let mut options = SandboxOptions::default();
+        options.change_egress(&EgressChange { headers, ..EgressChange::default() });
+        let shared = SharedSpec { options: options.stored(), ..SharedSpec::default() };
+        let spec = SandboxSpec::new(World::name("web"), shared, "1".parse().unwrap());
+        let wanted = |world: &World| world.state.egress_digest(&namespace, &spec.template);
+
+        let mut planner = Planner::new(secrets);
+        let plan = planner.plan(&world.state, &spec);
+        assert_eq!(
+            (plan.digest, plan.hosts[0].headers["Authorization"].as_str()),
+            (wanted(&world), "Bearer hunter2")
+        );
+        assert!(plan.authority.contains("CERTIFICATE") && plan.hosts[0].key.contains("PRIVATE KEY"));
+
+        let plan = Planner::new(Secrets::with_keys(&[2])).plan(&world.state, &spec);
+        assert!(plan.digest != wanted(&world) && plan.hosts[0].unavailable.contains("lacks the key"));
+
+        run(&mut world, EgressCommand::DeleteSecret { namespace: namespace.clone(), name: "KEY".into() });
+        let plan = planner.plan(&world.state, &spec);
+        assert!(plan.digest == wanted(&world) && plan.hosts[0].unavailable.contains("was deleted"));
+    }
+}
