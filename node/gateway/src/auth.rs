@@ -1,7 +1,7 @@
 //! Authenticates a request by its token.
 //!
-//! Tokens are read only from headers, and the gateway sends no CORS headers. A page of another site therefore cannot make
-//! a browser send an authenticated request.
+//! Tokens are never read from cookies. A page of another site therefore cannot make a browser send an authenticated
+//! request, unless it knows the token.
 
 use std::sync::Arc;
 

@@ -22,7 +22,7 @@ use crate::host::{Addressed, ENVD_PORT};
 use crate::metrics::Route;
 use crate::preview::Previews;
 use crate::unread_body::close_unless_read;
-use crate::{console, e2b, judge, registry, rest};
+use crate::{console, e2b, judge, judge0, registry, rest};
 
 /// Responds without a token, and without a call to the cluster, while the gateway serves.
 pub(crate) const HEALTH_PATH: &str = "/healthz";
@@ -46,6 +46,7 @@ impl Routes {
         let traced = |routes: Router<Gateway>| trace::http::traced(routes, gateway.config().https);
         let own = Route::mark("rest", traced(rest::routes(judge::routes())))
             .merge(Route::mark("e2b", traced(e2b::api::routes())))
+            .merge(Route::mark("judge0", traced(judge0::routes())))
             .merge(Route::mark("console", console::routes()))
             .merge(Route::mark("envd", traced(e2b::envd::unaddressed_routes())))
             .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(|| async { "ok\n" }))));

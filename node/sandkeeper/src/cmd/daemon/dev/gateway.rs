@@ -80,7 +80,7 @@ pub fn program(layout: &Layout) -> Program {
     }
     let mut ssh = layout.ssh.clone();
     ssh.ssh_listen = ssh_address(layout);
-    for (key, value) in ssh.settings() {
+    for (key, value) in ssh.settings().chain(layout.judge0.settings()) {
         program.flag(&format!("--{}={value}", key.replace('_', "-")));
     }
     layout.with_logs_and_traces(program)

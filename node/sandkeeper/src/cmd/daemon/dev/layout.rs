@@ -20,7 +20,7 @@ use super::ports::{DEFAULT_BASE_PORT, PORTS_A_NODE, Ports, find_ports};
 use super::security::SecurityFiles;
 use super::volumes::{self, VolumeSettings};
 use crate::cmd::daemon::agent::{QemuArgs, Runtime};
-use crate::cmd::daemon::gateway::SshArgs;
+use crate::cmd::daemon::gateway::{Judge0Args, SshArgs};
 use crate::cmd::daemon::settings::Origins;
 use crate::cmd::daemon::traces::Traces;
 use crate::error::CliError;
@@ -72,6 +72,8 @@ pub struct Layout {
     volumes: VolumeSettings,
     /// The gateway's SSH settings.
     pub ssh: SshArgs,
+    /// The gateway's settings for Judge0's API.
+    pub judge0: Judge0Args,
     /// Whether the gateway serves HTTPS.
     pub https: bool,
     /// The keys, certificates and client settings.
@@ -182,6 +184,7 @@ impl Layout {
             store,
             volumes: args.volumes.clone(),
             ssh: args.ssh.clone(),
+            judge0: args.judge0.clone(),
             https: args.https,
             security: SecurityFiles::new(&root, args.secure),
             root,

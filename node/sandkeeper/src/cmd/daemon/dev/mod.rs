@@ -32,7 +32,7 @@ use self::layout::Layout;
 use self::transcript::Transcript;
 use self::volumes::VolumeSettings;
 use super::agent::{QemuArgs, Runtime, subnet};
-use super::gateway::SshArgs;
+use super::gateway::{Judge0Args, SshArgs};
 use super::settings::Origins;
 use super::traces::TraceArgs;
 use crate::cmd::template::install::{self, InstallFlags};
@@ -125,6 +125,8 @@ pub struct DevArgs {
     #[command(flatten)]
     ssh: SshArgs,
     #[command(flatten)]
+    judge0: Judge0Args,
+    #[command(flatten)]
     virtual_machines: QemuArgs,
     #[command(flatten)]
     traces: TraceArgs,
@@ -162,6 +164,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         log_level: "warn".to_owned(),
         volumes: VolumeSettings::default(),
         ssh: SshArgs::default(),
+        judge0: Judge0Args::default(),
         virtual_machines: QemuArgs::default(),
         traces: TraceArgs::default(),
     };
@@ -190,6 +193,7 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     }
     check_install(&args)?;
     check_runtime(&args)?;
+    args.judge0.config(&Origins::default())?;
     if args.ssh.config(&Origins::default())?.is_some() && args.demo {
         return Err(CliError::Usage("--demo starts no gateway, so it cannot serve SSH".to_owned()));
     }

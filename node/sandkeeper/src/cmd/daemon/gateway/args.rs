@@ -6,6 +6,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
+use super::judge0::Judge0Args;
 use super::ssh::{SshArgs, pool_size};
 use crate::cmd::daemon::service::ServiceArgs;
 use crate::cmd::daemon::settings::SettingsFile;
@@ -21,7 +22,7 @@ const MAX_DOMAIN: usize = 189;
 ///
 /// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
 /// TOML. Its keys are the long flag names with `_` in place of `-`; --token and --log-format have no keys.
-/// `servers` is a list.
+/// `servers` and `judge0_callback_hosts` are lists.
 ///
 /// SIGHUP reads the file again. It applies `log_level`, and logs the changes that need a restart.
 #[derive(Args, Clone, Debug)]
@@ -95,6 +96,8 @@ pub struct GatewayArgs {
     #[command(flatten)]
     pub(super) ssh: SshArgs,
     #[command(flatten)]
+    pub(super) judge0: Judge0Args,
+    #[command(flatten)]
     pub(super) service: ServiceArgs,
 }
 
@@ -114,6 +117,7 @@ impl GatewayArgs {
         file.boolean(&mut self.allow_public_traffic, "allow_public_traffic");
         file.path(&mut self.signing_key_file, "signing_key_file");
         self.ssh.fill_from(file);
+        self.judge0.fill_from(file);
         self.service.fill_from(file);
     }
 }

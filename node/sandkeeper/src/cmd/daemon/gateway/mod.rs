@@ -1,6 +1,7 @@
 //! `sandkeeper gateway`: serves HTTP and SSH to users, and calls the control nodes for them.
 
 mod args;
+mod judge0;
 mod ssh;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,6 +19,7 @@ use tokio::time::sleep;
 
 use self::args::DnsListen;
 pub use self::args::GatewayArgs;
+pub use self::judge0::Judge0Args;
 pub use self::ssh::SshArgs;
 use super::reload::{Loaded, Reload};
 use super::service;
@@ -56,6 +58,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     config.preview_connections = args.preview_connections;
     config.max_requests = args.max_requests;
     config.max_body_memory = args.max_body_memory;
+    config.judge0 = args.judge0.config(&origins)?;
     let ssh = args.ssh.config(&origins)?;
     let traces = args.service.traces.resolve(&origins)?;
     let stop = service::start(&args.service)?;
@@ -184,6 +187,7 @@ fn read_again(mut args: GatewayArgs, mut globals: Globals) -> Result<Loaded, Cli
     if !secret_files(&args, &globals).any(|(_, path)| text_file::is_stream(path)) {
         credentials(&args, &globals, &origins)?;
         args.ssh.config(&origins)?;
+        args.judge0.config(&origins)?;
     }
     Ok(loaded(&args, &globals, origins))
 }
@@ -205,6 +209,7 @@ fn secret_files<'a>(
         ("token_file", &globals.credentials.token_file),
         ("signing_key_file", &args.signing_key_file),
         ("ssh_host_key_file", &args.ssh.ssh_host_key_file),
+        ("judge0_languages_file", &args.judge0.judge0_languages_file),
     ];
     files.into_iter().filter_map(|(key, path)| Some((key, path.as_deref()?)))
 }

@@ -1,6 +1,10 @@
 //! The gateway's settings.
 
+mod judge0;
+
 use std::num::{NonZeroU16, NonZeroU32, NonZeroU64};
+
+pub use self::judge0::{CallbackHost, Judge0Config};
 
 const DEFAULT_REQUESTS: usize = 10_000;
 /// One namespace gets 70 MiB of it.
@@ -24,6 +28,8 @@ pub struct Config {
     pub max_body_memory: Option<NonZeroU64>,
     /// The open file limit of the process, which bounds requests and connections too. `None`: there is none.
     pub open_files: Option<u64>,
+    /// The settings of Judge0's API.
+    pub judge0: Judge0Config,
 }
 
 /// A limit, and how to raise it.
