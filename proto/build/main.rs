@@ -10,12 +10,13 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 26] = [
+const FILES: [&str; 27] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
     "sandkeeper/v1/build_task.proto",
     "sandkeeper/v1/egress_log.proto",
+    "sandkeeper/v1/judge.proto",
     "sandkeeper/v1/exec.proto",
     "sandkeeper/v1/volume.proto",
     "sandkeeper/v1/sandbox.proto",
@@ -62,6 +63,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".sandkeeper.v1.JobTask")
         .bytes(".sandkeeper.v1.JobFile")
         .bytes(".sandkeeper.v1.JobResult")
+        .bytes(".sandkeeper.v1.JobData")
+        .bytes(".sandkeeper.v1.CaseResult")
+        .bytes(".sandkeeper.v1.CollectedFile")
         .bytes(".sandkeeper.v1.ReadFileResponse")
         .bytes(".sandkeeper.v1.WriteFileRequest")
         .bytes(".sandkeeper.v1.ForwardPortRequest")
@@ -78,6 +82,14 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".sandkeeper.v1.TaskResult.egress_log")
         .boxed(".sandkeeper.v1.ExecTask.task.build")
         .boxed(".sandkeeper.v1.TaskResult.build")
+        .boxed(".sandkeeper.v1.JobTask.checker")
+        .boxed(".sandkeeper.v1.JobTask.interactor")
+        .boxed(".sandkeeper.v1.JobTask.compile")
+        .boxed(".sandkeeper.v1.JobResult.compile")
+        .boxed(".sandkeeper.v1.StartTask.job_setup")
+        // prost does not derive these for a message with a list of messages, and JobResult was released with them.
+        .type_attribute(".sandkeeper.v1.JobResult", "#[derive(Eq, Hash)]")
+        .type_attribute(".sandkeeper.v1.CaseResult", "#[derive(Eq, Hash)]")
         // The generated `connect` of a transport would clash with AgentService.Connect; clients take a channel.
         .build_transport(false)
         .emit_rerun_if_changed(false)
