@@ -17,6 +17,8 @@ mod gateway;
 mod host;
 mod identities;
 mod judge;
+mod judge0;
+pub mod languages;
 mod lookups;
 mod metrics;
 mod monitor;
@@ -32,7 +34,7 @@ mod transfer;
 mod unread_body;
 mod wake;
 
-pub use config::Config;
+pub use config::{CallbackHost, Config, Judge0Config};
 pub use dns::DnsListener;
 pub use gateway::Gateway;
 pub use monitor::Monitor;

@@ -1,6 +1,7 @@
 //! The templates that `sandkeeper template install` builds.
 
 mod interpreter;
+mod judge;
 pub(crate) mod provision;
 
 use std::collections::BTreeMap;
@@ -12,19 +13,36 @@ pub const TEMPLATES: &[Builtin] = &[
     Builtin {
         name: "base",
         description: "Debian with Python, Node.js, Git and a C compiler; the default of E2B's SDKs",
-        instructions: String::new,
+        dockerfile: || for_e2b(""),
         spec: provision::spec,
     },
     Builtin {
         name: "code-interpreter-v1",
         description: "The same with data libraries, and a server for run_code in Python, JavaScript and Bash",
-        instructions: interpreter::instructions,
+        dockerfile: || for_e2b(&interpreter::instructions()),
         spec: interpreter::spec,
+    },
+    Builtin {
+        name: "judge",
+        description: "C, C++, Python, Java, JavaScript, Go, Rust and Bash, for `sandkeeper judge` and Judge0's API",
+        dockerfile: || debian(judge::PACKAGES) + judge::INSTRUCTIONS,
+        spec: judge::spec,
     },
 ];
 
-/// Every template begins with this. It takes its base from the argument `BASE_IMAGE`.
-const BASE_DOCKERFILE: &str = include_str!("base.Dockerfile");
+const BASE_PACKAGES: &str = r#"ARG PACKAGES="build-essential ca-certificates curl git iproute2 jq less nodejs npm openssh-client procps \
+python-is-python3 python3 python3-dev python3-pip python3-venv sudo unzip wget xz-utils""#;
+
+/// The start of every template. It installs `PACKAGES`, which `arguments` must declare, on `BASE_IMAGE`.
+fn debian(arguments: &str) -> String {
+    include_str!("debian.Dockerfile").replace("# @PACKAGES@", arguments)
+}
+
+/// The Dockerfile of `base`, with more instructions.
+fn for_e2b(instructions: &str) -> String {
+    let base = include_str!("base.Dockerfile");
+    [&debian(BASE_PACKAGES), base, instructions, &provision::instructions(provision::USER)].concat()
+}
 
 /// The recipe of a built-in template.
 #[derive(Debug)]
@@ -33,8 +51,7 @@ pub struct Builtin {
     pub name: &'static str,
     /// What it contains, in one line.
     pub description: &'static str,
-    /// What follows [`BASE_DOCKERFILE`].
-    instructions: fn() -> String,
+    dockerfile: fn() -> String,
     spec: fn() -> v1::CreateSandboxRequest,
 }
 
@@ -61,8 +78,7 @@ impl Builtin {
     ) -> v1::StartBuildRequest {
         let mut args = BTreeMap::from_iter(build_args);
         args.extend(base_image.map(|image| ("BASE_IMAGE".to_owned(), image.to_owned())));
-        let dockerfile =
-            [BASE_DOCKERFILE, &(self.instructions)(), &provision::instructions(provision::USER)].concat();
+        let dockerfile = (self.dockerfile)();
         v1::StartBuildRequest {
             recipe: Some(v1::BuildRecipe { dockerfile, args, ..Default::default() }),
             templates: vec![self.name.to_owned()],

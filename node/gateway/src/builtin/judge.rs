@@ -1,0 +1,20 @@
+//! The template `judge`, which has the compilers of the built-in languages.
+
+use sandkeeper_client::v1;
+
+pub(super) const PACKAGES: &str = r#"ARG EXTRA_PACKAGES
+ARG PACKAGES="default-jdk-headless g++ golang-go nodejs python3 rustc $EXTRA_PACKAGES"
+# Slim images lack this directory, which Java's packages need.
+RUN mkdir -p /usr/share/man/man1"#;
+pub(super) const INSTRUCTIONS: &str = include_str!("judge.Dockerfile");
+/// Enough for a compiler, or for a solution with its checker, so that most jobs can use a warm instance.
+const MEMORY_BYTES: i64 = 1 << 30;
+
+pub(super) fn spec() -> v1::CreateSandboxRequest {
+    v1::CreateSandboxRequest {
+        command: vec![":pause".to_owned()],
+        network: v1::NetworkMode::None.into(),
+        resources: Some(v1::Resources { cpu_millis: None, memory_bytes: Some(MEMORY_BYTES) }),
+        ..Default::default()
+    }
+}

@@ -1,0 +1,99 @@
+//! One language and its commands.
+
+use serde::Deserialize;
+
+/// The word of `compile` that stands for the caller's options.
+const OPTIONS: &str = "{options}";
+/// The start of a placeholder in `run`.
+const MEMORY: &str = "{memory";
+
+/// How the programs of a language are compiled and run.
+#[derive(Clone, Debug, Deserialize, PartialEq, Eq)]
+#[serde(deny_unknown_fields, expecting = "a table for each language, such as [ruby]")]
+#[non_exhaustive]
+pub struct Language {
+    /// The name of its table, such as `cpp`.
+    #[serde(skip)]
+    pub name: String,
+    /// The name that people read, such as `C++ (GCC)`.
+    #[serde(default)]
+    pub description: String,
+    /// The ids that select it in Judge0's API. The usual one comes first.
+    #[serde(default)]
+    pub judge0_ids: Vec<u32>,
+    /// The extensions of its source files, without a dot.
+    #[serde(default)]
+    pub extensions: Vec<String>,
+    /// Where the commands expect the source, in the working directory.
+    pub source_file: String,
+    compile: Option<Vec<String>>,
+    run: Vec<String>,
+}
+
+impl Language {
+    /// The compiler's command with the caller's `options`, or `None` for an interpreted language.
+    pub fn compile_command(&self, options: &[String]) -> Option<Vec<String>> {
+        let words = self.compile.as_ref()?;
+        Some(match words.iter().position(|word| word == OPTIONS) {
+            Some(at) => [&words[..at], options, &words[at + 1..]].concat(),
+            None => [words, options].concat(),
+        })
+    }
+
+    /// The command that runs the program with `arguments`, under a memory limit of `memory_bytes`.
+    pub fn run_command(&self, memory_bytes: u64, arguments: &[String]) -> Vec<String> {
+        let words = self.run.iter().map(|word| expand(word, memory_bytes).unwrap_or_else(|| word.clone()));
+        words.chain(arguments.iter().cloned()).collect()
+    }
+
+    /// Completes and validates a parsed table.
+    pub(super) fn named(mut self, name: &str) -> Result<Self, String> {
+        name.clone_into(&mut self.name);
+        if self.description.is_empty() {
+            name.clone_into(&mut self.description);
+        }
+        for extension in &mut self.extensions {
+            *extension = extension.trim_start_matches('.').to_owned();
+        }
+        if self.source_file.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+            return Err("source_file must be a relative path, such as main.rb".to_owned());
+        }
+        if self.compile.iter().chain([&self.run]).any(|words| words.first().is_none_or(String::is_empty)) {
+            return Err("run and compile must begin with a program".to_owned());
+        }
+        let is_misplaced =
+            |word: &&String| word.contains(MEMORY) || (word.contains(OPTIONS) && *word != OPTIONS);
+        if let Some(word) = self.compile.iter().flatten().find(is_misplaced) {
+            return Err(format!(
+                "invalid placeholder in {word:?}; compile takes only {OPTIONS}, as a whole word"
+            ));
+        }
+        if let Some(word) = self.run.iter().find(|word| word.contains(OPTIONS) || expand(word, 0).is_none()) {
+            return Err(format!(
+                "invalid placeholder in {word:?}; run takes {{memory_bytes}}, {{memory_kib}} and {{memory_mib}}, with \
+                 an optional factor as in {{memory_mib*0.5}}"
+            ));
+        }
+        Ok(self)
+    }
+}
+
+/// Replaces each placeholder such as `{memory_mib*0.5}` by a whole number. Returns `None` if one is invalid.
+fn expand(word: &str, memory_bytes: u64) -> Option<String> {
+    let mut parts = word.split(MEMORY);
+    let mut text = parts.next()?.to_owned();
+    for part in parts {
+        let (placeholder, rest) = part.split_once('}')?;
+        let (unit, factor) = placeholder.split_once('*').unwrap_or((placeholder, "1"));
+        let unit = match unit.trim() {
+            "_bytes" => 1.0,
+            "_kib" => 1024.0,
+            "_mib" => 1024.0 * 1024.0,
+            _ => return None,
+        };
+        let factor = factor.trim().parse().ok().filter(|factor: &f64| factor.is_finite() && *factor > 0.0)?;
+        text.push_str(&(memory_bytes as f64 / unit * factor).ceil().to_string());
+        text.push_str(rest);
+    }
+    Some(text)
+}
