@@ -17,7 +17,7 @@ use crate::cmd::version_check::{
     explain_no_templates, explain_unimplemented,
 };
 use crate::cmd::workload::{attach, cp, exec, files, logs, port_forward, process, run, stats};
-use crate::cmd::{bench, cluster, completion, egress, image, inspect, template, volume};
+use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
 use crate::output::{self, note};
@@ -147,6 +147,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
                 stats::run(&args, &context).await.map_err(|error| explain_no_tasks("stats", error))
             }
             Command::Cp(args) => Box::pin(cp::run(args, &context)).await,
+            Command::Judge(args) => Box::pin(judge::run(args, &context)).await,
             Command::Files(args) => {
                 files::run(args, &context).await.map_err(|error| explain_no_tasks("files", error))
             }

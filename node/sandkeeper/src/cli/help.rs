@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 9] = [
+const GROUPS: [(&str, &[&str]); 10] = [
     ("Common commands", &["dev", "run", "create", "list", "get", "logs", "exec", "terminate"]),
     (
         "Sandbox lifecycle",
@@ -12,6 +12,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
     ),
     ("Inside a sandbox", &["attach", "process", "cp", "files", "port-forward", "stats"]),
     ("Images, templates, volumes and events", &["image", "template", "volume", "history", "watch"]),
+    ("Jobs", &["judge"]),
     ("Network access", &["egress", "secret"]),
     ("Access", &["whoami", "token", "ssh-key", "quota", "tls"]),
     ("Cluster operations", &["cluster", "agents", "capacity", "inspect", "bench"]),

@@ -139,6 +139,7 @@ pub enum Command {
     Process(cmd::workload::process::ProcessArgs),
     PortForward(cmd::workload::port_forward::PortForwardArgs),
     Stats(cmd::workload::stats::StatsArgs),
+    Judge(Box<cmd::judge::JudgeArgs>),
     Cp(cmd::workload::cp::CpArgs),
     #[command(alias = "file")]
     Files(cmd::workload::files::FilesArgs),

@@ -13,6 +13,7 @@ pub mod events;
 pub mod fleet;
 pub mod image;
 pub mod inspect;
+pub mod judge;
 pub mod man;
 pub mod mcp;
 pub mod sandbox;

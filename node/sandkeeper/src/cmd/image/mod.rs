@@ -4,7 +4,7 @@ pub mod build;
 mod builds;
 mod export;
 pub mod import;
-mod upload;
+pub mod upload;
 mod view;
 
 use std::path::PathBuf;

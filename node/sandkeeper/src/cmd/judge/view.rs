@@ -1,0 +1,105 @@
+//! Prints a finished job. [`output`] escapes the control characters in what programs have written.
+
+use std::time::Duration;
+
+use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
+use serde::Serialize;
+
+use crate::error::CliError;
+use crate::human;
+use crate::json::Shown;
+use crate::output::{self, Output, note};
+
+#[derive(Serialize)]
+struct Report<'a> {
+    verdict: String,
+    /// The input file of each case.
+    tests: &'a [String],
+    job: Shown,
+}
+
+/// Prints the verdicts, and fails unless all tests are accepted.
+pub fn report(job: &v1::Job, tests: &[String], output: Output) -> Result<(), CliError> {
+    let result = job.result.clone().unwrap_or_default();
+    let verdict = match job.status() {
+        JobStatus::Exited => word(result.summary.unwrap_or_default().verdict()),
+        other => other.as_str_name().trim_start_matches("JOB_STATUS_").to_lowercase(),
+    };
+    let is_accepted = verdict == word(CaseStatus::Accepted);
+    let printed = if output.is_table() {
+        print_table(&result, tests, &verdict)
+    } else {
+        output.value(&Report { verdict, tests, job: Shown::new(job)? })
+    };
+    match printed {
+        _ if job.status() == JobStatus::Failed => {
+            let reason = if result.error.is_empty() { &job.reason } else { &result.error };
+            note(format!("error: job {} has failed: {reason}", job.job_id));
+            Err(CliError::Shown)
+        }
+        // A closed pipe would otherwise give the exit code 0.
+        Ok(()) | Err(CliError::PipeClosed) if !is_accepted => Err(CliError::Shown),
+        printed => printed,
+    }
+}
+
+fn print_table(result: &v1::JobResult, tests: &[String], verdict: &str) -> Result<(), CliError> {
+    if let Some(compile) = &result.compile {
+        quote("Compiler output", &compile.stdout, compile.stdout_truncated);
+        quote("Compiler messages", &compile.stderr, compile.stderr_truncated);
+        if result.status() == JobStatus::CompileError {
+            return output::text(&format!("{verdict}: {}", detail(compile)));
+        }
+    }
+    let judged: Vec<_> =
+        tests.iter().zip(&result.cases).filter(|(_, case)| case.status() != CaseStatus::Skipped).collect();
+    if judged.is_empty() {
+        return Ok(());
+    }
+    let rows = judged.iter().map(|&(name, case)| {
+        let memory = case.peak_memory_bytes.map(human::bytes).unwrap_or_default();
+        vec![
+            name.clone(),
+            word(case.status()),
+            seconds(case.cpu_time),
+            seconds(case.wall_time),
+            memory,
+            detail(case),
+        ]
+    });
+    output::text(&output::table(&["TEST", "VERDICT", "CPU", "WALL", "MEMORY", "DETAIL"], rows))?;
+    let failed: Vec<_> = judged.iter().filter(|(_, case)| case.status() != CaseStatus::Accepted).collect();
+    if let Some((name, case)) = failed.first() {
+        quote(&format!("\nStandard error of {name}"), &case.stderr, case.stderr_truncated);
+    }
+    let skipped = match tests.len() - judged.len() {
+        0 => String::new(),
+        count => format!(", {count} skipped"),
+    };
+    output::text(&format!("\n{verdict}: {} of {} passed{skipped}", judged.len() - failed.len(), tests.len()))
+}
+
+/// Prints a program's output with a margin, so that it cannot pass for a verdict.
+fn quote(heading: &str, bytes: &[u8], truncated: bool) {
+    if !bytes.is_empty() {
+        let text = String::from_utf8_lossy(bytes).trim_end().replace('\n', "\n  | ");
+        note(format!("{heading}{}:\n  | {text}", if truncated { " (truncated)" } else { "" }));
+    }
+}
+
+fn word(status: CaseStatus) -> String {
+    status.as_str_name().trim_start_matches("CASE_STATUS_").to_lowercase()
+}
+
+fn seconds(time: Option<prost_types::Duration>) -> String {
+    let time = time.and_then(|time| Duration::try_from(time).ok());
+    time.map(|time| format!("{:.3}s", time.as_secs_f64())).unwrap_or_default()
+}
+
+fn detail(case: &v1::CaseResult) -> String {
+    match (case.message.trim(), case.signal.map(nix::sys::signal::Signal::try_from), case.exit_code) {
+        ("", Some(Ok(signal)), _) => format!("killed by {signal}"),
+        ("", _, Some(code @ 1..)) => format!("exit code {code}"),
+        (message, ..) => message.to_owned(),
+    }
+}
