@@ -19,6 +19,7 @@ use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
 use crate::essential::supervise;
 use crate::execute::{Executor, Parts};
+use crate::job::Jobs;
 use crate::ledger::Ledger;
 use crate::mailbox::{self, Message};
 use crate::plan::{Action, Fence, Input, State, plan};
@@ -73,12 +74,11 @@ pub(crate) async fn drive<R: Runtime>(
         used: state.table.used(),
         leased: state.table.is_leased(),
     });
+    let cluster = ClusterClient::new(control_nodes.directory.subscribe(), control_nodes.connections.dialer());
     if let Some(images) = runtime.images() {
-        images.connect(ClusterClient::new(
-            control_nodes.directory.subscribe(),
-            control_nodes.connections.dialer(),
-        ));
+        images.connect(cluster.clone());
     }
+    let jobs = Jobs::open(&config, cluster).await;
     let (sender, mailbox) = mpsc::channel(mailbox::CAPACITY);
     let sessions = Arc::new(Sessions::new(
         &config,
@@ -100,6 +100,7 @@ pub(crate) async fn drive<R: Runtime>(
         grace: config.terminate_grace,
         max_tunnels: config.max_tunnels,
         marks,
+        jobs,
     });
     executor.perform(probed).await?;
     for sandbox_id in runtime.frozen().await {

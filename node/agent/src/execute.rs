@@ -29,6 +29,7 @@ use self::probe::update_marks;
 use self::suspend::Tracked;
 use crate::error::AgentError;
 use crate::history::Histories;
+use crate::job::Jobs;
 use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::{Link, Message};
 use crate::plan::{Action, Input, PlanSource, State};
@@ -81,6 +82,7 @@ pub(crate) struct Executor<R> {
     deliveries: HashMap<String, TaskTracker>,
     tracked: HashMap<String, Tracked>,
     jobs: HashMap<String, Job>,
+    job_host: Arc<Jobs>,
     build_logs: HashMap<String, sandkeeper_builder::Log>,
     histories: Histories,
     marks: Marks,
@@ -108,6 +110,7 @@ pub(crate) struct Parts<R> {
     pub(crate) grace: Duration,
     pub(crate) max_tunnels: usize,
     pub(crate) marks: Marks,
+    pub(crate) jobs: Jobs,
 }
 
 impl<R: Runtime> Executor<R> {
@@ -137,6 +140,7 @@ impl<R: Runtime> Executor<R> {
             deliveries: HashMap::new(),
             tracked: HashMap::new(),
             jobs: HashMap::new(),
+            job_host: Arc::new(parts.jobs),
             build_logs: HashMap::new(),
             histories,
             marks: parts.marks,

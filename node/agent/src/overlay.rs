@@ -1,4 +1,4 @@
-//! Mounts overlay file systems. Everything here blocks.
+//! Mounts overlay file systems and read-only views. Everything here blocks.
 
 use std::fs::File;
 use std::io;
@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::statvfs::{FsFlags, statvfs};
 use serde::{Deserialize, Serialize};
 
 /// The directories of an overlay.
@@ -63,6 +64,27 @@ impl Overlay {
             File::open(&self.upper)
         })
     }
+}
+
+pub(crate) fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
+    let none: Option<&str> = None;
+    mount(Some(source), target, none, MsFlags::MS_BIND, none)?;
+    // A user namespace may not clear these. Both types of flags have the same bits for them.
+    let kept = statvfs(target)?.flags() & (FsFlags::ST_NOSUID | FsFlags::ST_NODEV | FsFlags::ST_NOEXEC);
+    let flags = MsFlags::MS_REMOUNT
+        | MsFlags::MS_BIND
+        | MsFlags::MS_RDONLY
+        | MsFlags::from_bits_truncate(kept.bits());
+    Ok(mount(none, target, none, flags, none)?)
+}
+
+/// Opens a directory through a read-only mount that is in no mount table.
+pub(crate) fn open_read_only(dir: &Path) -> io::Result<File> {
+    with_own_directory(|| {
+        unshare_mounts()?;
+        bind_read_only(dir, dir)?;
+        File::open(dir)
+    })
 }
 
 /// Moves the calling thread into a new mount namespace, whose mounts reach no other.

@@ -12,6 +12,8 @@ const RNDRESEEDCRNG: Opcode = opcode::none(b'R', 0x07);
 const TUNSETIFF: Opcode = opcode::write::<c_int>(b'T', 202);
 const TUNSETPERSIST: Opcode = opcode::write::<c_int>(b'T', 203);
 const TUNSETOWNER: Opcode = opcode::write::<c_int>(b'T', 204);
+const SIOCSIFFLAGS: Opcode = 0x8914;
+const IFF_UP: u16 = 0x0001;
 const IFF_TAP: u16 = 0x0002;
 const IFF_NO_PI: u16 = 0x1000;
 const IFF_VNET_HDR: u16 = 0x4000;
@@ -65,6 +67,15 @@ pub fn create_tap(name: &str, owner: u32) -> io::Result<()> {
     unsafe { ioctl(&tap, IntegerSetter::<TUNSETOWNER>::new_usize(owner as usize)) }?;
     // SAFETY: TUNSETPERSIST takes a flag by value.
     Ok(unsafe { ioctl(&tap, IntegerSetter::<TUNSETPERSIST>::new_usize(1)) }?)
+}
+
+/// Brings up the loopback interface of the calling thread's network namespace.
+pub fn enable_loopback() -> io::Result<()> {
+    let mut request = InterfaceRequest { name: [0; 16], flags: IFF_UP, padding: [0; 22] };
+    request.name[..2].copy_from_slice(b"lo");
+    let socket = std::os::unix::net::UnixDatagram::unbound()?;
+    // SAFETY: SIOCSIFFLAGS reads one `struct ifreq`, which has at most the 40 bytes of `InterfaceRequest`.
+    Ok(unsafe { ioctl(&socket, Setter::<SIOCSIFFLAGS, InterfaceRequest>::new(request)) }?)
 }
 
 /// Reads the CPU's time stamp counter. Returns 0 on architectures other than x86-64.

@@ -38,5 +38,6 @@ mod user;
 pub use config::{Config, PAUSE, ends_pause};
 pub use message::STDIN_WINDOW;
 pub use server::{StartError, serve};
+pub use system::block_signals;
 pub use tmpfs::Tmpfs;
 pub use user::{Accounts, User};

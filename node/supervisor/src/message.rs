@@ -67,7 +67,12 @@ pub(crate) fn output(output: Output) -> v1::TunnelUp {
 
 /// The first message of a task.
 pub(crate) fn started(process: Option<v1::Process>, offset: u64) -> Output {
-    Output::Started(v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, process, offset })
+    Output::Started(v1::ExecStarted {
+        stdin_window: STDIN_WINDOW as u64,
+        process,
+        offset,
+        applies_job_setup: true,
+    })
 }
 
 /// The last message of a task that runs no program.

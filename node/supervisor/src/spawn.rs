@@ -1,5 +1,6 @@
 //! Starts the workload and commands.
 
+mod job;
 mod login;
 
 use std::collections::BTreeMap;
@@ -41,6 +42,7 @@ pub(crate) struct Program<'a> {
     pub(crate) working_dir: &'a Path,
     pub(crate) user: Option<&'a User>,
     pub(crate) data_limit: Option<u64>,
+    pub(crate) job: Option<&'a v1::JobSetup>,
     pub(crate) oom_score_adj: Option<i32>,
     pub(crate) stdio: [BorrowedFd<'a>; 3],
     /// The standard streams are a terminal, which becomes the controlling terminal.
@@ -189,6 +191,9 @@ impl Program<'_> {
             }
             Failure::cannot_start(what, error)
         })?;
+        if let Some(setup) = self.job {
+            job::apply(setup, self.data_limit).map_err(failed("cannot set the job's input and limits"))?;
+        }
         // The SFTP server has the supervisor's heap, whose reserved size may already exceed the limit.
         if let Some(limit) = self.data_limit.filter(|_| self.launch != Launch::Sftp) {
             let limited = setrlimit(Resource::RLIMIT_DATA, limit, limit);

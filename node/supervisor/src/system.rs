@@ -20,7 +20,7 @@ pub(crate) const TASK_OOM_SCORE_ADJ: i32 = 1000;
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Blocks all signals, and makes sure that none stays ignored in the programs that this process starts.
-pub(crate) fn block_signals() -> io::Result<()> {
+pub fn block_signals() -> io::Result<()> {
     SigSet::all().thread_set_mask()?;
     fork::ensure_waitable_children()?;
     // Shells and `nohup` ignore these, and exec keeps that. It resets a handler, and this one never runs.

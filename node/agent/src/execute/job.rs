@@ -23,8 +23,9 @@ pub(super) struct Job {
 impl<R: Runtime> Executor<R> {
     /// The result of a sandbox's job, which is started if necessary. `None`: the sandbox cannot start it now.
     pub(super) fn job(&mut self, sandbox_id: &str, task: v1::JobTask) -> Option<PendingResult> {
+        let host = Arc::clone(&self.job_host);
         self.once(sandbox_id, |runtime, spec, publish| async move {
-            job::run(&*runtime, &spec, &task, publish).await
+            host.run(&*runtime, &spec, task, publish).await
         })
     }
 

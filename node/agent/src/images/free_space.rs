@@ -1,7 +1,7 @@
 //! How much of a disk images leave free.
 
 /// The bytes that must stay free. A full disk stops containers and the agent.
-pub(super) const LEFT_TO_OTHERS: u64 = 256 * MIB;
+pub(crate) const LEFT_TO_OTHERS: u64 = 256 * MIB;
 /// Sandboxes write to the same disk, so unused images are removed until one part in this many is free.
 const SHARE_KEPT_FREE: u64 = 10;
 /// The upper limit of that share, in bytes.

@@ -67,7 +67,7 @@ use crate::userns::IdMap;
 
 pub(crate) use builds::{Base, BuildStore};
 pub use error::{ContainerdFault, ImageError};
-pub(crate) use free_space::BUILD_CACHE_SHARE;
+pub(crate) use free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS};
 pub use heartbeat_list::ImageList;
 pub use listed::ListedImage;
 pub(crate) use manifest::digest_of;

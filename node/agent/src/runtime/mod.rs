@@ -48,6 +48,7 @@ use crate::spec::SandboxSpec;
 use crate::table::{Order, Phase};
 
 const CANNOT_BUILD: &str = "only the oci runtime can build images";
+const CANNOT_RUN_CASES: &str = "only the oci runtime can run cases";
 
 /// A failure of this host, not of a sandbox.
 #[derive(Debug, thiserror::Error)]
@@ -222,6 +223,15 @@ pub trait Runtime: Send + Sync + 'static {
     /// Starts to measure a running sandbox from outside, for a job.
     fn meter(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<Meter, ExecError>> + Send {
         async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
+    }
+
+    /// Prepares a running sandbox for the compilers and cases of a job, which run as `user`.
+    fn runners(
+        &self,
+        _sandbox_id: &str,
+        _user: &str,
+    ) -> impl Future<Output = Result<oci::Runners, String>> + Send {
+        async { Err(CANNOT_RUN_CASES.to_owned()) }
     }
 
     /// Runs a build in its running sandbox. Dropping the future cancels it. `Err`: why it did not start.

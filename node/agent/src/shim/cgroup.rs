@@ -1,7 +1,7 @@
 //! Control groups. The agent locates them, and the shim creates, joins and removes them.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
@@ -22,9 +22,11 @@ const CPU_PERIOD_MICROS: u64 = 100_000;
 const CPU_QUOTA_MIN_MICROS: u64 = 1_000;
 
 /// The swap limit in version 2.
-const SWAP: &str = "memory.swap.max";
+pub(crate) const SWAP: &str = "memory.swap.max";
 /// The combined memory and swap limit in version 1, if the kernel accounts for swap.
-const MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
+pub(crate) const MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
+/// The group of a sandbox's own processes, once its version 2 group has children.
+const LEAF: &str = "main";
 /// The control file of the version 1 freezer, and the state in which processes run.
 pub(super) const FREEZER_STATE: &str = "freezer.state";
 pub(super) const THAWED: &str = "THAWED";
@@ -337,10 +339,38 @@ impl Group {
 
     /// Puts the calling process, which must have one thread, into it.
     pub fn join(&self) -> io::Result<()> {
+        self.open_members()?.write_all(b"0")
+    }
+
+    /// The file to which a process with one thread writes 0 to join it.
+    pub(crate) fn open_members(&self) -> io::Result<fs::File> {
+        let open = |name: &str| fs::File::options().write(true).open(self.path.join(name));
         // Version 1 can move a single thread without waiting for the host-wide lock that moving a process takes.
-        let thread = self.path.join("tasks");
-        let list = if thread.exists() { thread } else { self.path.join("cgroup.procs") };
-        fs::write(list, "0")
+        open("tasks").or_else(|_| open(&format!("{LEAF}/cgroup.procs"))).or_else(|_| open("cgroup.procs"))
+    }
+
+    /// Lets nested groups limit memory and processes. In version 2, it can then have no processes of its own.
+    pub(crate) fn allow_children(&self) -> io::Result<()> {
+        const ATTEMPTS: u32 = 100;
+        let (control, leaf) = (self.path.join("cgroup.subtree_control"), self.path.join(LEAF));
+        if !control.exists() {
+            return Ok(());
+        }
+        Self { path: leaf.clone(), settings: Vec::new() }.make()?;
+        for _ in 0..ATTEMPTS {
+            for pid in processes(&self.path)? {
+                // It may have exited.
+                let _ = fs::write(leaf.join("cgroup.procs"), pid.to_string());
+            }
+            match fs::write(&control, "+memory +pids") {
+                // A process has forked meanwhile, or is still exiting.
+                Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
+                    std::thread::sleep(std::time::Duration::from_millis(10))
+                }
+                result => return result,
+            }
+        }
+        Err(io::ErrorKind::ResourceBusy.into())
     }
 
     /// Whether the kernel killed something in it for lack of memory.

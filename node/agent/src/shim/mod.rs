@@ -36,6 +36,7 @@ mod mounts;
 mod oom;
 mod output;
 pub mod rootless;
+pub(crate) mod runner;
 mod second_stage;
 mod socket;
 mod supervise;
@@ -59,7 +60,7 @@ pub(crate) use forward::Forwarding;
 pub(crate) use marked::kill_marked;
 pub(crate) use marked::members;
 pub(crate) use second_stage::timers_of_sandboxes;
-pub(crate) use socket::send;
+pub(crate) use socket::{receive_any, send};
 pub(crate) use watch::HOST_SHUT_DOWN;
 
 /// The first argument of the shim.
@@ -80,6 +81,8 @@ pub(crate) const PROBE: &str = "shim-probe";
 pub(crate) const RELAY: &str = "shim-relay";
 /// The first argument of the shim of a build's step.
 pub(crate) const STEP: &str = "shim-step";
+/// The first argument of the runner of a job's cases.
+pub(crate) const RUNNER: &str = "shim-runner";
 /// The stage of [`GUEST`] that runs [`crate::download`].
 pub(crate) const DOWNLOAD: &str = "download";
 /// The first argument of the helper that lists a sandbox's processes.
@@ -129,7 +132,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     }
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
-    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, MARKED, REMOVE];
+    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, RUNNER, MARKED, REMOVE];
     let stage = stage.to_str().filter(|stage| stages.contains(stage))?;
     let result = match (stage, args.next(), args.next(), args.next()) {
         (PROBE, None, ..) => second_stage::probe().map(|()| ExitCode::SUCCESS),
@@ -146,6 +149,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         (STEP, Some(flag), Some(spec), None) if flag == "--spec" => {
             container::step::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
         }
+        (RUNNER, None, ..) => runner::run().map(|()| ExitCode::SUCCESS),
         (ENTER, None, ..) => enter::run_outside().map(|()| ExitCode::SUCCESS),
         (GUEST, Some(stage), None, None) if stage == DOWNLOAD => Ok(crate::download::run()),
         (GUEST, Some(stage), None, None) => supervisor::run(&stage),

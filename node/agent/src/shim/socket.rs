@@ -5,6 +5,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
+use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
     SendFlags, recvmsg, sendmsg,
@@ -12,12 +13,12 @@ use rustix::net::{
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The most files in a request: standard input, output and error.
-const FILES: usize = 3;
+/// The most files in a request: the streams and control groups of a job's run.
+const FILES: usize = 16;
 /// The largest encoded request, in bytes. Its content is under 1.1 MiB, and JSON may escape each byte with six.
 const MAX_ORDER: u32 = 8 * 1024 * 1024;
 
-/// Sends a request with the files for standard input, output and error. A single file serves as all three.
+/// Sends a message with open files.
 ///
 /// # Errors
 /// If the other end is gone.
@@ -30,7 +31,7 @@ pub(crate) fn send(
     let length = u32::try_from(order.len()).map_err(io::Error::other)?.to_le_bytes();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES))];
     let mut attached = SendAncillaryBuffer::new(&mut space);
-    if !attached.push(SendAncillaryMessage::ScmRights(files)) {
+    if !files.is_empty() && !attached.push(SendAncillaryMessage::ScmRights(files)) {
         return Err(io::ErrorKind::InvalidInput.into());
     }
     // Four bytes are sent atomically.
@@ -39,12 +40,25 @@ pub(crate) fn send(
 }
 
 /// Receives a request and its files. `None`: the peer is gone.
-pub(super) fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+pub(super) fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+    match receive_any(socket)? {
+        Some((_, files)) if files.is_empty() => {
+            Err(io::Error::new(io::ErrorKind::InvalidData, "malformed request"))
+        }
+        received => Ok(received),
+    }
+}
+
+/// Like [`receive`], for a message that may have no files.
+pub(crate) fn receive_any<T: DeserializeOwned>(
+    mut socket: &UnixStream,
+) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
     let mut length = [0; 4];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES))];
     let mut attached = RecvAncillaryBuffer::new(&mut space);
-    let received =
-        recvmsg(socket, &mut [IoSliceMut::new(&mut length)], &mut attached, RecvFlags::CMSG_CLOEXEC)?;
+    let received = retry_on_intr(|| {
+        recvmsg(socket, &mut [IoSliceMut::new(&mut length)], &mut attached, RecvFlags::CMSG_CLOEXEC)
+    })?;
     let mut files = Vec::with_capacity(FILES);
     for message in attached.drain() {
         if let RecvAncillaryMessage::ScmRights(sent) = message {
@@ -55,7 +69,7 @@ pub(super) fn receive<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Resul
         return Ok(None);
     }
     let length = u32::from_le_bytes(length);
-    if received.bytes != 4 || length > MAX_ORDER || files.is_empty() {
+    if received.bytes != 4 || length > MAX_ORDER {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "malformed request"));
     }
     let mut order = vec![0; length as usize];

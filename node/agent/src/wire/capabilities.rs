@@ -31,6 +31,10 @@ const EGRESS_RULES: &str = "egress-rules";
 const EGRESS_NAMES: &str = "egress-names";
 /// The agent runs jobs, and sandboxes whose command is [`sandkeeper_supervisor::PAUSE`].
 const JOBS: &str = "jobs";
+/// The agent enforces a job's further limits, and transfers its blobs.
+const JOB_LIMITS: &str = "job-limits";
+/// The agent runs the compilers and cases of jobs.
+const JOB_CASES: &str = "job-cases";
 /// The agent fetches images from the cluster.
 const CLUSTER_IMAGES: &str = "cluster-images";
 /// The agent builds images.
@@ -66,6 +70,8 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
         matches!(runtime, RuntimeConfig::Process(_) | RuntimeConfig::Containerd(_) | RuntimeConfig::Oci(_))
             .then_some(JOBS),
     );
+    features.extend(features.contains(&JOBS).then_some(JOB_LIMITS));
+    features.extend(matches!(runtime, RuntimeConfig::Oci(_)).then_some(JOB_CASES));
     features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
     features.extend(matches!(runtime, RuntimeConfig::Oci(_)).then_some(BUILDS));
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
@@ -95,7 +101,16 @@ mod tests {
         };
         assert_eq!(
             declared(&[]).features,
-            ["images", "secrets", "setuid", "egress-rules", "egress-names", "jobs", "cluster-images"]
+            [
+                "images",
+                "secrets",
+                "setuid",
+                "egress-rules",
+                "egress-names",
+                "jobs",
+                "job-limits",
+                "cluster-images"
+            ]
         );
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
         assert_eq!(declared(&["kata", "runc", "gvisor"]).runtime_classes, ["runc", "gvisor", "kata"]);
@@ -119,6 +134,7 @@ mod tests {
                 "egress-rules",
                 "egress-names",
                 "jobs",
+                "job-limits",
                 "cluster-images"
             ]
         );
@@ -132,7 +148,7 @@ mod tests {
         if nix::unistd::geteuid().is_root() {
             expected.extend(["egress-rules", "egress-names"]);
         }
-        expected.push("jobs");
+        expected.extend(["jobs", "job-limits"]);
         assert_eq!(declared.features, expected);
         assert!(declared.runtime_classes.is_empty());
     }

@@ -110,6 +110,7 @@ impl<'a> Command<'a> {
             working_dir: &working_dir,
             user: user.as_ref(),
             data_limit: config.data_limit,
+            job: task.job_setup.as_deref(),
             oom_score_adj: Some(system::TASK_OOM_SCORE_ADJ),
             stdio: streams.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),

@@ -123,6 +123,7 @@ fn start(
             working_dir: &config.working_dir,
             user: config.user.as_ref(),
             data_limit: config.data_limit,
+            job: None,
             oom_score_adj: config.workload_oom_score_adj,
             stdio: [stdin.as_fd(), stdout.as_fd(), stdout.as_fd()],
             terminal: false,

@@ -35,7 +35,13 @@ pub(crate) fn shell(script: &str) -> v1::ExecCommand {
 }
 
 pub(crate) fn detached(name: &str, command: v1::ExecCommand) -> Task {
-    Task::Start(v1::StartTask { command: Some(command), detach: true, name: name.into(), timeout: None })
+    Task::Start(v1::StartTask {
+        command: Some(command),
+        detach: true,
+        name: name.into(),
+        timeout: None,
+        job_setup: None,
+    })
 }
 
 fn named(name: &str) -> v1::ProcessRef {

@@ -24,6 +24,7 @@ use super::shim_client::{self, Swept};
 use super::stats::{Counters, Meter};
 use super::supervisor::Channel;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
+use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
 use crate::images::Images;
@@ -120,6 +121,14 @@ impl Runtime for NativeRuntime {
 
     async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {
         Meter::start(&sandbox.sandbox_id, self.shims.subject(&sandbox.sandbox_id).await?).await
+    }
+
+    async fn runners(&self, sandbox_id: &str, user: &str) -> Result<oci::Runners, String> {
+        let containers = Arc::clone(self.containers.as_ref().ok_or(super::CANNOT_RUN_CASES)?);
+        let (sandbox_id, user) = (sandbox_id.to_owned(), user.to_owned());
+        blocking(move || containers.runners(&sandbox_id, &user))
+            .await
+            .map_err(|error| format!("cannot run cases: {error}"))
     }
 
     async fn build(

@@ -252,7 +252,7 @@ impl Containers {
     }
 
     /// Fails if the agent's user namespace lacks the image's user.
-    fn check_mapped(&self, User { uid, gid, .. }: &User) -> Result<(), StartError> {
+    pub(super) fn check_mapped(&self, User { uid, gid, .. }: &User) -> Result<(), StartError> {
         match self.ids {
             IdMap::Rootless(count) if *uid.max(gid) >= count => Err(StartError::Here(format!(
                 "the image runs as user {uid}:{gid}, but this agent has no root and no id above {}; install the \

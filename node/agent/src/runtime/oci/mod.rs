@@ -14,6 +14,7 @@ mod bundle;
 mod connect;
 mod create;
 mod host;
+mod runner;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -21,10 +22,13 @@ use std::sync::{Arc, OnceLock};
 
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 pub(super) use self::connect::{connect, dial_loopback};
 pub use self::host::{ContainerSupport, check_containers};
+pub use self::runner::Runners;
+pub(crate) use self::runner::{Measured, Runner, Sink};
 use super::RuntimeFault;
 use super::child_workload::Shims;
 use super::container::cgroup_lock::CgroupLock;
@@ -59,6 +63,7 @@ pub(super) struct Containers {
     seccomp: LinuxSeccomp,
     /// That profile in base64, as crun has compiled it for the first container. Compiling takes longer than a start.
     compiled_seccomp: OnceLock<String>,
+    runner_server: Mutex<Option<Arc<runner::Server>>>,
     starts: Semaphore,
     cgroup_lock: CgroupLock,
 }
@@ -99,6 +104,7 @@ impl Containers {
             seccomp: seccomp::profile(config.allow_socketcall)
                 .expect("the profile is complete: a test builds it"),
             compiled_seccomp: OnceLock::new(),
+            runner_server: Mutex::default(),
             starts: Semaphore::new(
                 STARTS_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from),
             ),

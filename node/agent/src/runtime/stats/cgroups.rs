@@ -14,8 +14,8 @@ use super::Sample;
 const PEAK_FILES: [&str; 2] = ["memory.peak", "memory.max_usage_in_bytes"];
 
 /// The directories of a sandbox's own groups: one in version 2, and one for each hierarchy in version 1.
-#[derive(Default)]
-pub(super) struct Groups(Vec<PathBuf>);
+#[derive(Clone, Default)]
+pub(in crate::runtime) struct Groups(pub(in crate::runtime) Vec<PathBuf>);
 
 impl Groups {
     /// Finds the groups through a process of the sandbox. A group that the sandbox shares with others is left out.
@@ -40,7 +40,7 @@ impl Groups {
         self.0.iter().map(|group| Self(vec![group.clone()])).find(|group| read(group).is_some())
     }
 
-    pub(super) fn cpu_time(&self) -> Option<Duration> {
+    pub(in crate::runtime) fn cpu_time(&self) -> Option<Duration> {
         let v1_cpu = self.number("cpuacct.usage").map(Duration::from_nanos);
         v1_cpu.or_else(|| self.field("cpu.stat", "usage_usec").map(Duration::from_micros))
     }
@@ -57,12 +57,26 @@ impl Groups {
         Sample {
             cpu_time: self.cpu_time(),
             memory_bytes: self.memory_bytes(),
-            peak_memory_bytes: PEAK_FILES.iter().find_map(|file| self.number(file)),
+            peak_memory_bytes: self.peak_memory_bytes(),
             tasks: self.number("pids.current"),
-            oom_kills: self
-                .field("memory.events", "oom_kill")
-                .or_else(|| self.field("memory.oom_control", "oom_kill")),
+            oom_kills: self.oom_kills(),
         }
+    }
+
+    pub(in crate::runtime) fn peak_memory_bytes(&self) -> Option<u64> {
+        PEAK_FILES.iter().find_map(|file| self.number(file))
+    }
+
+    pub(in crate::runtime) fn oom_kills(&self) -> Option<u64> {
+        self.field("memory.events", "oom_kill").or_else(|| self.field("memory.oom_control", "oom_kill"))
+    }
+
+    /// Allows at most `more` further processes. Returns the control file and its previous value.
+    pub(super) fn limit_tasks(&self, more: u64) -> Option<(PathBuf, u64)> {
+        let path = self.0.iter().map(|group| group.join("pids.max")).find(|path| path.exists())?;
+        let before = self.number("pids.max")?;
+        fs::write(&path, before.min(self.number("pids.current")? + more).to_string()).ok()?;
+        Some((path, before))
     }
 
     /// The memory in use, including page cache.

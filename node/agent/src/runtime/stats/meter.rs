@@ -2,12 +2,17 @@
 
 use std::fs::File;
 use std::io::{self, Seek as _};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use super::cgroups::Groups;
 use super::{Subject, processes};
 use crate::blocking::blocking;
+use crate::config::DEFAULT_CLASS;
+use crate::runtime::container::RUNTIME_CLASS;
 use crate::runtime::exec::ExecError;
+use crate::shim::runner::protocol::Limits;
+use crate::spec::SandboxSpec;
 
 /// A measurement in progress.
 pub struct Meter {
@@ -18,6 +23,8 @@ pub struct Meter {
     cpu_time: Option<Duration>,
     charged_bytes: u64,
     oom_kills: u64,
+    /// The sandbox's own limit on processes, while a lower one applies.
+    task_limit: Option<(PathBuf, u64)>,
 }
 
 /// What a sandbox has used since its [`Meter`] started. `None`: unknown.
@@ -43,6 +50,7 @@ impl Meter {
                 peak: groups.reset_peak(),
                 charged_bytes: groups.charged_bytes().unwrap_or(0),
                 oom_kills: sample.oom_kills.unwrap_or(0),
+                task_limit: None,
                 subject,
                 groups,
             })
@@ -50,10 +58,43 @@ impl Meter {
         .await
     }
 
+    /// Limits the processes of a command that is about to start. Fails if this host cannot enforce a limit.
+    pub(crate) async fn enforce(&mut self, sandbox: &SandboxSpec, limits: &Limits) -> Result<(), String> {
+        let lacks = |limit| {
+            format!("this agent cannot enforce {limit} without control groups; send the command as a case")
+        };
+        if limits.cpu_time.is_some() && self.cpu_time.is_none() {
+            return Err(lacks("cpu_time_limit"));
+        }
+        if limits.processes == 0 {
+            return Ok(());
+        }
+        if let Some(class) = sandbox.labels.get(RUNTIME_CLASS).filter(|class| *class != DEFAULT_CLASS) {
+            return Err(format!("process_limit needs the runtime class {DEFAULT_CLASS}, not {class}"));
+        }
+        // The supervisor needs one for the command's monitor.
+        let (groups, more) = (self.groups.clone(), limits.processes + 1);
+        self.task_limit =
+            Some(blocking(move || groups.limit_tasks(more)).await.ok_or_else(|| lacks("process_limit"))?);
+        Ok(())
+    }
+
+    /// The CPU time so far.
+    pub(crate) async fn cpu_time(&self) -> Option<Duration> {
+        let (groups, subject) = (self.groups.clone(), self.subject.clone());
+        blocking(move || groups.cpu_time().or_else(|| summed_cpu_time(&subject)))
+            .await?
+            .checked_sub(self.cpu_time?)
+    }
+
     /// Ends the measurement.
     pub async fn finish(self) -> Used {
         blocking(move || {
             let sample = self.groups.sample();
+            if let Some((path, limit)) = &self.task_limit {
+                // Collecting files needs a process. The sandbox may have ended.
+                let _ = std::fs::write(path, limit.to_string());
+            }
             // A scan misses a process that is reaped during it. That of the command's monitor can spoil only one.
             let summed = || summed_cpu_time(&self.subject).max(summed_cpu_time(&self.subject));
             let cpu_time = sample.cpu_time.or_else(summed).zip(self.cpu_time);

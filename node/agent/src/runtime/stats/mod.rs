@@ -12,10 +12,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 use sandkeeper_proto::v1;
 
-use self::cgroups::Groups;
+pub(super) use self::cgroups::Groups;
 pub use self::counters::Counters;
 pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
-pub use self::meter::Meter;
+pub use self::meter::{Meter, Used};
 use super::exec::ExecError;
 use crate::blocking::blocking;
 use crate::shim::{ShimProcess, ShimSpec};

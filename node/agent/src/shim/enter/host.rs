@@ -59,7 +59,7 @@ impl Host {
     }
 
     /// Opens namespaces of the process, by their names in /proc.
-    pub(super) fn namespaces(&self, names: &[&str]) -> Result<Vec<File>, StageError> {
+    pub(in crate::shim) fn namespaces(&self, names: &[&str]) -> Result<Vec<File>, StageError> {
         let gone = || StageError {
             what: "the sandbox has exited".to_owned(),
             cause: io::ErrorKind::BrokenPipe.into(),

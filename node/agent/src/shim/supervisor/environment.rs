@@ -38,7 +38,7 @@ pub(crate) fn encode(mut config: Config) -> BTreeMap<String, String> {
 }
 
 /// Reverses [`encode`].
-pub(super) fn decode(variables: impl Iterator<Item = (OsString, OsString)>) -> io::Result<Config> {
+pub(crate) fn decode(variables: impl Iterator<Item = (OsString, OsString)>) -> io::Result<Config> {
     let text = |text: OsString| text.to_string_lossy().into_owned();
     let mut variables: BTreeMap<_, _> = variables.map(|(name, value)| (text(name), text(value))).collect();
     let mut config: Config = serde_json::from_str(&variables.remove(CONFIG).unwrap_or_default())?;

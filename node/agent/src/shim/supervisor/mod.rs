@@ -20,7 +20,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout, setsid};
 use sandkeeper_supervisor::{Config, StartError};
 
-pub(crate) use self::environment::encode;
+pub(crate) use self::environment::{decode, encode};
 use super::StageError;
 use super::socket::given_socket;
 
@@ -47,8 +47,8 @@ const BACKLOG: i32 = 128;
 
 /// Runs a stage.
 pub(super) fn run(stage: &OsStr) -> Result<ExitCode, StageError> {
-    let config = environment::decode(std::env::vars_os())
-        .map_err(StageError::of("cannot read the supervisor's configuration"))?;
+    let config =
+        decode(std::env::vars_os()).map_err(StageError::of("cannot read the supervisor's configuration"))?;
     match stage.to_str() {
         Some(INIT) => init(config),
         Some(SIDE) => given_socket()

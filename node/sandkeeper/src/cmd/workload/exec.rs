@@ -104,14 +104,14 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
     // The server fills in the namespace of the credentials, which saves the call that would ask for it.
     let target = args.target.to_ref(context.chosen_namespace().unwrap_or_default());
     if args.detach {
-        let start = v1::StartTask { command: Some(command), detach: true, timeout, name };
+        let start = v1::StartTask { command: Some(command), detach: true, timeout, name, job_setup: None };
         return detach(target, start, context).await.map(|()| 0);
     }
     // Release 0.1.0 knows only the plain command.
     let task = if timeout.is_none() && name.is_empty() {
         ExecTask::Command(command)
     } else {
-        ExecTask::Start(v1::StartTask { command: Some(command), detach: false, timeout, name })
+        ExecTask::Start(v1::StartTask { command: Some(command), detach: false, timeout, name, job_setup: None })
     };
     let (input, mut output) = context.client.exec(target, task).await.map_err(explain_old_node)?.split();
     let signals = Signals::listen()?;

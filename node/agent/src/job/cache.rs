@@ -1,0 +1,241 @@
+//! Keeps the blobs of jobs, and the temporary files of their runs, in `DATA/job-data/`. It starts empty.
+
+use std::collections::HashMap;
+use std::fs::{File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
+use rustix::fs::{Mode, OFlags, openat};
+use sandkeeper_volumes::Reserve;
+use sha2::{Digest as _, Sha256};
+use tempfile::{NamedTempFile, TempPath};
+use tokio::sync::OnceCell;
+use tokio_util::sync::CancellationToken;
+
+use crate::blocking::blocking;
+use crate::cluster_client::ClusterClient;
+use crate::files;
+use crate::images::{LEFT_TO_OTHERS, digest_of};
+use crate::overlay::open_read_only;
+
+/// Blobs that no job uses may take one part in this many of the disk.
+const DISK_SHARE: u64 = 10;
+/// What the smallest blob counts. This bounds the number of entries.
+const MIN_BYTES: u64 = 256 << 10;
+/// How many messages of a download are written at once: about 4 MiB.
+const BATCH: usize = 64;
+/// How often a case that waits for disk space tries again.
+const RETRY: Duration = Duration::from_millis(20);
+
+/// A blob, which is not evicted while it is held. It is empty until its download has succeeded.
+pub(super) type Entry = Arc<OnceCell<(TempPath, u64)>>;
+
+pub(super) struct Cache {
+    dir: PathBuf,
+    reserve: Reserve,
+    /// By namespace and digest, with the time of the last use.
+    entries: Mutex<HashMap<(String, String), (Entry, Instant)>>,
+    read_only: OnceLock<File>,
+    /// The most that the running cases may write.
+    reserved: Mutex<u64>,
+}
+
+/// Disk space for the output of a case.
+pub(super) struct Reservation<'a>(&'a Cache, u64);
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        *self.0.reserved.lock() -= self.1;
+    }
+}
+
+impl Cache {
+    /// Blocks.
+    pub(super) fn open(data_dir: &Path, reserve: Reserve) -> Self {
+        let dir = data_dir.join("job-data");
+        if let Err(fault) = files::remove(&dir) {
+            tracing::warn!(%fault, "cannot empty the cache of jobs");
+        }
+        Self {
+            dir,
+            reserve,
+            entries: Mutex::default(),
+            read_only: OnceLock::new(),
+            reserved: Mutex::default(),
+        }
+    }
+
+    /// Concurrent callers share one download.
+    pub(super) async fn fetch(
+        self: &Arc<Self>,
+        cluster: &ClusterClient,
+        namespace: &str,
+        digest: &str,
+    ) -> io::Result<Entry> {
+        let entry = {
+            let (mut entries, now) = (self.entries.lock(), Instant::now());
+            let found =
+                entries.entry((namespace.to_owned(), digest.to_owned())).or_insert((Entry::default(), now));
+            found.1 = now;
+            Arc::clone(&found.0)
+        };
+        entry.get_or_try_init(|| self.download(cluster, namespace, digest)).await?;
+        Ok(entry)
+    }
+
+    async fn download(
+        self: &Arc<Self>,
+        cluster: &ClusterClient,
+        namespace: &str,
+        digest: &str,
+    ) -> io::Result<(TempPath, u64)> {
+        let cache = Arc::clone(self);
+        let (mut file, mut hash, mut size) = (blocking(move || cache.temporary(0)).await?, Sha256::new(), 0);
+        let messages =
+            cluster.download(namespace, digest, 0).map_err(|status| io::Error::other(status.message()));
+        let mut batches = messages.chunks(BATCH);
+        while let Some(batch) = batches.next().await {
+            let cache = Arc::clone(self);
+            let written = blocking(move || {
+                cache.require_space(0)?;
+                for data in batch {
+                    let data = data?;
+                    file.write_all(&data)?;
+                    hash.update(&data);
+                    size += data.len() as u64;
+                }
+                io::Result::Ok((file, hash, size))
+            });
+            (file, hash, size) = written.await?;
+        }
+        if digest_of(hash) != digest {
+            return Err(io::Error::other("its content is damaged; upload it again"));
+        }
+        Ok((file.into_temp_path(), size))
+    }
+
+    /// Evicts the least recently used blobs until the cache has its share of the disk. Blocks.
+    pub(super) fn trim(&self) {
+        self.shrink_to(self.space().map_or(0, |(free, total)| free.min(total / DISK_SHARE)));
+    }
+
+    fn shrink_to(&self, mut bytes: u64) {
+        let mut entries = self.entries.lock();
+        let is_unused = |entry: &Entry| Arc::strong_count(entry) == 1;
+        let size = |entry: &Entry| entry.get().map_or(0, |(_, size)| *size).max(MIN_BYTES);
+        let mut unused: Vec<_> = entries
+            .values()
+            .filter(|(entry, _)| is_unused(entry))
+            .map(|(entry, used)| (*used, size(entry)))
+            .collect();
+        unused.sort_unstable();
+        while let Some((_, size)) = unused.pop_if(|(_, size)| *size <= bytes) {
+            bytes -= size;
+        }
+        let newest = unused.last().map(|(used, _)| *used);
+        let evicted: Vec<_> =
+            entries.extract_if(|_, (entry, used)| Some(*used) <= newest && is_unused(entry)).collect();
+        // Deleting the files takes time.
+        drop(entries);
+        drop(evicted);
+    }
+
+    /// The bytes that jobs may still take, and the size of the disk.
+    fn space(&self) -> io::Result<(u64, u64)> {
+        let disk = statvfs(self.dir.parent().unwrap_or(&self.dir))?;
+        let [free, total] = [disk.blocks_available(), disk.blocks()]
+            .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
+        Ok((self.reserve.usable(free, total).saturating_sub(LEFT_TO_OTHERS), total))
+    }
+
+    fn require_space(&self, bytes: u64) -> io::Result<()> {
+        if self.space()?.0 <= bytes {
+            self.shrink_to(0);
+            if self.space()?.0 <= bytes {
+                let needed = (LEFT_TO_OTHERS + bytes) >> 20;
+                return Err(io::Error::other(format!(
+                    "the agent has less than {needed} MiB free outside its --disk-reserve"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits for other cases if the disk could not take their output too. Blocks.
+    pub(super) fn reserve(&self, bytes: u64, cancelled: &CancellationToken) -> io::Result<Reservation<'_>> {
+        while !cancelled.is_cancelled() {
+            let mut reserved = self.reserved.lock();
+            match self.require_space(*reserved + bytes) {
+                Ok(()) => {
+                    *reserved += bytes;
+                    return Ok(Reservation(self, bytes));
+                }
+                Err(error) if *reserved == 0 => return Err(error),
+                Err(_) => drop(reserved),
+            }
+            std::thread::sleep(RETRY);
+        }
+        Err(io::Error::other("the job was cancelled"))
+    }
+
+    /// A new file, if the disk has space for `bytes`. Blocks.
+    pub(super) fn temporary(&self, bytes: u64) -> io::Result<NamedTempFile> {
+        if !self.dir.exists() {
+            files::create_private_directory(&self.dir).map_err(|fault| fault.source)?;
+        }
+        self.require_space(bytes)?;
+        let file = NamedTempFile::new_in(&self.dir)?;
+        // Any user of a run may reopen it as /dev/stdin.
+        file.as_file().set_permissions(Permissions::from_mode(0o644))?;
+        Ok(file)
+    }
+
+    /// Opens a file of the cache for a run. Even a run that owns the file cannot change it through this. Blocks.
+    pub(super) fn expose(&self, path: &Path) -> io::Result<File> {
+        let dir = if let Some(dir) = self.read_only.get() {
+            dir
+        } else {
+            let opened = open_read_only(&self.dir)?;
+            self.read_only.get_or_init(|| opened)
+        };
+        Ok(openat(
+            dir,
+            path.file_name().unwrap_or_default(),
+            OFlags::RDONLY | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?
+        .into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn eviction_spares_blobs_in_use_and_then_the_newest() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Cache::open(dir.path(), Reserve::default());
+        let add = |age: u64| {
+            let entry =
+                Arc::new(OnceCell::new_with(Some((cache.temporary(0).unwrap().into_temp_path(), MIN_BYTES))));
+            let used = Instant::now() + Duration::from_secs(100 - age);
+            cache.entries.lock().insert((String::new(), age.to_string()), (Arc::clone(&entry), used));
+            entry
+        };
+        let entries = [30, 20, 10].map(add);
+        let held = Arc::clone(&entries[0]);
+        let paths = entries.map(|entry| entry.get().unwrap().0.to_path_buf());
+        cache.shrink_to(MIN_BYTES);
+        assert_eq!(paths.each_ref().map(|path| path.exists()), [true, false, true]);
+        drop(held);
+        assert!(cache.temporary(1 << 60).unwrap_err().to_string().contains("--disk-reserve"));
+        assert!(!paths.iter().any(|path| path.exists()));
+    }
+}

@@ -1,0 +1,134 @@
+//! Compiles a job's programs once, and judges its cases one after the other. Everything here blocks.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read as _};
+use std::os::fd::AsFd as _;
+
+use futures::executor::block_on;
+use sandkeeper_proto::v1::{self, CaseStatus, JobStatus};
+use tempfile::NamedTempFile;
+
+use super::cpus::Cpus;
+use super::inputs::stdin_of;
+use super::interactive::interact;
+use super::outputs::{Budget, Capture, MAX_MESSAGE, cut_text};
+use super::program::{Context, Program, Streams};
+use super::{compare, verdict};
+
+/// A job that fails keeps the cases that it has judged.
+pub(super) fn run(context: Context<'_>, cpus: &Cpus) -> v1::JobResult {
+    let mut result = v1::JobResult { status: JobStatus::Exited.into(), ..v1::JobResult::default() };
+    if let Err(error) = fill(context, cpus, &mut result) {
+        (result.status, result.error) = (JobStatus::Failed.into(), error.to_string());
+    }
+    if !context.task.cases.is_empty() {
+        verdict::sum_up(&mut result, context.task.cases.len());
+    }
+    result
+}
+
+fn fill(context: Context<'_>, cpus: &Cpus, result: &mut v1::JobResult) -> io::Result<()> {
+    let (task, (submission, compiled)) = (context.task, context.submission()?);
+    result.compile = compiled.map(Box::new);
+    if let Some(failed) = result.compile.as_mut().filter(|run| run.status() != CaseStatus::Accepted) {
+        cut_text(&mut failed.message, MAX_MESSAGE);
+        // A compiler that is missing is not the submission's fault.
+        if failed.exit_code.is_none() {
+            return Err(io::Error::other(failed.message.clone()));
+        }
+        result.set_status(JobStatus::CompileError);
+        return Ok(());
+    }
+    let checker = context.jury("checker", task.checker.as_deref())?;
+    let mut interactor = context.jury("interactor", task.interactor.as_deref())?;
+    if let Some(interactor) = &mut interactor {
+        interactor.run.limits.wall_time += submission.run.limits.wall_time;
+    }
+    let mut judge = Judge { context, cpus, submission, checker, interactor, budget: Budget::default() };
+    if task.cases.is_empty() {
+        let run = judge.case(&v1::JobCase { stdin: Some(stdin_of(task)), expected_output: None })?;
+        *result = v1::JobResult { compile: result.compile.take(), ..verdict::of_only_run(run) };
+    }
+    for (number, case) in (1..).zip(&task.cases) {
+        let run = judge.case(case).map_err(|error| io::Error::other(format!("case {number}: {error}")))?;
+        let stops = task.stop_on_failure && run.status() != CaseStatus::Accepted;
+        result.cases.push(run);
+        if stops {
+            break;
+        }
+    }
+    Ok(())
+}
+
+struct Judge<'a> {
+    context: Context<'a>,
+    cpus: &'a Cpus,
+    submission: Program<'a>,
+    checker: Option<Program<'a>>,
+    interactor: Option<Program<'a>>,
+    budget: Budget,
+}
+
+impl Judge<'_> {
+    fn case(&mut self, case: &v1::JobCase) -> io::Result<v1::CaseResult> {
+        let Context { task, inputs, cancelled, .. } = self.context;
+        let is_checked =
+            self.checker.is_some() || (case.expected_output.is_some() && self.interactor.is_none());
+        let _space = is_checked.then(|| inputs.cache.reserve(task.max_output, cancelled)).transpose()?;
+        let output = is_checked.then(|| inputs.cache.temporary(0)).transpose()?;
+        let (input, spool) =
+            (inputs.expose(case.stdin.as_ref())?, output.as_ref().map(NamedTempFile::as_file));
+
+        let cpu = block_on(cancelled.run_until_cancelled(self.cpus.take_if(task.pin_cpu, &inputs.namespace)));
+        let cpu = cpu.ok_or_else(|| io::Error::other("the job was cancelled"))?;
+        // They take turns, which is fastest on one CPU.
+        for program in self.interactor.iter_mut().chain([&mut self.submission]) {
+            program.run.cpu = cpu.as_ref().map(|cpu| cpu.number);
+        }
+        let (mut result, files) = if let Some(interactor) = &self.interactor {
+            let answer = inputs.expose(case.expected_output.as_ref())?;
+            interact(&self.submission, interactor, &[Some(input.as_fd()), None, Some(answer.as_fd())], spool)?
+        } else {
+            self.submission.run(Streams { spool, ..Streams::reading(input.as_fd()) })?
+        };
+        drop(cpu);
+        // Only through a compiler can the submission decide whether its command exists.
+        if result.status() == CaseStatus::RuntimeError && result.exit_code.is_none() && task.compile.is_none()
+        {
+            return Err(io::Error::other(result.message));
+        }
+
+        self.budget.keep_streams(&mut result);
+        for (path, file) in files {
+            let mut content = Capture::new(self.budget.0, None);
+            io::copy(&mut file.take(self.budget.0 as u64 + 1), &mut content)?;
+            result.files.extend(self.budget.keep_file(path, content));
+        }
+        if let Some(output) = output.filter(|_| result.status() == CaseStatus::Accepted) {
+            let (status, message) = self.check(case, &input, &inputs.cache.expose(output.path())?)?;
+            (result.status, result.message) = (status.into(), message);
+        }
+        cut_text(&mut result.message, MAX_MESSAGE);
+        Ok(result)
+    }
+
+    fn check(&self, case: &v1::JobCase, input: &File, output: &File) -> io::Result<(CaseStatus, String)> {
+        let Context { task, inputs, .. } = self.context;
+        let Some(checker) = &self.checker else {
+            let mut expected = inputs.read(&case.expected_output.clone().unwrap_or_default())?;
+            let found = compare::difference(
+                task.comparison(),
+                task.tolerance,
+                &mut expected,
+                &mut BufReader::new(output),
+            )?;
+            return Ok(
+                found.map_or((CaseStatus::Accepted, String::new()), |text| (CaseStatus::WrongAnswer, text))
+            );
+        };
+        let answer = inputs.expose(case.expected_output.as_ref())?;
+        let jury = &[input, output, &answer].map(|file| Some(file.as_fd()));
+        let (run, _) = checker.run(Streams { jury, ..Streams::reading(output.as_fd()) })?;
+        verdict::of_jury("checker", &run).map_err(io::Error::other)
+    }
+}

@@ -1,0 +1,175 @@
+//! The agent's side of a runner: it reads the output of each run, and enforces the limits on output and CPU time.
+//! Everything here blocks.
+
+use std::fs::File;
+use std::io::{self, ErrorKind, PipeReader, Read as _, Write};
+use std::net::Shutdown;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::time::{Duration, Instant};
+
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use serde::de::DeserializeOwned;
+use tokio_util::sync::CancellationToken;
+
+use super::groups::{Parents, RunGroups};
+use crate::runtime::stats::Used;
+use crate::shim::runner::protocol::{Action, FILES_BYTES, Limits, NewFile, Report, Request, Run, Setup};
+use crate::shim::{Outcome, receive_any, send};
+
+/// How often a run's CPU time and cancellation are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// How long a runner may take for anything but the command itself.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A pipe that a run writes to, and the destination of its data.
+pub(crate) type Sink<'a> = (PipeReader, &'a mut dyn Write);
+
+/// How a command has ended, and what it has used.
+pub(crate) struct Measured {
+    pub(crate) outcome: Outcome,
+    pub(crate) wall_time: Duration,
+    pub(crate) used: Used,
+    pub(crate) output_bytes: u64,
+}
+
+/// A runner. It exits when this is dropped.
+pub(crate) struct Runner<'a> {
+    socket: UnixStream,
+    groups: &'a Parents,
+    cancelled: &'a CancellationToken,
+}
+
+impl<'a> Runner<'a> {
+    pub(super) fn connect(
+        socket: UnixStream,
+        setup: &Setup,
+        groups: &'a Parents,
+        cancelled: &'a CancellationToken,
+    ) -> io::Result<Self> {
+        set_timeouts(&socket)?;
+        send(&socket, setup, &[])?;
+        response::<()>(&socket)?;
+        Ok(Self { socket, groups, cancelled })
+    }
+
+    fn request(&self, action: Action, groups: &RunGroups, files: &[OwnedFd]) -> io::Result<UnixStream> {
+        let (socket, theirs) = UnixStream::pair()?;
+        set_timeouts(&socket)?;
+        let members = groups.members.iter().map(AsFd::as_fd);
+        let all: Vec<_> =
+            [theirs.as_fd()].into_iter().chain(members).chain(files.iter().map(AsFd::as_fd)).collect();
+        send(&self.socket, &Request { groups: groups.members.len(), action }, &all)?;
+        Ok(socket)
+    }
+
+    pub(super) fn write(&self, files: impl Iterator<Item = io::Result<(NewFile, File)>>) -> io::Result<()> {
+        // The file system must be full first, because its error names the limit.
+        let groups =
+            self.groups.create(&Limits { memory: 2 * FILES_BYTES, processes: 1, ..Limits::default() })?;
+        let socket = self.request(Action::Write, &groups, &[])?;
+        for file in files {
+            let (file, content) = file?;
+            // The response says why.
+            if send(&socket, &file, &[content.as_fd()]).is_err() {
+                break;
+            }
+        }
+        socket.shutdown(Shutdown::Write)?;
+        response::<Report>(&socket).and_then(|_| until_closed(&socket)).map(drop)
+    }
+
+    /// Runs a command with `files` as its streams, and also returns the files to collect. It is killed once `stop` is
+    /// cancelled. An error is not the command's fault.
+    pub(crate) fn run(
+        &self,
+        run: &Run,
+        files: Vec<OwnedFd>,
+        sinks: &mut [Sink<'_>],
+        stop: Option<&CancellationToken>,
+    ) -> io::Result<(Measured, Vec<(String, File)>)> {
+        let (limits, groups) = (&run.limits, self.groups.create(&run.limits)?);
+        // The command could reopen a pipe, and take the data that `poll` has announced.
+        sinks.iter().try_for_each(|(pipe, _)| rustix::io::ioctl_fionbio(pipe, true))?;
+        let socket = self.request(Action::Run(run.clone()), &groups, &files)?;
+        drop(files);
+        let (began, mut checked) = (Instant::now(), Instant::now());
+        let (mut output_bytes, most) = (0, limits.output.unwrap_or(u64::MAX));
+        loop {
+            let has_ended = wait(&socket, if output_bytes > most { &[] } else { sinks })?;
+            let copied = if output_bytes > most { 0 } else { copy(sinks)? };
+            output_bytes += copied;
+            if self.cancelled.is_cancelled() {
+                return Err(io::Error::other("the job was cancelled"));
+            } else if has_ended && copied == 0 {
+                break;
+            } else if began.elapsed() > limits.wall_time + TIMEOUT {
+                return Err(io::Error::other(format!(
+                    "a run was still alive {TIMEOUT:?} after its time limit"
+                )));
+            }
+            let mut must_end = output_bytes > most || stop.is_some_and(CancellationToken::is_cancelled);
+            if limits.cpu_time.is_some() && checked.elapsed() >= CHECK_INTERVAL {
+                must_end |= groups.counters.cpu_time() > limits.cpu_time;
+                checked = Instant::now();
+            }
+            if must_end {
+                socket.shutdown(Shutdown::Write)?;
+            }
+        }
+        let Report { outcome, wall_time, cpu_time, peak_memory } = response(&socket)?;
+        let counters = &groups.counters;
+        let used = Used {
+            cpu_time: counters.cpu_time().or(Some(cpu_time)),
+            peak_memory_bytes: counters.peak_memory_bytes().or(Some(peak_memory)),
+            ran_out_of_memory: counters.oom_kills().map_or(peak_memory > limits.memory, |kills| kills > 0),
+        };
+        Ok((Measured { outcome, wall_time, used, output_bytes }, until_closed(&socket)?))
+    }
+}
+
+/// Waits briefly for output or the report. Returns whether the report has arrived.
+fn wait(socket: &UnixStream, sinks: &[Sink<'_>]) -> io::Result<bool> {
+    let sources = [socket.as_fd()].into_iter().chain(sinks.iter().map(|(pipe, _)| pipe.as_fd()));
+    let mut sources: Vec<_> = sources.map(|source| PollFd::from_borrowed_fd(source, PollFlags::IN)).collect();
+    rustix::io::retry_on_intr(|| poll(&mut sources, Timespec::try_from(CHECK_INTERVAL).ok().as_ref()))?;
+    Ok(!sources[0].revents().is_empty())
+}
+
+/// Reads once from each pipe, and returns the number of bytes.
+fn copy(sinks: &mut [Sink<'_>]) -> io::Result<u64> {
+    let (mut buffer, mut copied) = (vec![0; 64 * 1024], 0);
+    for (pipe, sink) in sinks {
+        match pipe.read(&mut buffer) {
+            Ok(count) => {
+                sink.write_all(&buffer[..count])?;
+                copied += count as u64;
+            }
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(copied)
+}
+
+fn response<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<T> {
+    let received = receive_any::<Result<T, String>>(socket)?;
+    received
+        .ok_or_else(|| io::Error::other("the sandbox has ended, or has run out of memory"))?
+        .0
+        .map_err(io::Error::other)
+}
+
+/// Waits until nothing of a request is left, and returns the files that it has sent.
+fn until_closed(socket: &UnixStream) -> io::Result<Vec<(String, File)>> {
+    let mut collected = Vec::new();
+    while let Some((path, mut files)) = receive_any(socket)? {
+        collected.extend(files.pop().map(|file| (path, file.into())));
+    }
+    Ok(collected)
+}
+
+fn set_timeouts(socket: &UnixStream) -> io::Result<()> {
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.set_write_timeout(Some(TIMEOUT))
+}

@@ -1,0 +1,146 @@
+//! Starts the runners of a job with cases ([`crate::shim::runner`]). Everything here blocks.
+
+mod client;
+mod groups;
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use oci_spec::runtime::Spec;
+use sandkeeper_supervisor::program::PROGRAM;
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::client::{Measured, Runner, Sink};
+use self::groups::Parents;
+use super::Containers;
+use crate::causes::with_causes;
+use crate::config::DEFAULT_CLASS;
+use crate::overlay::open_read_only;
+use crate::runtime::CreateError;
+use crate::runtime::container::init_layer;
+use crate::runtime::container::user::User;
+use crate::runtime::shim_client::{ForkClient, nothing};
+use crate::shim::container::Flavor;
+use crate::shim::enter::Host;
+use crate::shim::runner::protocol::{NewFile, Setup};
+use crate::shim::{self, supervisor};
+use crate::spec::NetworkMode;
+use crate::userns::IdMap;
+
+/// The working directory of runs if that of their sandbox is the root.
+const DEFAULT_WORKING_DIR: &str = "/box";
+
+/// The shim server of runners. A run can execute `/proc/self/exe`, and so open the program of its parent. This server
+/// therefore runs from a read-only mount.
+#[derive(Debug)]
+pub(super) struct Server {
+    client: ForkClient,
+    _mount: File,
+}
+
+/// What the runners of one sandbox share.
+pub struct Runners {
+    server: Arc<Server>,
+    setup: Setup,
+    groups: Parents,
+    /// The files in `/etc` that the sandbox has as mounts, and their paths there.
+    bound: Vec<(PathBuf, &'static str)>,
+}
+
+impl Containers {
+    /// See [`crate::runtime::Runtime::runners`].
+    pub(in crate::runtime) fn runners(&self, sandbox_id: &str, user: &str) -> io::Result<Runners> {
+        let (dir, ended) = (self.shims.guards.dir(sandbox_id), || io::Error::other("the sandbox has ended"));
+        let (spec, first) = dir.read_spec()?.zip(dir.read_first_process()?).ok_or_else(ended)?;
+        let container = spec.container.ok_or_else(|| io::Error::other("the sandbox has no image"))?;
+        if container.program.flavor == Flavor::Runsc
+            || self.programs.get(DEFAULT_CLASS) != Some(&container.program)
+        {
+            return Err(io::Error::other(
+                "they run on the host's kernel, so the runtime class must be crun or runc",
+            ));
+        }
+        let bundle: Spec = serde_json::from_slice(&fs::read(dir.oci_config())?)?;
+        let process = bundle.process().clone().unwrap_or_default();
+        let variables = || process.env().iter().flatten().filter_map(|entry| entry.split_once('='));
+        let (mut envs, mut ids) = if container.reports_start {
+            let config = supervisor::decode(variables().map(|(name, value)| (name.into(), value.into())))?;
+            (
+                config.envs,
+                config
+                    .user
+                    .map(|user| user.uid.to_string() + ":" + &user.gid.to_string())
+                    .unwrap_or_default(),
+            )
+        } else {
+            let envs = variables().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
+            (envs, format!("{}:{}", process.user().uid(), process.user().gid()))
+        };
+        if !user.is_empty() {
+            user.clone_into(&mut ids);
+            envs.remove("HOME");
+        }
+        let user = User::of_image(&ids, &container.overlay.lower).map_err(io::Error::other)?;
+        self.check_mapped(&user).map_err(|error| io::Error::other(CreateError::from(error)))?;
+        let home = envs.entry("HOME".to_owned()).or_insert(user.home).clone();
+        let working_dir = Some(process.cwd().as_path()).filter(|dir| dir.parent().is_some());
+        let setup = Setup {
+            sandbox: Host { pid: first.pid, start_ticks: first.start_ticks },
+            joins_users: container.root != 0,
+            is_unprivileged: container.root != 0 || matches!(self.ids, IdMap::Rootless(_)),
+            is_offline: spec.sandbox.network == NetworkMode::None,
+            user: sandkeeper_supervisor::User { uid: user.uid, gid: user.gid, groups: user.groups, home },
+            envs,
+            working_dir: working_dir.unwrap_or(Path::new(DEFAULT_WORKING_DIR)).to_owned(),
+            masked: bundle
+                .linux()
+                .iter()
+                .flat_map(|linux| linux.masked_paths().iter().flatten())
+                .map(Into::into)
+                .collect(),
+            open_files: self.config.open_files,
+            processes: self.config.processes,
+            seccomp: self.seccomp.clone(),
+        };
+        let mut bound = init_layer::binds(dir.path(), &spec.sandbox, true);
+        bound.retain(|(source, path)| path.starts_with("/etc/") && source.exists());
+        Ok(Runners { server: self.runner_server()?, setup, groups: Parents::prepare(spec.groups)?, bound })
+    }
+
+    fn runner_server(&self) -> io::Result<Arc<Server>> {
+        let mut server = self.runner_server.lock();
+        if let Some(server) = &*server {
+            return Ok(Arc::clone(server));
+        }
+        let copy = self.supervisors.current().map_err(|fault| io::Error::other(with_causes(&fault)))?;
+        let mount = open_read_only(&self.supervisors.path(&copy))?;
+        let program = format!("/proc/self/fd/{}/{PROGRAM}", mount.as_raw_fd());
+        let client = ForkClient::new(program.into(), self.shims.guards.data_dir.clone());
+        Ok(Arc::clone(server.insert(Arc::new(Server { client, _mount: mount }))))
+    }
+}
+
+impl Runners {
+    /// Starts a runner that has these files. Its runs fail once `cancelled` is.
+    pub(crate) fn start<'a>(
+        &'a self,
+        files: impl Iterator<Item = io::Result<(NewFile, File)>>,
+        cancelled: &'a CancellationToken,
+    ) -> io::Result<Runner<'a>> {
+        let ((socket, theirs), null) = (UnixStream::pair()?, nothing()?);
+        let arguments = [OsStr::new("sandkeeper"), shim::RUNNER.as_ref()];
+        self.server.client.start(&arguments, [theirs.as_fd(), null.as_fd(), null.as_fd()])?;
+        drop(theirs);
+        let runner = Runner::connect(socket, &self.setup, &self.groups, cancelled)?;
+        let bound = self.bound.iter().map(|(source, path)| {
+            Ok((NewFile { path: (*path).to_owned(), executable: false }, File::open(source)?))
+        });
+        runner.write(bound.chain(files))?;
+        Ok(runner)
+    }
+}

@@ -1,0 +1,137 @@
+//! `sandkeeper shim-runner`: runs one program of a job many times, each time in new namespaces
+//! (`docs/develop/decisions/066-cases-are-forked.md`).
+//!
+//! ```text
+//! shim-runner ──► runner ──for each run──► process 1 ──► the command
+//! ```
+//! The runner is process 1 of a namespace too. It exits with the agent or with the job's sandbox, and so all runs die.
+//!
+//! Architecture invariant: once it has entered the sandbox, no process here has a directory of the host open.
+
+mod command;
+mod files;
+mod filter;
+mod init;
+pub(crate) mod protocol;
+mod root;
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::process::exit;
+
+use fork::{Fork, fork};
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::prctl;
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::{Gid, Uid, setgid, setuid};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
+
+use self::filter::RunFilter;
+use self::protocol::{Report, Request, Setup};
+use super::StageError;
+use super::children::wait_for;
+use super::socket::{given_socket, receive_any, send};
+
+/// Serves the agent on standard input.
+pub(super) fn run() -> Result<(), StageError> {
+    let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
+    let setup = receive_any(&agent).map_err(StageError::of("cannot read the settings"))?;
+    let Some((setup, _)) = setup else { return Ok(()) };
+    let runner = Runner::start(setup);
+    let ready = runner.as_ref().map(drop).map_err(ToString::to_string);
+    send(&agent, &ready, &[]).map_err(StageError::of("cannot respond to the agent"))?;
+    runner?.serve(&agent).map_err(StageError::of("cannot start a run"))
+}
+
+struct Runner {
+    setup: Setup,
+    /// The sandbox's first process.
+    sandbox: OwnedFd,
+    /// This process, which leads back to its PID namespace.
+    own: OwnedFd,
+    filter: RunFilter,
+}
+
+impl Runner {
+    /// Enters the sandbox. It returns in a child of the calling process.
+    fn start(setup: Setup) -> Result<Self, StageError> {
+        let sandbox = open_process(setup.sandbox.pid).map_err(StageError::of("the sandbox has exited"))?;
+        sandkeeper_supervisor::block_signals().map_err(StageError::of("cannot block signals"))?;
+        // The kernel must kill a run before the sandbox's supervisor. With the privilege, this also sets the minimum.
+        let _ = fs::write("/proc/self/oom_score_adj", "1000");
+        enter(&setup)?;
+        if let Fork::Parent(pid) = fork().map_err(StageError::of("cannot start the runner"))? {
+            wait_for(pid);
+            exit(0);
+        }
+        umask(Mode::from_bits_truncate(0o022));
+        root::prepare().map_err(StageError::of("cannot prepare the file system"))?;
+        let own = open_process(1).map_err(StageError::of("cannot open the runner's process"))?;
+        let filter = filter::install(&setup.seccomp).map_err(io::Error::other);
+        Ok(Self {
+            setup,
+            sandbox,
+            own,
+            filter: filter.map_err(StageError::of("cannot filter system calls"))?,
+        })
+    }
+
+    fn serve(&self, agent: &UnixStream) -> io::Result<()> {
+        while self.wait(agent)? {
+            let Some((request, mut files)) = receive_any::<Request>(agent)? else { break };
+            if files.len() <= request.groups {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            let socket = UnixStream::from(files.remove(0));
+            unshare(CloneFlags::CLONE_NEWPID)?;
+            let Fork::Parent(pid) = fork()? else {
+                let groups: Vec<File> = files.drain(..request.groups).map(File::from).collect();
+                if let Err(error) =
+                    init::run(&self.setup, &self.filter, &request.action, &socket, &groups, files)
+                {
+                    // The agent may be gone.
+                    let _ = send(&socket, &Err::<Report, _>(error.to_string()), &[]);
+                }
+                exit(0)
+            };
+            drop(files);
+            setns(&self.own, CloneFlags::CLONE_NEWPID)?;
+            if !self.wait(&open_process(pid)?)? {
+                break;
+            }
+            wait_for(pid);
+        }
+        Ok(())
+    }
+
+    /// Waits until `source` is readable. Returns false if the sandbox has ended.
+    fn wait(&self, source: &impl AsFd) -> io::Result<bool> {
+        let mut sources = [PollFd::new(&self.sandbox, PollFlags::IN), PollFd::new(source, PollFlags::IN)];
+        rustix::io::retry_on_intr(|| poll(&mut sources, None))?;
+        Ok(sources[0].revents().is_empty())
+    }
+}
+
+fn open_process(pid: i32) -> io::Result<OwnedFd> {
+    Ok(pidfd_open(Pid::from_raw(pid).ok_or(io::ErrorKind::NotFound)?, PidfdFlags::empty())?)
+}
+
+/// Joins the sandbox's namespaces, except that of its processes.
+fn enter(setup: &Setup) -> Result<(), StageError> {
+    let own_network = fs::read_link("/proc/self/ns/net").ok();
+    let has_network = fs::read_link(format!("/proc/{}/ns/net", setup.sandbox.pid)).ok() != own_network;
+    // The network comes first, because the sandbox's user namespace may not own it.
+    let names = [has_network.then_some("net"), setup.joins_users.then_some("user"), Some("uts"), Some("mnt")];
+    let namespaces = setup.sandbox.namespaces(&names.into_iter().flatten().collect::<Vec<_>>())?;
+    let join = || {
+        namespaces.iter().try_for_each(|namespace| setns(namespace, CloneFlags::empty()))?;
+        setgid(Gid::from_raw(0))?;
+        setuid(Uid::from_raw(0))?;
+        prctl::set_dumpable(false)?;
+        unshare(CloneFlags::CLONE_NEWPID)
+    };
+    join().map_err(StageError::of("cannot enter the sandbox"))
+}
