@@ -40,6 +40,7 @@ pub(super) enum Status {
     NonZeroExit,
     OtherError,
     InternalError,
+    ExecFormatError,
 }
 
 impl Status {
@@ -62,6 +63,7 @@ impl Status {
             (CaseStatus::RuntimeError, Some(SIGSEGV)) => Self::Sigsegv,
             (CaseStatus::RuntimeError, Some(SIGFPE)) => Self::Sigfpe,
             (CaseStatus::RuntimeError, Some(SIGABRT)) => Self::Sigabrt,
+            (CaseStatus::RuntimeError, None) if run.exit_code.is_none() => Self::ExecFormatError,
             (CaseStatus::RuntimeError, None) => Self::NonZeroExit,
             _ => Self::OtherError,
         }
@@ -109,6 +111,7 @@ pub(super) fn message(job: &v1::Job) -> Option<String> {
         Status::CompilationError => {
             result.compile.as_ref().filter(|run| run.status() != CaseStatus::RuntimeError)?
         }
+        Status::ExecFormatError => return Some(deciding_run(job)?.message.clone()),
         _ => deciding_run(job)?,
     };
     Some(match (run.status(), run.signal) {
