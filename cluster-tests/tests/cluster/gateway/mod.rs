@@ -12,6 +12,7 @@ mod grants;
 pub mod harness;
 mod interpreter;
 mod judge;
+mod judge0;
 mod laptop;
 pub mod latency;
 mod load;
