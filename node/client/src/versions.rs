@@ -23,3 +23,5 @@ pub const IMAGES: u64 = 12;
 pub const EXPIRY_POLICIES: u64 = 13;
 /// Egress rules by name, deny lists, headers, changes of egress rules, named secrets and egress policies.
 pub const EGRESS_NAMES: u64 = 14;
+/// Jobs with cases, compilers, blobs, tags and limits on CPU time, and lists of jobs.
+pub const JUDGE: u64 = 15;

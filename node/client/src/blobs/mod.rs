@@ -1,6 +1,7 @@
 //! Blob transfers. They have no deadline, and fail only when they stop making progress.
 
 mod download;
+mod job_data;
 mod upload;
 
 use std::fmt::Write as _;

@@ -17,6 +17,7 @@ mod version;
 mod volume;
 
 pub use build::BuildFollower;
+pub(crate) use job::job_feature;
 use sandkeeper_proto::v1;
 use uuid::Uuid;
 

@@ -97,3 +97,20 @@ async fn a_lagging_node_causes_no_refusal_and_the_version_is_read_once() {
     }
     assert_eq!(fake.script().creates.len(), 2);
 }
+
+#[tokio::test]
+async fn no_job_with_a_newer_field_is_sent() {
+    let (_fake, client) = server(&[(14, 9)]).await;
+    let job = |task| v1::SubmitJobRequest { task: Some(task), ..Default::default() };
+    for request in [
+        job(v1::JobTask { cases: vec![v1::JobCase::default()], ..Default::default() }),
+        job(v1::JobTask { max_output: 1, ..Default::default() }),
+        job(v1::JobTask { output_limit: 262_145, ..Default::default() }),
+        v1::SubmitJobRequest { tag: "a".into(), ..job(v1::JobTask::default()) },
+    ] {
+        assert_needs(15, client.submit_job(request).await);
+    }
+    let sized = |bytes| job(v1::JobTask { stdin: vec![0_u8; bytes].into(), ..Default::default() });
+    client.pack_job(&mut sized(512 * 1024)).await.unwrap();
+    assert_needs(15, client.pack_job(&mut sized(512 * 1024 + 1)).await);
+}
