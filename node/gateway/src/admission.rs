@@ -66,6 +66,7 @@ struct Held {
     capacity: Capacity,
     owner: Option<Claim>,
     permits: Vec<Permit>,
+    memory: Vec<Permit>,
     /// Bytes that are paid for, but not used yet.
     spare_bytes: usize,
 }
@@ -82,6 +83,7 @@ impl Admission {
             capacity,
             owner: None,
             permits: Vec::new(),
+            memory: Vec::new(),
             spare_bytes: FREE_BYTES,
         })))
     }
@@ -115,10 +117,17 @@ impl Admission {
         let missing = bytes.saturating_sub(held.spare_bytes).next_multiple_of(FREE_BYTES);
         if missing > 0 {
             let taken = held.capacity.memory.take_many(&held.claim(), missing);
-            held.permits.push(taken.map_err(|full| ApiError::limit("BODY_MEMORY_EXHAUSTED", full))?);
+            held.memory.push(taken.map_err(|full| ApiError::limit("BODY_MEMORY_EXHAUSTED", full))?);
         }
         held.spare_bytes = held.spare_bytes + missing - bytes;
         Ok(())
+    }
+
+    /// Stops counting all memory. Call this after you have freed it, if the request goes on to wait.
+    pub(crate) fn release_memory(&self) {
+        let held = &mut *self.0.lock();
+        held.memory.clear();
+        held.spare_bytes = FREE_BYTES;
     }
 }
 

@@ -44,7 +44,7 @@ pub(crate) async fn read_body_within(
     let admission = Admission::of(request.extensions());
     let grow = |bytes: &mut Vec<u8>, length: usize| -> Result<(), ApiError> {
         if length > limit {
-            let message = format!("the request body exceeds the fixed limit of {limit} bytes; {advice}");
+            let message = format!("the request body exceeds the limit of {limit} bytes; {advice}");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "REQUEST_TOO_LARGE", message));
         }
         if length > bytes.capacity() {

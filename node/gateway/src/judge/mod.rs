@@ -2,14 +2,19 @@
 
 #![allow(unused_qualifications, reason = "`utoipa::path` generates them for its parameters")]
 
+mod body;
+mod cases;
 mod request;
 mod response;
-mod wait;
+mod run;
+mod values;
+pub(crate) mod wait;
 
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use sandkeeper_client::v1;
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -18,7 +23,8 @@ use utoipa_axum::routes;
 use uuid::Uuid;
 
 use self::request::{JobRequest, with_own_field_names};
-use self::response::{Job, JobQueue};
+use self::response::{Job, JobList, JobQueue};
+use crate::admission::Admission;
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Query};
@@ -28,7 +34,11 @@ use crate::gateway::Gateway;
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(30);
 
 pub(crate) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(reserve)).routes(routes!(get, delete)).routes(routes!(status))
+    OpenApiRouter::new()
+        .routes(routes!(reserve))
+        .routes(routes!(list))
+        .routes(routes!(get, delete))
+        .routes(routes!(status))
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -40,6 +50,25 @@ struct JobQuery {
     /// Waits until the job has finished. After 5 minutes, the job is returned as it is.
     #[serde(default)]
     wait: bool,
+    /// Truncates the outputs and files of a large result to the part that the control nodes keep in memory.
+    #[serde(default)]
+    brief: bool,
+}
+
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ListQuery {
+    /// Lists the jobs of this namespace, or with `*`, of all. Defaults to that of the token, or else `default`.
+    namespace: Option<String>,
+    /// Only jobs with this tag.
+    tag: String,
+    /// Only jobs that are waiting or running.
+    unfinished: bool,
+    /// How many jobs to skip.
+    offset: u64,
+    /// At most 500. Defaults to 100.
+    limit: u32,
 }
 
 #[derive(Deserialize, IntoParams)]
@@ -73,12 +102,16 @@ async fn reserve(
     caller: Caller,
     Query(query): Query<JobQuery>,
     IdempotencyKey(key): IdempotencyKey,
-    Json(request): Json<JobRequest>,
-) -> Result<Json<Job>, ApiError> {
+    admission: Admission,
+    request: Request,
+) -> Result<Response, ApiError> {
     let request_id = if key.is_empty() { Uuid::new_v4().to_string() } else { key.clone() };
     let namespace = query.namespace.unwrap_or_else(|| caller.namespace().to_owned());
-    let request = request.into_submit(request_id.clone(), namespace)?;
-    let submitted = caller.client.with_deadline(SUBMIT_DEADLINE).submit_job(request).await.map_err(|error| {
+    let mut request = body::read_job(gateway.config(), request).await?;
+    (request.request_id, request.namespace) = (request_id.clone(), namespace);
+    let client = caller.client.with_deadline(SUBMIT_DEADLINE);
+    client.pack_job(&mut request).await?;
+    let submitted = client.submit_job(request).await.map_err(|error| {
         if !error.may_have_taken_effect() {
             return with_own_field_names(error);
         }
@@ -88,11 +121,30 @@ async fn reserve(
         );
         ApiError { message, final_attempt: key.is_empty(), ..error.into() }
     })?;
+    admission.release_memory();
     let mut job = submitted.job.unwrap_or_default();
     if query.wait {
         job = wait::until_finished(&gateway, &caller.client, job).await?;
     }
-    Ok(Json(job.into()))
+    let id = job.job_id.clone();
+    respond(&caller, admission, job, query.brief).await.map_err(|error| {
+        let message =
+            format!("the job has run; read its result with GET /sandbox/jobs/{id}: {}", error.message);
+        ApiError { message, final_attempt: key.is_empty(), ..error }
+    })
+}
+
+/// List jobs
+#[utoipa::path(
+    get, path = "/sandbox/jobs", tag = "jobs", operation_id = "list_jobs",
+    params(ListQuery),
+    responses((status = 200, description = "One page of jobs.", body = JobList)),
+)]
+async fn list(caller: Caller, Query(query): Query<ListQuery>) -> Result<Json<JobList>, ApiError> {
+    let ListQuery { namespace, tag, unfinished, offset, limit } = query;
+    let namespace = selected_namespace(&caller, namespace.as_deref());
+    let request = v1::ListJobsRequest { namespace, tag, unfinished, offset, limit, read: None };
+    Ok(Json(caller.client.list_jobs(request).await?.into()))
 }
 
 /// Get a job
@@ -106,7 +158,8 @@ async fn get(
     caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<JobQuery>,
-) -> Result<Json<Job>, ApiError> {
+    admission: Admission,
+) -> Result<Response, ApiError> {
     let mut job = find(&caller, id).await?;
     if let Some(namespace) = query.namespace.filter(|namespace| *namespace != job.namespace) {
         let message = format!("job {} was not found in namespace {namespace}", job.job_id);
@@ -115,7 +168,7 @@ async fn get(
     if query.wait {
         job = wait::until_finished(&gateway, &caller.client, job).await?;
     }
-    Ok(Json(job.into()))
+    respond(&caller, admission, job, query.brief).await
 }
 
 /// Delete a job
@@ -153,12 +206,29 @@ async fn delete(
     responses((status = 200, description = "The counts, which are the same at every gateway.", body = JobQueue)),
 )]
 async fn status(caller: Caller, Query(query): Query<StatusQuery>) -> Result<Json<JobQueue>, ApiError> {
-    let namespace = match query.namespace.as_deref() {
-        Some("*") => caller.identity.namespace.clone(),
-        given => given.filter(|name| !name.is_empty()).unwrap_or(caller.namespace()).to_owned(),
-    };
+    let namespace = selected_namespace(&caller, query.namespace.as_deref());
     let request = v1::GetJobQueueRequest { namespace, pool: query.pool.unwrap_or_default(), read: None };
     Ok(Json(caller.client.job_queue(request).await?.into()))
+}
+
+/// Empty means all namespaces.
+fn selected_namespace(caller: &Caller, given: Option<&str>) -> String {
+    match given {
+        Some("*") => caller.identity.namespace.clone(),
+        given => given.filter(|name| !name.is_empty()).unwrap_or(caller.namespace()).to_owned(),
+    }
+}
+
+async fn respond(
+    caller: &Caller,
+    admission: Admission,
+    job: v1::Job,
+    brief: bool,
+) -> Result<Response, ApiError> {
+    if brief {
+        return Ok(Json(Job::from(job)).into_response());
+    }
+    body::full_job(&caller.client, admission, job).await
 }
 
 async fn find(caller: &Caller, job_id: String) -> Result<v1::Job, ApiError> {

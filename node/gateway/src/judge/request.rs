@@ -1,21 +1,21 @@
 //! The JSON that describes a new job. The cluster checks the limits.
 
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
-use sandkeeper_client::{Bytes, ClientError, FieldViolation, parse_size, v1};
+use sandkeeper_client::{ClientError, FieldViolation, v1};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
+use super::cases::{Comparison, JobCase, JobCompile, JobProgram};
+use super::values::{self, ByteSize, JobCommand, JobData};
 use crate::error::ApiError;
 use crate::extract::Seconds;
 use crate::rest::{Egress, SandboxOptions};
 
-/// A smaller memory limit is most likely a number without its unit.
-const MIN_MEMORY_BYTES: u64 = 1 << 20;
 /// The fields of the gRPC request whose names differ in JSON, apart from their prefix.
-const RENAMED: [(&str, &str); 7] = [
+const RENAMED: [(&str, &str); 8] = [
+    ("stdin_blob", "stdin"),
     ("resources.memory_bytes", "memory_limit"),
     ("resources.cpu_millis", "cpu_millis"),
     ("capacity_timeout", "queue_timeout"),
@@ -25,7 +25,8 @@ const RENAMED: [(&str, &str); 7] = [
     ("task", "body"),
 ];
 
-/// A new job. Its command, stdin and files may have 512 KiB together.
+/// A new job. The body may have a fifth of the gateway's `max_body_memory`: 32 MiB by default. More than 512 KiB of data
+/// needs a volume store. `compile` and `cases` need the runtime `oci`.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct JobRequest {
@@ -34,15 +35,47 @@ pub(super) struct JobRequest {
     /// Runs the job in a container of this image. Without a template or an image, it runs a program of an agent's host.
     image: Option<String>,
     command: JobCommand,
-    stdin: Option<JobInput>,
-    /// At most 64 files by their paths, which may be relative to the working directory.
-    files: Option<BTreeMap<String, JobFile>>,
-    /// The wall-clock time after which the command is killed: from 1 ms to 1 hour. Defaults to 60 seconds.
+    /// The whole standard input. Excludes `cases`.
+    stdin: Option<JobData>,
+    /// At most 1,024 files by their paths, which may be relative to the working directory.
+    files: Option<BTreeMap<String, JobData>>,
+    /// The wall-clock time after which the command is killed: from 1 ms to 1 hour. Defaults to 60 seconds, or to 1 second
+    /// more than 3 times `cpu_time_limit`.
     time_limit: Option<Seconds>,
-    memory_limit: Option<MemoryLimit>,
-    /// How many bytes of stdout, and of stderr, are kept. Defaults to 65,536.
-    #[schema(minimum = 1, maximum = 262_144)]
-    output_limit: Option<u32>,
+    /// User plus system time of all processes: from 1 ms to 1 hour.
+    cpu_time_limit: Option<Seconds>,
+    /// Defaults to the template's limit. Otherwise there is none, or 256 MiB with `compile` or `cases`.
+    memory_limit: Option<ByteSize>,
+    /// Defaults to the memory limit.
+    stack_limit: Option<ByteSize>,
+    /// Processes and threads. Defaults to the agent's limit, or to 256 with `compile` or `cases`.
+    #[schema(value_type = Option<u32>, minimum = 1)]
+    process_limit: Option<NonZeroU32>,
+    /// The size of each file that the command writes.
+    file_size_limit: Option<ByteSize>,
+    /// How much of stdout, and of stderr, is kept: at most 16 MiB. Defaults to 64 KiB, or to 1 KiB for cases.
+    output_limit: Option<ByteSize>,
+    /// The command is killed when stdout and stderr together exceed this: at most 1 GiB. Defaults to no limit, or to 128 MiB
+    /// with `compile` or `cases`.
+    max_output: Option<ByteSize>,
+    /// Each run waits for a CPU that no other pinned run has. `time_limit` must be at most 5 minutes.
+    pin_cpu: Option<bool>,
+    /// Up to 64 paths of files that are returned after the command, or after each case.
+    collect: Option<Vec<String>>,
+    compile: Option<JobCompile>,
+    /// From 1 to 1,000 runs of the command. The limits apply to each.
+    cases: Option<Vec<JobCase>>,
+    /// Skips the cases after the first that is not accepted.
+    stop_on_failure: Option<bool>,
+    comparison: Option<Comparison>,
+    /// For `tokens`: two numbers are equal if their absolute or relative difference is at most this.
+    tolerance: Option<f64>,
+    /// Replaces the comparison.
+    checker: Option<JobProgram>,
+    /// Its standard input and output are joined to those of the command.
+    interactor: Option<JobProgram>,
+    /// Up to 63 bytes by which `GET /sandbox/jobs` selects jobs.
+    tag: Option<String>,
     /// The CPU limit, in thousandths of a CPU.
     cpu_millis: Option<u32>,
     envs: Option<BTreeMap<String, String>>,
@@ -63,57 +96,6 @@ pub(super) struct JobRequest {
     retention: Option<Seconds>,
 }
 
-/// A script for `/bin/sh -c`, or a program and its arguments.
-#[derive(Deserialize, ToSchema)]
-#[serde(untagged, expecting = "must be a shell command, or an array with a program and its arguments")]
-enum JobCommand {
-    Shell(String),
-    Words(Vec<String>),
-}
-
-/// The whole standard input.
-#[derive(Deserialize, ToSchema)]
-#[serde(untagged, expecting = r#"must be text, or {"base64": "..."}"#)]
-enum JobInput {
-    Text(String),
-    Binary(BinaryJobInput),
-}
-
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct BinaryJobInput {
-    base64: String,
-}
-
-/// The text of a file, or its description.
-#[derive(Deserialize, ToSchema)]
-#[serde(
-    untagged,
-    expecting = "must be text, or an object with `text` or `base64`, and optionally `executable`"
-)]
-enum JobFile {
-    Text(String),
-    Described(DescribedJobFile),
-}
-
-/// Exactly one of `text` and `base64` is required.
-#[derive(Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-struct DescribedJobFile {
-    text: Option<String>,
-    base64: Option<String>,
-    #[serde(default)]
-    executable: bool,
-}
-
-/// A number of bytes, or a size such as `256MiB`. Defaults to the template's limit, or to none.
-#[derive(Deserialize, ToSchema)]
-#[serde(untagged, expecting = r#"must be a number of bytes, or a size such as "256MiB""#)]
-enum MemoryLimit {
-    Count(u64),
-    Text(String),
-}
-
 /// Defaults to the template's network, and for an image to `none`, or with egress rules to `bridge`.
 #[derive(Clone, Copy, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -124,17 +106,13 @@ enum JobNetwork {
 }
 
 impl JobRequest {
-    pub(super) fn into_submit(
-        self,
-        request_id: String,
-        namespace: String,
-    ) -> Result<v1::SubmitJobRequest, ApiError> {
+    pub(super) fn into_submit(self) -> Result<v1::SubmitJobRequest, ApiError> {
         let (template, image) = (self.template.unwrap_or_default(), self.image.unwrap_or_default());
         if !template.is_empty() && !image.is_empty() {
             return Err(ApiError::invalid("image", "cannot be combined with `template`"));
         }
-        if self.output_limit == Some(0) {
-            return Err(ApiError::invalid("output_limit", "must be at least 1"));
+        if self.cases.as_ref().is_some_and(Vec::is_empty) {
+            return Err(ApiError::invalid("cases", "must not be empty"));
         }
         let options = self.options.map(|options| options.0);
         let has_rules = self.egress.is_some()
@@ -150,7 +128,8 @@ impl JobRequest {
         };
         let resources = v1::Resources {
             cpu_millis: self.cpu_millis.map(i64::from),
-            memory_bytes: self.memory_limit.map(MemoryLimit::into_bytes).transpose()?,
+            memory_bytes: Some(values::memory::<i64>("memory_limit", self.memory_limit)?)
+                .filter(|bytes| *bytes > 0),
         };
         let sandbox = v1::CreateSandboxRequest {
             template,
@@ -166,72 +145,42 @@ impl JobRequest {
             capacity_timeout: self.queue_timeout.map(Into::into),
             ..v1::CreateSandboxRequest::default()
         };
-        let files = self.files.into_iter().flatten().map(|(path, file)| file.at(path));
+        let stdin = values::data("stdin", self.stdin)?.unwrap_or_default();
+        let cases = self.cases.into_iter().flatten().enumerate().map(|(index, case)| case.into_wire(index));
+        let program =
+            |field, given: Option<JobProgram>| given.map(|given| given.into_wire(field)).transpose();
         let task = v1::JobTask {
-            command: match self.command {
-                JobCommand::Shell(script) if script.trim().is_empty() => Vec::new(),
-                JobCommand::Shell(script) => vec!["/bin/sh".to_owned(), "-c".to_owned(), script],
-                JobCommand::Words(words) => words,
-            },
-            stdin: match self.stdin {
-                None => Bytes::new(),
-                Some(JobInput::Text(text)) => text.into(),
-                Some(JobInput::Binary(binary)) => decode("stdin.base64", &binary.base64)?,
-            },
-            files: files.collect::<Result<_, _>>()?,
-            time_limit: self.time_limit.map(Into::into),
-            output_limit: self.output_limit.unwrap_or(0),
+            command: self.command.into_words(),
+            stdin: stdin.content,
+            stdin_blob: stdin.blob,
+            files: values::files("files", self.files)?,
             user: self.user.unwrap_or_default(),
+            time_limit: self.time_limit.map(Into::into),
+            cpu_time_limit: self.cpu_time_limit.map(Into::into),
+            stack_limit: values::size("stack_limit", self.stack_limit)?,
+            process_limit: self.process_limit.map_or(0, NonZeroU32::get),
+            file_size_limit: values::size("file_size_limit", self.file_size_limit)?,
+            output_limit: values::size("output_limit", self.output_limit)?,
+            max_output: values::size("max_output", self.max_output)?,
+            pin_cpu: self.pin_cpu.unwrap_or_default(),
+            collect: self.collect.unwrap_or_default(),
+            compile: self.compile.map(|compile| compile.into_wire("compile")).transpose()?.map(Box::new),
+            cases: cases.collect::<Result<_, _>>()?,
+            stop_on_failure: self.stop_on_failure.unwrap_or_default(),
+            comparison: self.comparison.map(v1::Comparison::from).unwrap_or_default().into(),
+            tolerance: self.tolerance,
+            checker: program("checker", self.checker)?.map(Box::new),
+            interactor: program("interactor", self.interactor)?.map(Box::new),
+            ..v1::JobTask::default()
         };
-        let retention = self.retention.map(Into::into);
         Ok(v1::SubmitJobRequest {
-            request_id,
-            namespace,
             sandbox: Some(sandbox),
             task: Some(task),
-            retention,
+            retention: self.retention.map(Into::into),
+            tag: self.tag.unwrap_or_default(),
+            ..v1::SubmitJobRequest::default()
         })
     }
-}
-
-impl JobFile {
-    fn at(self, path: String) -> Result<v1::JobFile, ApiError> {
-        let DescribedJobFile { text, base64, executable } = match self {
-            Self::Text(text) => DescribedJobFile { text: Some(text), base64: None, executable: false },
-            Self::Described(described) => described,
-        };
-        let content = match (text, base64) {
-            (Some(text), None) => text.into(),
-            (None, Some(encoded)) => decode(&format!("files.{path}.base64"), &encoded)?,
-            _ => {
-                return Err(ApiError::invalid(
-                    &format!("files.{path}"),
-                    "must have either `text` or `base64`",
-                ));
-            }
-        };
-        Ok(v1::JobFile { path, content, executable })
-    }
-}
-
-impl MemoryLimit {
-    fn into_bytes(self) -> Result<i64, ApiError> {
-        let invalid = |problem: String| ApiError::invalid("memory_limit", problem);
-        let bytes = match self {
-            Self::Count(bytes) => bytes,
-            Self::Text(text) => parse_size(&text).map_err(invalid)?,
-        };
-        if bytes < MIN_MEMORY_BYTES {
-            return Err(invalid(format!("{bytes} bytes is less than 1 MiB; give a unit, as in \"256MiB\"")));
-        }
-        bytes.try_into().map_err(|_| invalid("is too large".to_owned()))
-    }
-}
-
-/// Accepts the line breaks that the `base64` program writes.
-fn decode(field: &str, encoded: &str) -> Result<Bytes, ApiError> {
-    let decoded = STANDARD.decode(encoded.replace(['\r', '\n'], ""));
-    decoded.map(Bytes::from).map_err(|error| ApiError::invalid(field, format_args!("is not base64: {error}")))
 }
 
 /// Converts an error of the cluster, and names its fields as the caller wrote them.

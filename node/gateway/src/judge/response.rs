@@ -1,15 +1,14 @@
 //! The JSON of jobs and of their queue.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::v1;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::extract::Seconds;
+use super::run::JobRun;
 use crate::rest::Time;
 
-/// A command that runs at most once. Until it has finished, its output is empty and its measurements are null.
+/// A command that runs at most once. Until it has finished, its output is empty and its measurements are null. With
+/// cases, its measurements are the highest of any case.
 #[derive(Serialize, ToSchema)]
 pub(super) struct Job {
     /// Also the id of the job's sandbox.
@@ -18,32 +17,22 @@ pub(super) struct Job {
     status: JobStatus,
     /// Why the job is waiting or has failed.
     reason: String,
-    /// The command's exit code, or 128 plus the number of the signal that killed it.
-    exit_code: Option<i32>,
-    /// Bytes that are not UTF-8 are replaced by U+FFFD.
-    stdout: String,
-    stderr: String,
-    /// The exact bytes of `stdout`. Present only if they are not UTF-8.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    stdout_base64: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    stderr_base64: Option<String>,
-    /// The command wrote more than `output_limit`, and the rest was discarded.
-    stdout_truncated: bool,
-    stderr_truncated: bool,
-    wall_time: Option<Seconds>,
-    /// User time plus system time. Null if the agent cannot measure it.
-    cpu_time: Option<Seconds>,
-    /// Null if the agent cannot measure it.
-    peak_memory_bytes: Option<u64>,
+    tag: String,
+    #[serde(flatten)]
+    run: JobRun,
+    /// `accepted` means that it has compiled.
+    compile: Option<CaseResult>,
+    /// One for each case of the request, unless the job has failed without reaching them.
+    cases: Vec<CaseResult>,
+    summary: Option<CaseSummary>,
     create_time: Option<Time>,
     finish_time: Option<Time>,
     /// When the finished job will be deleted.
     expire_time: Option<Time>,
 }
 
-/// `exited` means within the limits, with any exit code. `failed` means that the command could not be run, or that its
-/// result was lost.
+/// `exited` means within the limits, with any exit code, or that the cases were judged. `failed` means that the command
+/// could not be run, that a checker has failed, or that the result was lost.
 #[derive(Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum JobStatus {
@@ -53,6 +42,8 @@ enum JobStatus {
     TimeLimit,
     MemoryLimit,
     Failed,
+    OutputLimit,
+    CompileError,
 }
 
 impl From<v1::Job> for Job {
@@ -63,29 +54,107 @@ impl From<v1::Job> for Job {
             v1::JobStatus::Exited => JobStatus::Exited,
             v1::JobStatus::TimeLimit => JobStatus::TimeLimit,
             v1::JobStatus::MemoryLimit => JobStatus::MemoryLimit,
+            v1::JobStatus::OutputLimit => JobStatus::OutputLimit,
+            v1::JobStatus::CompileError => JobStatus::CompileError,
             v1::JobStatus::Failed | v1::JobStatus::Unspecified => JobStatus::Failed,
         };
         let result = job.result.unwrap_or_default();
-        let exact = |bytes: &[u8]| str::from_utf8(bytes).is_err().then(|| STANDARD.encode(bytes));
+        let run = v1::CaseResult {
+            exit_code: result.exit_code,
+            signal: result.signal,
+            stdout: result.stdout,
+            stderr: result.stderr,
+            stdout_truncated: result.stdout_truncated,
+            stderr_truncated: result.stderr_truncated,
+            wall_time: result.wall_time,
+            cpu_time: result.cpu_time,
+            peak_memory_bytes: result.peak_memory_bytes,
+            files: result.files,
+            ..v1::CaseResult::default()
+        };
         Self {
             id: job.job_id,
             namespace: job.namespace,
             status,
             reason: job.reason,
-            exit_code: result.exit_code,
-            stdout: String::from_utf8_lossy(&result.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&result.stderr).into_owned(),
-            stdout_base64: exact(&result.stdout),
-            stderr_base64: exact(&result.stderr),
-            stdout_truncated: result.stdout_truncated,
-            stderr_truncated: result.stderr_truncated,
-            wall_time: Seconds::from_wire(result.wall_time),
-            cpu_time: Seconds::from_wire(result.cpu_time),
-            peak_memory_bytes: result.peak_memory_bytes,
+            tag: job.tag,
+            run: run.into(),
+            compile: result.compile.map(|compile| (*compile).into()),
+            cases: result.cases.into_iter().map(Into::into).collect(),
+            summary: result.summary.map(|summary| CaseSummary {
+                verdict: summary.verdict().into(),
+                accepted: summary.accepted,
+                total: summary.total,
+            }),
             create_time: Time::of(job.create_time),
             finish_time: Time::of(job.finish_time),
             expire_time: Time::of(job.expire_time),
         }
+    }
+}
+
+/// The outcome of a case, or of a compiler.
+#[derive(Serialize, ToSchema)]
+struct CaseResult {
+    status: CaseStatus,
+    /// The limit that was exceeded, the first difference, or a checker's comment. It may quote the expected output.
+    message: String,
+    #[serde(flatten)]
+    run: JobRun,
+}
+
+impl From<v1::CaseResult> for CaseResult {
+    fn from(mut case: v1::CaseResult) -> Self {
+        Self { status: case.status().into(), message: std::mem::take(&mut case.message), run: case.into() }
+    }
+}
+
+/// `skipped` means that the compiler, an earlier case or the job has failed.
+#[derive(Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum CaseStatus {
+    Accepted,
+    WrongAnswer,
+    TimeLimit,
+    MemoryLimit,
+    OutputLimit,
+    RuntimeError,
+    Skipped,
+}
+
+impl From<v1::CaseStatus> for CaseStatus {
+    fn from(status: v1::CaseStatus) -> Self {
+        match status {
+            v1::CaseStatus::Accepted => Self::Accepted,
+            v1::CaseStatus::WrongAnswer => Self::WrongAnswer,
+            v1::CaseStatus::TimeLimit => Self::TimeLimit,
+            v1::CaseStatus::MemoryLimit => Self::MemoryLimit,
+            v1::CaseStatus::OutputLimit => Self::OutputLimit,
+            v1::CaseStatus::RuntimeError => Self::RuntimeError,
+            v1::CaseStatus::Skipped | v1::CaseStatus::Unspecified => Self::Skipped,
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct CaseSummary {
+    /// The status of the first case that is not accepted, or else `accepted`.
+    verdict: CaseStatus,
+    accepted: u32,
+    total: u32,
+}
+
+#[derive(Serialize, ToSchema)]
+pub(super) struct JobList {
+    /// The newest first, without their outputs, files and cases.
+    jobs: Vec<Job>,
+    /// All matching jobs, whatever the offset and the limit.
+    total: u64,
+}
+
+impl From<v1::ListJobsResponse> for JobList {
+    fn from(list: v1::ListJobsResponse) -> Self {
+        Self { jobs: list.jobs.into_iter().map(Into::into).collect(), total: list.total }
     }
 }
 

@@ -18,7 +18,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns the job once it has finished. If the wait ends for another reason, returns the job as it was last seen, so that
 /// the caller learns its id. Fails only if the job no longer exists.
-pub(super) async fn until_finished(
+pub(crate) async fn until_finished(
     gateway: &Gateway,
     client: &Client,
     mut job: v1::Job,

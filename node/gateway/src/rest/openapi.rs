@@ -47,7 +47,7 @@ pub(super) fn document(api: &OpenApi) -> Value {
             "Sandboxes, commands, files, volumes, templates, images, builds, secrets, egress, events and jobs.\n\n\
              Times are RFC 3339, and durations are seconds. Unknown fields and query parameters are rejected. \
              A JSON body has at most {MAX_BODY_BYTES} bytes and must arrive within 60 s, and the cluster accepts \
-             at most 1 MiB of it. Responses may gain fields, and enumerations may gain values."
+             at most 1 MiB of it. A job may be larger. Responses may gain fields, and enumerations may gain values."
         ),
     });
     document["security"] = json!([{"bearer": []}, {"api_key": []}]);

@@ -24,7 +24,9 @@ async fn check_verdicts(http: &Http, place: &Value) {
         "data": { "base64": "/w==" },
     });
     let (exited, echoed, unread, background, signalled, slow, missing, unwritable) = tokio::join!(
-        run(json!({ "command": ["bin/main"], "files": files, "stdin": { "base64": "aGk=" } })),
+        run(json!({
+            "command": ["bin/main"], "files": files, "stdin": { "base64": "aGk=" }, "collect": ["data", "none"],
+        })),
         run(json!({ "command": "cat; echo end >&2", "stdin": input, "output_limit": 4 })),
         run(json!({ "command": "head -c 3000000 /dev/zero >&2", "stdin": input, "output_limit": 1 })),
         run(json!({ "command": "sleep 600 & echo left", "time_limit": 600 })),
@@ -36,14 +38,16 @@ async fn check_verdicts(http: &Http, place: &Value) {
     let output =
         json!({ "stdout": "hi\u{fffd}", "stdout_base64": "aGn/", "stderr": "oops\n", "stderr_base64": null });
     assert_has(&exited, output);
-    assert_has(&exited, json!({ "status": "exited", "exit_code": 3, "reason": "" }));
+    assert_has(&exited, json!({ "status": "exited", "exit_code": 3, "signal": null, "reason": "" }));
+    let files = json!({ "data": { "base64": "/w==", "truncated": false } });
+    assert_has(&exited, json!({ "files": files, "cases": [], "compile": null, "summary": null }));
     assert_has(
         &echoed,
         json!({ "stdout": "xxxx", "stdout_truncated": true, "stderr": "end\n", "stderr_truncated": false }),
     );
     assert_has(&unread, json!({ "status": "exited", "exit_code": 0, "stderr_truncated": true }));
     assert_has(&background, json!({ "status": "exited", "exit_code": 0, "stdout": "left\n" }));
-    assert_has(&signalled, json!({ "status": "exited", "exit_code": 137 }));
+    assert_has(&signalled, json!({ "status": "exited", "exit_code": 137, "signal": 9 }));
     assert_has(&slow, json!({ "status": "time_limit", "stdout": "begun\n" }));
     let (wall_time, cpu_time) = (slow["wall_time"].as_f64().unwrap(), slow["cpu_time"].as_f64().unwrap());
     assert!(wall_time >= 1.5 && cpu_time > 0.0 && cpu_time < wall_time * 1.5, "{slow}");

@@ -1,0 +1,121 @@
+//! Reads job requests and writes results. Both can be large, so they count towards the gateway's memory, and are converted
+//! outside the async runtime.
+
+use std::io;
+
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use sandkeeper_client::{Bytes, Client, v1};
+
+use super::request::JobRequest;
+use super::response::Job;
+use crate::admission::Admission;
+use crate::config::Config;
+use crate::error::ApiError;
+use crate::extract::{Json, MAX_BODY_BYTES, parse_json, read_body_within};
+
+/// A body may take one in this many bytes of the gateway's memory, so that it fits twice into a namespace's share.
+const MEMORY_PER_BODY: usize = 5;
+/// A parsed value takes far more memory than its JSON. A valid job has fewer.
+const MAX_VALUES: usize = 65_536;
+/// What a full result counts if its size is unknown.
+const FULL_RESULT_BYTES: usize = 32 << 20;
+
+/// Reads a new job. Its request id and namespace are left empty.
+pub(super) async fn read_job(config: &Config, request: Request) -> Result<v1::SubmitJobRequest, ApiError> {
+    let admission = Admission::of(request.extensions());
+    let limit = MAX_BODY_BYTES.max(config.body_bytes() / MEMORY_PER_BODY);
+    let advice = r#"upload large data with POST /v1/blobs, and refer to it as {"blob": "sha256:..."}"#;
+    let body = read_body_within(request, limit, advice).await?;
+    if body.len() <= MAX_BODY_BYTES {
+        return parse(body);
+    }
+    blocking(move || {
+        admission.hold(body.len())?;
+        parse(body)
+    })
+    .await
+}
+
+fn parse(body: Vec<u8>) -> Result<v1::SubmitJobRequest, ApiError> {
+    if count_values(&body) > MAX_VALUES {
+        return Err(ApiError::invalid("body", format_args!("must have at most {MAX_VALUES} JSON values")));
+    }
+    let request: JobRequest = parse_json(&body)?;
+    drop(body);
+    request.into_submit()
+}
+
+/// Counts the members of all arrays and objects. An empty one counts as one member.
+fn count_values(json: &[u8]) -> usize {
+    let (mut bytes, mut is_text, mut count) = (json.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'\\' => _ = bytes.next(),
+            b'"' => is_text = !is_text,
+            b',' | b'[' | b'{' if !is_text => count += 1,
+            _ => {}
+        }
+    }
+    count
+}
+
+/// Responds with a job and its complete result.
+pub(super) async fn full_job(
+    client: &Client,
+    admission: Admission,
+    mut job: v1::Job,
+) -> Result<Response, ApiError> {
+    let Some(blob) = job.result.as_ref().and_then(|result| result.full_result.as_ref()) else {
+        return Ok(Json(Job::from(job)).into_response());
+    };
+    admission.hold(blob.length.map_or(FULL_RESULT_BYTES, |length| length as usize))?;
+    client.load_full_result(&mut job).await?;
+    let json = blocking(move || {
+        // Escapes can make the JSON several times as large as the output.
+        let (job, mut size) = (Job::from(job), ByteCount(0));
+        serde_json::to_writer(&mut size, &job).map_err(internal)?;
+        admission.hold(size.0)?;
+        let mut json = Vec::with_capacity(size.0);
+        serde_json::to_writer(&mut json, &job).map_err(internal)?;
+        Ok(Bytes::from_owner(Counted { json, _admission: admission }))
+    });
+    Ok(([(CONTENT_TYPE, "application/json")], json.await?).into_response())
+}
+
+/// JSON that counts until the connection has sent its last byte.
+struct Counted {
+    json: Vec<u8>,
+    _admission: Admission,
+}
+
+impl AsRef<[u8]> for Counted {
+    fn as_ref(&self) -> &[u8] {
+        &self.json
+    }
+}
+
+struct ByteCount(usize);
+
+impl io::Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len();
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work).await.map_err(internal)?
+}
+
+fn internal(error: impl std::fmt::Display) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL", format!("cannot convert the job: {error}"))
+}
