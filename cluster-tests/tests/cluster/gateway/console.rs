@@ -23,10 +23,17 @@ async fn the_console_works_in_a_browser() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, crun, Chromium, and Python with the pinned packages"]
 async fn the_console_shows_templates_images_builds_and_volumes() {
+    test_with_containers("test_console_images.py").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, crun, Chromium, and Python with the pinned packages"]
+async fn the_console_shows_jobs() {
+    test_with_containers("test_console_jobs.py").await;
+}
+
+async fn test_with_containers(script: &str) {
     let cluster = start(ClusterOptions { security: Security::default(), ..options(1, 1) }).await;
     let gateways = Gateways::start(&cluster, 1).await;
-    Scripts::new(&cluster, &gateways)
-        .env("SANDKEEPER_TEST_IMAGE", BASE)
-        .pytest(&["test_console_images.py"])
-        .await;
+    Scripts::new(&cluster, &gateways).env("SANDKEEPER_TEST_IMAGE", BASE).pytest(&[script]).await;
 }

@@ -44,6 +44,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "views/command.js",
     "views/egress.js",
     "views/events.js",
+    "views/jobs.js",
     "views/list.js",
     "views/logs.js",
     "views/members.js",

@@ -13,6 +13,9 @@ export function listLink(filters = {}) {
 export const buildLink = ({ id, namespace }) =>
     `#/builds/${encodeURIComponent(id)}?${new URLSearchParams({ namespace })}`;
 
+/** @param {string} id */
+export const jobLink = (id) => `#/jobs/${encodeURIComponent(id)}`;
+
 /** @param {string} page @param {string} search */
 export const searchLink = (page, search) => `#/${page}${search && `?${new URLSearchParams({ search })}`}`;
 

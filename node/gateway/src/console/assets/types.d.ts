@@ -98,6 +98,45 @@ export interface BuildLog {
     end: boolean;
 }
 
+export interface JobRun {
+    exit_code: number | null;
+    signal: number | null;
+    stdout: string;
+    stderr: string;
+    stdout_truncated: boolean;
+    stderr_truncated: boolean;
+    wall_time: number | null;
+    cpu_time: number | null;
+    peak_memory_bytes: number | null;
+    files: Record<string, { text?: string; truncated: boolean }>;
+}
+
+export interface JobCase extends JobRun {
+    status: string;
+    message: string;
+}
+
+export interface Job extends JobRun {
+    id: string;
+    namespace: string;
+    status: string;
+    reason: string;
+    tag: string;
+    compile: JobCase | null;
+    cases: JobCase[];
+    summary: { verdict: string; accepted: number; total: number } | null;
+    create_time: string;
+    finish_time: string | null;
+    expire_time: string | null;
+}
+
+export interface JobQueue {
+    available_count: number;
+    waiting_count: number;
+    processing_count: number;
+    capacity: number;
+}
+
 export interface Volume {
     id: string;
     namespace: string;

@@ -2,7 +2,7 @@
 
 /** @import { Child } from "./dom.js" */
 import { h } from "./dom.js";
-import { words } from "./format.js";
+import { number, words } from "./format.js";
 
 /** @typedef {"good" | "busy" | "warning" | "bad" | "neutral"} Tone */
 
@@ -77,6 +77,15 @@ export function field(label, control) {
 /** @param {string} title @param {Child | Child[]} body @param {Child[]} tools Shown beside the title. */
 export const card = (title, body, ...tools) =>
     h("section", { class: "card", "aria-label": title }, h("header", {}, h("h2", {}, title), tools), body);
+
+/** A large number. @param {string} title @param {number | undefined} value */
+export const total = (title, value, note = "") =>
+    h(
+        "div",
+        { class: "card" },
+        h("dt", {}, title),
+        h("dd", {}, value === undefined ? "–" : number(value), " ", muted(note)),
+    );
 
 /**
  * A column's classes are `number` (aligned right), `wrap` (takes the remaining width) and `optional` (hidden on phones).

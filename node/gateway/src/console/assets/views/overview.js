@@ -5,7 +5,7 @@
 /** @import { Template } from "../types.js" */
 import { h, update } from "../dom.js";
 import { number } from "../format.js";
-import { card, empty, muted, table } from "../widgets.js";
+import { card, empty, table, total } from "../widgets.js";
 import { agentsCard } from "./agents.js";
 import { eventTable } from "./events.js";
 import { membersCard } from "./members.js";
@@ -44,14 +44,6 @@ export function overviewPage(session, signal) {
 /** @param {Status} status */
 function totalsOf({ cluster, agents, capacity, templates }) {
     const warm = templates?.reduce((sum, { pool }) => sum + pool.ready + pool.starting, 0);
-    /** @param {string} title @param {number | undefined} value @param {string | undefined} note */
-    const total = (title, value, note) =>
-        h(
-            "div",
-            { class: "card" },
-            h("dt", {}, title),
-            h("dd", {}, value === undefined ? "–" : number(value), " ", muted(note ?? "")),
-        );
     return [
         total(
             "Control nodes",

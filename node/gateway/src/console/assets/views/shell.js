@@ -8,6 +8,7 @@ import { problemsOf } from "../problems.js";
 import { badge, button, muted } from "../widgets.js";
 import { buildPage, buildsPage } from "./builds.js";
 import { eventsPage } from "./events.js";
+import { jobPage, jobsPage } from "./jobs.js";
 import { listPage } from "./list.js";
 import { overviewPage } from "./overview.js";
 import { sandboxPage } from "./sandbox.js";
@@ -17,6 +18,7 @@ import { templatesPage } from "./templates.js";
 const TABS = {
     "": "Overview",
     sandboxes: "Sandboxes",
+    jobs: "Jobs",
     templates: "Templates",
     images: "Images",
     builds: "Builds",
@@ -94,6 +96,7 @@ export function shell(session, signOut, signal) {
 function currentPage(session, signal) {
     const { page, id, query } = currentRoute();
     if (page === "sandboxes") return id ? sandboxPage(session, id, signal) : listPage(session, query, signal);
+    if (page === "jobs") return id ? jobPage(session, id, signal) : jobsPage(session, signal);
     if (page === "builds" && id) return buildPage(session, id, query.get("namespace") ?? "", signal);
     if (page === "builds") return buildsPage(session, signal);
     if (page === "templates") return templatesPage(session, signal);
