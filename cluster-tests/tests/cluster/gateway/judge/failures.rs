@@ -24,13 +24,13 @@ async fn wait_lines(file: &Path, count: usize) {
 }
 
 /// Runs a job as a careful client does: if a gateway does not respond, it repeats the request at the next one.
-async fn run_at_any(gateways: Vec<Http>, number: usize, job: Value) -> Value {
+pub(super) async fn run_at_any(gateways: Vec<Http>, number: usize, job: Value) -> Reply {
     for http in gateways.iter().cycle().skip(number).take(gateways.len()) {
         let request = http.json_request("POST", "/sandbox/reserve?wait=true", &job);
         let request =
             request.header("Idempotency-Key", format!("job-{number}")).timeout(cluster_tests::LONG * 5);
         if let Ok(reply) = Reply::try_to(request).await {
-            return reply.json(200);
+            return reply;
         }
     }
     panic!("no gateway responded to job {number}");
@@ -78,7 +78,7 @@ async fn a_hundred_jobs_run_once_on_four_slots_while_leaders_and_a_gateway_are_k
     let leader = cluster.wait_leader().await;
     cluster.kill_node(leader);
 
-    let jobs: Vec<Value> = join_all(jobs).await.into_iter().map(Result::unwrap).collect();
+    let jobs: Vec<Value> = join_all(jobs).await.into_iter().map(|reply| reply.unwrap().json(200)).collect();
     gateways.restart(0).await;
     for (number, job) in jobs.iter().enumerate() {
         let (stdout, stderr) = (format!("{}\n", number * number), format!("job {number}"));
