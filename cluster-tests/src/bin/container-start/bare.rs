@@ -47,10 +47,14 @@ impl Bundle {
     }
 
     pub fn bubblewrap(&self) -> Command {
+        self.bubblewrap_with(&ECHO)
+    }
+
+    pub fn bubblewrap_with(&self, program: &[&str]) -> Command {
         let mut command = Command::new("bwrap");
         command
             .args("--unshare-all --bind rootfs / --proc /proc --dev /dev".split(' '))
-            .args(ECHO)
+            .args(program)
             .current_dir(&self.0);
         command
     }

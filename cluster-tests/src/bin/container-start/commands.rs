@@ -14,7 +14,7 @@ use super::bursts::CALLERS;
 use super::{WARM_UP, start_idle, until_gone};
 
 /// The pause before a cold job, in which the kernel finishes the removal of the previous one.
-const REST: Duration = Duration::from_millis(100);
+pub const REST: Duration = Duration::from_millis(100);
 
 /// The size of a stream.
 pub const STREAM_MIB: usize = 256;
@@ -137,7 +137,7 @@ impl<'a> Programs<'a> {
 }
 
 /// Runs a command whose output goes into a pipe, and checks that it succeeds and writes so many bytes.
-fn time(mut command: Command, bytes: usize) -> anyhow::Result<Duration> {
+pub fn time(mut command: Command, bytes: usize) -> anyhow::Result<Duration> {
     let (mut buffer, mut received) = (vec![0; 1 << 16], 0);
     let began = Instant::now();
     let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;

@@ -9,6 +9,7 @@ mod bare;
 mod bursts;
 mod claims;
 mod commands;
+mod judge;
 mod usage;
 
 use std::time::Duration;
@@ -31,7 +32,7 @@ const WARM_UP: usize = 2;
 #[derive(Debug, Parser)]
 #[command(name = "container-start")]
 struct Args {
-    /// Rounds of each latency measurement. Streaming takes a tenth as many
+    /// Rounds of each latency measurement. Streaming and jobs with many cases take a tenth as many
     #[arg(long, default_value_t = 50)]
     rounds: usize,
     /// Use a secured cluster, in which every connection has mutual TLS
@@ -43,23 +44,29 @@ struct Args {
     /// Containers in the largest burst. The comparison with ctr takes a fifth as many
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u16).range(10..=1_000))]
     containers: u16,
+    /// Measure judge jobs and their cases instead. This does not need containerd
+    #[arg(long, conflicts_with_all = ["runtime", "containers"])]
+    judge: bool,
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let Args { rounds, secured, runtime, containers } = Args::parse();
+    let Args { rounds, secured, runtime, containers, judge } = Args::parse();
     ensure!(rounds > 0, "--rounds must be at least 1");
-    let containerd = Containerd::busybox();
-    let address = containerd.address().display().to_string();
-    let agent_flags = ["--runtime", &runtime, "--containerd-address", &address].map(str::to_owned).to_vec();
+    let containerd = (!judge).then(Containerd::busybox);
+    let mut agent_flags = vec![format!("--runtime={runtime}")];
+    agent_flags.extend(
+        containerd.iter().map(|daemon| format!("--containerd-address={}", daemon.address().display())),
+    );
     let security = if secured { Security::Secured } else { Security::Open };
     let options =
         ClusterOptions { agents: 1, slots: 1_010, agent_flags, security, ..ClusterOptions::default() };
     let mut cluster = Cluster::start_with(options).await;
     cluster.import(&Archive::busybox()).await;
     let client = cluster.client().with_deadline(LONG);
+    let Some(containerd) = &containerd else { return Box::pin(judge::measure(&client, rounds)).await };
 
-    let programs = Programs::start(&cluster, &containerd, secured).await?;
+    let programs = Programs::start(&cluster, containerd, secured).await?;
     let jobs = programs.jobs(rounds).await?.map(|times| percentiles(&times));
     let names = ["sandkeeper run", "the same until it is removed", "ctr run --rm", "crun run", "bwrap"];
     for (name, [p50, p90]) in names.into_iter().zip(jobs) {
