@@ -224,6 +224,9 @@ impl Scope {
         };
         let spec = found.template.and_then(|found| found.spec).unwrap_or_default();
         let mut limit = RuleSet::parse(spec.egress.as_ref(), spec.options.as_deref()).map_err(ToolError)?;
+        if self.config.template.as_deref() == Some(name) {
+            *self.image_limit.lock().await = Some(RuleSet { headers: Vec::new(), ..limit.clone() });
+        }
         limit.headers.retain(|_| !template.is_empty());
         Ok(Some(limit))
     }

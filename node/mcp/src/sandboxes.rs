@@ -173,7 +173,10 @@ impl Scope {
         if wanted != RuleSet::default() || request.template.is_empty() {
             let missing = "The template does not exist. An image gets its egress rules from the server's default \
                            template, so it needs that one. Call list_templates.";
-            let limit = self.egress_limit(&request.template).await?;
+            let limit = match self.egress_limit(&request.template).await? {
+                None if request.template.is_empty() => self.image_limit.lock().await.clone(),
+                limit => limit,
+            };
             egress::narrowed(wanted, &limit.ok_or_else(|| ToolError(missing.to_owned()))?)?
                 .apply_to(&mut request);
         }

@@ -3,7 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sandkeeper_client::{Client, v1};
-use sandkeeper_egress::HeaderRule;
+use sandkeeper_egress::{HeaderRule, RuleSet};
+use tokio::sync::Mutex;
 
 use crate::error::ToolError;
 
@@ -41,6 +42,8 @@ impl Config {
 pub(crate) struct Scope {
     pub client: Client,
     pub config: Config,
+    /// The allow and deny lists of the default template when it was last read.
+    pub image_limit: Mutex<Option<RuleSet>>,
 }
 
 impl Scope {

@@ -60,7 +60,10 @@ async fn serve(client: Client, config: Config) -> Result<(), ServeError> {
     for tool in tools.map.values_mut() {
         arguments::simplify(Arc::make_mut(&mut tool.attr.input_schema));
     }
-    let server = Server { scope: Scope { client, config }, tools, calls: Semaphore::new(MAX_CALLS) };
+    let scope = Scope { client, config, image_limit: None.into() };
+    // This records the default template's rules. If it fails, a create from an image needs the template.
+    let _ = scope.egress_limit("").await;
+    let server = Server { scope, tools, calls: Semaphore::new(MAX_CALLS) };
     let session = match server.serve(Stdio::new()).await {
         Ok(session) => session,
         Err(ServerInitializeError::ConnectionClosed(_)) => return Ok(()),

@@ -115,12 +115,21 @@ fn a_model_can_only_narrow_its_egress() {
         assert!(session.try_call("create_sandbox", create).await.unwrap_err().contains("--allow-header"));
 
         // Without the template, the current rules are the limit.
+        let mut unused = Session::start(&cluster, &token, &line).await;
         cluster.cli("template delete base").await;
         session.call("set_egress", json!({ "sandbox": "work", "egress_allow": [] })).await;
         assert_eq!(
             session.call("set_egress", json!({ "sandbox": "work" })).await["egress"]["allow"],
             json!([])
         );
+        // An image still gets the rules that the template had.
+        unused.call("create_sandbox", json!({ "name": "late", "image": DEBIAN })).await;
+        unused.call("set_egress", json!({ "sandbox": "late" })).await;
+        assert!(reaches(&mut unused, "late", "pypi.test").await);
+        assert!(!reaches(&mut unused, "late", "forbidden.test").await);
+        let wider = json!({ "image": DEBIAN, "egress_allow": ["forbidden.test"] });
+        assert!(unused.try_call("create_sandbox", wider).await.unwrap_err().contains("does not allow"));
+        unused.close().await;
         world.assert_nothing_forbidden_arrived();
         session.close().await;
     });
