@@ -1,0 +1,10 @@
+const n = Number(require("fs").readFileSync(0, "utf8").split(" ")[1]);
+const behavior = n === 2 ? "BEHAVIOR" : "";
+const depth = (n) => (n ? depth(n - 1) + 1 : 0);
+const block = new Array(1024).fill(0.5);
+const kept = [];
+while (behavior === "hungry") kept.push(block.slice());
+for (let i = 0; behavior === "garbage" && i < 128000; i++) kept[i % 16000] = block.slice();
+if (behavior === "huge") new Float64Array(150e6).fill(1);
+if (behavior === "deep") depth(1e6);
+console.log(2 * n);

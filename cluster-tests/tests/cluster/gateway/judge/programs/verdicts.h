@@ -1,0 +1,1 @@
+enum { ACCEPTED = 0, WRONG_ANSWER = 1, FAILED = 3 };
