@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::job::JobNeeds;
 use crate::options::IdleAction;
 use crate::shared_spec::Shape;
 use crate::volume::VolumeKind;
@@ -67,7 +68,7 @@ impl Missing<'_> {
             Self::Feature(name @ C::FREEZE) => {
                 (name, "run a current agent on a host with the cgroup freezer")
             }
-            Self::Feature(name @ (C::JOBS | C::SETUID | C::EGRESS_RULES)) => {
+            Self::Feature(name @ (C::JOBS | C::JOB_CASES | C::SETUID | C::EGRESS_RULES)) => {
                 (name, "set an image, and use an agent with `--runtime oci`")
             }
             Self::Feature(name @ C::BUILDS) => (name, CONTAINER_AGENT),
@@ -112,6 +113,10 @@ impl Capabilities {
     pub const IDLE_TIMEOUT: &str = "idle-timeout";
     /// The agent runs jobs.
     pub const JOBS: &str = "jobs";
+    /// The agent enforces a job's further limits, and transfers its blobs.
+    pub const JOB_LIMITS: &str = "job-limits";
+    /// The agent runs a job's compiler and each of its cases in isolation from the others.
+    pub const JOB_CASES: &str = "job-cases";
     /// The agent fetches images from the cluster.
     pub const CLUSTER_IMAGES: &str = "cluster-images";
     /// The agent builds images.
@@ -200,6 +205,12 @@ impl Capabilities {
             _ if shape.isolation.is_some() && !has(Self::IMAGES) => Some(Missing::Isolation),
             _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
             _ if shape.job.is_some() && !has(Self::JOBS) => Some(Missing::Feature(Self::JOBS)),
+            _ if shape.job_needs == Some(JobNeeds::Cases) && !has(Self::JOB_CASES) => {
+                Some(Missing::Feature(Self::JOB_CASES))
+            }
+            _ if shape.job_needs.is_some() && !has(Self::JOB_LIMITS) => {
+                Some(Missing::Feature(Self::JOB_LIMITS))
+            }
             _ if shape.build.is_some() && !has(Self::BUILDS) => Some(Missing::Feature(Self::BUILDS)),
             _ if shape.cluster_image.is_some() && !has(Self::CLUSTER_IMAGES) => {
                 Some(Missing::Feature(Self::CLUSTER_IMAGES))

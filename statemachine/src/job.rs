@@ -6,6 +6,9 @@ use std::sync::Arc;
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::encoding::tags;
+use crate::image_name::BlobDigest;
+
 /// What a job runs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -18,10 +21,91 @@ pub struct JobInput {
     pub files: Vec<JobFile>,
     /// Who runs the command. Empty: the sandbox's user.
     pub user: String,
+    /// Set if the job needs more than the other fields can express. `stdin` and `files` are then empty.
+    #[serde(with = "tags::JobOptions")]
+    pub options: Option<Box<JobOptions>>,
+    /// Stays with the job when it finishes.
+    #[serde(with = "tags::JobNote")]
+    pub note: Option<Arc<JobNote>>,
     /// In nanoseconds.
     pub time_limit: i64,
     /// How many bytes of each output stream are kept.
     pub output_limit: u32,
+}
+
+/// An encoded protobuf message that no decision depends on.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Payload {
+    /// The message.
+    pub encoded: Blob,
+    /// The blobs that it refers to, in order. They are not collected while it exists.
+    pub blobs: Vec<BlobDigest>,
+}
+
+impl Payload {
+    /// A message that refers to these blobs.
+    pub fn new(encoded: Vec<u8>, mut blobs: Vec<BlobDigest>) -> Self {
+        blobs.sort_unstable();
+        blobs.dedup();
+        Self { encoded: Blob(encoded), blobs }
+    }
+
+    fn bytes(&self) -> usize {
+        self.encoded.0.len()
+    }
+}
+
+/// A job's cases, further limits and blobs, and what the decider must know about them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobOptions {
+    /// The task, without its command.
+    pub task: Payload,
+    /// The time limits of all its runs together, in nanoseconds.
+    pub total_time: i64,
+    /// The most [bytes](JobResult::bytes) of its result.
+    pub result_bytes: u32,
+    /// Set if it has a compiler or cases.
+    pub memory: Option<RunMemory>,
+}
+
+/// The memory limits of a job's runs, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RunMemory {
+    /// The limit of the command. The decider fills this in.
+    pub command: u64,
+    /// The highest limit of its compilers.
+    pub compiler: u64,
+    /// The higher limit of its checker and its interactor.
+    pub jury: u64,
+}
+
+/// What a job with [`JobOptions`] needs of an agent. Variants are append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum JobNeeds {
+    /// See [`crate::Capabilities::JOB_LIMITS`].
+    Limits,
+    /// See [`crate::Capabilities::JOB_CASES`].
+    Cases,
+}
+
+/// What a caller stores with a job.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobNote {
+    /// Selects the job in lists.
+    pub tag: String,
+    /// The caller's own data.
+    pub attachment: Payload,
+}
+
+impl JobNote {
+    pub(crate) fn bytes(&self) -> usize {
+        self.tag.len() + self.attachment.bytes()
+    }
 }
 
 /// A file of a [`JobInput`].
@@ -43,6 +127,18 @@ impl JobInput {
         self.command.iter().map(String::len).chain(files).sum::<usize>()
             + self.stdin.0.len()
             + self.user.len()
+            + self.options.as_ref().map_or(0, |options| options.task.bytes())
+            + self.note.as_ref().map_or(0, |note| note.bytes())
+    }
+
+    /// The most [bytes](JobResult::bytes) of its result.
+    pub(crate) fn result_bytes(&self) -> usize {
+        self.options.as_ref().map_or(2 * self.output_limit as usize, |options| options.result_bytes as usize)
+    }
+
+    /// The blobs that its agent reads, in order.
+    pub(crate) fn blobs(&self) -> &[BlobDigest] {
+        self.options.as_ref().map_or(&[], |options| &options.task.blobs)
     }
 }
 
@@ -59,6 +155,10 @@ pub enum Verdict {
     TimeLimit,
     /// The sandbox ran out of memory.
     MemoryLimit,
+    /// The command wrote too much. Only for a job with [`JobOptions`].
+    OutputLimit,
+    /// The compiler failed.
+    CompileError,
 }
 
 /// The result of a job.
@@ -83,11 +183,19 @@ pub struct JobResult {
     pub cpu_time: Option<i64>,
     /// In bytes.
     pub peak_memory: Option<u64>,
+    /// The fields of the agent's report that this type lacks, such as the signal and the cases.
+    #[serde(with = "tags::JobDetails")]
+    pub details: Option<Payload>,
     /// Why it has failed.
     pub error: String,
 }
 
 impl JobResult {
+    /// The size of its outputs and details.
+    pub fn bytes(&self) -> usize {
+        self.stdout.0.len() + self.stderr.0.len() + self.details.as_ref().map_or(0, Payload::bytes)
+    }
+
     /// The result of a job that has failed.
     pub fn failed(error: impl Into<String>) -> Self {
         Self { error: error.into(), ..Self::default() }

@@ -8,12 +8,19 @@ use crate::limits::{MAX_TEXT_BYTES, Violation, check_program};
 
 /// The most bytes of a job's command, stdin and files. They share one entry with the job's sandbox.
 pub const MAX_JOB_INPUT_BYTES: usize = 512 * 1024;
-/// The most files of a job. Its agent writes them one after the other.
+/// The most files of a job without [`crate::JobOptions`].
 pub const MAX_JOB_FILES: usize = 64;
-/// The highest limit for a job's stdout, and for its stderr. Both share one entry.
+/// The highest limit for a job's stdout, and for its stderr, with which both fit into one entry.
 pub const MAX_JOB_OUTPUT_BYTES: u32 = 256 * 1024;
 /// The most bytes of all jobs, as [`crate::Job::bytes`] counts them. Every control node holds them in memory.
 pub const MAX_JOB_BYTES: u64 = 1 << 30;
+/// The same limit for a job with [`crate::JobOptions`], whose result may be a blob. Agents and gateways hold it in memory.
+const MAX_BLOB_OUTPUT_BYTES: u32 = 16 << 20;
+/// The most blobs of a job: an input and an answer for each case, and some files.
+const MAX_JOB_BLOBS: usize = 2_048;
+/// The size of one of them, and of all. An agent keeps them on its disk while the job runs.
+pub(crate) const MAX_JOB_BLOB_BYTES: (u64, u64) = (1 << 30, 8 << 30);
+const MAX_TAG_BYTES: usize = 63;
 const MIN_TIME_LIMIT: i64 = 1_000_000;
 const MAX_TIME_LIMIT: i64 = 3_600_000_000_000;
 const MIN_RETENTION: i64 = 1_000_000_000;
@@ -38,7 +45,7 @@ pub fn check_job(input: &JobInput, retention: i64) -> Result<(), Vec<Violation>>
         bytes <= MAX_JOB_INPUT_BYTES,
         "task",
         format_args!(
-            "the command, stdin and files have {bytes} bytes, and the limit is {MAX_JOB_INPUT_BYTES}"
+            "the command and its inline data have {bytes} bytes, and the limit is {MAX_JOB_INPUT_BYTES}; use blobs"
         ),
     );
     require(
@@ -61,10 +68,17 @@ pub fn check_job(input: &JobInput, retention: i64) -> Result<(), Vec<Violation>>
         "task.time_limit",
         format_args!("must be from 1 millisecond to 1 hour"),
     );
+    let most = if input.options.is_some() { MAX_BLOB_OUTPUT_BYTES } else { MAX_JOB_OUTPUT_BYTES };
+    require(input.output_limit <= most, "task.output_limit", format_args!("must be at most {most} bytes"));
     require(
-        input.output_limit <= MAX_JOB_OUTPUT_BYTES,
-        "task.output_limit",
-        format_args!("must be at most {MAX_JOB_OUTPUT_BYTES} bytes"),
+        input.blobs().len() <= MAX_JOB_BLOBS,
+        "task",
+        format_args!("may refer to at most {MAX_JOB_BLOBS} blobs"),
+    );
+    require(
+        input.note.iter().all(|note| note.tag.len() <= MAX_TAG_BYTES && !note.tag.contains(char::is_control)),
+        "tag",
+        format_args!("must have at most {MAX_TAG_BYTES} bytes, and no control characters"),
     );
     require(
         (MIN_RETENTION..=MAX_RETENTION).contains(&retention),

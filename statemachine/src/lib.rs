@@ -83,7 +83,9 @@ pub use image::{
     CatalogEvent, ImageContent, Item, ItemKey, MAX_BLOB_BYTES, MAX_BLOBS, StoredBlob, UPLOAD_LEASE,
 };
 pub use image_name::{BlobDigest, ClusterImage, ImageName};
-pub use job::{Blob, JobEvent, JobFile, JobInput, JobResult, Verdict};
+pub use job::{
+    Blob, JobEvent, JobFile, JobInput, JobNeeds, JobNote, JobOptions, JobResult, Payload, RunMemory, Verdict,
+};
 pub use job_limits::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
 pub use lifecycle::{Check, Lifecycle, Probe};
 pub use named_template::{
@@ -112,8 +114,8 @@ pub use state::{
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
-    BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_SETTINGS_SINCE,
-    REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
+    KEPT_SETTINGS_SINCE, REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,

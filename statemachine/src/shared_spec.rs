@@ -10,6 +10,7 @@ use crate::egress::EgressChange;
 use crate::encoding::tags;
 use crate::ids::{Label, Revision, SandboxName};
 use crate::image_name::ClusterImage;
+use crate::job::JobNeeds;
 use crate::network::{Network, NetworkMode};
 use crate::options::{OptionNeeds, SandboxOptions};
 use crate::resources::Resources;
@@ -58,6 +59,9 @@ pub struct SharedSpec {
     /// Set if it runs a job. The decider fills this in.
     #[serde(with = "tags::Job")]
     pub job: Option<()>,
+    /// Set if its job has options. The decider fills this in.
+    #[serde(with = "tags::JobOptions")]
+    pub job_needs: Option<JobNeeds>,
     /// Set if `image` names a cluster image. The decider fills this in.
     #[serde(with = "tags::ClusterImage")]
     pub cluster_image: Option<Box<ClusterImage>>,
@@ -127,6 +131,7 @@ impl Default for SharedSpec {
             options: None,
             origin: None,
             job: None,
+            job_needs: None,
             cluster_image: None,
             build: None,
             agent_selector: Labels::new(),
@@ -218,6 +223,7 @@ impl SharedSpec {
             secrets: self.secrets.as_ref().map(drop),
             needs: self.options().needs(),
             job: self.job,
+            job_needs: self.job_needs,
             cluster_image: self.cluster_image.as_ref().map(drop),
             build: self.build,
             agent_selector: self.agent_selector.clone(),
@@ -256,6 +262,9 @@ pub struct Shape {
     /// See [`SharedSpec::job`].
     #[serde(with = "tags::Job")]
     pub job: Option<()>,
+    /// See [`SharedSpec::job_needs`].
+    #[serde(with = "tags::JobOptions")]
+    pub job_needs: Option<JobNeeds>,
     /// Set if it has a cluster image.
     #[serde(with = "tags::ClusterImage")]
     pub cluster_image: Option<()>,

@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 14;
+pub const CLUSTER_VERSION: u32 = 15;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -50,3 +50,6 @@ pub const IMAGES_SINCE: u32 = 12;
 
 /// The first version that has egress rules by name, changes of egress rules, named secrets and egress policies.
 pub(crate) const EGRESS_NAMES_SINCE: u32 = 14;
+
+/// The first version in which jobs have cases, further limits, blobs and signals.
+pub const JUDGE_SINCE: u32 = 15;

@@ -14,7 +14,14 @@ impl State {
             JobEvent::Submitted { input, retention } => {
                 assert!(self.job(&id).is_none(), "job {id} is submitted twice");
                 let progress = JobProgress::Unfinished(Arc::clone(input));
-                self.put_job(Job { id, name, created: time, retention: *retention, progress });
+                self.put_job(Job {
+                    id,
+                    name,
+                    note: input.note.clone(),
+                    created: time,
+                    retention: *retention,
+                    progress,
+                });
             }
             JobEvent::Finished(result) => self.finish_job(&id, Arc::clone(result), time),
             JobEvent::Deleted => {

@@ -1,18 +1,22 @@
 //! Submitting, finishing and deleting jobs.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use crate::command::{CreateSandbox, Expiry, JobCommand};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::ids::{Label, SandboxId, Timestamp};
-use crate::job::{JobEvent, JobInput, JobResult};
-use crate::job_limits::{MAX_JOB_BYTES, check_job};
+use crate::ids::{Label, SandboxId, SandboxName, Timestamp};
+use crate::job::{JobEvent, JobInput, JobNeeds, JobResult, RunMemory, Verdict};
+use crate::job_limits::{MAX_JOB_BLOB_BYTES, MAX_JOB_BYTES, check_job};
 use crate::limits::{MAX_BULK_BYTES, MAX_DURATION_NANOS};
 use crate::rejection::Rejection;
+use crate::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, Mode};
-use crate::state::{Job, Phase};
+use crate::state::{Job, JobProgress, Phase};
+use crate::version::JUDGE_SINCE;
+use crate::volume::VolumeKind;
 
 /// The job memory that one namespace's users may take.
 const NAMESPACE_SHARE: u64 = MAX_JOB_BYTES / 4;
@@ -20,6 +24,12 @@ const NAMESPACE_SHARE: u64 = MAX_JOB_BYTES / 4;
 const START_MARGIN: i64 = 3_600_000_000_000;
 /// The most jobs that one housekeeping deletes.
 const DELETED_AT_ONCE: usize = 256;
+/// The memory limit of a case if its job has none, unless the template has a lower one.
+const DEFAULT_CASE_MEMORY: u64 = 256 << 20;
+/// The memory for the files of a job with cases, including those that its compiler leaves.
+const FILES_MEMORY: u64 = 256 << 20;
+/// What a result may have beyond its reservation: the signal of a job without options.
+const SIGNAL_BYTES: usize = 16;
 
 impl Draft {
     pub(super) fn decide_job(
@@ -31,19 +41,58 @@ impl Draft {
         match command {
             JobCommand::Submit { sandbox, input, retention } => {
                 check_job(input, *retention).map_err(Rejection::Invalid)?;
-                let mut create = one_off(sandbox, "job", input.time_limit, context);
+                let time = input.options.as_ref().map_or(input.time_limit, |options| options.total_time);
+                let (mut create, mut input) = (one_off(sandbox, "job", time, context), Arc::clone(input));
                 create.spec.template_mut().job = Some(());
-                self.attempt(|draft| draft.submit_job(cause, &create, input, *retention, context))
+                if let Some(options) = &input.options {
+                    let needs = options.memory.map_or(JobNeeds::Limits, |_| JobNeeds::Cases);
+                    create.spec.template_mut().job_needs = Some(needs);
+                    for memory in
+                        Arc::make_mut(&mut input).options.iter_mut().flat_map(|options| &mut options.memory)
+                    {
+                        self.size_for_cases(&mut create, memory);
+                    }
+                }
+                self.attempt(|draft| draft.submit_job(cause, &create, &input, *retention, context))
             }
             JobCommand::Finish { id, result } => Ok(self.finish_job(cause, id, result)),
             JobCommand::Delete { namespace, id } => {
                 let job = self.state().job(id).filter(|job| job.name.namespace == *namespace);
-                let name = job.ok_or_else(|| Rejection::JobNotFound(id.to_string()))?.name.clone();
-                self.push_job(cause, id, &name, JobEvent::Deleted, "deleted by the caller");
+                let job = job.ok_or_else(|| Rejection::JobNotFound(id.to_string()))?.clone();
+                self.push_job(cause, id, &job.name, JobEvent::Deleted, "deleted by the caller");
+                self.release_results(cause, &[job]);
                 self.terminate_one_off(cause, id, "its job was deleted");
                 Ok(Outcome::Done)
             }
         }
+    }
+
+    /// Makes the requested memory limit that of each run, and gives the sandbox enough for all its work. A template's
+    /// limit stays if it suffices, so that warm instances serve jobs with different limits.
+    fn size_for_cases(&self, create: &mut CreateSandbox, memory: &mut RunMemory) {
+        let template = create.from_template.as_ref().and_then(|from| {
+            let namespace = from.namespace.as_ref().unwrap_or(&create.spec.name.namespace).clone();
+            self.state().template(&SandboxName { namespace, name: from.name.clone() })
+        });
+        let inherited = template.map_or(0, |template| template.spec.instance.template.resources.memory_bytes);
+        let limit = &mut create.spec.template_mut().resources.memory_bytes;
+        let limits = [*limit, inherited.min(DEFAULT_CASE_MEMORY)];
+        memory.command = limits.into_iter().find(|bytes| *bytes > 0).unwrap_or(DEFAULT_CASE_MEMORY);
+        let running = memory.command.saturating_add(memory.jury).max(memory.compiler);
+        *limit = running.saturating_add(FILES_MEMORY).max(inherited);
+    }
+
+    /// Fails unless the blobs of a new job exist and fit on an agent.
+    fn keep_job_blobs(&mut self, cause: &Cause, id: &SandboxId) -> Result<(), Rejection> {
+        let Some(job) = self.state().job(id).cloned() else { return Ok(()) };
+        let (namespace, (each, all)) = (&job.name.namespace, MAX_JOB_BLOB_BYTES);
+        let sizes =
+            || job.blobs().filter_map(|digest| Some(self.state().blob(namespace, *digest)?.size_bytes));
+        if sizes().any(|size| size > each) || sizes().sum::<u64>() > all {
+            let rule = format!("its blobs may have {} GiB each, and {} GiB together", each >> 30, all >> 30);
+            return Err(Rejection::invalid("task", rule));
+        }
+        self.require_blobs(&mut cause.consequence(), namespace, job.blobs().copied())
     }
 
     /// May fail after it has added events. The outcome describes the job's sandbox.
@@ -66,8 +115,10 @@ impl Draft {
                 sandbox.id
             )));
         }
+        check_place(&sandbox.spec.template)?;
         let submitted = JobEvent::Submitted { input: Arc::clone(input), retention };
         self.push_job(cause, &sandbox.id, &sandbox.spec.name, submitted, "");
+        self.keep_job_blobs(cause, &sandbox.id)?;
         if self.encoded_bytes() - before > MAX_BULK_BYTES {
             let rule = format!(
                 "must have at most {MAX_BULK_BYTES} bytes together with the specification of its sandbox"
@@ -89,14 +140,19 @@ impl Draft {
 
     fn finish_job(&mut self, cause: &mut Cause, id: &SandboxId, result: &JobResult) -> Outcome {
         let Some(job) = self.state().job(id).cloned() else { return Outcome::Done };
-        let Some(limit) = job.input().map(|input| input.output_limit as usize) else { return Outcome::Done };
-        let mut result = result.clone();
+        let Some(input) = job.input() else { return Outcome::Done };
+        let (mut result, limit) = (result.clone(), input.output_limit as usize);
         for (output, truncated) in [
             (&mut result.stdout, &mut result.stdout_truncated),
             (&mut result.stderr, &mut result.stderr_truncated),
         ] {
             *truncated |= output.0.len() > limit;
             output.0.truncate(limit);
+        }
+        let is_too_new = matches!(result.verdict, Verdict::OutputLimit | Verdict::CompileError)
+            && self.state().cluster_version() < JUDGE_SINCE;
+        if is_too_new || result.bytes() > input.result_bytes() + SIGNAL_BYTES {
+            result = JobResult::failed("its agent reported a result that does not fit the job");
         }
         self.push_job_result(cause, &job, result);
         self.terminate_one_off(cause, id, "its job has finished");
@@ -113,7 +169,7 @@ impl Draft {
     /// Deletes finished jobs whose retention is over.
     pub(super) fn delete_expired_jobs(&mut self, now: Timestamp) {
         let expired: Vec<Job> = self.state().expired_jobs(now).take(DELETED_AT_ONCE).cloned().collect();
-        for job in expired {
+        for job in &expired {
             self.push_job(
                 &mut Cause::leader(),
                 &job.id,
@@ -122,7 +178,46 @@ impl Draft {
                 "its result has expired",
             );
         }
+        self.release_results(&Cause::leader(), &expired);
     }
+
+    /// The results of deleted jobs stop counting towards the quota. Their inputs stay for further jobs.
+    fn release_results(&mut self, cause: &Cause, deleted: &[Job]) {
+        let mut released = BTreeMap::<_, BTreeSet<_>>::new();
+        for Job { name, progress, .. } in deleted {
+            let JobProgress::Finished(_, result) = progress else { continue };
+            let blobs = result.details.iter().flat_map(|details| details.blobs.iter().copied());
+            let stored = blobs.filter(|digest| self.state().blob(&name.namespace, *digest).is_some());
+            released.entry(&name.namespace).or_default().extend(stored);
+        }
+        for (namespace, blobs) in released {
+            self.release_blobs(&mut cause.consequence(), namespace, &blobs);
+        }
+    }
+}
+
+/// Cases run on the host's kernel, and see only the root file system of their sandbox.
+fn check_place(spec: &SharedSpec) -> Result<(), Rejection> {
+    if spec.job_needs != Some(JobNeeds::Cases) {
+        return Ok(());
+    }
+    if spec.image.is_empty() {
+        return Err(Rejection::invalid(
+            "sandbox.image",
+            "compile and cases need an image, or a template with one",
+        ));
+    }
+    if let Some(class) = spec.runtime_class.as_ref().filter(|class| *class != "runc") {
+        let rule = format!("compile and cases need the default class runc, not {class}");
+        return Err(Rejection::invalid("sandbox.runtime_class", rule));
+    }
+    if spec.mounts().iter().any(|mount| mount.kind != VolumeKind::Disk) {
+        return Err(Rejection::invalid(
+            "sandbox.volumes",
+            "compile and cases cannot use volumes or a home; use blobs",
+        ));
+    }
+    Ok(())
 }
 
 /// The create for the sandbox of a job or build. It is never restarted, and expires if its work is stuck.

@@ -32,6 +32,8 @@ impl Draft {
             (Verdict::Exited, None) => "exited".to_owned(),
             (Verdict::TimeLimit, _) => "time limit exceeded".to_owned(),
             (Verdict::MemoryLimit, _) => "memory limit exceeded".to_owned(),
+            (Verdict::OutputLimit, _) => "output limit exceeded".to_owned(),
+            (Verdict::CompileError, _) => "compilation failed".to_owned(),
             (Verdict::Failed, _) => "failed".to_owned(),
         };
         self.push_job(cause, &job.id, &job.name, JobEvent::Finished(result.into()), &reason);

@@ -88,6 +88,12 @@ pub(crate) type ForkEnvs = Tag<13, 3>;
 pub(crate) type EgressOptions = Tag<14, 1>;
 /// [`crate::SandboxUpdate::egress`].
 pub(crate) type EgressChange = Tag<14, 2>;
+/// [`crate::JobInput::options`] and [`crate::SharedSpec::job_needs`].
+pub(crate) type JobOptions = Tag<15, 1>;
+/// [`crate::JobResult::details`].
+pub(crate) type JobDetails = Tag<15, 2>;
+/// [`crate::JobInput::note`] and [`crate::Job::note`].
+pub(crate) type JobNote = Tag<15, 3>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

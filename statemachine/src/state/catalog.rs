@@ -119,7 +119,7 @@ impl State {
     }
 
     /// Whether an agent's work needs a blob: it belongs to an image that is shared, that the agent runs or may fetch ahead
-    /// for a template, or to a namespace in which the agent builds.
+    /// for a template, to one of its jobs, or to a namespace in which the agent builds.
     pub fn agent_needs_blob(&self, agent: &AgentSpec, namespace: &Label, digest: BlobDigest) -> bool {
         let has_it = |image: FoundImage<'_>| image.content.blobs.binary_search(&digest).is_ok();
         let runs_it = |spec: &SharedSpec| {
@@ -129,10 +129,15 @@ impl State {
                 .is_some_and(has_it)
         };
         let builds_there = |id: &SandboxId| self.build_in(id).is_some_and(|(own, _)| own == namespace);
+        let reads_it = |id: &SandboxId| {
+            let input =
+                self.job(id).filter(|job| job.name.namespace == *namespace).and_then(|job| job.input());
+            input.is_some_and(|input| input.blobs().binary_search(&digest).is_ok())
+        };
         let mut templates = self.templates().map(|template| &template.spec.instance.template);
-        self.held_by(&agent.agent_id)
-            .any(|(sandbox, _)| runs_it(&sandbox.spec.template) || builds_there(&sandbox.id))
-            || self.shared_images().any(has_it)
+        self.held_by(&agent.agent_id).any(|(sandbox, _)| {
+            runs_it(&sandbox.spec.template) || builds_there(&sandbox.id) || reads_it(&sandbox.id)
+        }) || self.shared_images().any(has_it)
             || templates.any(|spec| runs_it(spec) && agent.could_run(&spec.shape()))
     }
 

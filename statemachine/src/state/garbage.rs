@@ -4,8 +4,8 @@ use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
-use super::State;
 use super::catalog::CatalogRecord;
+use super::{Job, State};
 use crate::ids::{Label, SandboxName, Timestamp};
 use crate::image::{BLOB_GRACE, BUILD_RETENTION, BlobState, Build, Item, UPLOAD_LEASE};
 use crate::image_name::{BlobDigest, ClusterImage};
@@ -18,9 +18,9 @@ impl State {
         specs.filter_map(|spec| spec.cluster_image.as_deref()).collect()
     }
 
-    /// The blobs that a namespace's images and builds refer to.
+    /// The blobs that a namespace's images, builds and jobs refer to.
     pub(crate) fn referenced_blobs(&self, namespace: &Label) -> BTreeSet<BlobDigest> {
-        let mut blobs = BTreeSet::new();
+        let mut blobs: BTreeSet<_> = self.jobs_in(namespace).flat_map(Job::blobs).copied().collect();
         for record in self.catalog_from(namespace, Bound::Unbounded) {
             match &record.item {
                 Item::Image(image) => blobs.extend(&image.blobs),

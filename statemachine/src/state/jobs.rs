@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Phase, Sandbox, State, due};
 use crate::capabilities::Capabilities;
-use crate::encoding::digest_of;
+use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Label, SandboxId, SandboxName, Timestamp};
-use crate::job::{JobInput, JobResult};
+use crate::image_name::BlobDigest;
+use crate::job::{JobInput, JobNote, JobResult};
 use crate::limits::MAX_REASON_BYTES;
 
 /// What a job takes beside its input or output, including the text of an error.
@@ -26,6 +27,9 @@ pub struct Job {
     pub name: SandboxName,
     /// When it was submitted.
     pub created: Timestamp,
+    /// What its caller has stored with it.
+    #[serde(with = "tags::JobNote")]
+    pub note: Option<Arc<JobNote>>,
     /// How long its result is kept, in nanoseconds.
     pub retention: i64,
     /// Its input or its result.
@@ -60,6 +64,7 @@ pub struct JobQueue {
 pub(super) struct JobTable {
     records: OrdMap<SandboxId, Job>,
     unfinished: OrdSet<(Label, SandboxId)>,
+    by_age: OrdSet<(Label, Timestamp, SandboxId)>,
     /// When each finished job is deleted.
     ends: OrdSet<(Timestamp, SandboxId)>,
     bytes: u64,
@@ -84,10 +89,23 @@ impl Job {
     /// About how much memory it takes. An unfinished job reserves its largest result, so that finishing never adds to this.
     pub fn bytes(&self) -> u64 {
         let data = match &self.progress {
-            JobProgress::Unfinished(input) => input.bytes() + 2 * input.output_limit as usize,
-            JobProgress::Finished(_, result) => result.stdout.0.len() + result.stderr.0.len(),
+            JobProgress::Unfinished(input) => input.bytes() + input.result_bytes(),
+            JobProgress::Finished(_, result) => {
+                result.bytes() + self.note.as_ref().map_or(0, |note| note.bytes())
+            }
         };
         (RECORD_BYTES + data) as u64
+    }
+
+    /// The blobs that it keeps.
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = &BlobDigest> {
+        let own = match &self.progress {
+            JobProgress::Unfinished(input) => input.blobs(),
+            JobProgress::Finished(_, result) => {
+                result.details.as_ref().map_or(&[][..], |details| &details.blobs)
+            }
+        };
+        own.iter().chain(self.note.iter().flat_map(|note| &note.attachment.blobs))
     }
 
     pub(crate) fn digest(&self) -> Digest {
@@ -104,6 +122,12 @@ impl State {
     /// All jobs, by id.
     pub fn jobs(&self) -> impl ExactSizeIterator<Item = &Job> {
         self.jobs.records.values()
+    }
+
+    /// The jobs of a namespace, the oldest first.
+    pub fn jobs_in<'a>(&'a self, namespace: &'a Label) -> impl Iterator<Item = &'a Job> {
+        let all = self.jobs.by_age.range((namespace.clone(), Timestamp(i64::MIN), SandboxId::MIN)..);
+        all.take_while(move |(found, ..)| found == namespace).filter_map(|(.., id)| self.job(id))
     }
 
     /// Whether any job has no result yet.
@@ -158,6 +182,7 @@ impl State {
             Some(end) => drop(table.ends.insert((end, job.id.clone()))),
             None => drop(table.unfinished.insert((namespace.clone(), job.id.clone()))),
         }
+        table.by_age.insert((namespace.clone(), job.created, job.id.clone()));
         table.bytes += job.bytes();
         *table.namespace_bytes.entry(namespace.clone()).or_default() += job.bytes();
         table.records.insert(job.id.clone(), job);
@@ -172,6 +197,7 @@ impl State {
             Some(end) => drop(table.ends.remove(&(end, id.clone()))),
             None => drop(table.unfinished.remove(&(namespace.clone(), id.clone()))),
         }
+        table.by_age.remove(&(namespace.clone(), job.created, id.clone()));
         table.bytes -= job.bytes();
         let left = table.namespace_bytes.remove(namespace).unwrap_or(0) - job.bytes();
         if left > 0 {

@@ -1,5 +1,6 @@
 //! `JobService`.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
@@ -17,6 +18,8 @@ type Answer<T> = Result<Response<T>, Status>;
 
 /// A wait ends this long before the deadline, so that the caller gets the unfinished job instead of an error.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+const DEFAULT_LISTED: u32 = 100;
+const MAX_LISTED: u32 = 500;
 
 /// Finds a job. The id of another namespace's job gives the error of an id that never existed.
 fn find<'a>(state: &'a State, id: &SandboxId, call: &Call) -> Result<&'a Job, Status> {
@@ -72,6 +75,32 @@ impl JobService for Api {
         }
         let job = Some(convert::job(find(&read.state, &id, &call)?, &read.state));
         Ok(Response::new(v1::GetJobResponse { header: Some(self.header(&read)), job }))
+    }
+
+    async fn list_jobs(&self, request: Request<v1::ListJobsRequest>) -> Answer<v1::ListJobsResponse> {
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let mut fields = Fields::default();
+        let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
+        fields.require(wire.limit <= MAX_LISTED, "limit", format!("must be at most {MAX_LISTED}"));
+        fields.done().map_err(|rejection| rejected(&rejection))?;
+        let read = self.read(wire.read, call.deadline).await?;
+        let (header, state) = (Some(self.header(&read)), read.state);
+        let list = tokio::task::spawn_blocking(move || {
+            let mut found: Vec<&Job> = match &namespace {
+                Some(namespace) => state.jobs_in(namespace).collect(),
+                None => state.jobs().collect(),
+            };
+            found.retain(|job| !wire.unfinished || job.input().is_some());
+            found.retain(|job| {
+                wire.tag.is_empty() || job.note.as_ref().is_some_and(|note| note.tag == wire.tag)
+            });
+            found.sort_unstable_by_key(|job| Reverse(job.created));
+            let limit = if wire.limit == 0 { DEFAULT_LISTED } else { wire.limit };
+            let page = found.iter().skip(wire.offset as usize).take(limit as usize);
+            let jobs = page.map(|job| convert::listed(job, &state)).collect();
+            v1::ListJobsResponse { header, jobs, total: found.len() as u64 }
+        });
+        list.await.map(Response::new).map_err(|_| fault("cannot list jobs"))
     }
 
     async fn delete_job(&self, request: Request<v1::DeleteJobRequest>) -> Answer<v1::DeleteJobResponse> {

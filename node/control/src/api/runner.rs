@@ -12,7 +12,7 @@ use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind, open_tunnel};
 use sandkeeper_statemachine::{
-    Actor, AgentId, Command, JobCommand, JobResult, Phase, Request, SandboxId, State, Term,
+    Actor, AgentId, Command, JUDGE_SINCE, JobCommand, JobResult, Phase, Request, SandboxId, State, Term,
 };
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -134,11 +134,13 @@ impl Api {
         } else {
             let Some(input) = state.job(id).and_then(|job| job.input()) else { return Ok(()) };
             let task = Task::Job(convert::task(input));
+            let has_details = state.cluster_version() >= JUDGE_SINCE;
             drop(state);
-            let result = match self.result_of(&agent, id, task, claim).await {
+            let mut result = match self.result_of(&agent, id, task, claim).await {
                 Err(status) if status.code() != Code::Unavailable => JobResult::failed(status.message()),
                 result => convert::result(result?.job.unwrap_or_default()),
             };
+            result.details.take_if(|_| !has_details);
             let command = Command::Job(Box::new(JobCommand::Finish { id: id.clone(), result }));
             Request { actor: Actor::Agent(agent), id: None, command }
         };

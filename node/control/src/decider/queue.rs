@@ -203,7 +203,7 @@ fn weight_of(request: &Request) -> usize {
         },
         Command::Job(command) => match &**command {
             JobCommand::Submit { sandbox, input, .. } => size_of_create(sandbox) + input.bytes(),
-            JobCommand::Finish { result, .. } => result.stdout.0.len() + result.stderr.0.len(),
+            JobCommand::Finish { result, .. } => result.bytes(),
             _ => 0,
         },
         Command::Catalog(command) => match &command.action {

@@ -101,8 +101,8 @@ impl Draft {
         Ok(())
     }
 
-    /// Keeps blobs that a new image or build refers to. Fails if one is missing.
-    pub(super) fn require_blobs(
+    /// Keeps blobs that a new image, build or job refers to. Fails if one is missing.
+    pub(in crate::decide) fn require_blobs(
         &mut self,
         cause: &mut Cause,
         namespace: &Label,
@@ -120,7 +120,7 @@ impl Draft {
     }
 
     /// Releases those of these blobs that nothing refers to any more.
-    pub(super) fn release_blobs(
+    pub(in crate::decide) fn release_blobs(
         &mut self,
         cause: &mut Cause,
         namespace: &Label,

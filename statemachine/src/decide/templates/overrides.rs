@@ -66,6 +66,7 @@ pub(super) fn can_take_on(base: &CreateSandbox, merged: &CreateSandbox, other_eg
         secrets: None,
         isolation: None,
         job: None,
+        job_needs: None,
         options: fixed_options(template.options()),
         network: Network { mode: template.network.mode.or(default_mode), ..template.network.clone() },
         ..template.clone()
@@ -111,6 +112,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         options: options.stored(),
         origin: None,
         job: own.job,
+        job_needs: own.job_needs,
         cluster_image: base.cluster_image.clone(),
         build: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),

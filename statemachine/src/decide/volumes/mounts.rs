@@ -183,7 +183,7 @@ impl Draft {
         };
         if spec.template.origin.is_some() || spec.template.job.is_some() {
             let template = create.spec.template_mut();
-            (template.origin, template.job) = (None, None);
+            (template.origin, template.job, template.job_needs) = (None, None, None);
         }
         if let Some(envs) = &fork.envs {
             if let Some(principal) = &self.principal {

@@ -32,6 +32,7 @@ fn input(stdin: usize) -> JobInput {
         user: "judge".into(),
         time_limit: SECOND,
         output_limit: 4,
+        ..JobInput::default()
     }
 }
 

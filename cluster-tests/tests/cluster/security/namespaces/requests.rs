@@ -133,6 +133,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ("ReadBuildLog", Enters, one(build.clone())),
         ("CancelBuild", Changes, one(build)),
         ("GetJobQueue", Reads, one(json!({}))),
+        ("ListJobs", Enters, one(json!({}))),
         ("GetJob", Enters, one(json!({"job_id": new}))),
         ("DeleteJob", Changes, one(json!({"job_id": new}))),
         ("SubmitJob", Creates, one(json!({"sandbox": {"image": "image"}, "task": {"command": ["true"]}}))),
@@ -239,7 +240,10 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
         | ("BuildRecipe", "dockerfile" | "target")
-        | ("JobFile", "content")
+        | ("JobFile" | "JobData", "content")
+        | ("JobTask", "collect")
+        | ("JobSetup", "stdin_path")
+        | ("SubmitJobRequest" | "ListJobsRequest", "tag")
         | ("GetJobQueueRequest", "pool")
         | ("PollWatcherRequest" | "RemoveWatcherRequest" | "WatcherRef", "watcher_id")
         | ("MoveOperation", "destination")

@@ -30,7 +30,8 @@ fn speaks_for(certificate: &CertificateInfo, agent: &AgentId) -> bool {
 }
 
 impl Api {
-    /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace.
+    /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace, or a job
+    /// whose result may be a blob.
     pub(super) async fn builder_or_user(
         &self,
         caller: &Caller,
@@ -40,9 +41,15 @@ impl Api {
         let Caller::Agent(certificate) = caller else { return Ok(call.actor.clone()) };
         let state = self.read(None, call.deadline).await?.state;
         let builds = state.build_sandboxes().filter(|sandbox| sandbox.spec.name.namespace == *namespace);
-        let agent = builds.filter_map(Sandbox::holder).find(|agent| speaks_for(certificate, agent)).cloned();
+        let jobs =
+            state.job_sandboxes(Some(namespace)).filter(|sandbox| sandbox.spec.template.job_needs.is_some());
+        let agent = builds
+            .chain(jobs)
+            .filter_map(Sandbox::holder)
+            .find(|agent| speaks_for(certificate, agent))
+            .cloned();
         let denied =
-            || Rejection::PermissionDenied(format!("{caller} runs no build in namespace {namespace}"));
+            || Rejection::PermissionDenied(format!("{caller} runs no build or job in namespace {namespace}"));
         valid(agent.map(Actor::Agent).ok_or_else(denied))
     }
 }

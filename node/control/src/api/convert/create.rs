@@ -76,6 +76,7 @@ pub(super) fn what(
             options: options.stored(),
             origin: None,
             job: None,
+            job_needs: None,
             cluster_image: None,
             build: None,
             agent_selector: wire.agent_selector.into(),

@@ -74,6 +74,7 @@ pub(crate) fn check_start(fields: &mut Fields, prefix: &str, start: &v1::StartTa
         let is_valid = Duration::try_from(timeout).is_ok_and(|time| !time.is_zero() && time <= MAX_TIMEOUT);
         fields.require(is_valid, &format!("{prefix}timeout"), "must be positive, and at most 365 days");
     }
+    fields.require(start.job_setup.is_none(), &format!("{prefix}job_setup"), "is reserved for agents");
     if !start.name.is_empty() {
         check_process_name(fields, &format!("{prefix}name"), &start.name);
     }
@@ -225,7 +226,13 @@ mod tests {
     fn process_tasks_are_checked_up_to_their_limits() {
         let start = |name: String, timeout: Duration| {
             let command = Some(v1::ExecCommand { command: vec!["true".into()], ..Default::default() });
-            Task::Start(v1::StartTask { command, detach: true, timeout: timeout.try_into().ok(), name })
+            Task::Start(v1::StartTask {
+                command,
+                detach: true,
+                timeout: timeout.try_into().ok(),
+                name,
+                job_setup: None,
+            })
         };
         let signal = |process, signal| {
             let process = Some(v1::ProcessRef { process: Some(process) });

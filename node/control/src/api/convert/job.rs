@@ -1,19 +1,27 @@
 //! Jobs: decoding their requests and results, and encoding them.
 
+use std::mem::take;
+
+use prost::Message;
 use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Actor, Blob, Command, Job, JobCommand, JobFile, JobInput, JobProgress, JobResult, Phase, Rejection,
-    Request, SandboxId, State, Verdict, check_job,
+    Actor, Blob, Command, Job, JobCommand, JobFile, JobInput, JobProgress, JobResult, Payload, Phase,
+    Rejection, Request, SandboxId, State, Verdict, check_job,
 };
 
 use super::lifecycle::nanos_of;
-use super::{Fields, Retention, create};
+use super::{Fields, Retention, create, job_options};
 use crate::wire::{PAUSE, duration};
 
-const DEFAULT_TIME_LIMIT: i64 = 60_000_000_000;
 const DEFAULT_RETENTION: i64 = 3_600_000_000_000;
-const DEFAULT_OUTPUT_LIMIT: u32 = 64 * 1024;
+const VERDICTS: [(Verdict, v1::JobStatus); 5] = [
+    (Verdict::Exited, v1::JobStatus::Exited),
+    (Verdict::TimeLimit, v1::JobStatus::TimeLimit),
+    (Verdict::MemoryLimit, v1::JobStatus::MemoryLimit),
+    (Verdict::OutputLimit, v1::JobStatus::OutputLimit),
+    (Verdict::CompileError, v1::JobStatus::CompileError),
+];
 
 /// Decodes a submit whose secrets are sealed.
 pub(crate) fn submit(
@@ -30,7 +38,8 @@ pub(crate) fn submit(
     let mut sandbox = Box::new(create::what(&mut own, sandbox, caller.id.clone()));
     sandbox.spec.name.namespace = namespace;
     fields.take_in("sandbox.", own);
-    let input = input(wire.task.unwrap_or_default());
+    let mut input = input(&mut fields, wire.task.unwrap_or_default());
+    input.note = job_options::note(&mut fields, wire.tag, wire.attachment.as_ref()).map(Into::into);
     let retention = nanos_or(wire.retention, DEFAULT_RETENTION);
     fields.check(check_job(&input, retention));
     // A repeated request must find the job for as long as its result is kept.
@@ -60,17 +69,21 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest) -> v1::Creat
     v1::CreateSandboxRequest { name: "job".to_owned(), wait_for_capacity: true, ..wire }
 }
 
-fn input(wire: v1::JobTask) -> JobInput {
+fn input(fields: &mut Fields, mut wire: v1::JobTask) -> JobInput {
     let file = |wire: v1::JobFile| {
         let mut file = JobFile::default();
         (file.path, file.content, file.executable) = (wire.path, Blob(wire.content.into()), wire.executable);
         file
     };
     let mut input = JobInput::default();
-    (input.command, input.user, input.stdin) = (wire.command, wire.user, Blob(wire.stdin.into()));
-    input.files = wire.files.into_iter().map(file).collect();
-    input.time_limit = nanos_or(wire.time_limit, DEFAULT_TIME_LIMIT);
-    input.output_limit = if wire.output_limit == 0 { DEFAULT_OUTPUT_LIMIT } else { wire.output_limit };
+    job_options::fill_defaults(&mut wire);
+    (input.command, input.user) = (take(&mut wire.command), wire.user.clone());
+    (input.time_limit, input.output_limit) = (nanos_or(wire.time_limit, 0), wire.output_limit);
+    if job_options::are_needed(&wire) {
+        input.options = Some(job_options::decode(fields, wire).into());
+    } else {
+        (input.stdin, input.files) = (Blob(wire.stdin.into()), wire.files.into_iter().map(file).collect());
+    }
     input
 }
 
@@ -102,7 +115,16 @@ pub(crate) fn task(input: &JobInput) -> v1::JobTask {
         path: file.path.clone(),
         content: file.content.0.clone().into(),
         executable: file.executable,
+        blob: None,
     };
+    if let Some(options) = &input.options {
+        return v1::JobTask {
+            command: input.command.clone(),
+            run_memory_limit: options.memory.map_or(0, |memory| memory.command),
+            max_result_bytes: options.result_bytes,
+            ..decoded(&options.task)
+        };
+    }
     v1::JobTask {
         command: input.command.clone(),
         stdin: input.stdin.0.clone().into(),
@@ -110,34 +132,44 @@ pub(crate) fn task(input: &JobInput) -> v1::JobTask {
         time_limit: Some(duration(input.time_limit)),
         output_limit: input.output_limit,
         user: input.user.clone(),
+        ..v1::JobTask::default()
     }
 }
 
+/// A control node has encoded the payload, so it is well-formed.
+fn decoded<T: Message + Default>(payload: &Payload) -> T {
+    T::decode(payload.encoded.0.as_slice()).unwrap_or_default()
+}
+
 /// Decodes what an agent has reported. The decider bounds its sizes.
-pub(crate) fn result(wire: v1::JobResult) -> JobResult {
+pub(crate) fn result(mut wire: v1::JobResult) -> JobResult {
     let nanos = |time: Option<WireDuration>| nanos_of(&time?).filter(|nanos| *nanos >= 0);
     let mut result = JobResult::default();
-    result.verdict = match wire.status() {
-        v1::JobStatus::Exited => Verdict::Exited,
-        v1::JobStatus::TimeLimit => Verdict::TimeLimit,
-        v1::JobStatus::MemoryLimit => Verdict::MemoryLimit,
-        _ => Verdict::Failed,
-    };
-    (result.exit_code, result.peak_memory, result.error) =
-        (wire.exit_code, wire.peak_memory_bytes, wire.error);
-    (result.stdout, result.stdout_truncated) = (Blob(wire.stdout.into()), wire.stdout_truncated);
-    (result.stderr, result.stderr_truncated) = (Blob(wire.stderr.into()), wire.stderr_truncated);
-    (result.wall_time, result.cpu_time) = (nanos(wire.wall_time), nanos(wire.cpu_time));
+    let status = take(&mut wire.status);
+    result.verdict =
+        VERDICTS.iter().find(|pair| pair.1 as i32 == status).map_or(Verdict::Failed, |pair| pair.0);
+    (result.exit_code, result.peak_memory) = (wire.exit_code.take(), wire.peak_memory_bytes.take());
+    (result.stdout, result.stderr) =
+        (Blob(take(&mut wire.stdout).into()), Blob(take(&mut wire.stderr).into()));
+    (result.stdout_truncated, result.stderr_truncated) =
+        (take(&mut wire.stdout_truncated), take(&mut wire.stderr_truncated));
+    (result.wall_time, result.cpu_time) = (nanos(wire.wall_time.take()), nanos(wire.cpu_time.take()));
+    result.error = take(&mut wire.error);
+    let blobs = wire.full_result.iter().filter_map(|blob| blob.digest.parse().ok()).collect();
+    result.details = (wire.encoded_len() > 0).then(|| Payload::new(wire.encode_to_vec(), blobs));
     result
 }
 
 /// Encodes a job of `state`.
 pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
+    let attachment = job.note.as_ref().map(|note| &note.attachment);
     let wire = v1::Job {
         job_id: job.id.to_string(),
         namespace: job.name.namespace.to_string(),
         create_time: job.created.0,
         expire_time: job.expires().map_or(0, |time| time.0),
+        tag: job.note.as_ref().map(|note| note.tag.clone()).unwrap_or_default(),
+        attachment: attachment.filter(|payload| !payload.encoded.0.is_empty()).map(decoded),
         ..v1::Job::default()
     };
     let JobProgress::Finished(time, result) = &job.progress else {
@@ -150,12 +182,8 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
             None => v1::Job { status: v1::JobStatus::Running.into(), ..wire },
         };
     };
-    let status = match result.verdict {
-        Verdict::Exited => v1::JobStatus::Exited,
-        Verdict::TimeLimit => v1::JobStatus::TimeLimit,
-        Verdict::MemoryLimit => v1::JobStatus::MemoryLimit,
-        _ => v1::JobStatus::Failed,
-    };
+    let status =
+        VERDICTS.iter().find(|pair| pair.0 == result.verdict).map_or(v1::JobStatus::Failed, |pair| pair.1);
     let result = v1::JobResult {
         status: status.into(),
         exit_code: result.exit_code,
@@ -167,6 +195,7 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
         cpu_time: result.cpu_time.map(duration),
         peak_memory_bytes: result.peak_memory,
         error: result.error.clone(),
+        ..result.details.as_ref().map(decoded).unwrap_or_default()
     };
     v1::Job {
         status: status.into(),
@@ -175,6 +204,15 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
         finish_time: time.0,
         ..wire
     }
+}
+
+/// Like [`job`], without the bulky fields.
+pub(crate) fn listed(found: &Job, state: &State) -> v1::Job {
+    let mut wire = v1::Job { attachment: None, ..job(found, state) };
+    if let Some(result) = &mut wire.result {
+        (result.stdout, result.stderr, result.files, result.cases, result.compile) = Default::default();
+    }
+    wire
 }
 
 #[cfg(test)]

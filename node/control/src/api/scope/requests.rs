@@ -75,6 +75,7 @@ namespaced! {
     DeleteTemplateRequest: r#ref;
 
     SubmitJobRequest: namespace;
+    ListJobsRequest: namespace;
     DeleteJobRequest: namespace;
     GetJobQueueRequest: namespace;
 

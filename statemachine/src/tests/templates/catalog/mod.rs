@@ -2,6 +2,7 @@
 
 mod builds;
 mod images;
+mod jobs;
 
 use std::convert::Infallible;
 use std::sync::Arc;
