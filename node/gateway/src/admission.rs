@@ -9,6 +9,7 @@ use std::sync::Arc;
 use axum::extract::FromRequestParts;
 use axum::http::Extensions;
 use axum::http::request::Parts;
+use bytes::Bytes;
 use parking_lot::Mutex;
 use sandkeeper_client::v1;
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
@@ -111,6 +112,11 @@ impl Admission {
         Ok(())
     }
 
+    /// The request's memory counts until the connection has sent these bytes.
+    pub(crate) fn into_body(self, bytes: Vec<u8>) -> Bytes {
+        Bytes::from_owner(Unsent { bytes, _admission: self })
+    }
+
     /// Counts further `bytes` of memory. Call this before you allocate them.
     pub(crate) fn hold(&self, bytes: usize) -> Result<(), ApiError> {
         let held = &mut *self.0.lock();
@@ -128,6 +134,17 @@ impl Admission {
         let held = &mut *self.0.lock();
         held.memory.clear();
         held.spare_bytes = FREE_BYTES;
+    }
+}
+
+struct Unsent {
+    bytes: Vec<u8>,
+    _admission: Admission,
+}
+
+impl AsRef<[u8]> for Unsent {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
     }
 }
 

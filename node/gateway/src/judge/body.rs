@@ -7,14 +7,14 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::{Bytes, Client, v1};
+use sandkeeper_client::{Client, v1};
 
 use super::request::JobRequest;
 use super::response::Job;
 use crate::admission::Admission;
 use crate::config::Config;
 use crate::error::ApiError;
-use crate::extract::{Json, MAX_BODY_BYTES, parse_json, read_body_within};
+use crate::extract::{Json, MAX_BODY_BYTES, count_values, parse_json, read_body_within};
 
 /// A body may take one in this many bytes of the gateway's memory, so that it fits twice into a namespace's share.
 const MEMORY_PER_BODY: usize = 5;
@@ -48,20 +48,6 @@ fn parse(body: Vec<u8>) -> Result<v1::SubmitJobRequest, ApiError> {
     request.into_submit()
 }
 
-/// Counts the members of all arrays and objects. An empty one counts as one member.
-fn count_values(json: &[u8]) -> usize {
-    let (mut bytes, mut is_text, mut count) = (json.iter(), false, 0);
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'\\' => _ = bytes.next(),
-            b'"' => is_text = !is_text,
-            b',' | b'[' | b'{' if !is_text => count += 1,
-            _ => {}
-        }
-    }
-    count
-}
-
 /// Responds with a job and its complete result.
 pub(super) async fn full_job(
     client: &Client,
@@ -80,21 +66,9 @@ pub(super) async fn full_job(
         admission.hold(size.0)?;
         let mut json = Vec::with_capacity(size.0);
         serde_json::to_writer(&mut json, &job).map_err(internal)?;
-        Ok(Bytes::from_owner(Counted { json, _admission: admission }))
+        Ok(admission.into_body(json))
     });
     Ok(([(CONTENT_TYPE, "application/json")], json.await?).into_response())
-}
-
-/// JSON that counts until the connection has sent its last byte.
-struct Counted {
-    json: Vec<u8>,
-    _admission: Admission,
-}
-
-impl AsRef<[u8]> for Counted {
-    fn as_ref(&self) -> &[u8] {
-        &self.json
-    }
 }
 
 struct ByteCount(usize);

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::error::Error;
 use crate::admission::Admission;
 use crate::auth::header;
-use crate::extract::{parse_json, read_body_within};
+use crate::extract::{count_values, parse_json, read_body_within};
 
 pub(super) const MAX_BYTES: usize = 16 << 20;
 /// A parsed value takes many times the memory of its text.
@@ -34,19 +34,4 @@ pub(super) async fn read(request: Request) -> Result<Map<String, Value>, Error> 
         Ok(parse_json(&bytes)?)
     };
     tokio::task::spawn_blocking(parse).await?
-}
-
-/// An upper bound for the number of values inside a JSON text.
-fn count_values(json: &[u8]) -> usize {
-    let (mut count, mut in_string, mut is_escaped) = (0, false, false);
-    for byte in json {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'\\' => is_escaped = true,
-            b'"' => in_string = !in_string,
-            b',' | b'[' | b'{' if !in_string => count += 1,
-            _ => {}
-        }
-    }
-    count
 }

@@ -37,21 +37,10 @@ impl Scratch {
 
     /// The request's memory counts until the connection has sent these bytes.
     pub(super) fn into_body(self, json: String) -> Bytes {
-        Bytes::from_owner(Unsent { json, _scratch: self })
+        self.admission.into_body(json.into_bytes())
     }
 
     pub(super) fn respond(self, status: StatusCode, json: String) -> Response {
         (status, [(CONTENT_TYPE, "application/json")], self.into_body(json)).into_response()
-    }
-}
-
-struct Unsent {
-    json: String,
-    _scratch: Scratch,
-}
-
-impl AsRef<[u8]> for Unsent {
-    fn as_ref(&self) -> &[u8] {
-        self.json.as_bytes()
     }
 }

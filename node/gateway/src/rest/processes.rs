@@ -91,7 +91,8 @@ async fn start_process(
 ) -> Result<(StatusCode, Json<Process>), ApiError> {
     let NewProcess { command, name, envs, working_dir, user, timeout } = request;
     let command = Some(v1::ExecCommand { command, envs, working_dir, user, ..Default::default() });
-    let task = v1::StartTask { command, detach: true, timeout: timeout.map(Into::into), name, job_setup: None };
+    let task =
+        v1::StartTask { command, detach: true, timeout: timeout.map(Into::into), name, job_setup: None };
     let started = call.agent_client().start_process(call.sandbox(sandbox), task).await?;
     Ok((StatusCode::CREATED, Json(started.process.unwrap_or_default().into())))
 }

@@ -64,7 +64,9 @@ async fn start(
         command: Some(command),
         detach: true,
         timeout: streaming.timeout.and_then(|timeout| timeout.try_into().ok()),
-        name: tag.unwrap_or_default(), job_setup: None });
+        name: tag.unwrap_or_default(),
+        job_setup: None,
+    });
     let exec = access.awake(|| access.client.exec(access.sandbox.clone(), task.clone())).await;
     Ok(streaming.respond(access, exec.map_err(start_error)?))
 }
