@@ -47,7 +47,9 @@ fn start_counter() -> Task {
         command: Some(command),
         detach: true,
         name: "counter".to_owned(),
-        timeout: None, job_setup: None })
+        timeout: None,
+        job_setup: None,
+    })
 }
 
 async fn create(cluster: &Cluster, request: v1::CreateSandboxRequest) -> String {

@@ -13,6 +13,7 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_egress.py",
     "test_grants.py",
     "test_interpreter.py",
+    "test_judge0.py",
     "test_laptop.py",
     "test_previews.py",
     "test_ssh.py",

@@ -1,8 +1,17 @@
 //! Judge jobs.
 
+mod cases;
+mod cli;
+mod contest;
+mod failover;
 mod failures;
+mod hostile;
+mod large;
+mod limits;
 mod requests;
+pub mod template;
 mod verdicts;
+mod workspace;
 
 use cluster_tests::{Cluster, ClusterOptions, eventually};
 use serde_json::{Value, json};

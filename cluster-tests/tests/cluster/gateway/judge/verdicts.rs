@@ -60,11 +60,13 @@ async fn check_verdicts(http: &Http, place: &Value) {
 async fn check_memory(http: &Http, place: &Value) {
     let run = |job| run_in(http, place, job);
     let fill = "dd if=/dev/zero of=/dev/null bs=32M count=1";
+    // With a much lower limit, the kernel may kill a debug build's supervisor, which maps more than that.
+    let overfill = "dd if=/dev/zero of=/dev/null bs=128M count=1";
     let (small, large, killed, hidden) = tokio::join!(
         run(json!({ "command": "true" })),
         run(json!({ "command": fill, "memory_limit": 64 * MIB })),
-        run(json!({ "command": fill, "memory_limit": "24MiB" })),
-        run(json!({ "command": format!("{fill}; echo fine"), "memory_limit": "24MiB" })),
+        run(json!({ "command": overfill, "memory_limit": "64MiB" })),
+        run(json!({ "command": format!("{overfill}; echo fine"), "memory_limit": "64MiB" })),
     );
     let peak = |job: &Value| job["peak_memory_bytes"].as_u64().unwrap_or_else(|| panic!("{job}"));
     assert!(peak(&small) < 16 * MIB, "{small}");

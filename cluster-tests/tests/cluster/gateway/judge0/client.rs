@@ -7,7 +7,7 @@ use crate::gateway::harness::{Gateways, Scripts};
 use crate::gateway::judge::template::Compilers;
 
 #[test]
-#[ignore = "needs root, loop devices, crun, a Debian mirror, and Python with the pinned packages"]
+#[ignore = "needs root, loop devices, crun, nft, iproute2, busybox, zstd, debootstrap, and Python with the pinned packages"]
 fn the_python_client_works_unmodified() {
     let compilers = Compilers::download();
     alone(|| async move {
