@@ -59,7 +59,7 @@ pub(crate) enum Purpose<R> {
     /// The output of a sandbox, or why there is none.
     Logs(Result<Source, String>, v1::LogsRequest),
     /// A command in a sandbox, or files.
-    Exec(Arc<R>, String, v1::ExecTask),
+    Exec(Arc<R>, String, Box<v1::ExecTask>),
     /// A connection to a port of a sandbox, and the variables of the sandbox's claim.
     Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>),
     /// The statistics of a sandbox, and its history if the caller wants it.
@@ -94,7 +94,7 @@ impl<R> Purpose<R> {
                 Self::Stats(runtime, spec, history.filter(|_| stats.history))
             }
             (Some(Task::Connect(_) | Task::Stats(_)), None) => Self::NotRunning,
-            _ => Self::Exec(runtime, sandbox_id, task),
+            _ => Self::Exec(runtime, sandbox_id, Box::new(task)),
         }
     }
 }
@@ -210,7 +210,7 @@ pub(crate) async fn run<R: Runtime>(
         match purpose {
             Ok(Purpose::Logs(source, request)) => logs::show(&mut tunnel, source, &request).await,
             Ok(Purpose::Exec(runtime, sandbox_id, task)) => {
-                exec::run(&mut tunnel, &buffer, &*runtime, &sandbox_id, task).await
+                exec::run(&mut tunnel, &buffer, &*runtime, &sandbox_id, *task).await
             }
             Ok(Purpose::Connect(runtime, sandbox, task, claim_envs)) => {
                 if let Some(in_use) = &in_use {

@@ -111,7 +111,13 @@ async fn exec(args: ExecArgs, context: &Context) -> Result<i32, CliError> {
     let task = if timeout.is_none() && name.is_empty() {
         ExecTask::Command(command)
     } else {
-        ExecTask::Start(v1::StartTask { command: Some(command), detach: false, timeout, name, job_setup: None })
+        ExecTask::Start(v1::StartTask {
+            command: Some(command),
+            detach: false,
+            timeout,
+            name,
+            job_setup: None,
+        })
     };
     let (input, mut output) = context.client.exec(target, task).await.map_err(explain_old_node)?.split();
     let signals = Signals::listen()?;
