@@ -73,6 +73,7 @@ fn version_5_matches_its_golden_file() {
         "options",
         "origin",
         "job",
+        "job_needs",
         "vm_written",
         "cluster_image",
         "build",

@@ -70,6 +70,11 @@ impl Probe<'_> {
             for subset in (0..1_usize << others.len()).filter(is_wanted) {
                 let chosen = others.iter().enumerate().filter(|(index, _)| subset >> index & 1 == 1);
                 let chosen: Vec<_> = chosen.map(|(_, slot)| slot).collect();
+                // A job checks its blobs last, and each on its own.
+                let has_blob = chosen.iter().any(|slot| slot.named == Named::Blob);
+                if has_blob && chosen.len() > 1 && self.method.name() == "SubmitJob" {
+                    continue;
+                }
                 // A create fails at an unknown template before it looks at its other fields.
                 let has_template = chosen.iter().any(|slot| slot.named == Named::Template);
                 if chosen.len() == 1 || !has_template || !self.method.name().contains("Sandbox") {

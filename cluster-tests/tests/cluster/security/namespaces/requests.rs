@@ -282,7 +282,9 @@ pub fn slots(message: &MessageDescriptor) -> Vec<Slot> {
         // The server rejects the task, and every name in the sandbox.
         if matches!(
             field.full_name(),
-            "sandkeeper.v1.ExecTask.build" | "sandkeeper.v1.StartBuildRequest.sandbox"
+            "sandkeeper.v1.ExecTask.build"
+                | "sandkeeper.v1.ExecTask.job"
+                | "sandkeeper.v1.StartBuildRequest.sandbox"
         ) {
             found.clear();
         }
