@@ -737,6 +737,21 @@ tests:
               summary: node-1 is dropping log lines.
               runbook: docs/operate/runbooks.md#sandkeeperloglinesdropped
 
+  - name: SandkeeperAuditLinesDropped
+    interval: 1m
+    input_series:
+      - series: sandkeeper_dropped_audit_lines_total{instance="node-1", kind="access"}
+        values: 0x10 30x25
+    alert_rule_test:
+      - {alertname: SandkeeperAuditLinesDropped, eval_time: 10m, exp_alerts: []}
+      - alertname: SandkeeperAuditLinesDropped
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: node-1, kind: access}
+            exp_annotations:
+              summary: The audit log of node-1 is missing access lines.
+              runbook: docs/operate/runbooks.md#sandkeeperauditlinesdropped
+
   - name: SandkeeperFileDescriptorsLow
     interval: 1m
     input_series:

@@ -377,6 +377,13 @@ groups:
           summary: "{{ $labels.instance }} is dropping log lines."
           runbook: docs/operate/runbooks.md#sandkeeperloglinesdropped
 
+      - alert: SandkeeperAuditLinesDropped
+        expr: increase(sandkeeper_dropped_audit_lines_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The audit log of {{ $labels.instance }} is missing {{ $labels.kind }} lines."
+          runbook: docs/operate/runbooks.md#sandkeeperauditlinesdropped
+
       - alert: SandkeeperFileDescriptorsLow
         expr: process_open_fds / process_max_fds > 0.8 and on (job, instance) sandkeeper_build_info
         for: 10m

@@ -12,6 +12,7 @@ use axum::http::{HeaderMap, StatusCode};
 use sandkeeper_client::{Client, v1};
 
 use crate::admission::{Admission, claim_of};
+use crate::audit;
 use crate::error::ApiError;
 use crate::gateway::{Gateway, by_id};
 use crate::signing::{Issuer, Purpose};
@@ -32,6 +33,7 @@ impl Caller {
     pub(crate) async fn with_token(gateway: &Gateway, token: &str) -> Result<Self, ApiError> {
         let client = client_with_token(gateway, token)?;
         let identity = gateway.identities().of(token, &client).await?;
+        audit::identify(&identity);
         Ok(Self { client, identity })
     }
 
@@ -90,7 +92,9 @@ pub(crate) fn client_with_token(gateway: &Gateway, token: &str) -> Result<Client
     if token.len() > MAX_TOKEN_BYTES {
         return Err(ApiError::unauthenticated(format!("a token has at most {MAX_TOKEN_BYTES} bytes")));
     }
-    gateway.own_client().with_token(token).map_err(|error| ApiError::unauthenticated(error.to_string()))
+    audit::attributed(gateway.own_client())
+        .with_token(token)
+        .map_err(|error| ApiError::unauthenticated(error.to_string()))
 }
 
 pub(crate) fn required_token(headers: &HeaderMap) -> Result<&str, ApiError> {

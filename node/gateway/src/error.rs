@@ -9,6 +9,8 @@ use sandkeeper_client::{ClientError, Code, UploadError, text};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use crate::audit;
+
 /// The longest name of a field in an error. A caller chooses the names of unknown fields and the keys of maps.
 const MAX_FIELD_BYTES: usize = 200;
 
@@ -25,6 +27,8 @@ pub(crate) struct ApiError {
     pub retry_after: Option<Duration>,
     /// Repeating the request could repeat its effect. The response then has `Should-Retry: false`.
     pub final_attempt: bool,
+    /// The gateway itself has denied access, so no control node has written an audit line.
+    pub is_own_refusal: bool,
 }
 
 /// The body of every error response.
@@ -47,7 +51,8 @@ pub(crate) struct ErrorBody {
 impl ApiError {
     pub(crate) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
         let (reason, message) = (reason.to_owned(), text::error(&message.into()));
-        Self { status, reason, message, field: None, retry_after: None, final_attempt: false }
+        let is_own_refusal = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
+        Self { status, reason, message, field: None, retry_after: None, final_attempt: false, is_own_refusal }
     }
 
     /// An invalid field. `problem` continues its name, as in "must not be empty".
@@ -112,7 +117,11 @@ impl From<ClientError> for ApiError {
             Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
             _ => StatusCode::BAD_GATEWAY,
         };
-        let error = Self { retry_after: refusal.retry_after, ..Self::new(status, reason, &refusal.message) };
+        let error = Self {
+            retry_after: refusal.retry_after,
+            is_own_refusal: false,
+            ..Self::new(status, reason, &refusal.message)
+        };
         let Some(first) = refusal.violations.first() else { return error };
         let problems = refusal.violations.iter();
         let problems = problems.map(|found| format!("{}: {}", http_field(&found.field), found.description));
@@ -161,6 +170,9 @@ impl From<ApiError> for ErrorBody {
 
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
+        if self.is_own_refusal {
+            audit::log_refusal(&self.reason, &self.message);
+        }
         let Self { status, retry_after, final_attempt, .. } = self;
         let mut response = (status, axum::Json(ErrorBody::from(self))).into_response();
         let headers = response.headers_mut();

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
 use sandkeeper_client::{Client, v1};
 
+use crate::audit;
 use crate::cache::Cache;
 use crate::error::ApiError;
 use crate::lookups::Lookups;
@@ -51,7 +52,7 @@ impl Identities {
     /// Whether the cluster token of an issuer still works. `own` has the gateway's credentials.
     pub(crate) async fn is_valid(&self, issuer: &Issuer, own: &Client) -> Result<bool, ApiError> {
         let Some(id) = issuer.token_id() else { return Ok(true) };
-        let Ok(client) = own.with_acting_token(id) else { return Ok(false) };
+        let Ok(client) = audit::attributed(own).with_acting_token(id) else { return Ok(false) };
         match self.look_up(format!("issuer {id}"), &client).await {
             Err(error) if error.status == StatusCode::UNAUTHORIZED => Ok(false),
             found => found.map(|_| true),

@@ -4,6 +4,7 @@
 //! number of gateways can serve one cluster, and a caller may move between them with every request.
 
 mod admission;
+mod audit;
 mod auth;
 pub mod builtin;
 mod cache;

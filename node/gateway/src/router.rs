@@ -8,7 +8,7 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::X_CONTENT_TYPE_OPTIONS;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
-use axum::middleware::from_fn;
+use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http_body_util::BodyExt;
@@ -16,6 +16,7 @@ use sandkeeper_telemetry::trace;
 use tower::ServiceExt;
 
 use crate::admission::Admission;
+use crate::audit::Source;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, ENVD_PORT};
@@ -44,14 +45,14 @@ impl Routes {
             routes.layer(from_fn(close_unless_read)).with_state(gateway.clone())
         };
         let traced = |routes: Router<Gateway>| trace::http::traced(routes, gateway.config().https);
-        let own = Route::mark("rest", traced(rest::routes(judge::routes())))
-            .merge(Route::mark("e2b", traced(e2b::api::routes())))
-            .merge(Route::mark("judge0", traced(judge0::routes())))
+        let own = audited("rest", traced(rest::routes(judge::routes())))
+            .merge(audited("e2b", traced(e2b::api::routes())))
+            .merge(audited("judge0", traced(judge0::routes())))
             .merge(Route::mark("console", console::routes()))
-            .merge(Route::mark("envd", traced(e2b::envd::unaddressed_routes())))
+            .merge(audited("envd", traced(e2b::envd::unaddressed_routes())))
             .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(|| async { "ok\n" }))));
-        let envd = Route::mark("envd", traced(e2b::envd::routes()));
-        let registry = finish(Route::mark("registry", traced(registry::routes())));
+        let envd = audited("envd", traced(e2b::envd::routes()));
+        let registry = finish(audited("registry", traced(registry::routes())));
         let previews = Arc::new(Previews::new(gateway));
         Self { gateway: gateway.clone(), previews, own: finish(own), registry, envd: finish(envd) }
     }
@@ -75,7 +76,8 @@ impl Routes {
                 None => self.own,
             },
             Ok(Some(addressed)) if addressed.port != ENVD_PORT => {
-                let mut response = self.previews.serve(addressed, request).await;
+                let source = source("preview", &request, Some(&addressed));
+                let mut response = source.scope(self.previews.serve(addressed, request)).await;
                 response.extensions_mut().insert(Route::PREVIEW);
                 return response;
             }
@@ -88,6 +90,18 @@ impl Routes {
         request.extensions_mut().insert(admission.clone());
         holding(without_sniffing(routes.oneshot(request).await.into_response()), admission)
     }
+}
+
+/// Marks `routes` as those of `api`, for the metrics and the audit log.
+fn audited(api: &'static str, routes: Router<Gateway>) -> Router<Gateway> {
+    Route::mark(api, routes).route_layer(from_fn(move |request: Request, next: Next| {
+        let source = source(api, &request, request.extensions().get());
+        source.scope(next.run(request))
+    }))
+}
+
+fn source(api: &'static str, request: &Request, to: Option<&Addressed>) -> Source {
+    Source::new(api, request, to.map(|to| (to.sandbox_id.clone(), to.port)))
 }
 
 /// Keeps `held` for as long as the body of the response exists.

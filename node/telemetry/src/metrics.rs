@@ -14,6 +14,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
+use crate::audit::{DROPPED_ACCESSES, DROPPED_REFUSALS};
 use crate::process::ProcessCollector;
 
 /// The log lines that this process could not write. The program that sets up logging counts them here.
@@ -40,7 +41,14 @@ impl Collector for DroppedLogLines {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let lines = ConstCounter::new(DROPPED_LOG_LINES.load(Ordering::Relaxed));
         let (name, help) = ("sandkeeper_dropped_log_lines", "Log lines that standard error did not accept.");
-        lines.encode(encoder.encode_descriptor(name, help, None, lines.metric_type())?)
+        lines.encode(encoder.encode_descriptor(name, help, None, lines.metric_type())?)?;
+        let (name, help) = ("sandkeeper_dropped_audit_lines", "Lines that are missing from the audit log.");
+        let mut family = encoder.encode_descriptor(name, help, None, lines.metric_type())?;
+        for (kind, dropped) in [("access", &DROPPED_ACCESSES), ("refusal", &DROPPED_REFUSALS)] {
+            ConstCounter::new(dropped.load(Ordering::Relaxed))
+                .encode(family.encode_family(&[("kind", kind)])?)?;
+        }
+        Ok(())
     }
 }
 

@@ -41,7 +41,10 @@ fn identify(
     now: Timestamp,
 ) -> Result<Caller, Rejection> {
     let caller = match (&presented.token, &presented.certificate) {
-        (Some(proof), _) => return acting(state.authenticate(proof, now)?.principal(*proof), presented),
+        (Some(proof), _) => {
+            let find = if presented.is_open { State::reauthenticate } else { State::authenticate };
+            return acting(find(state, proof, now)?.principal(*proof), presented);
+        }
         (None, Some(certificate)) => return certified(certificate, presented, state, now),
         (None, None) if secured => Err(unauthenticated(
             "the cluster is secured, and the request has no token or client certificate; set SANDKEEPER_TOKEN",

@@ -75,14 +75,9 @@ impl Gate {
         self.0.raft.security().is_secured()
     }
 
-    /// Authorizes a new call. Before it rejects a token it catches up, because the token may have just been
+    /// Authenticates a new call. Before it rejects a token it catches up, because the token may have just been
     /// created.
-    pub(super) async fn admit(
-        &self,
-        presented: &Presented,
-        rule: Rule,
-        path: &str,
-    ) -> Result<Caller, Denial> {
+    pub(super) async fn admit(&self, presented: &Presented, rule: Rule) -> Result<Caller, Denial> {
         let names_token = presented.token.is_some() || presented.acting_token.is_some();
         let caller = match self.check(presented, rule) {
             Err(Denial::Rejected(Rejection::Unauthenticated(_))) if names_token => None,
@@ -94,7 +89,6 @@ impl Gate {
             None if self.confirm(CONFIRM_TIMEOUT).await => self.check(presented, rule)?,
             None => return Err(self.0.raft.outside().map_or(Denial::Stale, Denial::Outside)),
         };
-        rule.check(&caller, path).map_err(Denial::Rejected)?;
         Ok(caller)
     }
 
@@ -115,6 +109,13 @@ impl Gate {
             return Err(Denial::Stale);
         }
         Ok(caller)
+    }
+
+    /// The name of the token that an authenticated gateway acts for. Anybody may send a token's ID, but only a gateway
+    /// may send a namespace with it.
+    pub(super) fn issuer(&self, presented: &Presented) -> Option<String> {
+        let id = presented.acting_token.filter(|_| presented.acting_namespace.is_some())?;
+        self.0.raft.replica().look(|view| Some(view.state.token_with_id(id)?.spec.name.to_string()))
     }
 
     /// Counts and logs the status of a call, if it is a denial.

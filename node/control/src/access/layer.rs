@@ -18,6 +18,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tower::{Layer, Service};
 
+use super::audit::Audit;
 use super::caller::Caller;
 use super::gate::{Denial, Gate};
 use super::policy::Rule;
@@ -83,10 +84,11 @@ where
             let response = inner.call(Request::from_parts(parts, guard(body, Side::Request)));
             let response = tokio::select! {
                 biased;
-                response = response => response?,
+                response = Arc::clone(&call.audit).scope(response) => response?,
                 status = call.ended() => return Ok(status.into_http()),
             };
             let Some(status) = Status::from_header_map(response.headers()) else {
+                call.audit.log(None);
                 return Ok(response.map(|body| guard(body, Side::Response)));
             };
             if call.cut.get().is_none() {
@@ -104,6 +106,7 @@ struct OpenCall {
     rule: Rule,
     presented: Presented,
     caller: Caller,
+    audit: Arc<Audit>,
     remote: Option<SocketAddr>,
     began: Instant,
     /// Why it was cut off.
@@ -122,25 +125,30 @@ impl OpenCall {
         let (path, rule) =
             Rule::of(path).ok_or_else(|| Status::unimplemented("this node has no such method"))?;
         let remote = connection.and_then(|connection| connection.remote);
+        let mut audit = Audit::new(path, headers, remote);
         let admitted = async {
             if rule.is_public() {
                 return Ok((Presented::default(), Caller::Anonymous));
             }
             let presented = Presented::read(headers, connection).map_err(Denial::Rejected)?;
-            let caller = layer.gate.admit(&presented, rule, path).await?;
+            let caller = layer.gate.admit(&presented, rule).await?;
+            (audit.caller, audit.issuer) = (caller.clone(), layer.gate.issuer(&presented));
+            rule.check(&caller, path).map_err(Denial::Rejected)?;
             Ok((presented, caller))
         };
         let (presented, caller) = admitted.await.map_err(|denial| {
             let status = (layer.status)(&denial);
             layer.gate.record(&status, path, None, remote);
+            audit.log(Some(&status));
             status
         })?;
         Ok(Self {
             layer,
             path,
             rule,
-            presented,
+            presented: Presented { is_open: true, ..presented },
             caller,
+            audit: audit.admitted(),
             remote,
             began: Instant::now(),
             cut: OnceLock::new(),
@@ -150,6 +158,7 @@ impl OpenCall {
 
     fn record(&self, status: &Status) {
         self.layer.gate.record(status, self.path, Some(&self.caller), self.remote);
+        self.audit.log(Some(status));
     }
 
     /// The status that ends the call, if it is no longer authorized.

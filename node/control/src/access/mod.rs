@@ -8,19 +8,23 @@
 //! | `authenticate` | Checks credentials against a state. Pure. |
 //! | `gate` | Decides with this node's state, and knows how fresh that is. |
 //! | `layer` | Applies the gate to each call, at its start and while it lasts. |
+//! | `audit` | Writes a call's line of the audit log. |
+//! | `subject` | Selects the parts of a request that the audit log may hold. |
 //!
 //! Architecture invariant: an RPC without a row in the table is never served. The layer decides by role. Handlers and
 //! the decider confine a call to its namespace, because only they decode the request.
 
+pub(crate) mod audit;
 mod authenticate;
 mod caller;
 mod gate;
 mod layer;
 mod policy;
 mod presented;
+mod subject;
 
 pub(crate) use caller::Caller;
 pub(crate) use gate::{Denial, Gate};
 pub(crate) use layer::AccessLayer;
 pub use presented::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
-pub(crate) use presented::{JOIN_TOKEN_PREFIX, TOKEN_PREFIX, actor_name};
+pub(crate) use presented::{FORWARDED_KEY, JOIN_TOKEN_PREFIX, TOKEN_PREFIX, actor_name};

@@ -19,6 +19,8 @@ pub const ACTING_NAMESPACE_KEY: &str = "sandkeeper-acting-namespace";
 const ACTING_GRANTS_KEY: &str = "sandkeeper-acting-grants";
 /// The metadata key with which a gateway names the token that its call ends with.
 const ACTING_TOKEN_KEY: &str = "sandkeeper-acting-token";
+/// The metadata key that marks a call from another node.
+pub(crate) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
 
 /// The prefixes let secret scanners and people recognize tokens.
 pub(crate) const TOKEN_PREFIX: &str = "skt_";
@@ -27,6 +29,8 @@ pub(crate) const JOIN_TOKEN_PREFIX: &str = "skj_";
 /// What a request presents. Only the certificate is verified, and only by the TLS handshake.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Presented {
+    /// The call was admitted earlier, so it outlasts the overlap of a rotation.
+    pub is_open: bool,
     pub tls: bool,
     pub certificate: Option<Arc<CertificateInfo>>,
     pub token: Option<TokenProof>,
@@ -53,6 +57,7 @@ impl Presented {
             id.ok_or_else(|| Rejection::invalid(ACTING_TOKEN_KEY, "must be the token_id that WhoAmI returns"))
         });
         Ok(Self {
+            is_open: false,
             tls: connection.is_some_and(|connection| connection.tls),
             certificate: connection.and_then(|connection| connection.certificate.clone()),
             token: headers.get_all(AUTHORIZATION).iter().find_map(|value| bearer(value.as_bytes())),

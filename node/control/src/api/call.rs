@@ -10,7 +10,7 @@ use tonic::metadata::MetadataMap;
 
 use super::convert::invalid;
 use super::status::rejected;
-use crate::access::{ACTOR_KEY, Caller, actor_name};
+use crate::access::{ACTOR_KEY, Caller, FORWARDED_KEY, actor_name};
 
 /// The default deadline, which is longer than an election.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
@@ -21,9 +21,7 @@ pub(super) const DEFAULT_CHECKPOINT_DEADLINE: Duration = Duration::from_mins(10)
 /// The maximum deadline that a request may set.
 pub const MAX_DEADLINE: Duration = Duration::from_hours(24);
 
-/// The metadata key that marks a call from another node.
-pub(super) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
-/// Its value if the original caller is an operator.
+/// The value of [`FORWARDED_KEY`] if the original caller is an operator.
 pub(super) const FOR_OPERATOR: &str = "operator";
 
 /// Time reserved for sending the response, so that it arrives before the caller's deadline.

@@ -12,6 +12,7 @@ use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::{Fields, job as convert};
 use super::status::{fault, rejected};
+use crate::access::audit;
 use crate::replica::View;
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -24,7 +25,14 @@ const MAX_LISTED: u32 = 500;
 /// Finds a job. The id of another namespace's job gives the error of an id that never existed.
 fn find<'a>(state: &'a State, id: &SandboxId, call: &Call) -> Result<&'a Job, Status> {
     let scope = call.scope();
-    let is_visible = |job: &&Job| scope.namespace().is_none_or(|own| *own == job.name.namespace);
+    let is_visible = |job: &&Job| {
+        let is_hidden = scope.namespace().is_some_and(|own| *own != job.name.namespace);
+        audit::note(|subject| {
+            subject.sandbox(id, &job.name);
+            subject.is_hidden = is_hidden;
+        });
+        !is_hidden
+    };
     state.job(id).filter(is_visible).ok_or_else(|| rejected(&Rejection::JobNotFound(id.to_string())))
 }
 
@@ -32,6 +40,7 @@ fn find<'a>(state: &'a State, id: &SandboxId, call: &Call) -> Result<&'a Job, St
 impl JobService for Api {
     async fn submit_job(&self, request: Request<v1::SubmitJobRequest>) -> Answer<v1::SubmitJobResponse> {
         let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        audit::note(|subject| subject.namespace(&wire.namespace));
         self.seal_job(&mut wire)?;
         let command = convert::submit(wire, call.actor.clone(), &self.parts().retention);
         let (id, revision, duplicate) = match self

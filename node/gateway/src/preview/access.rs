@@ -1,5 +1,6 @@
 //! Decides who may open a preview.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use url::Origin;
 use super::credentials::{CLUSTER_TOKEN_PREFIXES, Credentials, LINK_PARAMETER, TOKEN_HEADER};
 use super::sharing;
 use crate::admission::claim_of;
+use crate::audit;
 use crate::auth::{Caller, verify_issued};
 use crate::cache::Cache;
 use crate::error::ApiError;
@@ -41,6 +43,8 @@ pub(super) struct Key {
     pub sandbox_id: String,
     pub port: u16,
     proof: Proof,
+    /// Where a token came from. The audit log has a line for each connection, and must show each such address.
+    address: Option<IpAddr>,
 }
 
 impl Key {
@@ -69,8 +73,11 @@ impl Permit {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             let status = self.gatekeeper.check(self.key.clone()).await.err().map(|error| error.status);
-            if matches!(status, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) {
-                return;
+            match status {
+                // A secret that was rotated starts no more calls, but keeps its connections.
+                Some(StatusCode::UNAUTHORIZED) => return std::future::pending().await,
+                Some(StatusCode::FORBIDDEN) => return,
+                _ => {}
             }
         }
     }
@@ -137,7 +144,10 @@ impl Gatekeeper {
         to: &Addressed,
         credentials: &Credentials,
     ) -> Result<Permit, ApiError> {
-        let key = |proof| Key { sandbox_id: to.sandbox_id.clone(), port: to.port, proof };
+        let key = |proof: Proof| {
+            let address = audit::address().filter(|_| proof != Proof::PublicPort);
+            Key { sandbox_id: to.sandbox_id.clone(), port: to.port, proof, address }
+        };
         let link = self.issuer_of(to, credentials.link.as_slice(), &[Purpose::Preview]).await?;
         let cookie = self.issuer_of(to, &credentials.cookies, &[Purpose::Preview]).await?;
         let header = self.issuer_of(to, &credentials.headers, &[Purpose::Preview, Purpose::Sandbox]).await?;

@@ -4,9 +4,11 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use russh::keys::HashAlg;
 use russh::server::{Auth, ChannelOpenHandle, Msg, PublicKeyOffer, Session, VerifiedPublicKey};
 use russh::{Channel, ChannelId, Disconnect, Error, Pty, Sig};
 use sandkeeper_client::ClientError;
+use sandkeeper_telemetry::audit::{self, Outcome};
 use sandkeeper_transport::shares::Permit;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -38,7 +40,8 @@ pub(super) struct Handler {
     closed: CancellationToken,
     /// Whether the client has asked to log in. A health check does not.
     has_tried: bool,
-    offers: usize,
+    /// The fingerprints of the keys that it has offered.
+    offers: Vec<String>,
     /// The key that was accepted last, but has not signed yet.
     offered: Option<(String, Result<Registration, ClientError>)>,
     /// SSH cannot say why a login fails. So a key that is valid, but cannot be served now, is accepted and then
@@ -71,7 +74,7 @@ impl Handler {
             readers,
             closed,
             has_tried: false,
-            offers: 0,
+            offers: Vec::new(),
             offered: None,
             refusal: None,
             user: None,
@@ -96,7 +99,7 @@ impl Handler {
                 return Err("the gateway cannot check your key now; try again later".to_owned());
             }
         };
-        Ok(User::new(self.logins.log_in(key, public_key)?, selected))
+        Ok(User::new(self.logins.log_in(key, public_key, self.remote)?, selected))
     }
 
     /// Counts a new channel, or names the limit that is reached.
@@ -151,6 +154,11 @@ impl Drop for Handler {
         if self.has_tried && self.user.is_none() {
             let reason = self.refusal.as_deref().unwrap_or("no registered key");
             tracing::info!(remote = %self.remote, reason, "SSH login failed");
+            // The user name is left out, because people type passwords there.
+            audit::log("login", Outcome::Refused, None, |line| {
+                line.add("interface", "ssh").add("remote", self.remote).add("keys", self.offers.join(" "));
+                line.add("reason", "LOGIN_FAILED").add("detail", reason);
+            });
             self.logins.count_failure(self.remote);
             self.logins.gateway().metrics().count_ssh_login(SshLogin::Failed);
         }
@@ -167,8 +175,8 @@ impl russh::server::Handler for Handler {
     }
 
     async fn auth_publickey_offered(&mut self, user: &str, offer: PublicKeyOffer<'_>) -> Result<Auth, Error> {
-        self.offers += 1;
-        if self.offers > ATTEMPTS {
+        self.offers.push(offer.public_key.fingerprint(HashAlg::Sha256).to_string());
+        if self.offers.len() > ATTEMPTS {
             return Err(Error::NoAuthMethod);
         }
         let Some(public_key) = acceptable(offer.public_key, offer.algorithm) else {

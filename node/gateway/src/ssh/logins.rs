@@ -143,7 +143,12 @@ impl Logins {
     }
 
     /// Logs in a key whose signature was verified. The error is for its user.
-    pub(super) fn log_in(&self, key: v1::SshKey, public_key: String) -> Result<Login, String> {
+    pub(super) fn log_in(
+        &self,
+        key: v1::SshKey,
+        public_key: String,
+        remote: SocketAddr,
+    ) -> Result<Login, String> {
         let slot = self.keys.take(key.id.clone()).ok_or_else(|| {
             format!("too many connections (at most {} for each key); close some, or {RAISE}", self.per_key)
         })?;
@@ -151,6 +156,7 @@ impl Logins {
             self.connections.take(&Claim::namespace(&key.namespace)).map_err(|full| full.to_string())?;
         let client = self.gateway.own_client().with_acting_grants(key.grants());
         let client = client
+            .with_interface("ssh", Some(remote))
             .acting_for(&key.namespace, &format!("ssh:{}", key.id))
             .map_err(|error| error.to_string())?;
         Ok(Login {

@@ -2,6 +2,7 @@
 //!
 //! Helper processes that fork never start this thread: `main` runs them first.
 
+mod audit;
 pub mod filter;
 mod queue;
 mod ssh_requests;
@@ -10,13 +11,15 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt;
 use std::io::{self, IsTerminal, Write};
 use std::panic::PanicHookInfo;
+use std::path::Path;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
 use clap::ValueEnum;
 use sandkeeper_client::text::escape_line;
+use sandkeeper_telemetry::audit::{DROPPED_ACCESSES, DROPPED_REFUSALS, Line, Outcome, set_writer};
 use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
@@ -24,16 +27,20 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
-use self::queue::Queue;
+use self::audit::AuditFile;
+use self::queue::{Lane, Queue};
 
-/// About 20,000 ordinary lines.
+/// About 20,000 ordinary lines, in each lane.
 const QUEUE_BYTES: usize = 4 << 20;
 /// How long an exiting process waits for its last lines to be written.
 const EXIT_FLUSH: Duration = Duration::from_secs(2);
 /// The same after a panic, which may abort the process, and after a second signal.
 const BRIEF_FLUSH: Duration = Duration::from_millis(200);
 
-static QUEUE: Queue<'static> = Queue::new(QUEUE_BYTES, &DROPPED_LOG_LINES);
+/// By [`Lane`].
+static DROPPED: [&AtomicU64; 3] = [&DROPPED_LOG_LINES, &DROPPED_ACCESSES, &DROPPED_REFUSALS];
+static QUEUE: Queue<'static> = Queue::new(QUEUE_BYTES, DROPPED);
+static AUDIT_FILE_QUEUE: Queue<'static> = Queue::new(QUEUE_BYTES, DROPPED);
 static STARTED: AtomicBool = AtomicBool::new(false);
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
@@ -80,6 +87,28 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
     Ok(())
 }
 
+/// Sends the audit log to standard error, past the filter. Call it after [`start`].
+pub fn audit_to_stderr(format: LogFormat) {
+    match format {
+        LogFormat::Text => set_writer(|line| QUEUE.push_to(lane(line), audit::text(line))),
+        LogFormat::Json => set_writer(|line| QUEUE.push_to(lane(line), audit::json(line))),
+    }
+}
+
+/// Sends the audit log to a file, which another thread writes.
+pub fn audit_to_file(path: &Path) -> io::Result<()> {
+    let file = AuditFile::open(path)?;
+    thread::Builder::new()
+        .name("audit-writer".to_owned())
+        .spawn(move || AUDIT_FILE_QUEUE.write_to(file, |_| ()))?;
+    set_writer(|line| AUDIT_FILE_QUEUE.push_to(lane(line), audit::json(line)));
+    Ok(())
+}
+
+fn lane(line: &Line) -> Lane {
+    if line.outcome() == Outcome::Refused { Lane::Refusals } else { Lane::Accesses }
+}
+
 /// Replaces the filter that [`start`] was given.
 pub fn set_filter(filter: EnvFilter) {
     if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(ssh_requests::admit(filter))) {
@@ -104,11 +133,13 @@ pub fn write_line(text: &str) {
 
 /// Waits a bounded time for the queued lines to be written. Call it before the process exits.
 pub fn flush() {
+    AUDIT_FILE_QUEUE.flush(EXIT_FLUSH);
     QUEUE.flush(EXIT_FLUSH);
 }
 
 /// Like [`flush`], when the process must not wait noticeably.
 pub fn flush_briefly() {
+    AUDIT_FILE_QUEUE.flush(BRIEF_FLUSH);
     QUEUE.flush(BRIEF_FLUSH);
 }
 

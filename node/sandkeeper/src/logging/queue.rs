@@ -13,37 +13,60 @@ use parking_lot::{Condvar, Mutex};
 /// The pause before retrying a full output that was opened in non-blocking mode.
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Lines that wait to be written. When it is full, the oldest lines are dropped.
+/// A kind of lines with a limit of its own, so that a flood of one kind drops no other.
+#[derive(Clone, Copy)]
+pub enum Lane {
+    Log,
+    Accesses,
+    Refusals,
+}
+
+const LANES: usize = 3;
+
+/// Lines that wait to be written, in their order. When a lane is full, its oldest lines are dropped.
 pub struct Queue<'a> {
     limit_bytes: usize,
-    dropped: &'a AtomicU64,
+    dropped: [&'a AtomicU64; LANES],
     state: Mutex<State>,
     has_lines: Condvar,
     is_idle: Condvar,
 }
 
 struct State {
-    lines: VecDeque<Vec<u8>>,
-    bytes: usize,
+    /// The lines of each lane, with their numbers.
+    lines: [VecDeque<(u64, Vec<u8>)>; LANES],
+    bytes: [usize; LANES],
+    pushed: u64,
     /// Whether a line is queued or being written.
     busy: bool,
 }
 
 impl<'a> Queue<'a> {
-    /// An empty queue that counts its dropped lines in `dropped`.
-    pub const fn new(limit_bytes: usize, dropped: &'a AtomicU64) -> Self {
-        let state = Mutex::new(State { lines: VecDeque::new(), bytes: 0, busy: false });
+    /// An empty queue that counts each lane's dropped lines in `dropped`.
+    pub const fn new(limit_bytes: usize, dropped: [&'a AtomicU64; LANES]) -> Self {
+        let state = Mutex::new(State {
+            lines: [const { VecDeque::new() }; LANES],
+            bytes: [0; LANES],
+            pushed: 0,
+            busy: false,
+        });
         Self { limit_bytes, dropped, state, has_lines: Condvar::new(), is_idle: Condvar::new() }
     }
 
-    /// Queues a line without waiting for the output.
+    /// Queues a line of the ordinary log.
     pub fn push(&self, line: Vec<u8>) {
-        let mut state = self.state.lock();
-        while state.bytes + line.len() > self.limit_bytes && state.pop().is_some() {
-            self.dropped.fetch_add(1, Ordering::Relaxed);
+        self.push_to(Lane::Log, line);
+    }
+
+    /// Queues a line without waiting for the output.
+    pub fn push_to(&self, lane: Lane, line: Vec<u8>) {
+        let (state, lane) = (&mut *self.state.lock(), lane as usize);
+        while state.bytes[lane] + line.len() > self.limit_bytes && state.pop(lane).is_some() {
+            self.dropped[lane].fetch_add(1, Ordering::Relaxed);
         }
-        state.bytes += line.len();
-        state.lines.push_back(line);
+        state.bytes[lane] += line.len();
+        state.lines[lane].push_back((state.pushed, line));
+        state.pushed += 1;
         state.busy = true;
         self.has_lines.notify_one();
     }
@@ -56,28 +79,32 @@ impl<'a> Queue<'a> {
     }
 
     /// Writes lines to `output` forever. Whenever the output has caught up after a loss, `report` is called with the
-    /// number of lines lost. It may push a line.
+    /// number of ordinary lines lost. It may push a line.
     pub fn write_to(&self, mut output: impl Write, report: impl Fn(u64)) -> ! {
         let mut reported = 0;
         loop {
-            if write_line(&mut output, &self.next()).is_err() {
+            let (lane, line) = self.next();
+            if write_line(&mut output, &line).is_err() {
                 // The output is closed, or its disk is full. A report would fail too.
-                self.dropped.fetch_add(1, Ordering::Relaxed);
+                self.dropped[lane].fetch_add(1, Ordering::Relaxed);
                 continue;
             }
-            let dropped = self.dropped.load(Ordering::Relaxed);
-            if dropped > reported && self.state.lock().lines.is_empty() {
+            let dropped = self.dropped[Lane::Log as usize].load(Ordering::Relaxed);
+            if dropped > reported && self.state.lock().lines[Lane::Log as usize].is_empty() {
                 report(dropped - reported);
                 reported = dropped;
             }
         }
     }
 
-    fn next(&self) -> Vec<u8> {
+    fn next(&self) -> (usize, Vec<u8>) {
         let mut state = self.state.lock();
         loop {
-            if let Some(line) = state.pop() {
-                return line;
+            let oldest = (0..LANES).filter_map(|lane| Some((state.lines[lane].front()?.0, lane))).min();
+            if let Some((_, lane)) = oldest
+                && let Some(line) = state.pop(lane)
+            {
+                return (lane, line);
             }
             state.busy = false;
             self.is_idle.notify_all();
@@ -87,9 +114,9 @@ impl<'a> Queue<'a> {
 }
 
 impl State {
-    fn pop(&mut self) -> Option<Vec<u8>> {
-        let line = self.lines.pop_front()?;
-        self.bytes -= line.len();
+    fn pop(&mut self, lane: usize) -> Option<Vec<u8>> {
+        let (_, line) = self.lines[lane].pop_front()?;
+        self.bytes[lane] -= line.len();
         Some(line)
     }
 }
@@ -131,7 +158,10 @@ mod tests {
     const LONG: Duration = Duration::from_mins(1);
 
     fn start(limit_bytes: usize, output: UnixStream) -> &'static Queue<'static> {
-        let queue = &*Box::leak(Box::new(Queue::new(limit_bytes, Box::leak(Box::default()))));
+        let queue = &*Box::leak(Box::new(Queue::new(
+            limit_bytes,
+            Box::leak(Box::<[AtomicU64; LANES]>::default()).each_ref(),
+        )));
         let report = |lost| queue.push(format!("lost {lost}\n").into_bytes());
         std::thread::spawn(move || queue.write_to(output, report));
         queue
@@ -158,8 +188,19 @@ mod tests {
             assert_eq!(kept, (LINES - 99..=LINES).collect::<Vec<_>>());
             assert_eq!(lines[100], "lost 4900");
             assert!(queue.flush(LONG));
-            assert_eq!(queue.dropped.load(Ordering::Relaxed), 4_900);
+            assert_eq!(queue.dropped[0].load(Ordering::Relaxed), 4_900);
         }
+    }
+
+    #[test]
+    fn a_flood_drops_only_the_lines_of_its_lane() {
+        let dropped: [AtomicU64; LANES] = Default::default();
+        let queue = Queue::new(2, dropped.each_ref());
+        queue.push_to(Lane::Accesses, vec![100]);
+        (0..10).for_each(|number| queue.push_to(Lane::Refusals, vec![number]));
+        queue.push(vec![200]);
+        assert_eq!([(); 4].map(|()| queue.next().1[0]), [100, 8, 9, 200]);
+        assert_eq!(queue.dropped.map(|lines| lines.load(Ordering::Relaxed)), [0, 0, 8]);
     }
 
     #[test]
@@ -170,6 +211,6 @@ mod tests {
         queue.push(b"one\n".to_vec());
         queue.push(b"two\n".to_vec());
         assert!(queue.flush(LONG));
-        assert_eq!(queue.dropped.load(Ordering::Relaxed), 2);
+        assert_eq!(queue.dropped[0].load(Ordering::Relaxed), 2);
     }
 }

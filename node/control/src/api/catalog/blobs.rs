@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Answer, IDLE_TIMEOUT, take_turn, valid};
-use crate::access::Caller;
+use crate::access::{Caller, audit};
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::{image as convert, invalid};
@@ -69,10 +69,13 @@ impl BlobService for Api {
             valid(first.start.ok_or_else(|| invalid("start", "must be set in the first message")))?;
         start.confine(&call.scope())?;
         let new = valid(convert::new_blob(&start))?;
+        let namespace = new.namespace.clone();
+        audit::note(|subject| subject.namespace(namespace.as_str()));
         let actor = self.builder_or_user(&caller, &call, &new.namespace).await?;
         let rest = stream::try_unfold((!first.last).then_some(inbound), next_data);
         let (digest, size_bytes) =
             self.upload(actor, new, stream::iter([Ok(first.data)]).chain(rest).boxed()).await?;
+        audit::note(|subject| subject.object(&namespace, digest));
         let read = self.read(None, tokio::time::Instant::now() + DEFAULT_DEADLINE).await?;
         let blob = Some(v1::Blob { digest: digest.to_string(), size_bytes });
         Ok(Response::new(v1::UploadBlobResponse { header: Some(self.header(&read)), blob }))
@@ -85,6 +88,7 @@ impl BlobService for Api {
         let caller = Caller::of(&request);
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let (namespace, digest) = valid(convert::blob_name(&wire))?;
+        audit::note(|subject| subject.object(&namespace, digest));
         let permit = take_turn(&self.inner.transfers.downloads, &namespace).await?;
         let state = self.read(None, call.deadline).await?.state;
         if let Caller::Agent(certificate) = &caller {

@@ -18,6 +18,7 @@ use tonic::{Code, Request, Response, Status};
 use uuid::Uuid;
 
 use super::{Answer, valid};
+use crate::access::audit;
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::build::{self as convert, BuildQuery};
@@ -45,6 +46,7 @@ impl BuildService for Api {
         self.seal_build(&mut wire)?;
         let (namespace, mut new) = valid(convert::start(&wire))?;
         let id = new.id;
+        audit::note(|subject| subject.object(&namespace, id));
         if let Some(secrets) = wire.secrets.take().filter(|secrets| secrets.encoded_len() > 0) {
             let (keys, text) = (self.secret_keys()?, BASE64_STANDARD.encode(secrets.encode_to_vec()));
             new.input.secrets = Some(keys.seal(namespace.as_str(), &id.to_string(), SECRETS, &text));

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use tonic::{Request, Response};
 
 use super::{Answer, valid};
-use crate::access::Caller;
+use crate::access::{Caller, audit};
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use crate::api::convert::image::{self as convert, ImageQuery, NameChange};
@@ -22,6 +22,7 @@ impl ImageService for Api {
             valid(NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), &self.parts().retention))?;
         let digest = valid(wire.digest.parse().map_err(|rule: &str| Rejection::invalid("digest", rule)))?;
         let state = self.read(None, call.deadline).await?.state;
+        audit::note(|subject| subject.object(&change.namespace, &change.name));
         let content = self.image_content(&state, &change.namespace, digest).await?;
         // Another caller may replace the image at any time, so the response describes this request's.
         let mut image = convert::content(&state, &change.namespace, &content);

@@ -24,6 +24,7 @@ use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
 use super::strong_key;
+use crate::access::audit;
 use crate::api::call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use crate::api::convert::many::{Opening, in_stream, opening};
 use crate::api::convert::{Retention, invalid, nanos};
@@ -71,13 +72,14 @@ impl Api {
         let (answers, receiver) = mpsc::channel(ANSWERS);
         let (end, ended) = oneshot::channel();
         let api = self.clone();
-        self.inner.tasks.spawn(async move {
+        self.inner.tasks.spawn(audit::in_current_call(async move {
             let served = api.unless_cut_off(serve(api.clone(), requests, actor, answers)).await;
             if let Err(status) = served.flatten() {
+                audit::log_if_refused(&status);
                 // The caller may have disconnected.
                 let _ = end.send(status);
             }
-        });
+        }));
         Ok(outgoing(receiver, ended, permit))
     }
 }
@@ -275,7 +277,10 @@ impl Server {
         let result = match result {
             Ok(created) => AnswerResult::Created(created),
             Err(status) if is_end(&status) => return Err(status),
-            Err(status) => AnswerResult::Refusal(refusal(&status)),
+            Err(status) => {
+                audit::log_if_refused(&status);
+                AnswerResult::Refusal(refusal(&status))
+            }
         };
         self.ready.push_back((bytes, v1::StreamedAnswer { sequence, result: Some(result) }));
         Ok(())

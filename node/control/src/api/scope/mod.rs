@@ -19,7 +19,7 @@ pub(super) use self::requests::Namespaced;
 use super::call::Call;
 use super::convert::target::find;
 use super::status::Problem;
-use crate::access::Caller;
+use crate::access::{Caller, audit};
 
 /// The part of the cluster that a caller may see. The default is all of it.
 #[derive(Clone, Debug, Default)]
@@ -96,6 +96,7 @@ impl Scope {
         if field == own.as_str() {
             return Ok(());
         }
+        audit::note(|subject| subject.namespace(field));
         let text = format!(
             "the request names another namespace, but its credentials are limited to namespace {own}; name {own}, or \
              no namespace"
@@ -106,7 +107,9 @@ impl Scope {
     /// Finds a sandbox. The id of another namespace's sandbox gives the error of an id that never existed.
     pub(super) fn find<'a>(&self, state: &'a State, wanted: &SandboxRef) -> Result<&'a Sandbox, Rejection> {
         let found = find(state, wanted)?;
+        audit::note(|subject| subject.sandbox(&found.id, &found.spec.name));
         if self.namespace().is_some_and(|own| *own != found.spec.name.namespace) {
+            audit::note(|subject| subject.is_hidden = true);
             return Err(Rejection::SandboxNotFound(found.id.to_string()));
         }
         crate::traces::set_sandbox(&Span::current(), found);

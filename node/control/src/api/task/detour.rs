@@ -23,8 +23,9 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::failure::failure_of;
+use crate::access::FORWARDED_KEY;
 use crate::api::Api;
-use crate::api::call::{FOR_OPERATOR, FORWARDED_KEY};
+use crate::api::call::FOR_OPERATOR;
 use crate::api::status::{Problem, shutting_down, unavailable};
 use crate::sessions::{Relayed, Tunnel};
 

@@ -33,6 +33,7 @@ use super::convert::exec::exec_task;
 use super::convert::target::only_sandbox_ref;
 use super::scope::Namespaced;
 use super::status::{Problem, rejected};
+use crate::access::audit;
 use crate::sessions::Relayed;
 use failure::failed;
 use tunnel::Route;
@@ -60,6 +61,7 @@ impl Api {
         mut sandbox: Option<v1::SandboxRef>,
         task: Task,
     ) -> Result<RunningTask, Status> {
+        audit::note(|subject| subject.task(sandbox.as_ref(), &task));
         sandbox.confine(&call.scope())?;
         // The agent serves these itself.
         let enters = !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_));

@@ -61,6 +61,7 @@ export class Api {
                 ...headers,
                 ...(body && { "Content-Type": "application/json" }),
                 Authorization: `Bearer ${this.#token}`,
+                "Sandkeeper-Interface": "console",
             },
             body: body && JSON.stringify(body),
             cache: "no-store",

@@ -1,6 +1,7 @@
 //! The commands that run a control node, an agent, a gateway or a local cluster.
 
 pub mod agent;
+mod audit;
 pub mod dev;
 pub mod gateway;
 pub mod image;

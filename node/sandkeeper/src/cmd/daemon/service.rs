@@ -26,7 +26,7 @@ const PARENT_CHECK: Duration = Duration::from_millis(500);
 pub struct ServiceArgs {
     /// Format of the log lines on standard error
     #[arg(long, env = "SANDKEEPER_LOG_FORMAT", value_enum, default_value_t, hide_env_values = true)]
-    log_format: LogFormat,
+    pub log_format: LogFormat,
     /// Log filter: error, warn, info, debug or trace, or per module, such as sandkeeper_control=debug,info. Falls back
     /// to RUST_LOG
     #[arg(long, env = "SANDKEEPER_LOG_LEVEL", value_name = "FILTER", hide_env_values = true)]

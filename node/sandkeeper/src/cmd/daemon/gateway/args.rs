@@ -8,6 +8,7 @@ use clap::Args;
 
 use super::judge0::Judge0Args;
 use super::ssh::{SshArgs, pool_size};
+use crate::cmd::daemon::audit::AuditArgs;
 use crate::cmd::daemon::service::ServiceArgs;
 use crate::cmd::daemon::settings::SettingsFile;
 use crate::parse;
@@ -98,6 +99,8 @@ pub struct GatewayArgs {
     #[command(flatten)]
     pub(super) judge0: Judge0Args,
     #[command(flatten)]
+    pub(super) audit: AuditArgs,
+    #[command(flatten)]
     pub(super) service: ServiceArgs,
 }
 
@@ -118,6 +121,7 @@ impl GatewayArgs {
         file.path(&mut self.signing_key_file, "signing_key_file");
         self.ssh.fill_from(file);
         self.judge0.fill_from(file);
+        self.audit.fill_from(file);
         self.service.fill_from(file);
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use sandkeeper_control::config;
 
+use crate::cmd::daemon::audit::AuditArgs;
 use crate::cmd::daemon::join_token::JoinTokenArgs;
 use crate::cmd::daemon::service::ServiceArgs;
 use crate::cmd::daemon::settings::SettingsFile;
@@ -169,6 +170,8 @@ pub struct ServerArgs {
     #[arg(long, env = "SANDKEEPER_ELECTION_MS", value_name = "MS", hide_env_values = true)]
     pub(super) election_ms: Option<u64>,
     #[command(flatten)]
+    pub(super) audit: AuditArgs,
+    #[command(flatten)]
     pub(super) service: ServiceArgs,
 }
 
@@ -205,6 +208,7 @@ impl ServerArgs {
         file.list(&mut self.join, "join", parse::any);
         file.value(&mut self.bootstrap_expect, "bootstrap_expect", parse::number);
         self.join_token.fill_from(file);
+        self.audit.fill_from(file);
         self.service.fill_from(file);
         file.list(&mut self.api_servers, "servers", parse::any);
         file.value(&mut self.certificate_ttl, "certificate_ttl", parse::duration);

@@ -19,6 +19,7 @@ pub use self::args::ServerArgs;
 use self::identity::Checker;
 pub(in crate::cmd) use self::identity::new_node_name;
 use self::joining::Joining;
+use super::audit::AuditArgs;
 use super::reload::{Loaded, Reload};
 use super::{service, settings};
 use crate::context::Globals;
@@ -35,11 +36,12 @@ const RELOADED_KEYS: &[&str] = &["user_create_rate", "user_request_rate", "user_
 pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError> {
     args.api_servers = globals.servers.iter().map(|server| Some(server.trim().to_owned())).collect();
     let reload = Reload::listen(args.config.as_deref())?;
-    let (config, joining, loaded) = resolve(args.clone())?;
+    let (config, joining, audit, loaded) = resolve(args.clone())?;
     let token = service::start(&loaded.service)?;
+    audit.start(&loaded.service)?;
     loaded.traces()?.start("server", &config.name)?;
     let limits = config.user_limits.clone();
-    let read = move || resolve(args.clone()).map(|(config, _, loaded)| (config.user_limits.get(), loaded));
+    let read = move || resolve(args.clone()).map(|(config, .., loaded)| (config.user_limits.get(), loaded));
     let _reloads = reload.spawn(loaded, RELOADED_KEYS, read, move |new| limits.set(new));
     let Some(_renewal) = token.run_until_cancelled(joining.start(&config)).await.transpose()? else {
         return Ok(());
@@ -48,7 +50,7 @@ pub async fn run(mut args: ServerArgs, globals: &Globals) -> Result<(), CliError
 }
 
 /// Builds the configuration: flags and variables override the file, which overrides defaults.
-fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, Loaded), CliError> {
+fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, AuditArgs, Loaded), CliError> {
     let origins = settings::read(args.config.take().as_deref(), |file| args.fill_from(file))?;
     let joining = Joining::new(&args, &origins)?;
     let backups = backups::schedule(&args, &origins)?;
@@ -143,7 +145,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, Loaded), CliError> 
         volume_scrub_period: args.volume_scrub_period.unwrap_or(config::DEFAULT_VOLUME_SCRUB_PERIOD),
     };
     args.service.traces.resolve(&origins)?;
-    Ok((config, joining, Loaded::new(args.service, origins)))
+    Ok((config, joining, args.audit, Loaded::new(args.service, origins)))
 }
 
 /// Parsed here and not by clap, whose error would repeat a URL that wrongly contains credentials.

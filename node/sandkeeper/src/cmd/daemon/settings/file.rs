@@ -88,6 +88,11 @@ impl<'a> SettingsFile<'a> {
 
     /// A path, relative to the file's directory. A pipe has none, so its paths are relative to the working directory.
     pub fn path(&mut self, setting: &mut Option<PathBuf>, key: &'static str) {
+        self.path_or_word(setting, key, &[]);
+    }
+
+    /// Like [`Self::path`], but each of `words` stays as it is.
+    pub fn path_or_word(&mut self, setting: &mut Option<PathBuf>, key: &'static str, words: &[&str]) {
         let is_descriptor = |dir: &Path| {
             dir == Path::new("/dev")
                 || dir == Path::new("/dev/fd")
@@ -96,7 +101,7 @@ impl<'a> SettingsFile<'a> {
         let dir = self.path.parent().filter(|dir| !is_descriptor(dir)).unwrap_or(Path::new(""));
         self.fill(setting, key, |_, value| {
             let path = value.get_ref().as_str().ok_or("expected a path in quotes")?;
-            parse::not_stdin(dir.join(path))
+            if words.contains(&path) { Ok(path.into()) } else { parse::not_stdin(dir.join(path)) }
         });
     }
 

@@ -1,0 +1,154 @@
+//! Selects the parts of a request that the audit log may hold. Arguments, variables and contents are never among them.
+
+use std::fmt::Display;
+
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::file_operation::Operation;
+use sandkeeper_proto::v1::process_ref::Process;
+use sandkeeper_proto::v1::{self, SessionKind};
+use sandkeeper_statemachine::{Label, SandboxId, SandboxName};
+use sandkeeper_telemetry::audit::Line;
+
+/// What a call does, and to what.
+#[derive(Default)]
+pub(crate) struct Subject {
+    /// `None`: only a refusal is logged.
+    pub(super) action: Option<&'static str>,
+    /// Whether the call named another namespace's sandbox, which its caller is told does not exist.
+    pub is_hidden: bool,
+    namespace: Option<Label>,
+    name: Option<Label>,
+    id: Option<SandboxId>,
+    details: Vec<(&'static str, String)>,
+}
+
+impl Subject {
+    /// The subject of an RPC. One that runs a task gets its action from [`Self::task`].
+    pub(super) fn of(method: &str) -> Self {
+        let action = match method {
+            "SubmitJob" => "job",
+            "StartBuild" => "build",
+            "StreamLogs" => "logs",
+            "UploadBlob" => "blob.upload",
+            "DownloadBlob" => "blob.download",
+            "PutImage" => "image.put",
+            "Backup" => "backup",
+            _ => return Self::default(),
+        };
+        Self { action: Some(action), ..Self::default() }
+    }
+
+    /// Sets the namespace, if the text is a valid one.
+    pub(crate) fn namespace(&mut self, namespace: &str) {
+        self.namespace = namespace.parse().ok();
+    }
+
+    /// Sets the sandbox that was found.
+    pub(crate) fn sandbox(&mut self, id: &SandboxId, name: &SandboxName) {
+        self.namespace = Some(name.namespace.clone());
+        self.name = Some(name.name.clone());
+        self.id = Some(id.clone());
+    }
+
+    /// Sets a blob, an image or a build.
+    pub(crate) fn object(&mut self, namespace: &Label, name: impl Display) {
+        self.namespace = Some(namespace.clone());
+        self.detail("object", name);
+    }
+
+    /// Sets a task, and the sandbox as the request names it.
+    pub(crate) fn task(&mut self, sandbox: Option<&v1::SandboxRef>, task: &Task) {
+        if let Some(sandbox) = sandbox {
+            self.namespace(&sandbox.namespace);
+            (self.name, self.id) = (sandbox.name.parse().ok(), sandbox.sandbox_id.parse().ok());
+        }
+        self.action = Some(match task {
+            Task::Command(command) => self.command("exec", Some(command)),
+            Task::Start(start) => {
+                self.command(if start.detach { "process.start" } else { "exec" }, start.command.as_ref())
+            }
+            Task::Attach(attach) => self.process("process.attach", attach.process.as_ref()),
+            Task::Signal(signal) => self.process("process.signal", signal.process.as_ref()),
+            Task::ReadFiles(read) => self.file("file.read", &read.path, &read.user),
+            Task::WriteFiles(write) => self.file("file.write", &write.path, &write.user),
+            Task::File(file) => {
+                let action = match &file.operation {
+                    Some(Operation::Read(_)) => "file.read",
+                    Some(Operation::Write(_)) => "file.write",
+                    Some(Operation::List(_)) => "file.list",
+                    Some(Operation::Remove(_)) => "file.remove",
+                    Some(Operation::MakeDirectory(_)) => "file.mkdir",
+                    Some(Operation::Watch(_) | Operation::CreateWatcher(_)) => "file.watch",
+                    Some(Operation::Move(to)) => {
+                        self.detail("destination", &to.destination);
+                        "file.move"
+                    }
+                    Some(Operation::Stat(_) | Operation::PollWatcher(_) | Operation::RemoveWatcher(_))
+                    | None => return,
+                };
+                self.file(action, &file.path, &file.user)
+            }
+            Task::Connect(connect) => {
+                self.detail("port", connect.port);
+                "connect"
+            }
+            Task::Job(_) => "job",
+            Task::Build(_) => "build",
+            Task::ListProcesses(_) | Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_) => return,
+        });
+    }
+
+    fn command(&mut self, action: &'static str, command: Option<&v1::ExecCommand>) -> &'static str {
+        let Some(command) = command else { return action };
+        self.detail("user", &command.user);
+        if command.terminal.is_some() {
+            self.detail("terminal", true);
+        }
+        match (command.session(), command.command.first()) {
+            (SessionKind::Sftp, _) => return "sftp",
+            (SessionKind::Shell, None) => return "shell",
+            (SessionKind::Unspecified, Some(program)) if is_plain_path(program) => {
+                self.detail("program", program)
+            }
+            // The first word of a session is a whole command line.
+            _ => {}
+        }
+        action
+    }
+
+    fn process(&mut self, action: &'static str, process: Option<&v1::ProcessRef>) -> &'static str {
+        match process.and_then(|process| process.process.as_ref()) {
+            Some(Process::ProcessId(id)) => self.detail("process", id),
+            Some(Process::Name(name)) => self.detail("process", name),
+            Some(Process::Pid(pid)) => self.detail("pid", pid),
+            None => {}
+        }
+        action
+    }
+
+    fn file(&mut self, action: &'static str, path: &str, user: &str) -> &'static str {
+        self.detail("path", path);
+        self.detail("user", user);
+        action
+    }
+
+    fn detail(&mut self, key: &'static str, value: impl Display) {
+        self.details.retain(|(earlier, _)| *earlier != key);
+        self.details.push((key, value.to_string()));
+    }
+
+    /// `own` is the caller's namespace, which applies if the request names none.
+    pub(super) fn add_to(&self, line: &mut Line, own: Option<&Label>) {
+        line.add_some("namespace", self.namespace.as_ref().or(own))
+            .add_some("sandbox", self.name.as_ref())
+            .add_some("sandbox_id", self.id.as_ref());
+        for (key, value) in &self.details {
+            line.add(key, value);
+        }
+    }
+}
+
+/// A user may pass a whole command line, or `PASSWORD=…`, as the program by mistake.
+fn is_plain_path(program: &str) -> bool {
+    program.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"/._+-".contains(&byte))
+}
