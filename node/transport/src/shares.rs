@@ -37,6 +37,11 @@ impl Claim {
         self.namespace.as_deref().filter(|_| !self.is_operator)
     }
 
+    /// The namespace whose share it uses, also for an operator.
+    pub fn share(&self) -> Option<&str> {
+        self.namespace.as_deref()
+    }
+
     /// Whether it may use the reserve.
     pub fn is_operator(&self) -> bool {
         self.is_operator

@@ -22,9 +22,16 @@ pub(super) struct Job {
 
 impl<R: Runtime> Executor<R> {
     /// The result of a sandbox's job, which is started if necessary. `None`: the sandbox cannot start it now.
-    pub(super) fn job(&mut self, sandbox_id: &str, task: v1::JobTask) -> Option<PendingResult> {
+    /// The job's blobs are in `namespace`.
+    pub(super) fn job(
+        &mut self,
+        sandbox_id: &str,
+        namespace: String,
+        task: v1::JobTask,
+    ) -> Option<PendingResult> {
         let host = Arc::clone(&self.job_host);
         self.once(sandbox_id, |runtime, spec, publish| async move {
+            let spec = SandboxSpec { namespace, ..Arc::unwrap_or_clone(spec) };
             host.run(&*runtime, &spec, task, publish).await
         })
     }

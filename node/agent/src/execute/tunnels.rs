@@ -25,7 +25,7 @@ impl<R: Runtime> Executor<R> {
         use v1::open_tunnel::Kind;
         let Some(link) = self.links.get(&session) else { return };
         let (server, connections) = (link.server, link.tunnels.clone());
-        let v1::OpenTunnel { tunnel_id, sandbox_id, kind, for_operator } = request;
+        let v1::OpenTunnel { tunnel_id, sandbox_id, kind, for_operator, mut namespace } = request;
         let in_use = self.use_sandbox(&sandbox_id, kind.as_ref());
         let history = self.histories.get(&sandbox_id);
         if let (Some(history), Some(_)) = (&history, &in_use) {
@@ -34,14 +34,18 @@ impl<R: Runtime> Executor<R> {
         // The leader bounds its tunnels for jobs. They last long, and must not crowd out those of users.
         let is_job =
             matches!(&kind, Some(Kind::Exec(v1::ExecTask { task: Some(Task::Job(_) | Task::Build(_)), .. })));
-        let namespace = self.state.table.get(&sandbox_id).map_or("", |sandbox| &sandbox.order.spec.namespace);
-        let claim = if for_operator { Claim::operator(Some(namespace)) } else { Claim::namespace(namespace) };
+        // The spec of a claimed instance has the namespace of its template, but an older control node sends no other.
+        if let Some(sandbox) = self.state.table.get(&sandbox_id).filter(|_| namespace.is_empty()) {
+            namespace.clone_from(&sandbox.order.spec.namespace);
+        }
+        let claim =
+            if for_operator { Claim::operator(Some(&namespace)) } else { Claim::namespace(&namespace) };
         let permit = (!is_job).then(|| self.tunnels.take(&claim)).transpose();
         let buffer = tunnel::input::InputBuffer::new(self.tunnel_input.clone(), claim);
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::Job(task)), .. })) => {
-                self.job(&sandbox_id, task).map_or(Purpose::NotRunning, Purpose::Job)
+                self.job(&sandbox_id, namespace, task).map_or(Purpose::NotRunning, Purpose::Job)
             }
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::Build(task)), .. })) => {
                 self.build(&sandbox_id, *task).map_or(Purpose::NotRunning, Purpose::Job)

@@ -33,6 +33,8 @@ const EGRESS_NAMES: &str = "egress-names";
 const JOBS: &str = "jobs";
 /// The agent enforces a job's further limits, and transfers its blobs.
 const JOB_LIMITS: &str = "job-limits";
+/// The agent runs a job in the namespace that has claimed its sandbox.
+const CLAIM_NAMESPACE: &str = "claim-namespace";
 /// The agent runs the compilers and cases of jobs.
 const JOB_CASES: &str = "job-cases";
 /// The agent fetches images from the cluster.
@@ -74,6 +76,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend(matches!(runtime, RuntimeConfig::Oci(_)).then_some(JOB_CASES));
     features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
     features.extend(matches!(runtime, RuntimeConfig::Oci(_)).then_some(BUILDS));
+    features.extend(features.contains(&JOBS).then_some(CLAIM_NAMESPACE));
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }
@@ -109,7 +112,8 @@ mod tests {
                 "egress-names",
                 "jobs",
                 "job-limits",
-                "cluster-images"
+                "cluster-images",
+                "claim-namespace"
             ]
         );
         assert_eq!(declared(&[]).runtime_classes, ["runc"]);
@@ -135,7 +139,8 @@ mod tests {
                 "egress-names",
                 "jobs",
                 "job-limits",
-                "cluster-images"
+                "cluster-images",
+                "claim-namespace"
             ]
         );
     }

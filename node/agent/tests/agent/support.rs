@@ -221,7 +221,7 @@ impl Session {
 
     pub async fn open_tunnel(&mut self, tunnel_id: &str, sandbox_id: &str, kind: Kind) {
         let (tunnel_id, sandbox_id) = (tunnel_id.to_owned(), sandbox_id.to_owned());
-        let open = v1::OpenTunnel { tunnel_id, sandbox_id, kind: Some(kind), for_operator: false };
+        let open = v1::OpenTunnel { tunnel_id, sandbox_id, kind: Some(kind), ..Default::default() };
         self.say(0, 0, Down::OpenTunnel(open)).await;
     }
 

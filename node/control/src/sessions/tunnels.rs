@@ -129,9 +129,14 @@ impl Tunnels {
             namespace: claim.tenant().and_then(|name| name.parse().ok()),
         };
         self.expected.lock().insert(tunnel_id.clone(), expected);
-        let for_operator = claim.is_operator();
-        let open =
-            v1::OpenTunnel { tunnel_id: tunnel_id.clone(), sandbox_id, kind: Some(kind), for_operator };
+        let (for_operator, namespace) = (claim.is_operator(), claim.share().unwrap_or_default().to_owned());
+        let open = v1::OpenTunnel {
+            tunnel_id: tunnel_id.clone(),
+            sandbox_id,
+            kind: Some(kind),
+            for_operator,
+            namespace,
+        };
         let message = v1::ServerMessage {
             body: Some(v1::server_message::Body::OpenTunnel(open)),
             ..v1::ServerMessage::default()
