@@ -1,5 +1,6 @@
 //! The client, and the retry policies of its calls.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
@@ -126,6 +127,15 @@ impl Client {
         Ok(Self { metadata: self.metadata.with_token(token)?, ..self.clone() })
     }
 
+    /// Replaces the token of this client and of its clones, except for those from [`Self::with_token`]. Open calls
+    /// continue. Returns false if the client already has this token, or has none to replace.
+    ///
+    /// # Errors
+    /// If the token is empty, or has a character that no token has.
+    pub fn replace_token(&self, token: &str) -> Result<bool, ConfigError> {
+        self.metadata.replace_token(token)
+    }
+
     /// Returns a clone that acts for `actor` as a user of `namespace`. It shares this client's connections, and needs
     /// credentials with the role `gateway`. Events record both the gateway and the actor.
     ///
@@ -149,6 +159,13 @@ impl Client {
     /// If `token_id` is empty, or is not printable ASCII.
     pub fn with_acting_token(&self, token_id: &str) -> Result<Self, ConfigError> {
         Ok(Self { metadata: self.metadata.with_acting_token(token_id)?, ..self.clone() })
+    }
+
+    /// Returns a clone that tells the audit log which interface its calls come through, such as `rest`, and the address
+    /// of the client that it forwards them for. An unknown interface is logged as `grpc`.
+    #[must_use]
+    pub fn with_interface(&self, interface: &str, forwarded_for: Option<SocketAddr>) -> Self {
+        Self { metadata: self.metadata.with_interface(interface, forwarded_for), ..self.clone() }
     }
 
     /// Returns a clone that sends every attempt of every call through `middleware`, for example to trace it.

@@ -1,8 +1,11 @@
 //! The metadata that identifies the caller in every request.
 
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures::future::{BoxFuture, Either};
+use parking_lot::RwLock;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::metadata::AsciiMetadataValue;
@@ -50,19 +53,35 @@ impl Service<http::Request<Body>> for Sender {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Metadata {
     /// Marked sensitive, which hides it from `Debug` and keeps it out of HTTP/2 header compression.
-    authorization: Option<AsciiMetadataValue>,
+    authorization: Option<Arc<RwLock<AsciiMetadataValue>>>,
     /// The namespace and the actor.
     acting: Option<(AsciiMetadataValue, AsciiMetadataValue)>,
     /// The grants that a gateway keeps. `None`: all of its own.
     grants: Option<AsciiMetadataValue>,
     /// The ID of the token that a gateway's calls end with.
     acting_token: Option<AsciiMetadataValue>,
+    /// The interface and the address that the audit log records.
+    interface: Option<AsciiMetadataValue>,
+    forwarded_for: Option<AsciiMetadataValue>,
     middleware: Option<Middleware>,
 }
 
 impl Metadata {
     /// Replaces the token. Whitespace around it, such as the last line break of a file, is ignored.
     pub(crate) fn with_token(&self, token: &str) -> Result<Self, ConfigError> {
+        Ok(Self { authorization: Some(Arc::new(Self::bearer(token)?.into())), ..self.clone() })
+    }
+
+    /// Replaces the token in all clones. Returns whether it has changed.
+    pub(crate) fn replace_token(&self, token: &str) -> Result<bool, ConfigError> {
+        let new = Self::bearer(token)?;
+        Ok(self
+            .authorization
+            .as_ref()
+            .is_some_and(|old| std::mem::replace(&mut *old.write(), new.clone()) != new))
+    }
+
+    fn bearer(token: &str) -> Result<AsciiMetadataValue, ConfigError> {
         let token = token.trim();
         if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err(ConfigError::BadToken);
@@ -70,7 +89,7 @@ impl Metadata {
         let mut value: AsciiMetadataValue =
             format!("Bearer {token}").parse().map_err(|_| ConfigError::BadToken)?;
         value.set_sensitive(true);
-        Ok(Self { authorization: Some(value), ..self.clone() })
+        Ok(value)
     }
 
     /// Replaces whom the caller acts for.
@@ -105,6 +124,11 @@ impl Metadata {
         })
     }
 
+    pub(crate) fn with_interface(&self, interface: &str, address: Option<SocketAddr>) -> Self {
+        let forwarded_for = address.and_then(|address| address.to_string().parse().ok());
+        Self { interface: interface.parse().ok(), forwarded_for, ..self.clone() }
+    }
+
     pub(crate) fn with_middleware(&self, middleware: Middleware) -> Self {
         Self { middleware: Some(middleware), ..self.clone() }
     }
@@ -118,7 +142,7 @@ impl Interceptor for Metadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let metadata = request.metadata_mut();
         if let Some(authorization) = &self.authorization {
-            metadata.insert("authorization", authorization.clone());
+            metadata.insert("authorization", authorization.read().clone());
         }
         if let Some((namespace, actor)) = &self.acting {
             metadata.insert("sandkeeper-acting-namespace", namespace.clone());
@@ -129,6 +153,12 @@ impl Interceptor for Metadata {
         }
         if let Some(id) = &self.acting_token {
             metadata.insert("sandkeeper-acting-token", id.clone());
+        }
+        if let Some(interface) = &self.interface {
+            metadata.insert("sandkeeper-interface", interface.clone());
+        }
+        if let Some(address) = &self.forwarded_for {
+            metadata.insert("sandkeeper-forwarded-for", address.clone());
         }
         Ok(request)
     }

@@ -1,16 +1,20 @@
 //! What all routes share: the connection to the cluster, the settings and the signing key.
 
 use std::collections::HashMap;
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::http::StatusCode;
-use parking_lot::Mutex;
-use sandkeeper_client::{Client, v1};
+use parking_lot::{Mutex, RwLock};
+use sandkeeper_client::{Ceilings, Client, ClientError, v1};
 use sandkeeper_telemetry::trace;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::admission::Capacity;
+use crate::audit;
+use crate::cache::Cache;
 use crate::config::Config;
 use crate::error::ApiError;
 use crate::identities::Identities;
@@ -20,6 +24,7 @@ use crate::signing::{Issuer, SigningKey};
 
 /// How many sandboxes' namespaces are cached. A full cache is emptied.
 const CACHED_NAMESPACES: usize = 65_536;
+const CEILINGS_CACHED_FOR: Duration = Duration::from_secs(1);
 
 /// A gateway. It is cheap to clone.
 #[derive(Clone)]
@@ -29,9 +34,11 @@ struct Shared {
     capacity: Capacity,
     config: Config,
     client: Client,
-    key: SigningKey,
+    key: RwLock<SigningKey>,
+    /// By namespace.
+    ceilings: Cache<Ceilings, Infallible>,
     identities: Identities,
-    /// By sandbox id. A sandbox never changes its namespace.
+    /// By sandbox id. Warm instances are left out, because a claim may change their namespace.
     namespaces: Mutex<HashMap<String, String>>,
     lookups: Lookups,
     metrics: Metrics,
@@ -47,7 +54,8 @@ impl Gateway {
             capacity: Capacity::new(&config),
             config,
             client,
-            key,
+            key: key.into(),
+            ceilings: Cache::new(CEILINGS_CACHED_FOR),
             identities: Identities::default(),
             namespaces: Mutex::default(),
             lookups: Lookups::default(),
@@ -61,8 +69,28 @@ impl Gateway {
         &self.0.config
     }
 
-    pub(crate) fn key(&self) -> &SigningKey {
-        &self.0.key
+    pub(crate) fn key(&self) -> SigningKey {
+        self.0.key.read().clone()
+    }
+
+    /// Switches to the signing key that the cluster keeps with the gateway's token, so that issued tokens outlive a
+    /// rotation. If there is none yet, `offered` becomes that key. After an error, the key is unchanged.
+    pub async fn keep_signing_key(&self, offered: &SigningKey) -> Result<(), ClientError> {
+        let kept = self.0.client.keep_signing_key(offered.bytes()).await?;
+        *self.0.key.write() = SigningKey::from_bytes(&kept.key);
+        Ok(())
+    }
+
+    /// The limits for the defaults that the gateway gives to a sandbox of `namespace`.
+    pub(crate) async fn ceilings(&self, namespace: &str) -> Ceilings {
+        let read = async {
+            let Ok(client) = self.0.client.acting_for(namespace, "defaults") else {
+                return Ok(Ceilings::default());
+            };
+            Ok(Box::pin(client.ceilings(namespace)).await)
+        };
+        let Ok(ceilings) = self.0.ceilings.get_or(namespace, read).await;
+        ceilings
     }
 
     pub(crate) fn identities(&self) -> &Identities {
@@ -100,7 +128,9 @@ impl Gateway {
         actor: &str,
         issuer: &Issuer,
     ) -> Result<Client, ApiError> {
-        let client = self.0.client.with_acting_grants(issuer.grants()).acting_for(namespace, actor);
+        let client = audit::attributed(&self.0.client)
+            .with_acting_grants(issuer.grants())
+            .acting_for(namespace, actor);
         let client = client.map_err(|error| ApiError::invalid("namespace", error))?;
         let Some(id) = issuer.token_id() else { return Ok(client) };
         client.with_acting_token(id).map_err(|error| ApiError::unauthenticated(error.to_string()))
@@ -140,6 +170,9 @@ impl Gateway {
 
     /// Caches the sandbox's namespace, so that [`Self::namespace_of`] needs no call.
     pub(crate) fn remember(&self, sandbox: &v1::Sandbox) {
+        if sandbox.warm {
+            return;
+        }
         let mut namespaces = self.0.namespaces.lock();
         if namespaces.len() >= CACHED_NAMESPACES {
             namespaces.clear();

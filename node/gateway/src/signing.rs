@@ -2,6 +2,7 @@
 //! followed by the ID of that caller's token. No gateway has to store it.
 
 use std::fmt;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -74,18 +75,30 @@ impl Purpose {
 
 /// The key for the tokens that a gateway issues. Gateways accept each other's tokens if they have the same key.
 #[derive(Clone)]
-pub struct SigningKey(hmac::Key);
+pub struct SigningKey {
+    key: hmac::Key,
+    bytes: Arc<[u8]>,
+}
 
 impl SigningKey {
     /// Derives the key from a secret that cannot be guessed.
     pub fn from_secret(secret: &[u8]) -> Self {
         let derived = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), b"sandkeeper gateway tokens 1");
-        Self(hmac::Key::new(hmac::HMAC_SHA256, derived.as_ref()))
+        Self::from_bytes(derived.as_ref())
+    }
+
+    pub(crate) fn from_bytes(bytes: &[u8]) -> Self {
+        Self { key: hmac::Key::new(hmac::HMAC_SHA256, bytes), bytes: bytes.into() }
+    }
+
+    /// They do not reveal the secret.
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
     }
 
     /// The token for `subject` and `issuer`, which is always the same.
     pub(crate) fn sign(&self, purpose: Purpose, subject: &str, issuer: &Issuer) -> String {
-        let tag = hmac::sign(&self.0, message(purpose, subject, issuer).as_bytes());
+        let tag = hmac::sign(&self.key, message(purpose, subject, issuer).as_bytes());
         format!("{}{}{}", purpose.prefix(), URL_SAFE_NO_PAD.encode(tag), issuer.token_id)
     }
 
@@ -94,8 +107,9 @@ impl SigningKey {
     pub(crate) fn verify(&self, purpose: Purpose, subject: &str, token: &str) -> Option<Issuer> {
         let (tag, token_id) = token.strip_prefix(purpose.prefix())?.split_at_checked(TAG_CHARS)?;
         let tag = URL_SAFE_NO_PAD.decode(tag).ok()?;
-        Issuer::candidates(token_id)
-            .find(|issuer| hmac::verify(&self.0, message(purpose, subject, issuer).as_bytes(), &tag).is_ok())
+        Issuer::candidates(token_id).find(|issuer| {
+            hmac::verify(&self.key, message(purpose, subject, issuer).as_bytes(), &tag).is_ok()
+        })
     }
 }
 

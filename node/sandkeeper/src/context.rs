@@ -6,11 +6,13 @@ use std::time::Duration;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
 use sandkeeper_client::{Client, Code, DEFAULT_DEADLINE, v1};
+use tokio::task::JoinSet;
 
 use crate::credentials::Credentials;
 use crate::error::CliError;
 use crate::output::{Format, Output, note};
 use crate::parse;
+use crate::token_file::TokenFile;
 
 /// The default API address of a local control node.
 const DEFAULT_SERVER: &str = "127.0.0.1:7600";
@@ -37,7 +39,7 @@ pub struct Globals {
     /// Whether `namespace` comes from the command line, not from the environment.
     #[arg(skip)]
     pub namespace_is_flag: bool,
-    /// Output format: table, json or yaml. JSON and YAML have the API's fields in canonical protobuf form
+    /// Output format: table, json, yaml, or csv for `usage`. JSON and YAML have the API's fields in canonical protobuf form
     #[arg(
         short,
         long,
@@ -77,6 +79,8 @@ pub struct Context {
     globals: Globals,
     /// The namespace that the credentials are limited to. See [`Self::identify`].
     own_namespace: OnceLock<String>,
+    /// The task that reloads the token file.
+    reloading: OnceLock<JoinSet<()>>,
 }
 
 impl Context {
@@ -84,20 +88,25 @@ impl Context {
     pub fn new(globals: Globals) -> Result<Self, CliError> {
         let builder = Client::builder().servers(globals.servers()).unreachable_after(UNREACHABLE_AFTER);
         let builder = builder.deadline(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
-        let client = globals.credentials.apply(builder)?.build()?;
-        let context =
-            Self { client, output: Output::new(globals.output), globals, own_namespace: OnceLock::new() };
+        let client = globals.credentials.apply(builder)?.build()?.with_interface("cli", None);
+        let context = Self {
+            client,
+            output: Output::new(globals.output),
+            globals,
+            own_namespace: OnceLock::new(),
+            reloading: OnceLock::new(),
+        };
         context.warn_of_plain_token(context.client.servers());
         Ok(context)
     }
 
     /// Asks the cluster whether the credentials are limited to a namespace, which then is the default one. Without
-    /// credentials, this makes no call.
+    /// credentials, this makes no call. From now on, the client follows rotations in its token file.
     pub async fn identify(&self) -> Result<(), CliError> {
         if !self.globals.credentials.authenticates() {
             return Ok(());
         }
-        match self.client.who_am_i().await {
+        match self.client.who_am_i().await.inspect(|me| self.reload_token(me)) {
             Ok(me) if me.namespace.is_empty() => {}
             Ok(me) => _ = self.own_namespace.set(me.namespace),
             // A node of an earlier release ignores credentials.
@@ -105,6 +114,17 @@ impl Context {
             Err(error) => return Err(error.into()),
         }
         Ok(())
+    }
+
+    fn reload_token(&self, me: &v1::WhoAmIResponse) {
+        let path = self.globals.credentials.token_file.as_deref();
+        let Some(mut file) = TokenFile::new(path, &self.client, me) else { return };
+        let reload = async move {
+            loop {
+                file.rotated().await;
+            }
+        };
+        self.reloading.get_or_init(|| JoinSet::from_iter([reload]));
     }
 
     /// Whether [`Self::identify`] found that the credentials are limited to a namespace. Such a caller cannot read

@@ -11,7 +11,7 @@ use crate::error::CliError;
 use crate::{parse, text_file};
 
 /// The largest token file in bytes. A token has about a hundred.
-const MAX_TOKEN_FILE: u64 = 64 * 1024;
+pub const MAX_TOKEN_FILE: u64 = 64 * 1024;
 
 /// How to connect and authenticate.
 #[derive(Args, Clone, Debug, Default)]
@@ -150,7 +150,8 @@ pub fn is_token(text: &str) -> bool {
     ["skt_", "skj_", sandkeeper_client::text::E2B_KEY_PREFIX].iter().any(|prefix| text.starts_with(prefix))
 }
 
-fn read_token(file: &Path) -> Result<String, CliError> {
+/// The text of a token file.
+pub fn read_token(file: &Path) -> Result<String, CliError> {
     text_file::read(file, MAX_TOKEN_FILE).map_err(|error| CliError::Usage(format!("token file: {error:#}")))
 }
 

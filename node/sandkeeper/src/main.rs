@@ -30,6 +30,7 @@ mod reference;
 mod suggest;
 mod terminal;
 mod text_file;
+mod token_file;
 
 use std::process::ExitCode;
 

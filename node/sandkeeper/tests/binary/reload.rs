@@ -153,8 +153,8 @@ fn sighup_applies_what_it_can_and_reports_the_rest() {
     fs::write(&token, &user).unwrap();
     let log = gateway.reload("log_level = 'off'", RELOADED);
     assert_logged(&log, "a flag or variable overrides", "settings=\"log_level\"");
-    assert_logged(&log, NEEDS_RESTART, "settings=\"token_file\"");
-    assert!(!log.contains(&user));
+    until("the gateway rejects another token", || gateway.log().contains("which needs a restart"));
+    assert!(!gateway.log().contains(&user));
     assert_logged(&gateway.reload("https_cert_file = 'x'", FAILED), FAILED, "the certificate has no key");
 }
 

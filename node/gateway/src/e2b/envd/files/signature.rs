@@ -63,7 +63,7 @@ impl SignedUrl<'_> {
             listed => listed?.tokens,
         };
         let is_signer = self.matcher(signature);
-        let (key, sandbox_id) = (gateway.key().clone(), sandbox_id.to_owned());
+        let (key, sandbox_id) = (gateway.key(), sandbox_id.to_owned());
         let search = move || {
             let issuers = tokens.iter().map(|token| Issuer::new(&token.token_id, &token.grants));
             issuers

@@ -2,6 +2,7 @@
 
 mod args;
 mod judge0;
+mod rotation;
 mod ssh;
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -28,6 +29,7 @@ use crate::cmd::access::roles;
 use crate::context::Globals;
 use crate::credentials::Credentials;
 use crate::error::CliError;
+use crate::token_file::TokenFile;
 use crate::{parse, text_file};
 
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7603);
@@ -62,6 +64,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     let ssh = args.ssh.config(&origins)?;
     let traces = args.service.traces.resolve(&origins)?;
     let stop = service::start(&args.service)?;
+    args.audit.start(&args.service)?;
     config.open_files = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft);
     let read = move || Ok(((), read_again(given.0.clone(), given.1.clone())?));
     let _reloads = reload.spawn(loaded(&args, &globals, origins), &[], read, drop);
@@ -85,12 +88,16 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     if let Some(server) = client.servers().find(|server| globals.credentials.exposes_token(server)) {
         tracing::warn!(server, "tokens are sent to the control nodes without TLS; set --ca-file");
     }
+    let derived_key = args.signing_key_file.is_none().then(|| key.clone());
     let gateway = Gateway::new(config.clone(), client.clone(), key);
     let client_certificate = globals.credentials.cert_file.clone();
     let _endpoint =
         serve_metrics(args.listen_metrics, &gateway, certificate.clone(), client_certificate).await?;
     let Some(identity) = stop.run_until_cancelled(authenticate(&client)).await else { return Ok(()) };
     let identity = identity?;
+    let token_file = TokenFile::new(globals.credentials.token_file.as_deref(), &client, &identity);
+    let rotations = rotation::follow(gateway.clone(), derived_key, token_file);
+    let Some(_rotations) = stop.run_until_cancelled(rotations).await else { return Ok(()) };
 
     let url = format!("{}://{address}", if certificate.is_some() { "https" } else { "http" });
     tracing::info!(url, domain = config.domain.as_deref(), identity = identity.name, "the gateway is ready");
@@ -194,13 +201,14 @@ fn read_again(mut args: GatewayArgs, mut globals: Globals) -> Result<Loaded, Cli
 
 fn loaded(args: &GatewayArgs, globals: &Globals, origins: Origins) -> Loaded {
     let mut loaded = Loaded::new(args.service.clone(), origins);
-    for (key, path) in secret_files(args, globals) {
+    // The token file is reloaded without a signal.
+    for (key, path) in secret_files(args, globals).filter(|(key, _)| *key != "token_file") {
         loaded.track_file(key, path);
     }
     loaded
 }
 
-/// The files whose contents take effect only at the start. Each may be a pipe.
+/// The files that are read at the start. Each may be a pipe.
 fn secret_files<'a>(
     args: &'a GatewayArgs,
     globals: &'a Globals,
