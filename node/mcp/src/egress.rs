@@ -213,16 +213,14 @@ impl Scope {
     }
 
     /// The rules that a sandbox of this template must stay within. A sandbox from an image has the limits of the default
-    /// template, but not its headers. None: the template does not exist.
+    /// template, but not its headers. None: the template does not exist, or is another namespace's and not shared.
     pub(crate) async fn egress_limit(&self, template: &str) -> Result<Option<RuleSet>, ToolError> {
         let name = if template.is_empty() { self.config.template.as_deref() } else { Some(template) };
         let Some(name) = name else { return Ok(Some(RuleSet::default())) };
-        let target = v1::TemplateRef { namespace: self.config.namespace.clone(), name: name.to_owned() };
-        let found = match self.client.get_template(target, v1::ReadOptions::default()).await {
-            Err(error) if error.reason() == Some("TEMPLATE_NOT_FOUND") => return Ok(None),
-            found => found?,
+        let Some(found) = self.client.find_template(&self.config.namespace, name).await? else {
+            return Ok(None);
         };
-        let spec = found.template.and_then(|found| found.spec).unwrap_or_default();
+        let spec = found.spec.unwrap_or_default();
         let mut limit = RuleSet::parse(spec.egress.as_ref(), spec.options.as_deref()).map_err(ToolError)?;
         if self.config.template.as_deref() == Some(name) {
             *self.image_limit.lock().await = Some(RuleSet { headers: Vec::new(), ..limit.clone() });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rmcp::handler::server::wrapper::{Json, Parameters};
 use rmcp::{schemars, tool, tool_router};
-use sandkeeper_client::{v1, versions};
+use sandkeeper_client::{split_template, v1, versions};
 use sandkeeper_egress::RuleSet;
 use serde::{Deserialize, Serialize};
 
@@ -141,8 +141,8 @@ impl Scope {
         let random = uuid::Uuid::new_v4().as_fields().0;
         let cpu_millis = create.cpu_millis.map(i64::from);
         let memory_bytes = create.memory_mib.map(|mebibytes| i64::from(mebibytes) << 20);
-        let ttl =
-            self.config.ttl.try_into().map_err(|_| ToolError("The server's TTL is too long.".to_owned()))?;
+        let ttl = self.client.ceilings(&self.config.namespace).await.ttl(self.config.ttl);
+        let ttl = ttl.try_into().map_err(|_| ToolError("The server's TTL is too long.".to_owned()))?;
         let mut request = v1::CreateSandboxRequest {
             namespace: self.config.namespace.clone(),
             name: given(create.name).unwrap_or_else(|| format!("mcp-{random:08x}")),
@@ -180,6 +180,16 @@ impl Scope {
             egress::narrowed(wanted, &limit.ok_or_else(|| ToolError(missing.to_owned()))?)?
                 .apply_to(&mut request);
         }
+        // An operator's credentials could use any template, but the model is confined to one namespace.
+        if request.template.contains('/')
+            && self.client.find_template(&request.namespace, &request.template).await?.is_none()
+        {
+            return Err(ToolError::invalid(
+                "template",
+                "does not exist or is not shared. Call list_templates",
+            ));
+        }
+        (request.template_namespace, request.template) = split_template(&request.template);
         let created = self.client.with_deadline(START_DEADLINE).create(request).await?;
         Ok(Json(created.sandbox.unwrap_or_default().into()))
     }
@@ -228,14 +238,16 @@ impl Scope {
         annotations(read_only_hint = true, open_world_hint = false)
     )]
     async fn list_templates(&self) -> Result<Json<Templates>, ToolError> {
-        let request =
-            v1::ListTemplatesRequest { namespace: self.config.namespace.clone(), ..Default::default() };
-        let templates =
-            self.client.list_templates(request).await?.templates.into_iter().map(|template| Template {
-                name: template.name,
-                image: template.spec.unwrap_or_default().image,
-                ready: template.pool.unwrap_or_default().ready,
-            });
+        let own = &self.config.namespace;
+        let templates = self.client.usable_templates(own).await?.into_iter().map(|template| Template {
+            name: if template.namespace == *own {
+                template.name
+            } else {
+                format!("{}/{}", template.namespace, template.name)
+            },
+            image: template.spec.unwrap_or_default().image,
+            ready: template.pool.unwrap_or_default().ready,
+        });
         Ok(Json(Templates { templates: templates.collect(), default: self.config.template.clone() }))
     }
 }

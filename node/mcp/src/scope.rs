@@ -115,8 +115,9 @@ pub(crate) fn is_ours(sandbox: &v1::Sandbox) -> bool {
 /// The new expiry of a sandbox that this server has created. To save writes, it moves by at least a tenth of the TTL.
 fn postponed_expiry(sandbox: &v1::Sandbox, now: i64, ttl: Duration, busy_for: Duration) -> Option<i64> {
     let wanted = now.saturating_add(nanos(ttl.saturating_add(busy_for)));
-    (is_ours(sandbox) && sandbox.expire_time != 0 && wanted - sandbox.expire_time >= nanos(ttl / 10))
-        .then_some(wanted)
+    let allowed = if sandbox.lifetime_end == 0 { wanted } else { wanted.min(sandbox.lifetime_end) };
+    let is_due = wanted - sandbox.expire_time >= nanos(ttl / 10) && allowed > sandbox.expire_time;
+    (is_ours(sandbox) && sandbox.expire_time != 0 && is_due).then_some(allowed)
 }
 
 #[cfg(test)]
@@ -130,6 +131,12 @@ mod tests {
         let own = v1::Sandbox { labels, expire_time: 1_000, ..Default::default() };
         assert_eq!(postponed_expiry(&own, 49, ttl, busy_for), None);
         assert_eq!(postponed_expiry(&own, 50, ttl, busy_for), Some(1_100));
+        for (lifetime_end, expected) in [(1_000, None), (1_010, Some(1_010))] {
+            assert_eq!(
+                postponed_expiry(&v1::Sandbox { lifetime_end, ..own.clone() }, 50, ttl, busy_for),
+                expected
+            );
+        }
         let permanent = v1::Sandbox { expire_time: 0, ..own };
         let foreign = v1::Sandbox { expire_time: 1_000, ..Default::default() };
         for sandbox in [permanent, foreign] {

@@ -13,7 +13,7 @@ use crate::languages::Languages;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Judge0Config {
-    /// The template, in the caller's namespace, that runs submissions.
+    /// The template that runs submissions: `NAME` in the caller's namespace, or a shared `NAMESPACE/NAME`.
     pub template: String,
     /// Those that have Judge0 ids are offered.
     pub languages: Languages,

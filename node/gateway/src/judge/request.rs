@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
-use sandkeeper_client::{ClientError, FieldViolation, v1};
+use sandkeeper_client::{ClientError, FieldViolation, split_template, v1};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
@@ -30,7 +30,7 @@ const RENAMED: [(&str, &str); 8] = [
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct JobRequest {
-    /// Runs the job in a sandbox of this template.
+    /// Runs the job in a sandbox of this template, which is `NAMESPACE/NAME` for a shared one.
     template: Option<String>,
     /// Runs the job in a container of this image. Without a template or an image, it runs a program of an agent's host.
     image: Option<String>,
@@ -131,7 +131,9 @@ impl JobRequest {
             memory_bytes: Some(values::memory::<i64>("memory_limit", self.memory_limit)?)
                 .filter(|bytes| *bytes > 0),
         };
+        let (template_namespace, template) = split_template(&template);
         let sandbox = v1::CreateSandboxRequest {
+            template_namespace,
             template,
             image,
             envs: self.envs.into_iter().flatten().collect(),

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use bytes::Bytes;
+use sandkeeper_client::Ceilings;
 use serde_json::{Map, Value, json};
 
 use super::error::Error;
@@ -35,6 +36,11 @@ pub(super) const RUNS: Limit = Limit::new("number_of_runs", 1.0, 1.0, 20.0);
 impl Limit {
     const fn new(name: &'static str, min: f64, default: f64, max: f64) -> Self {
         Self { name, min, default, max }
+    }
+
+    /// Lowers the default of a limit in KiB to the namespace's maximum memory.
+    pub(super) fn with_default_memory(self, ceilings: Ceilings) -> Self {
+        Self { default: (ceilings.memory(self.default as u64 * 1024) / 1024) as f64, ..self }
     }
 }
 

@@ -94,8 +94,9 @@ async fn submit(
     index: usize,
     given: Map<String, Value>,
 ) -> Result<v1::Job, Error> {
-    let owned = call.clone();
-    let (mut request, url) = tokio::task::spawn_blocking(move || job::translate(&owned, given)).await??;
+    let (owned, ceilings) = (call.clone(), call.gateway.ceilings(call.caller.namespace()).await);
+    let (mut request, url) =
+        tokio::task::spawn_blocking(move || job::translate(&owned, given, ceilings)).await??;
     let callback = url.map(|url| callbacks.reserve(call, url)).transpose()?;
     // A key may already have the greatest length of a request id.
     request.request_id = format!("judge0-{index}-{}", STANDARD.encode(digest(&SHA256, key.as_bytes())));
@@ -114,6 +115,11 @@ fn explain(call: &Call, key: &str, error: ClientError) -> ApiError {
     let error = ApiError::from(error);
     let (template, namespace) = (&call.config().template, call.caller.namespace());
     let message = match error.reason.as_str() {
+        "TEMPLATE_NOT_FOUND" if template.contains('/') => {
+            format!(
+                "there is no template {template}; create and share it, or change `judge0_template` on the gateway"
+            )
+        }
         "TEMPLATE_NOT_FOUND" => format!(
             "namespace {namespace} has no template {template}; run `sandkeeper template install judge -n {namespace}`, \
              or change `judge0_template` on the gateway"

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use prost::Message;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Ceilings, split_template, v1};
 use serde_json::{Map, Value, json};
 use url::Url;
 
@@ -23,6 +23,7 @@ const JOIN_STREAMS: [&str; 4] = ["/bin/sh", "-c", r#"exec "$@" 2>&1"#, "sh"];
 pub(super) fn translate(
     call: &Call,
     given: Map<String, Value>,
+    ceilings: Ceilings,
 ) -> Result<(v1::SubmitJobRequest, Option<Url>), Error> {
     let (config, mut attributes) = (call.config(), Attributes::new(given));
     let program = read_program(call, &mut attributes);
@@ -41,7 +42,7 @@ pub(super) fn translate(
         check_program(program, &attachment, &options, &mut attributes);
     }
     let mut task = read_task(&attachment, &mut attributes);
-    let memory = attributes.bytes(MEMORY);
+    let memory = attributes.bytes(MEMORY.with_default_memory(ceilings));
     let has_network = attributes.flag("enable_network");
     if has_network && !config.allow_network {
         attributes.reject("enable_network", "is not allowed; set `judge0_allow_network` on the gateway");
@@ -68,8 +69,10 @@ pub(super) fn translate(
     task.command.extend(run);
     call.scratch.grow_to(task.encoded_len() + attachment.encoded_len())?;
 
+    let (template_namespace, template) = split_template(&config.template);
     let sandbox = v1::CreateSandboxRequest {
-        template: config.template.clone(),
+        template,
+        template_namespace,
         resources: Some(v1::Resources { cpu_millis: None, memory_bytes: Some(memory as i64) }),
         network: if has_network { v1::NetworkMode::Bridge } else { v1::NetworkMode::None }.into(),
         ..v1::CreateSandboxRequest::default()

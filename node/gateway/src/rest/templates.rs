@@ -3,7 +3,7 @@
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -15,11 +15,11 @@ use crate::extract::{IdempotencyKey, Json, Path};
 use crate::gateway::Gateway;
 
 pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(create_template, list_templates)).routes(routes!(
-        get_template,
-        update_template,
-        delete_template
-    ))
+    OpenApiRouter::new()
+        .routes(routes!(create_template, list_templates))
+        .routes(routes!(get_template, update_template, delete_template))
+        .routes(routes!(share_template))
+        .routes(routes!(unshare_template))
 }
 
 /// A named sandbox specification, with a pool of warm instances.
@@ -33,6 +33,8 @@ struct Template {
     secret_env_names: Vec<String>,
     /// The values of `spec.envs` are empty, because the caller is a viewer.
     envs_redacted: bool,
+    /// All namespaces may use it, as `NAMESPACE/NAME`.
+    shared: bool,
     warm_min: u32,
     warm_max: u32,
     pool: WarmPool,
@@ -80,6 +82,7 @@ impl From<v1::Template> for Template {
             image_digest: wire.image_digest,
             secret_env_names: wire.secret_env_names,
             envs_redacted: wire.envs_redacted,
+            shared: wire.shared,
             warm_min: wire.warm_min,
             warm_max: wire.warm_max,
             pool: WarmPool {
@@ -140,11 +143,23 @@ struct TemplateList {
     templates: Vec<Template>,
 }
 
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ListQuery {
+    /// Also list the shared templates of other namespaces.
+    include_shared: bool,
+}
+
 /// List templates
-#[utoipa::path(get, path = "/v1/templates", tag = "templates", params(Namespace),
+#[utoipa::path(get, path = "/v1/templates", tag = "templates", params(Namespace, ListQuery),
     responses((status = 200, body = TemplateList)))]
-async fn list_templates(call: Call) -> Result<Json<TemplateList>, ApiError> {
-    let request = v1::ListTemplatesRequest { namespace: call.namespace_filter(), ..Default::default() };
+async fn list_templates(call: Call<ListQuery>) -> Result<Json<TemplateList>, ApiError> {
+    let request = v1::ListTemplatesRequest {
+        namespace: call.namespace_filter(),
+        include_shared: call.query.include_shared,
+        ..Default::default()
+    };
     Ok(Json(TemplateList { templates: all(call.client().list_templates(request).await?.templates) }))
 }
 
@@ -194,6 +209,42 @@ async fn update_template(
         warm_max: warm_max.unwrap_or_default(),
     };
     Ok(Json(call.client().update_template(request).await?.template.unwrap_or_default().into()))
+}
+
+/// Share a template with all namespaces
+///
+/// This needs the role `admin`, and a template without secrets.
+#[utoipa::path(post, path = "/v1/templates/{template}/share", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Template)))]
+async fn share_template(
+    call: Call,
+    Path(template): Path<String>,
+    key: IdempotencyKey,
+) -> Result<Json<Template>, ApiError> {
+    set_shared(&call, template, key, true).await
+}
+
+/// Stop sharing a template
+///
+/// This needs the role `admin`. Sandboxes that were created from it keep running.
+#[utoipa::path(post, path = "/v1/templates/{template}/unshare", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Template)))]
+async fn unshare_template(
+    call: Call,
+    Path(template): Path<String>,
+    key: IdempotencyKey,
+) -> Result<Json<Template>, ApiError> {
+    set_shared(&call, template, key, false).await
+}
+
+async fn set_shared(
+    call: &Call,
+    template: String,
+    IdempotencyKey(request_id): IdempotencyKey,
+    shared: bool,
+) -> Result<Json<Template>, ApiError> {
+    let request = v1::ShareTemplateRequest { request_id, r#ref: Some(template_ref(call, template)), shared };
+    Ok(Json(call.client().share_template(request).await?.template.unwrap_or_default().into()))
 }
 
 /// Delete a template and its warm instances

@@ -17,6 +17,8 @@ pub(super) use super::messages::describe;
 const KEY_LABEL: &str = "sandkeeper/ssh-key";
 /// How long a removal waits until the box no longer counts against the quota.
 const REMOVE_WAIT: Duration = Duration::from_secs(10);
+/// The most templates that an error suggests.
+const SUGGESTED_TEMPLATES: usize = 10;
 
 /// The boxes of one key.
 pub(super) struct Boxes {
@@ -104,13 +106,47 @@ impl Boxes {
         Ok(live.filter_map(|sandbox| Some((self.name_of(&sandbox)?, sandbox))).collect())
     }
 
+    /// Checks a user's choice of a template for a box. The cluster would let the gateway use any. The unshared templates
+    /// of the key's own namespace are ruled out too, because they may have secrets.
+    pub(super) async fn choose_template(
+        &self,
+        name: &BoxName,
+        text: &str,
+    ) -> Result<v1::TemplateRef, BoxError> {
+        let all = self.client.usable_templates(&self.key.namespace).await?.into_iter();
+        let mut shared: BTreeMap<_, _> = all
+            .filter(|template| template.shared)
+            .map(|v1::Template { namespace, name, .. }| {
+                (format!("{namespace}/{name}"), v1::TemplateRef { namespace, name })
+            })
+            .collect();
+        let Some(template) = shared.remove(text) else {
+            let names: Vec<_> = shared.into_keys().take(SUGGESTED_TEMPLATES).collect();
+            let advice = if names.is_empty() {
+                "omit --template".to_owned()
+            } else {
+                format!("try {}", names.join(", "))
+            };
+            return Err(BoxError::Other(format!("{text:.128} is not a shared template; {advice}")));
+        };
+        let recorded = if template.namespace == self.key.namespace { &template.name } else { text };
+        if self.find(name).await?.is_some_and(|existing| existing.template != recorded) {
+            return Err(BoxError::Other(format!(
+                "box {name} already exists with another template; use another name, or `remove {name}` first"
+            )));
+        }
+        Ok(template)
+    }
+
     /// Creates a box, and waits until it runs. `None`: another login has created it first, or the deadline has passed.
     pub(super) async fn create(
         &self,
         name: &BoxName,
+        chosen: Option<&v1::TemplateRef>,
         deadline: Duration,
     ) -> Result<Option<v1::Sandbox>, BoxError> {
         let SshConfig { template, idle_timeout, idle_action, .. } = &*self.config;
+        let template = chosen.unwrap_or(template);
         let timeout = (*idle_timeout).try_into().ok();
         let request = v1::CreateSandboxRequest {
             namespace: self.key.namespace.clone(),

@@ -15,6 +15,8 @@ Usage: ssh HOST [COMMAND]
 Without a command, you get a shell in your default box, which is created or woken first.
 
   spinup NAME             Create the box NAME, or wake it
+  spinup NAME --template NAMESPACE/TEMPLATE
+                          Create it from a shared template
   spinup NAME --cold      Restart it, and keep only the files on its volumes
   connect NAME [COMMAND]  Run a command in it, or a shell (use ssh -t)
   remove NAME             Delete it with all of its files
@@ -70,7 +72,7 @@ pub(super) fn namespace_of_user(user: &str) -> Option<&str> {
 /// A command of the gateway.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Command {
-    Spinup { name: BoxName, cold: bool },
+    Spinup { name: BoxName, cold: bool, template: Option<String> },
     Connect { name: BoxName, command: Option<String> },
     Remove(BoxName),
     List,
@@ -82,16 +84,25 @@ impl Command {
     /// `None`: the line is for the box's shell.
     pub(super) fn parse(line: &str) -> Result<Option<Self>, String> {
         let (verb, rest) = first_word(line);
-        let arguments: Vec<_> = rest.split_ascii_whitespace().take(3).collect();
+        let arguments: Vec<_> = rest.split_ascii_whitespace().take(4).collect();
         Ok(Some(match (verb, arguments.as_slice()) {
             ("list", []) => Self::List,
             ("whoami", []) => Self::Whoami,
             ("help", []) => Self::Help,
-            ("spinup", [name]) => Self::Spinup { name: BoxName::parse(name)?, cold: false },
+            ("spinup", [name]) => Self::Spinup { name: BoxName::parse(name)?, cold: false, template: None },
             ("spinup", [name, "--cold"] | ["--cold", name]) => {
-                Self::Spinup { name: BoxName::parse(name)?, cold: true }
+                Self::Spinup { name: BoxName::parse(name)?, cold: true, template: None }
             }
-            ("spinup", _) => return Err("usage: spinup NAME [--cold]".to_owned()),
+            ("spinup", [name, "--template", template] | ["--template", template, name]) => Self::Spinup {
+                name: BoxName::parse(name)?,
+                cold: false,
+                template: Some((*template).to_owned()),
+            },
+            ("spinup", _) => {
+                return Err(
+                    "usage: spinup NAME [--cold] or spinup NAME --template NAMESPACE/TEMPLATE".to_owned()
+                );
+            }
             ("connect", []) => return Err("usage: connect NAME [COMMAND]".to_owned()),
             ("connect", _) => {
                 let (name, command) = first_word(rest);
@@ -120,7 +131,10 @@ mod tests {
         let name = || BoxName::parse("work").unwrap();
         let parsed = |line| Command::parse(line).unwrap();
         assert_eq!(parsed(" list\n"), Some(Command::List));
-        assert_eq!(parsed("spinup --cold work"), Some(Command::Spinup { name: name(), cold: true }));
+        assert_eq!(
+            parsed("spinup --cold work"),
+            Some(Command::Spinup { name: name(), cold: true, template: None })
+        );
         assert_eq!(parsed("connect work "), Some(Command::Connect { name: name(), command: None }));
         let command = Some("echo 'a  b' ".to_owned());
         assert_eq!(parsed("connect  work echo 'a  b' "), Some(Command::Connect { name: name(), command }));

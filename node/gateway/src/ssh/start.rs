@@ -49,6 +49,8 @@ pub(super) struct Start<'a> {
     pub(super) name: &'a BoxName,
     /// Create the box if it does not exist.
     pub(super) create: bool,
+    /// The template for that, in place of the gateway's.
+    pub(super) template: Option<&'a v1::TemplateRef>,
     /// Restart it without its memory.
     pub(super) cold: bool,
     /// Where progress is printed.
@@ -107,7 +109,7 @@ impl Start<'_> {
     }
 
     async fn create(&self) -> Result<Option<v1::Sandbox>, BoxError> {
-        let created = self.boxes.create(self.name, START_TIMEOUT).await?;
+        let created = self.boxes.create(self.name, self.template, START_TIMEOUT).await?;
         if let (Some(sandbox), Some(output), true) =
             (&created, self.output, self.boxes.has_unexpected_namespace())
         {

@@ -59,6 +59,7 @@ impl User {
             awake: &self.awake,
             name,
             create: name.is_default(),
+            template: None,
             cold: false,
             output,
         }
@@ -102,8 +103,8 @@ impl User {
                 }
                 self.enter(&mut session, &name, &command.map_or(Request::Shell, Request::Command)).await
             }
-            Ok(Some(Command::Spinup { name, cold })) => {
-                print(&mut session, self.spinup(&name, cold, &output)).await
+            Ok(Some(Command::Spinup { name, cold, template })) => {
+                print(&mut session, self.spinup(&name, cold, template.as_deref(), &output)).await
             }
             Ok(Some(Command::Remove(name))) => print(&mut session, self.remove(&name)).await,
             Ok(Some(Command::List)) => print(&mut session, self.list()).await,
@@ -149,8 +150,20 @@ impl User {
         }
     }
 
-    async fn spinup(&self, name: &BoxName, cold: bool, output: &Output) -> Result<String, BoxError> {
-        Start { create: true, cold, ..self.start(name, Some(output)) }.run().await?;
+    async fn spinup(
+        &self,
+        name: &BoxName,
+        cold: bool,
+        template: Option<&str>,
+        output: &Output,
+    ) -> Result<String, BoxError> {
+        let template = match template {
+            Some(text) => Some(self.boxes().choose_template(name, text).await?),
+            None => None,
+        };
+        Start { create: true, template: template.as_ref(), cold, ..self.start(name, Some(output)) }
+            .run()
+            .await?;
         Ok(format!("Box {name} is running. For a shell: ssh -t HOST connect {name}\n"))
     }
 

@@ -29,7 +29,7 @@ use crate::parse::{self, Confidential};
     sandkeeper mcp --token-file assistant.token --template python")]
 pub struct McpArgs {
     /// Template for a create that names no template and no image
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "[NAMESPACE/]NAME")]
     template: Option<String>,
     /// Terminate a sandbox that the model created this long after its last use [default: 1h]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
@@ -64,7 +64,12 @@ pub async fn run(args: McpArgs, context: &Context) -> Result<(), CliError> {
         note(format!("warning: {risk}"));
         config.reaches_host = true;
     }
-    if let Some(name) = &args.template {
+    if let Some(name) = args.template.as_ref().filter(|name| name.contains('/')) {
+        let found = context.client.find_template(&config.namespace, name).await?;
+        found.ok_or_else(|| {
+            anyhow!("template {name} does not exist or is not shared; see `sandkeeper template list`")
+        })?;
+    } else if let Some(name) = &args.template {
         let target = v1::TemplateRef { namespace: config.namespace.clone(), name: name.clone() };
         let found = context.client.get_template(target, context.read()).await;
         found.map_err(|error| explain_no_templates(error.into()))?;
@@ -74,7 +79,9 @@ pub async fn run(args: McpArgs, context: &Context) -> Result<(), CliError> {
     if io::stdin().is_terminal() {
         note("Waiting for an MCP client on standard input. Press Ctrl-D to exit.");
     }
-    serve_stdio(context.client.clone(), config).await.map_err(|error| anyhow!(error).into())
+    serve_stdio(context.client.with_interface("mcp", None), config)
+        .await
+        .map_err(|error| anyhow!(error).into())
 }
 
 /// Rejects credentials with which every call would be denied.

@@ -2,6 +2,8 @@
 //!
 //! Each tag of a name is one template of the cluster, whose labels record the name, the tag and the build. Any other
 //! template appears under its own name, with the default tag.
+//!
+//! `TEAM/NAME` is the shared template of the namespace `TEAM` if there is one, and otherwise the caller's own `NAME`.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use prost::Message;
 use sandkeeper_client::{ClientError, v1};
 
 use super::sandbox::TEMPLATE_LABEL;
-use super::template_name::TemplateName;
+use super::template_name::{TemplateName, is_word};
 use crate::auth::Caller;
 use crate::builtin;
 use crate::builtin::provision::with_workload;
@@ -49,6 +51,15 @@ impl From<v1::Template> for Tagged {
 }
 
 impl Tagged {
+    /// A template of another namespace gets that namespace as its team.
+    fn seen_by(caller: &Caller, template: v1::Template) -> Self {
+        let mut tagged = Self::from(template);
+        if tagged.template.namespace != caller.namespace() {
+            tagged.name.name = format!("{}/{}", tagged.template.namespace, tagged.name.name);
+        }
+        tagged
+    }
+
     /// The specification. A cluster image is given by its digest.
     pub(super) fn spec(&self) -> v1::CreateSandboxRequest {
         let mut spec = self.template.spec.clone().unwrap_or_default();
@@ -85,10 +96,44 @@ pub(super) async fn find(caller: &Caller, name: &TemplateName) -> Result<Option<
     Ok(of_build.max_by_key(|tagged| tagged.template.warm_max))
 }
 
-/// Reads a template by its name in the cluster.
+/// The team of `TEAM/NAME[:TAG]` and the rest, unless the team is the caller's namespace.
+fn foreign_name(caller: &Caller, text: &str) -> Option<(String, TemplateName)> {
+    let team = text.split_once('/')?.0.to_ascii_lowercase();
+    let name = TemplateName::parse("name", text).ok()?;
+    (is_word(&team, "-") && team != caller.namespace()).then_some((team, name))
+}
+
+/// The template of `TEAM/NAME[:TAG]`, if another namespace shares it.
+pub(super) async fn shared(caller: &Caller, text: &str) -> Result<Option<Tagged>, ClientError> {
+    let Some((team, name)) = foreign_name(caller, text) else { return Ok(None) };
+    get(caller, &format!("{team}/{}", name.template())).await
+}
+
+/// The tags of `TEAM/NAME` that another namespace shares.
+pub(super) async fn shared_tags(caller: &Caller, text: &str) -> Result<Vec<Tagged>, ClientError> {
+    let Some((team, name)) = foreign_name(caller, text) else { return Ok(Vec::new()) };
+    let name = format!("{team}/{}", name.name);
+    Ok(usable(caller).await?.into_iter().filter(|tagged| tagged.name.name == name).collect())
+}
+
+/// Keeps a change that names a shared template from reaching the caller's own template of that name.
+pub(super) async fn require_own(caller: &Caller, text: &str) -> Result<(), ApiError> {
+    let Some(Tagged { name, template, .. }) = shared_tags(caller, text).await?.pop() else { return Ok(()) };
+    let message =
+        format!("{} is a shared template, which only namespace {} can change", name.name, template.namespace);
+    Err(ApiError::new(StatusCode::FORBIDDEN, "PERMISSION_DENIED", message))
+}
+
+/// The caller's own templates and the shared ones.
+pub(super) async fn usable(caller: &Caller) -> Result<Vec<Tagged>, ClientError> {
+    let all = caller.client.usable_templates(caller.namespace()).await?;
+    Ok(all.into_iter().map(|template| Tagged::seen_by(caller, template)).collect())
+}
+
+/// Reads a template by its `[NAMESPACE/]NAME` in the cluster.
 pub(super) async fn get(caller: &Caller, template: &str) -> Result<Option<Tagged>, ClientError> {
-    let found = caller.client.get_template(template_ref(caller, template), v1::ReadOptions::default()).await;
-    Ok(unless("TEMPLATE_NOT_FOUND", found)?.and_then(|found| found.template).map(Tagged::from))
+    let found = caller.client.find_template(caller.namespace(), template).await?;
+    Ok(found.map(|template| Tagged::seen_by(caller, template)))
 }
 
 /// All tags of a name.
@@ -107,10 +152,7 @@ pub(super) fn named(name: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(TEMPLATE_LABEL.to_owned(), name.to_owned())])
 }
 
-pub(super) async fn list(
-    caller: &Caller,
-    labels: BTreeMap<String, String>,
-) -> Result<Vec<Tagged>, ClientError> {
+async fn list(caller: &Caller, labels: BTreeMap<String, String>) -> Result<Vec<Tagged>, ClientError> {
     let namespace = caller.namespace().to_owned();
     let request = v1::ListTemplatesRequest { namespace, labels, page_size: 500, ..Default::default() };
     Ok(caller.client.list_templates(request).await?.templates.into_iter().map(Tagged::from).collect())
@@ -174,6 +216,8 @@ pub(super) fn missing(caller: &Caller, name: &str) -> ApiError {
     let namespace = caller.namespace();
     let advice = if builtin::find(name).is_some() {
         format!("install it with `sandkeeper template install {name} -n {namespace}`")
+    } else if foreign_name(caller, name).is_some() {
+        "ask an admin to share it, build it with `Template.build`".to_owned()
     } else {
         "build it with `Template.build`".to_owned()
     };

@@ -102,7 +102,8 @@ pub(super) async fn create(
     new.other.reject()?;
     let network = new.network.take().unwrap_or_default();
     let egress = network.wanted(&caller, new.allow_internet_access).await?;
-    let mut request = request(new, &caller, &creation)?;
+    let ttl = sandbox::first_lifetime(&gateway, &caller, new.timeout).await;
+    let mut request = request(new, ttl, &caller, &creation)?;
     request.labels.extend(network.public_label(gateway.config())?);
     let names = vec![request.name.clone()];
     let work = Box::pin(start(caller.clone(), request, egress));
@@ -113,6 +114,7 @@ pub(super) async fn create(
 /// The request for the cluster. It sets only what the caller has set, because most fields prevent a warm start.
 fn request(
     new: NewSandbox,
+    ttl: Duration,
     caller: &Caller,
     creation: &Creation,
 ) -> Result<v1::CreateSandboxRequest, ApiError> {
@@ -148,7 +150,7 @@ fn request(
         template,
         labels,
         envs: new.env_vars.unwrap_or_default(),
-        expiry: sandbox::lifetime(new.timeout).try_into().ok().map(Expiry::Ttl),
+        expiry: ttl.try_into().ok().map(Expiry::Ttl),
         resources: Some(resources).filter(|resources| *resources != v1::Resources::default()),
         volumes: new.volume_mounts.into_iter().flatten().map(mount).collect(),
         options,
@@ -198,10 +200,14 @@ async fn from_template(
     egress: Option<Wanted>,
 ) -> Result<Option<v1::CreateSandboxResponse>, ApiError> {
     let Ok(name) = TemplateName::parse("templateID", &request.template) else { return Ok(None) };
+    let shared = catalog::shared(caller, &request.template).await?;
     request.template = name.template();
     // Most creates need not read the template.
-    if egress.is_some() || name.build_id().is_some() {
-        let tagged = if let Some(tagged) = catalog::find(caller, &name).await? {
+    if shared.is_some() || egress.is_some() || name.build_id().is_some() {
+        let tagged = if let Some(shared) = shared {
+            request.template_namespace.clone_from(&shared.template.namespace);
+            shared
+        } else if let Some(tagged) = catalog::find(caller, &name).await? {
             tagged
         } else {
             let Some((current, built)) = catalog::replaced_build(caller, &name).await? else {

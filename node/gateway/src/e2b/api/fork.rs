@@ -54,7 +54,7 @@ pub(super) async fn fork(
     let source = sandbox::enter(&caller, &id).await?;
     sandbox::require_disk(&source, "fork")?;
     let names: Vec<_> = (1..=count).map(|number| format!("{}-{number}", creation.name("e2b-"))).collect();
-    let ttl = sandbox::lifetime(request.timeout);
+    let ttl = sandbox::first_lifetime(&gateway, &caller, request.timeout).await;
     let work = Box::pin(fork_all(caller.clone(), source, names.clone(), ttl, creation.repeatable));
     let outcomes = creation.run(&gateway, &caller, names, work).await?.into_iter().map(|fork| match fork {
         Ok(sandbox) => Outcome::Sandbox(Connection::to(&gateway, &caller, &sandbox)),
@@ -86,7 +86,7 @@ async fn fork_all(
 
     let mut labels = source.labels.clone();
     labels.remove(RETAINED_LABEL);
-    labels.insert(TEMPLATE_LABEL.to_owned(), sandbox::template(&source).to_owned());
+    labels.insert(TEMPLATE_LABEL.to_owned(), sandbox::template(&source));
     labels.extend(sandbox::origin_label(&source));
     let mut forks = Vec::new();
     for (name, forked) in names.into_iter().zip(copies) {

@@ -124,7 +124,7 @@ pub(super) async fn list(
     };
     let keep = |sandbox: &v1::Sandbox| {
         State::of(sandbox).is_some_and(|state| states.contains(&state))
-            && filter.template.as_ref().is_none_or(|template| template == sandbox::template(sandbox))
+            && filter.template.as_ref().is_none_or(|template| *template == sandbox::template(sandbox))
             && filter.started_after.is_none_or(|time| sandbox::started_at(sandbox) >= time)
     };
     let paging = Paging::new(filter.order, filter.limit, filter.next_token.as_deref())?;

@@ -115,8 +115,8 @@ impl Identity {
     pub(super) fn of(gateway: &Gateway, sandbox: &v1::Sandbox) -> Self {
         Self {
             sandbox_id: sandbox.sandbox_id.clone(),
-            template_id: template(sandbox).to_owned(),
-            alias: template(sandbox).to_owned(),
+            template_id: template(sandbox),
+            alias: template(sandbox),
             client_id: "sandkeeper",
             envd_version: ENVD_VERSION,
             domain: domain(gateway),
@@ -129,15 +129,17 @@ pub(super) fn domain(gateway: &Gateway) -> String {
     gateway.config().domain.clone().unwrap_or_else(|| "gateway-has-no-domain.invalid".to_owned())
 }
 
-pub(super) fn template(sandbox: &v1::Sandbox) -> &str {
-    sandbox.labels.get(TEMPLATE_LABEL).unwrap_or(&sandbox.template)
+/// E2B's name for the sandbox's template. That of another namespace is `NAMESPACE/NAME`.
+pub(super) fn template(sandbox: &v1::Sandbox) -> String {
+    match (sandbox.labels.get(TEMPLATE_LABEL), sandbox.template.split_once('/')) {
+        (Some(name), Some((namespace, _))) => format!("{namespace}/{name}"),
+        (name, _) => name.unwrap_or(&sandbox.template).clone(),
+    }
 }
 
-/// The template of its own namespace that the sandbox, or the source of a copy, was created from.
+/// The `[NAMESPACE/]NAME` of the template that the sandbox, or the source of a copy, was created from.
 pub(super) fn origin(sandbox: &v1::Sandbox) -> Option<&String> {
-    Some(&sandbox.template)
-        .filter(|name| !name.is_empty() && !name.contains('/'))
-        .or_else(|| sandbox.labels.get(ORIGIN_LABEL))
+    Some(&sandbox.template).filter(|name| !name.is_empty()).or_else(|| sandbox.labels.get(ORIGIN_LABEL))
 }
 
 /// The label that gives a copy the origin of its source.
@@ -205,6 +207,16 @@ pub(super) fn lifetime(timeout: Option<NonZeroU32>) -> Duration {
     timeout.map_or(DEFAULT_TIMEOUT, |seconds| Duration::from_secs(seconds.get().into()))
 }
 
+/// The lifetime of a new sandbox. The default yields to the namespace's maximum, also if an SDK has filled it in.
+pub(super) async fn first_lifetime(
+    gateway: &Gateway,
+    caller: &Caller,
+    timeout: Option<NonZeroU32>,
+) -> Duration {
+    let wanted = lifetime(timeout);
+    if wanted == DEFAULT_TIMEOUT { gateway.ceilings(caller.namespace()).await.ttl(wanted) } else { wanted }
+}
+
 /// Converts Unix nanoseconds. Python's times have only microseconds.
 pub(super) fn timestamp(nanos: i64) -> Timestamp {
     Timestamp::from_microsecond(nanos / 1000).unwrap_or_default()
@@ -261,6 +273,8 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
         return Ok(());
     }
     let template = Some(sandbox.template.as_str()).filter(|name| !name.is_empty()).unwrap_or("TEMPLATE");
+    let template =
+        template.split_once('/').map_or(template.to_owned(), |(owner, name)| format!("{name} -n {owner}"));
     let message = format!(
         "cannot {action} sandbox {}: it has no disk; run `sandkeeper template update {template} --disk 10GiB`, and \
          create a new sandbox",
@@ -295,7 +309,7 @@ pub(super) async fn until_running(client: &Client, sandbox: v1::Sandbox) -> Resu
 /// The new values for a sandbox. The default changes nothing.
 #[derive(Clone, Default)]
 pub(super) struct Change {
-    /// In Unix nanoseconds. 0 means never.
+    /// In Unix nanoseconds. 0 means never. It is cut to the end of the sandbox's maximum lifetime.
     pub expire_time: Option<i64>,
     pub labels: Option<BTreeMap<String, String>>,
     /// Setting a variable restarts the sandbox.
@@ -322,6 +336,9 @@ pub(super) async fn update(
 ) -> Result<v1::Sandbox, ApiError> {
     for _ in 0..UPDATE_ATTEMPTS {
         let Change { expire_time, labels, envs, expiry_policy } = plan(&sandbox);
+        let end = sandbox.lifetime_end;
+        let expire_time =
+            expire_time.map(|time| if end != 0 && (time == 0 || time > end) { end } else { time });
         let fields = [
             ("expire_time", expire_time.is_some()),
             ("labels", labels.is_some()),

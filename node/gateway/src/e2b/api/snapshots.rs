@@ -1,10 +1,12 @@
 //! Snapshots. They share their names with templates.
 //!
 //! A disk is valid only with the image and specification of its sandbox, so a snapshot is a whole sandbox: a fork that is
-//! not running and never expires. With a virtual machine's memory it is SUSPENDED, and otherwise STOPPED.
+//! not running and expires only with the namespace's maximum lifetime.
+//! With a virtual machine's memory it is SUSPENDED, and otherwise STOPPED.
 //! Sandboxes are created from it by forking it again.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -27,7 +29,7 @@ const ID_LABEL: &str = "sandkeeper/snapshot";
 /// The id of the sandbox that the snapshot was taken from.
 const SOURCE_LABEL: &str = "sandkeeper/snapshot-of";
 /// An unfinished snapshot expires after this time.
-const UNFINISHED_TTL: prost_types::Duration = prost_types::Duration { seconds: 600, nanos: 0 };
+const UNFINISHED_TTL: Duration = Duration::from_mins(10);
 const MAX_NAME_BYTES: usize = 128;
 
 #[derive(Serialize)]
@@ -71,8 +73,9 @@ pub(super) async fn create(
         Some(given) => checked_name(&caller, without_default_tag(given)).await?,
         None => name.clone(),
     };
+    let ttl = gateway.ceilings(caller.namespace()).await.ttl(UNFINISHED_TTL);
     // A snapshot is kept even if its client has disconnected: it can be listed, and may have replaced another.
-    let work = Box::pin(take(caller.clone(), source, name, snapshot_id, new.memory != Some(false)));
+    let work = Box::pin(take(caller.clone(), source, name, snapshot_id, ttl, new.memory != Some(false)));
     let snapshot = creation.run(&gateway, &caller, Vec::new(), work).await?;
     Ok((StatusCode::CREATED, Json(Snapshot::of(&snapshot))))
 }
@@ -112,6 +115,7 @@ async fn take(
     source: v1::Sandbox,
     name: String,
     id: String,
+    ttl: Duration,
     wants_memory: bool,
 ) -> Result<v1::Sandbox, ApiError> {
     let client = &caller.client;
@@ -121,7 +125,7 @@ async fn take(
         // An older cluster starts the fork, or queues it if there is no capacity.
         stopped: client.has_version(versions::EXPIRY_POLICIES).await?,
         wait_for_capacity: true,
-        ..fork::request(&source, &name, Some(UNFINISHED_TTL))
+        ..fork::request(&source, &name, ttl.try_into().ok())
     };
     let mut stopped = fork::copy(&caller, request).await?;
     if !keeps_memory {

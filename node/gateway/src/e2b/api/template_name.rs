@@ -17,7 +17,7 @@ const MAX_TAGS: usize = 16;
 const MAX_TEMPLATE_BYTES: usize = 48;
 const HASH_DIGITS: usize = 16;
 
-/// `[TEAM/]NAME[:TAG]`, in lower case. The team is ignored, because the token selects the namespace.
+/// `[TEAM/]NAME[:TAG]`, in lower case. The team is dropped, because it matters only for a shared template.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TemplateName {
     pub name: String,

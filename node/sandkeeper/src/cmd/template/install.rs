@@ -57,6 +57,10 @@ impl InstallFlags {
         let mut request = Box::new(template.build_request(base.as_deref(), args));
         if let Some(existing) = find(client, namespace, name).await?.and_then(|template| template.spec) {
             builtin::keep_settings(&mut request, existing);
+        } else if let Some(bytes) =
+            request.template_spec.as_mut().and_then(|spec| spec.resources.as_mut()?.memory_bytes.as_mut())
+        {
+            *bytes = client.ceilings(namespace).await.memory(bytes.cast_unsigned()).cast_signed();
         }
         Box::pin(self.flags.clone().fill(&mut request, client, namespace)).await?;
         Ok(request)

@@ -146,7 +146,15 @@ async fn base(caller: &Caller, definition: &Definition) -> Result<v1::CreateSand
     let image = match (given(definition.from_image.as_deref()), given(definition.from_template.as_deref())) {
         (Some(_), Some(_)) => return Err(ApiError::invalid("fromTemplate", "conflicts with fromImage")),
         (None, Some(template)) => {
-            let spec = catalog::spec(caller, &TemplateName::parse("fromTemplate", template)?).await?;
+            let spec = match catalog::shared(caller, template).await? {
+                Some(shared) if shared.template.image_digest.is_empty() => shared.spec(),
+                Some(_) => {
+                    let problem =
+                        "has a cluster image of another namespace, which a build cannot read; use fromImage";
+                    return Err(ApiError::invalid("fromTemplate", problem));
+                }
+                None => catalog::spec(caller, &TemplateName::parse("fromTemplate", template)?).await?,
+            };
             if spec.image.is_empty() {
                 return Err(ApiError::invalid("fromTemplate", format_args!("{template} has no image")));
             }

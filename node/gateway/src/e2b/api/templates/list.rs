@@ -32,6 +32,9 @@ pub(super) struct Filter {
 }
 
 pub(super) async fn alias(caller: Caller, Path(alias): Path<String>) -> Result<Json<Value>, ApiError> {
+    if let Some(shared) = catalog::shared(&caller, &alias).await? {
+        return Ok(Json(json!({ "templateID": shared.name.name, "public": true })));
+    }
     let short = snapshots::without_default_tag(&alias);
     let id = if catalog::exists(&caller, &alias).await? {
         TemplateName::parse("alias", &alias)?.name
@@ -57,7 +60,7 @@ pub(super) async fn page(caller: Caller, Query(filter): Query<Filter>) -> Result
 
 async fn by_name(caller: &Caller) -> Result<BTreeMap<String, Vec<Tagged>>, ApiError> {
     let mut names = BTreeMap::<_, Vec<_>>::new();
-    for tagged in catalog::list(caller, BTreeMap::new()).await? {
+    for tagged in catalog::usable(caller).await? {
         names.entry(tagged.name.name.clone()).or_default().push(tagged);
     }
     Ok(names)
@@ -65,14 +68,16 @@ async fn by_name(caller: &Caller) -> Result<BTreeMap<String, Vec<Tagged>>, ApiEr
 
 /// The tags of a name. There is at least one.
 pub(super) async fn existing_tags(caller: &Caller, id: &str) -> Result<Vec<Tagged>, ApiError> {
-    let tags = catalog::tags(caller, &TemplateName::parse("templateID", id)?.name).await?;
+    let mut tags = catalog::shared_tags(caller, id).await?;
+    if tags.is_empty() {
+        tags = catalog::tags(caller, &TemplateName::parse("templateID", id)?.name).await?;
+    }
     if tags.is_empty() { Err(catalog::missing(caller, id)) } else { Ok(tags) }
 }
 
 pub(super) async fn get(caller: Caller, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
     let tags = existing_tags(&caller, &id).await?;
-    let name = TemplateName::parse("templateID", &id)?.name;
-    let builds = caller.client.list_builds_page(builds_of(&caller, &name)).await?.builds;
+    let builds = caller.client.list_builds_page(builds_of(&caller, &tags[0].name.name)).await?.builds;
     let mut template = describe(&tags);
     template["builds"] = builds.iter().map(|build| describe_build(build, &tags)).collect();
     if let Some(latest) = builds.first() {
@@ -96,6 +101,10 @@ pub(super) async fn builds(
     Path(id): Path<String>,
     Query(filter): Query<Filter>,
 ) -> Result<Response, ApiError> {
+    // Builds are not shared.
+    if !catalog::shared_tags(&caller, &id).await?.is_empty() {
+        return Ok(paging::respond(Vec::<Value>::new(), None));
+    }
     let name = TemplateName::parse("templateID", &id)?.name;
     let tags = catalog::tags(&caller, &name).await?;
     let page_size = paging::limit(filter.limit)?.min(MAX_BUILDS) as u32;
@@ -146,7 +155,7 @@ fn describe(tags: &[Tagged]) -> Value {
     let stored: Vec<_> =
         tags.iter().map(|tagged| format!("{}={}", tagged.name.tag(), tagged.template.name)).collect();
     json!({
-        "templateID": name, "names": [name], "aliases": [name], "public": false, "isDefault": false,
+        "templateID": name, "names": [name], "aliases": [name], "public": main.template.shared, "isDefault": false,
         "description": format!("Sandkeeper templates by tag: {}", stored.join(", ")),
         "buildID": build["buildID"], "buildStatus": "ready",
         "buildCount": tags.iter().map(build_id).collect::<BTreeSet<_>>().len(),

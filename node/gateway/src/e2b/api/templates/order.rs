@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
+use axum::extract::State;
 use axum::http::StatusCode;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Ceilings, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use uuid::Uuid;
@@ -16,6 +17,7 @@ use crate::e2b::api::template_name::{TemplateName, parse_tags};
 use crate::e2b::api::{catalog, snapshots};
 use crate::error::ApiError;
 use crate::extract::{Json, parse_json};
+use crate::gateway::Gateway;
 
 /// The tags of a build are stored in one label.
 const MAX_TAGS_BYTES: usize = 256;
@@ -45,7 +47,7 @@ pub(super) struct Order {
 }
 
 impl Order {
-    fn new(request: Request) -> Result<Self, ApiError> {
+    fn new(request: Request, ceilings: Ceilings) -> Result<Self, ApiError> {
         let name = TemplateName::parse("name", &request.name.or(request.alias).unwrap_or_default())?;
         let mut tags = request.tags.unwrap_or_default();
         if name.tag.is_some() || tags.is_empty() {
@@ -60,7 +62,7 @@ impl Order {
         let [cpu_count, memory_mb] =
             match [request.cpu_count, request.memory_mb].map(|size| size.map_or(0, u32::from)) {
                 // Older SDKs send this default. Reserving 2 CPUs for each sandbox would fill a small cluster at once.
-                [2, 1024] => [0, 1024],
+                [2, 1024] => [0, (ceilings.memory(1024 * MIB) / MIB) as u32],
                 size => size,
             };
         Ok(Self { name: name.name, tags, cpu_count, memory_mb })
@@ -94,13 +96,16 @@ fn alias(build_id: Uuid) -> String {
 }
 
 pub(super) async fn create(
+    State(gateway): State<Gateway>,
     caller: Caller,
     Json(request): Json<Request>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     // The names of snapshots keep their case.
     let given = request.name.as_deref().or(request.alias.as_deref()).unwrap_or_default();
     let mut names = BTreeSet::from([snapshots::without_default_tag(given).to_owned()]);
-    let (order, build_id) = (Order::new(request)?, Uuid::new_v4());
+    catalog::require_own(&caller, given).await?;
+    let ceilings = gateway.ceilings(caller.namespace()).await;
+    let (order, build_id) = (Order::new(request, ceilings)?, Uuid::new_v4());
     names.extend(order.names().iter().map(TemplateName::to_string));
     for name in names {
         if !snapshots::named(&caller, &name).await?.is_empty() {

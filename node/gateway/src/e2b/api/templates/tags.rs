@@ -29,6 +29,7 @@ pub(super) async fn assign(
     Json(request): Json<Assignment>,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let (target, tags) = (TemplateName::parse("target", &request.target)?, parse_tags(&request.tags)?);
+    catalog::require_own(&caller, &request.target).await?;
     let mut spec = catalog::spec(&caller, &target).await?;
     let Some(build_id) = spec.labels.get(BUILD_LABEL).cloned() else {
         let problem =
@@ -91,6 +92,7 @@ pub(super) async fn delete(
     Json(request): Json<Removal>,
 ) -> Result<StatusCode, ApiError> {
     let names = parse_tags(&request.tags)?;
+    catalog::require_own(&caller, &request.name).await?;
     let mut tags = list::existing_tags(&caller, &request.name).await?;
     tags.retain(|tagged| names.iter().any(|name| name == tagged.name.tag()));
     to_completion(&gateway, remove(caller, tags)).await
@@ -105,6 +107,7 @@ pub(super) async fn delete_all(
     if snapshots::delete(&caller, &id).await? {
         return Ok(StatusCode::NO_CONTENT);
     }
+    catalog::require_own(&caller, &id).await?;
     let mut tags = Vec::new();
     if let Ok(name) = TemplateName::parse("templateID", &id) {
         tags = catalog::tags(&caller, &name.name).await?;

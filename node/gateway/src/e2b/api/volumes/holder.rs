@@ -61,7 +61,7 @@ pub(super) async fn mount(gateway: &Gateway, client: &Client, id: &str) -> Resul
     for _ in 0..ATTEMPTS {
         let volume = id::find(client, id::namespace(id), id).await?;
         if volume.holder_id.is_empty() {
-            start_helper(client, &volume).await?;
+            start_helper(gateway, client, &volume).await?;
             continue;
         }
         let Some(holder) = read(client, &volume.holder_id).await? else { continue };
@@ -117,15 +117,25 @@ async fn remove(client: &Client, id: &str) -> Result<(), ClientError> {
     client.with_deadline(START_DEADLINE).wait(by_id(id), [Phase::Gone]).await.map(drop)
 }
 
+/// The first namespace that shares a template for helpers. Empty if there is none, or `own` has such a template.
+async fn helper_namespace(client: &Client, own: &str) -> Result<String, ClientError> {
+    if client.find_template(own, HELPER_TEMPLATE).await?.is_some() {
+        return Ok(String::new());
+    }
+    let shared = client.usable_templates(own).await?.into_iter().find(|found| found.name == HELPER_TEMPLATE);
+    Ok(shared.map(|template| template.namespace).unwrap_or_default())
+}
+
 /// Succeeds also if another request has taken the volume first.
-async fn start_helper(client: &Client, volume: &v1::Volume) -> Result<(), ApiError> {
+async fn start_helper(gateway: &Gateway, client: &Client, volume: &v1::Volume) -> Result<(), ApiError> {
     let path = HELPER_MOUNT_PATH.to_owned();
     let request = v1::CreateSandboxRequest {
         namespace: volume.namespace.clone(),
         name: format!("{HELPER_PREFIX}{}", volume.volume_id),
         template: HELPER_TEMPLATE.to_owned(),
+        template_namespace: helper_namespace(client, &volume.namespace).await?,
         volumes: vec![v1::VolumeMount { volume: volume.name.clone(), path, ..Default::default() }],
-        expiry: HELPER_TTL.try_into().ok().map(Expiry::Ttl),
+        expiry: gateway.ceilings(&volume.namespace).await.ttl(HELPER_TTL).try_into().ok().map(Expiry::Ttl),
         ..Default::default()
     };
     let Err(error) = client.with_deadline(START_DEADLINE).create(request).await else { return Ok(()) };

@@ -15,8 +15,8 @@ use crate::parse::{self, Entry};
 #[derive(Args, Clone, Debug, Default)]
 #[allow(clippy::struct_field_names, reason = "they are the names of the flags")]
 pub struct Judge0Args {
-    /// Template that runs Judge0 submissions, in the namespace of their token [default: judge]
-    #[arg(long, env = "SANDKEEPER_JUDGE0_TEMPLATE", value_name = "NAME", value_parser = template, hide_env_values = true, help_heading = "Judge0")]
+    /// Template that runs Judge0 submissions: one in the namespace of their token, or a shared one [default: judge]
+    #[arg(long, env = "SANDKEEPER_JUDGE0_TEMPLATE", value_name = "[NAMESPACE/]NAME", value_parser = template, hide_env_values = true, help_heading = "Judge0")]
     judge0_template: Option<String>,
     /// TOML file that adds languages, or replaces built-in ones
     #[arg(long, env = "SANDKEEPER_JUDGE0_LANGUAGES_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true, help_heading = "Judge0")]
@@ -74,9 +74,7 @@ impl Judge0Args {
 }
 
 fn template(text: &str) -> Result<String, String> {
-    Some(text.to_ascii_lowercase())
-        .filter(|name| name == text && parse::is_dns_label(name))
-        .ok_or_else(|| "expected a name of lowercase letters, digits and hyphens".to_owned())
+    super::ssh::template(text).map(|_| text.to_owned())
 }
 
 fn retention(text: &str) -> Result<Duration, String> {

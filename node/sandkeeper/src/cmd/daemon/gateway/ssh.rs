@@ -159,7 +159,7 @@ fn read_host_key(path: &Path) -> Result<HostKey, String> {
     HostKey::from_openssh(&text).map_err(|error| format!("cannot use {}: {error}", path.display()))
 }
 
-fn template(text: &str) -> Result<v1::TemplateRef, String> {
+pub(super) fn template(text: &str) -> Result<v1::TemplateRef, String> {
     let (namespace, name) = text.split_once('/').unwrap_or(("default", text));
     let is_name = |name: &str| parse::is_dns_label(name) && name == name.to_ascii_lowercase();
     if !(is_name(namespace) && is_name(name)) {
