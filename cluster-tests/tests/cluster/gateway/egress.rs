@@ -13,7 +13,7 @@ use crate::mcp::session::Session;
 const OFFERED: &str = "api.test=X-Key:${secret:KEY}";
 
 /// A cluster whose image [`DEBIAN`] has curl.
-async fn start() -> (World, Cluster) {
+pub async fn start() -> (World, Cluster) {
     let world = World::start().await;
     let mut cluster = Cluster::prepare(ClusterOptions { slots: 32, ..options(1, 1) }).await;
     World::configure(&mut cluster);
@@ -23,7 +23,7 @@ async fn start() -> (World, Cluster) {
 }
 
 /// The header `X-Key` of the one request for this path.
-fn key_of(world: &World, path: &str) -> Option<String> {
+pub fn key_of(world: &World, path: &str) -> Option<String> {
     let mut requests = world.records("request");
     requests.retain(|request| request.path == path);
     assert_eq!(requests.len(), 1, "{path}: {requests:?}");

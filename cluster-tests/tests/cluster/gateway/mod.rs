@@ -1,6 +1,7 @@
 //! The gateway: E2B's SDKs, REST, judge jobs, previews, DNS, SSH and the console.
 
 mod capacity;
+mod ceilings;
 mod commands;
 mod console;
 mod dns;
@@ -21,8 +22,10 @@ mod previews;
 mod registry;
 mod rest;
 mod revocation;
+mod rotation;
 mod sdks;
 mod server;
+mod shared_templates;
 mod ssh;
 mod templates;
 mod traces;

@@ -19,11 +19,21 @@ use super::harness::{Gateways, Http, Reply};
 
 const ENVD_PORT: u16 = 49983;
 
-/// Responds to each request with a body that never ends.
+/// Responds to each request with a body that never ends, or to an upgrade with an echo.
 async fn serve_endless_responses(listener: TcpListener) {
     while let Ok((mut stream, _)) = listener.accept().await {
         tokio::spawn(async move {
-            stream.read_u8().await?;
+            let mut head = Vec::new();
+            while !head.ends_with(b"\r\n\r\n") {
+                head.push(stream.read_u8().await?);
+            }
+            if String::from_utf8_lossy(&head).contains("websocket") {
+                stream
+                    .write_all(b"HTTP/1.1 101 OK\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
+                    .await?;
+                let (mut reader, mut writer) = stream.split();
+                return copy(&mut reader, &mut writer).await;
+            }
             stream.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n").await?;
             copy(&mut stream, &mut sink()).await
         });
@@ -40,36 +50,51 @@ async fn signature(path: &str, token: &str) -> String {
 }
 
 /// A sandbox with a server and a file, and a volume.
-struct Targets {
-    gateways: Gateways,
+pub struct Targets {
+    pub gateways: Gateways,
     id: String,
-    port: u16,
+    pub port: u16,
     file: String,
     volume: String,
+    _ports: Ports,
 }
 
 /// A request with an issued credential, and its status while that is valid and afterwards.
-struct Use {
-    what: &'static str,
-    request: RequestBuilder,
-    valid: u16,
-    revoked: u16,
+pub struct Use {
+    pub what: &'static str,
+    pub request: RequestBuilder,
+    pub valid: u16,
+    pub revoked: u16,
 }
 
 impl Use {
-    async fn status(&self) -> u16 {
+    pub async fn status(&self) -> u16 {
         self.request.try_clone().unwrap().send().await.unwrap().status().as_u16()
     }
 }
 
 impl Targets {
-    fn request(&self, method: &str, port: u16, path: &str) -> RequestBuilder {
+    pub async fn create(cluster: &Cluster, gateways: Gateways) -> Self {
+        let ports = Ports::take(1);
+        let port = ports.socket(0).port();
+        cluster.cli(&format!("create web --port {port} --mode strong -- exec sleep 600")).await;
+        tokio::spawn(serve_endless_responses(TcpListener::bind(ports.socket(0)).await.unwrap()));
+        let http = gateways.http(0);
+        let id = http.get("/v1/sandboxes/web").await.json(200)["id"].as_str().unwrap().to_owned();
+        let volume = http.post("/volumes", &json!({"name": "data"})).await.json(201);
+        let volume = volume["volumeID"].as_str().unwrap().to_owned();
+        let file = cluster.folder().join("note").display().to_string();
+        std::fs::write(&file, "note").unwrap();
+        Self { gateways, id, port, file, volume, _ports: ports }
+    }
+
+    pub fn request(&self, method: &str, port: u16, path: &str) -> RequestBuilder {
         let host = format!("{port}-{}.{}", self.id, self.gateways.domain(1));
         Http::new(&self.gateways.url(1)).request(method, path).header("host", host)
     }
 
     /// Obtains each kind of credential from the first gateway, for use at the second. The first two uses are endless.
-    async fn obtain(&self, token: &str) -> Vec<Use> {
+    pub async fn obtain(&self, token: &str) -> Vec<Use> {
         let (http, Self { port, file, volume, .. }) = (self.gateways.http(0).with_token(token), self);
         let sandbox = http.post(&format!("/sandboxes/{}/connect", self.id), &json!({})).await.json(200);
         let [access, traffic] =
@@ -109,17 +134,8 @@ impl Targets {
 #[tokio::test(flavor = "multi_thread")]
 async fn issued_credentials_and_their_streams_end_with_the_token_that_obtained_them() {
     let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
-    let (gateways, ports) = (Gateways::start(&cluster, 2).await, Ports::take(1));
-    let port = ports.socket(0).port();
-    cluster.cli(&format!("create web --port {port} --mode strong -- exec sleep 600")).await;
-    tokio::spawn(serve_endless_responses(TcpListener::bind(ports.socket(0)).await.unwrap()));
-    let http = gateways.http(0);
-    let id = http.get("/v1/sandboxes/web").await.json(200)["id"].as_str().unwrap().to_owned();
-    let volume = http.post("/volumes", &json!({"name": "data"})).await.json(201);
-    let volume = volume["volumeID"].as_str().unwrap().to_owned();
-    let file = cluster.folder().join("note").display().to_string();
-    std::fs::write(&file, "note").unwrap();
-    let targets = Targets { gateways, id, port, file, volume };
+    let targets = Targets::create(&cluster, Gateways::start(&cluster, 2).await).await;
+    let port = targets.port;
 
     let ended = targets.obtain(&cluster.create_token("leaver", v1::Role::User, "default").await).await;
     let kept = targets.obtain(&cluster.create_token("operator", v1::Role::Operator, "").await).await;

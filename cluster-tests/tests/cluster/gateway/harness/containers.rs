@@ -64,7 +64,8 @@ impl Containers {
     }
 }
 
-fn image() -> Archive {
+/// The archive of [`IMAGE`].
+pub fn image() -> Archive {
     let bash = std::fs::read(BASH).unwrap_or_else(|error| {
         panic!("cannot read {BASH}: {error} (on Debian: apt-get install bash-static)")
     });

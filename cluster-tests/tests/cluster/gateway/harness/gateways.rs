@@ -70,6 +70,26 @@ impl Gateways {
         command
     }
 
+    /// Writes a gateway's token file, and makes later starts use it.
+    pub fn write_token_file(&mut self, index: usize, secret: &str) {
+        let file = self.folder.join(format!("g{index}.token"));
+        std::fs::write(&file, format!("{secret}\n")).unwrap();
+        self.flags[index].retain(|flag| !flag.starts_with("--token-file"));
+        self.flags[index].push(format!("--token-file={}", file.display()));
+    }
+
+    /// Gives a running gateway a new secret through its token file.
+    pub async fn reload_token(&mut self, index: usize, secret: &str) {
+        let reloads = |log: &str| log.matches("reloaded the token file").count();
+        let before = reloads(&self.log(index));
+        self.write_token_file(index, secret);
+        eventually("the gateway reloads its token", || async {
+            let log = self.log(index);
+            if reloads(&log) > before { Ok(()) } else { Err(log) }
+        })
+        .await;
+    }
+
     /// Starts a gateway without waiting for it.
     pub fn spawn(&mut self, index: usize) {
         self.kill(index);

@@ -5,7 +5,7 @@ mod gateways;
 mod http;
 mod scripts;
 
-pub use self::containers::{Containers, IMAGE};
+pub use self::containers::{Containers, IMAGE, image};
 pub use self::gateways::Gateways;
 pub use self::http::{Http, Reply, client_builder};
 pub use self::scripts::Scripts;

@@ -1,9 +1,11 @@
 //! The gateway's SSH server, with OpenSSH's clients.
 
+mod audit;
 mod boxes;
 mod channels;
 mod harness;
 mod latency;
 mod limits;
 mod logins;
+mod teams;
 mod vms;
