@@ -10,7 +10,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 27] = [
+const FILES: [&str; 28] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
@@ -35,6 +35,7 @@ const FILES: [&str; 27] = [
     "sandkeeper/v1/agent.proto",
     "sandkeeper/v1/cluster.proto",
     "sandkeeper/v1/access.proto",
+    "sandkeeper/v1/namespace.proto",
     "sandkeeper/v1/ssh_key.proto",
     "sandkeeper/v1/certificate.proto",
     "sandkeeper/internal/v1/peer.proto",

@@ -26,9 +26,10 @@ use crate::resources::Capacity;
 use crate::shared_spec::SharedSpec;
 use crate::state::digest::link;
 use crate::state::{
-    Agent, AgentStatus, Cluster, Drain, Hashed, Phase, Restored, Sandbox, SandboxRecord, State, Status,
+    Agent, AgentStatus, Cluster, Drain, Hashed, MeterRecord, Phase, Restored, Sandbox, SandboxRecord, State,
+    Status,
 };
-use crate::version::{KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE};
+use crate::version::{KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE};
 
 /// The result of applying an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,7 +115,8 @@ impl State {
     fn advance(&mut self, time: Timestamp) {
         assert!(time > self.last_time, "event {} is not later than the previous event", self.revision + 1);
         self.revision += 1;
-        self.last_time = time;
+        let previous = std::mem::replace(&mut self.last_time, time);
+        self.compact_meters(previous);
     }
 
     /// Applies one event that happened at `time`.
@@ -126,7 +128,14 @@ impl State {
             EventKind::ClusterCreated { cluster_id, cluster_version } => {
                 assert!(self.cluster.is_none(), "the cluster is created only once");
                 let (id, version) = (*cluster_id, *cluster_version);
-                self.put_cluster(Cluster { id, version, created: time, predecessor: None, restored: None });
+                self.put_cluster(Cluster {
+                    id,
+                    version,
+                    created: time,
+                    metered_since: None,
+                    predecessor: None,
+                    restored: None,
+                });
             }
             EventKind::ClusterRestored { .. }
             | EventKind::RestoreConfirmed
@@ -191,11 +200,17 @@ impl State {
                 if cluster.version < TAGGED_FIELDS_SINCE && *cluster_version >= TAGGED_FIELDS_SINCE {
                     self.record_labelled_classes();
                 }
+                if cluster.version < TEAMS_SINCE && *cluster_version >= TEAMS_SINCE {
+                    cluster.metered_since = Some(time);
+                }
                 cluster.version = *cluster_version;
             }
             _ => unreachable!("apply_event passes only cluster events here"),
         }
         self.put_cluster(cluster);
+        if cluster.metered_since == Some(time) {
+            self.start_meters();
+        }
     }
 
     fn apply_to_agent(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
@@ -308,10 +323,14 @@ impl State {
 
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
         let (id, revision) = (subject_sandbox(header), self.revision);
-        let (mut used, version) = (None, self.cluster_version());
+        let (mut used, mut turn, version) = (None, None, self.cluster_version());
         let found = self.change_sandbox(id, |sandbox| {
             if matches!(kind, EventKind::SandboxRunning { .. }) {
                 used.clone_from(&sandbox.spec.template.volumes);
+            }
+            // An allocation that follows at once takes no turn.
+            if matches!(kind, EventKind::SandboxAllocated { .. }) && sandbox.status.queued + 1 < revision {
+                turn = Some((sandbox.spec.name.namespace.clone(), sandbox.spec.template.pool.clone()));
             }
             check_transition(sandbox, kind, revision);
             let (old_phase, was_paused) = (sandbox.status.phase, sandbox.status.is_paused());
@@ -319,6 +338,9 @@ impl State {
             follow_pause(sandbox, old_phase, was_paused, time);
         });
         assert!(found, "event {revision} refers to sandbox {id}, which does not exist");
+        if let Some(turn) = turn.filter(|_| version >= TEAMS_SINCE) {
+            self.put_meter(MeterRecord::Turn(turn, time));
+        }
         self.mark_pins_used(used.as_deref().unwrap_or_default());
         if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
             self.change_spec(id, |_, spec| change.applied_to(spec));

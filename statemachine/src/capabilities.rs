@@ -121,6 +121,8 @@ impl Capabilities {
     pub const CLUSTER_IMAGES: &str = "cluster-images";
     /// The agent builds images.
     pub const BUILDS: &str = "builds";
+    /// The agent runs a job in the namespace that has claimed a warm instance.
+    pub const CLAIM_NAMESPACE: &str = "claim-namespace";
     /// Every sandbox of the agent is a virtual machine.
     pub const VIRTUAL_MACHINES: &str = "virtual-machines";
 

@@ -22,7 +22,8 @@ use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::{
-    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
+    VOLUMES_SINCE,
 };
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
@@ -53,6 +54,7 @@ impl Request {
             | Command::RemoveAgentDiscardingVolumes { .. }
             | Command::Volume(_) => VOLUMES_SINCE.max(version_of_tags(self)),
             Command::Access(command) => command.min_cluster_version().max(version_of_tags(self)),
+            Command::Template(command) if matches!(command.action, TemplateAction::Share(_)) => TEAMS_SINCE,
             Command::SuspendSandbox(_) | Command::ResumeSandbox(_) | Command::Template(_) => {
                 TEMPLATES_SINCE.max(version_of_tags(self))
             }

@@ -14,8 +14,28 @@ impl State {
     /// # Errors
     /// [`Rejection::Unauthenticated`] if there is none, or it does not work at `now`.
     pub fn authenticate(&self, proof: &TokenProof, now: Timestamp) -> Result<&Token, Rejection> {
-        let why = match self.token_with_hash(&proof.hash()).map(|token| (token, self.token_state(token, now)))
-        {
+        self.token_for_call(proof, now, now)
+    }
+
+    /// The same for a call that is already open. It outlasts the overlap of a rotation.
+    ///
+    /// # Errors
+    /// [`Rejection::Unauthenticated`].
+    pub fn reauthenticate(&self, proof: &TokenProof, now: Timestamp) -> Result<&Token, Rejection> {
+        self.token_for_call(proof, Timestamp(i64::MIN), now)
+    }
+
+    fn token_for_call(
+        &self,
+        proof: &TokenProof,
+        started: Timestamp,
+        now: Timestamp,
+    ) -> Result<&Token, Rejection> {
+        let hash = proof.hash();
+        let why = match self.token_with_hash(&hash).map(|token| (token, self.token_state(token, now))) {
+            Some((token, _)) if !token.secrets().any(|(known, end)| known == hash && started < end) => {
+                format!("token {} was rotated; use its new secret", token.spec.name)
+            }
             Some((token, TokenState::Active | TokenState::Used)) => return Ok(token),
             Some((token, TokenState::Expired)) => {
                 format!("token {} has expired; ask an admin for a new one", token.spec.name)
@@ -54,7 +74,7 @@ impl State {
     /// [`Rejection::Unauthenticated`].
     pub fn check_principal(&self, principal: &Principal, now: Timestamp) -> Result<(), Rejection> {
         let why = match &principal.credential {
-            Credential::Token(proof) if self.authenticate(proof, now)?.backs(principal) => return Ok(()),
+            Credential::Token(proof) if self.reauthenticate(proof, now)?.backs(principal) => return Ok(()),
             Credential::Token(_) => "the principal does not match its token".to_owned(),
             Credential::Certificate { identity, enrolled } if !self.is_revoked(identity, *enrolled) => {
                 return Ok(());

@@ -145,7 +145,7 @@ impl Draft {
         &mut self,
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let (revision, time) = (self.state.revision, self.state.last_time);
+        let before = (self.state.revision, self.state.last_time, self.state.meters.clone());
         let (events, bytes) = (self.events.len(), self.body.len());
         work(self).inspect_err(|_| {
             for event in self.events.drain(events..).rev() {
@@ -155,7 +155,7 @@ impl Draft {
                     _ => unreachable!("a create produces no other events"),
                 }
             }
-            (self.state.revision, self.state.last_time) = (revision, time);
+            (self.state.revision, self.state.last_time, self.state.meters) = before;
             self.body.truncate(bytes);
             self.no_room = NoRoom::default();
         })

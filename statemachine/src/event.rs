@@ -17,14 +17,15 @@ use crate::ids::{
 };
 use crate::image::CatalogEvent;
 use crate::job::JobEvent;
-use crate::named_template::TemplateEvent;
+use crate::named_template::{TemplateChange, TemplateEvent};
 use crate::network::Connection;
 use crate::options::ExpiryPolicy;
 use crate::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
-    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
+    VOLUMES_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
@@ -321,6 +322,7 @@ impl EventKind {
             | Self::VolumeStoreConfigured { .. }
             | Self::Volume(_)
             | Self::VolumeSnapshot(_) => VOLUMES_SINCE,
+            Self::Template(event) if matches!(event.change, TemplateChange::Shared(_)) => TEAMS_SINCE,
             Self::Access(event) => event.min_cluster_version(),
             Self::SandboxSuspended | Self::SandboxResumed | Self::SandboxClaimed(_) | Self::Template(_) => {
                 TEMPLATES_SINCE

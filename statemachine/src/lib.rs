@@ -47,10 +47,10 @@ mod version;
 mod volume;
 
 pub use access::{
-    AccessCommand, AccessEvent, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants, Isolation,
-    JoinTerms, Joined, NewSecret, Principal, Quota, QuotaChange, Role, Secret, SshCommand, SshEvent,
-    SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId, TokenProof, TokenSpec,
-    TokenState, Usage,
+    AccessCommand, AccessEvent, Amounts, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants,
+    Isolation, JoinTerms, Joined, NewSecret, Principal, Quota, QuotaChange, Role, Rotation, RulesChange,
+    SandboxRules, Secret, SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey,
+    Token, TokenId, TokenProof, TokenSpec, TokenState, Usage,
 };
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;
@@ -105,17 +105,18 @@ pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
-    Agent, AgentStatus, BatchSandbox, Cluster, CopyVerdict, DiskCapacity, Drain, FleetCapacity, FoundImage,
-    Hashed, Held, Impossible, Job, JobProgress, JobQueue, MemorySnapshot, NameIndex, NamedTemplate, Phase,
-    Pin, PoolStatus, Reference, RememberedBatch, RequestKey, RequestRecord, RequestResult, Restored, Sandbox,
-    SandboxRecord, State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, Volume, VolumeKey,
-    VolumeSnapshot,
+    Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, FleetCapacity,
+    FoundImage, Hashed, Held, Impossible, Job, JobProgress, JobQueue, MemorySnapshot, NameIndex,
+    NamedTemplate, Phase, Pin, PoolStatus, Reference, RememberedBatch, RequestKey, RequestRecord,
+    RequestResult, Restored, Sandbox, SandboxRecord, State, Status, StreamAnswer, StreamClient, Suspension,
+    TOGETHER_NANOS, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
 };
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
     BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
-    KEPT_SETTINGS_SINCE, REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    KEPT_SETTINGS_SINCE, REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
+    VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,

@@ -46,7 +46,7 @@ pub const MAX_SLOTS: u64 = 4096;
 /// The most agents.
 pub const MAX_AGENTS: usize = 100_000;
 /// The most sandboxes that may wait for capacity. A longer queue would not be useful.
-pub const MAX_WAITING: usize = 10_000;
+pub const MAX_WAITING: usize = 20_000;
 /// The maximum total size of all sandbox specs, as [`SandboxSpec::text_bytes`] counts it. Every control node holds them
 /// in memory. About three million typical specs fit. FAILED sandboxes stay until they are terminated, so without a
 /// limit they could exhaust the memory of all nodes.

@@ -131,6 +131,8 @@ pub enum TemplateAction {
     },
     /// Delete it.
     Delete,
+    /// Let all namespaces use it, or end that.
+    Share(bool),
 }
 
 /// An event about a template.
@@ -166,6 +168,8 @@ pub enum TemplateChange {
     InstanceFailed(Backoff),
     /// No warm instance can be created.
     Blocked(Blocked),
+    /// All namespaces may use it, or no longer.
+    Shared(bool),
 }
 
 /// The recent failures of a template's instances.

@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 use crate::access::Isolation;
 use crate::egress::EgressChange;
 use crate::encoding::tags;
-use crate::ids::{Label, Revision, SandboxName};
+use crate::ids::{Label, Revision, SandboxName, Timestamp};
 use crate::image_name::ClusterImage;
 use crate::job::JobNeeds;
 use crate::network::{Network, NetworkMode};
@@ -68,6 +68,9 @@ pub struct SharedSpec {
     /// Set if it runs a build. The decider fills this in.
     #[serde(with = "tags::Build")]
     pub build: Option<()>,
+    /// When it is terminated at the latest, if its quota had a maximum lifetime. The decider fills this in.
+    #[serde(with = "tags::LifetimeEnd")]
+    pub lifetime_end: Option<Timestamp>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -134,6 +137,7 @@ impl Default for SharedSpec {
             job_needs: None,
             cluster_image: None,
             build: None,
+            lifetime_end: None,
             agent_selector: Labels::new(),
         }
     }

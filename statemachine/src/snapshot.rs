@@ -10,9 +10,9 @@ use crate::encoding::{decode, encode_into};
 use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
-    AccessRecord, Agent, CatalogRecord, Cluster, Drain, Impossible, Interner, Job, NamedTemplate, RequestKey,
-    RequestRecord, RequestResult, Sandbox, State, StreamAnswer, StreamClient, Volume, VolumeSnapshot, packed,
-    store_digest,
+    AccessRecord, Agent, CatalogRecord, Cluster, Drain, Impossible, Interner, Job, MeterRecord,
+    NamedTemplate, RequestKey, RequestRecord, RequestResult, Sandbox, State, StreamAnswer, StreamClient,
+    Volume, VolumeSnapshot, packed, store_digest,
 };
 use crate::version::CLUSTER_VERSION;
 
@@ -42,6 +42,7 @@ enum Chunk {
     Templates(Vec<NamedTemplate>),
     Jobs(Vec<Job>),
     Catalog(Vec<CatalogRecord>),
+    Meters(Vec<MeterRecord>),
 }
 
 impl Chunk {
@@ -62,7 +63,8 @@ impl Chunk {
             Self::Templates(_) => 11,
             Self::Jobs(_) => 12,
             Self::Catalog(_) => 13,
-            Self::End(_) => 14,
+            Self::Meters(_) => 14,
+            Self::End(_) => 15,
         }
     }
 
@@ -100,6 +102,7 @@ impl Chunk {
             Self::Templates(all) => all.iter().for_each(|template| sum.add(template.digest())),
             Self::Jobs(jobs) => jobs.iter().for_each(|job| sum.add(job.digest())),
             Self::Catalog(records) => records.iter().for_each(|record| sum.add(record.digest())),
+            Self::Meters(records) => records.iter().for_each(|record| sum.add(record.digest())),
             Self::End(_) => {}
         }
         Some(sum)
@@ -198,6 +201,7 @@ impl State {
             .chain(batches(self.templates().cloned(), RECORDS_A_CHUNK).map(Chunk::Templates))
             .chain(batches(self.jobs().cloned(), JOBS_A_CHUNK).map(Chunk::Jobs))
             .chain(batches(self.catalog_records().cloned(), RECORDS_A_CHUNK).map(Chunk::Catalog))
+            .chain(batches(self.meters.records(), RECORDS_A_CHUNK).map(Chunk::Meters))
             .chain(std::iter::once(end))
             .map(|chunk| {
                 let mut encoded = Vec::new();
@@ -332,6 +336,9 @@ impl State {
             }
             Chunk::Catalog(records) => {
                 records.into_iter().all(|record| self.put_catalog_record(record).is_none()).then_some(())?;
+            }
+            Chunk::Meters(records) => {
+                records.into_iter().all(|record| self.put_meter(record)).then_some(())?
             }
             Chunk::Head(_) | Chunk::End(_) => return None,
         }

@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 15;
+pub const CLUSTER_VERSION: u32 = 16;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -53,3 +53,7 @@ pub(crate) const EGRESS_NAMES_SINCE: u32 = 14;
 
 /// The first version in which jobs have cases, further limits, blobs and signals.
 pub const JUDGE_SINCE: u32 = 15;
+
+/// The first version that has turns for capacity, rules for sandboxes, a default quota, shared templates, usage records and
+/// the rotation of tokens.
+pub const TEAMS_SINCE: u32 = 16;

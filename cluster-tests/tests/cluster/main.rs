@@ -45,6 +45,7 @@ mod scheduled_backups;
 mod security;
 mod streams;
 mod suspend;
+mod teams;
 mod templates;
 mod tutorial;
 mod updates;

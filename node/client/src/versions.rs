@@ -25,3 +25,5 @@ pub const EXPIRY_POLICIES: u64 = 13;
 pub const EGRESS_NAMES: u64 = 14;
 /// Jobs with cases, compilers, blobs, tags and limits on CPU time, and lists of jobs.
 pub const JUDGE: u64 = 15;
+/// Rules for sandboxes, the default quota, shared templates, usage, lists of namespaces, and the rotation of tokens.
+pub const TEAMS: u64 = 16;

@@ -5,10 +5,11 @@ use smol_str::SmolStr;
 
 use super::egress::{EgressCommand, EgressEvent};
 use super::quota::{Quota, QuotaChange};
+use super::rules::{RulesChange, SandboxRules};
 use super::ssh::{SshCommand, SshEvent};
-use super::token::{Joined, TokenSpec};
+use super::token::{Joined, Rotation, TokenSpec};
 use crate::ids::{Digest, Label, Timestamp};
-use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, EGRESS_NAMES_SINCE, SECURITY_SINCE};
+use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, EGRESS_NAMES_SINCE, SECURITY_SINCE, TEAMS_SINCE};
 
 /// An access control command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +54,31 @@ pub enum AccessCommand {
     Ssh(SshCommand),
     /// A command about secrets or egress policies.
     Egress(EgressCommand),
+    /// Like [`Self::SetQuota`], also for rules and for the default quota.
+    ChangeQuota {
+        /// None: the default quota.
+        namespace: Option<Label>,
+        /// None deletes the quota.
+        change: Option<Box<(QuotaChange, RulesChange)>>,
+    },
+    /// Give a token a new secret. The same hash again changes nothing. The outcome is [`crate::Outcome::Token`].
+    RotateToken {
+        /// The token.
+        name: Label,
+        /// See [`TokenSpec::hash`].
+        hash: Digest,
+        /// How long earlier secrets can start calls, in nanoseconds. 0 also ends their open calls.
+        overlap: i64,
+        /// Its lifetime from now on, in nanoseconds. None keeps its expiry time.
+        ttl: Option<i64>,
+    },
+    /// Set [`crate::Token::signing_key`] for the token that is the request's principal.
+    SetSigningKey {
+        /// The encrypted key.
+        sealed: String,
+        /// Nothing changes unless the token has this key.
+        replaces: Option<String>,
+    },
 }
 
 /// What happened to access.
@@ -96,6 +122,31 @@ pub enum AccessEvent {
     Ssh(SshEvent),
     /// An event about secrets or egress policies.
     Egress(EgressEvent),
+    /// A quota has new limits and rules. Warm instances that would now get other defaults are outdated.
+    QuotaChanged {
+        /// None: the default quota.
+        namespace: Option<Label>,
+        /// None: it is deleted.
+        quota: Option<Box<(Quota, SandboxRules)>>,
+    },
+    /// A token has a new secret.
+    TokenRotated {
+        /// The token.
+        name: Label,
+        /// See [`TokenSpec::hash`].
+        hash: Digest,
+        /// Its earlier secrets. If it keeps none, it loses its signing key too.
+        rotation: Box<Rotation>,
+        /// When it expires, and with it its SSH keys.
+        expires: Option<Timestamp>,
+    },
+    /// See [`crate::Token::signing_key`].
+    SigningKeySet {
+        /// The token.
+        name: Label,
+        /// The encrypted key.
+        sealed: String,
+    },
 }
 
 impl AccessCommand {
@@ -110,6 +161,7 @@ impl AccessCommand {
 
     pub(crate) fn min_cluster_version(&self) -> u32 {
         match self {
+            Self::ChangeQuota { .. } | Self::RotateToken { .. } | Self::SetSigningKey { .. } => TEAMS_SINCE,
             Self::Ssh(SshCommand::AddSigned { .. }) => DERIVED_ACCESS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
             Self::Egress(_) => EGRESS_NAMES_SINCE,
@@ -121,6 +173,7 @@ impl AccessCommand {
 impl AccessEvent {
     pub(crate) fn min_cluster_version(&self) -> u32 {
         match self {
+            Self::QuotaChanged { .. } | Self::TokenRotated { .. } | Self::SigningKeySet { .. } => TEAMS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
             Self::Egress(_) => EGRESS_NAMES_SINCE,
             _ => SECURITY_SINCE,

@@ -5,6 +5,7 @@ mod command;
 mod egress;
 mod principal;
 mod quota;
+mod rules;
 mod ssh;
 mod token;
 
@@ -12,5 +13,7 @@ pub use self::command::{AccessCommand, AccessEvent};
 pub use self::egress::{EgressAuthority, EgressCommand, EgressEvent, NewSecret, Secret};
 pub use self::principal::{Credential, Grants, Isolation, Principal, Role, TokenId, TokenProof};
 pub use self::quota::{Quota, QuotaChange, Usage};
+pub(crate) use self::rules::Amount;
+pub use self::rules::{Amounts, RulesChange, SandboxRules};
 pub use self::ssh::{SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey};
-pub use self::token::{JoinTerms, Joined, Token, TokenSpec, TokenState};
+pub use self::token::{JoinTerms, Joined, Rotation, Token, TokenSpec, TokenState};

@@ -174,7 +174,7 @@ impl TokenProof {
         Digest(*blake3::hash(&self.0).as_bytes())
     }
 
-    /// The id of the token.
+    /// The id of the token, if this is its first secret.
     pub fn token_id(&self) -> TokenId {
         TokenId::of(&self.hash())
     }

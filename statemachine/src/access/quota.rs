@@ -49,7 +49,7 @@ pub struct Usage {
     /// Active sandboxes without a memory limit.
     pub(crate) without_memory: u64,
     /// PENDING sandboxes.
-    pub(crate) waiting: u64,
+    pub waiting: u64,
     /// Its part of [`crate::limits::MAX_KEPT_BYTES`].
     pub(crate) kept_bytes: u64,
 }

@@ -4,9 +4,10 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use super::principal::{Credential, Grants, Principal, Role, TokenId, TokenProof};
+use crate::encoding::tags;
 use crate::ids::{Digest, Label, Timestamp};
 
-/// What a token allows. It never changes.
+/// What a token allows. Only a rotation changes its hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenSpec {
     /// Unique among the tokens.
@@ -51,8 +52,26 @@ pub struct Token {
     pub created: Timestamp,
     /// When it expires.
     pub expires: Option<Timestamp>,
+    /// Set if it has been rotated.
+    #[serde(with = "tags::Rotation")]
+    pub rotation: Option<Box<Rotation>>,
+    /// The key with which a gateway that holds it signs, encrypted with the secrets key.
+    #[serde(with = "tags::SigningKey")]
+    pub signing_key: Option<String>,
     /// The uses of a join token.
     pub joined: Vec<Joined>,
+}
+
+/// What a token remembers of its earlier secrets.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Rotation {
+    /// When it was last rotated.
+    pub time: Timestamp,
+    /// The hash of its first secret, from which its id derives.
+    pub(crate) first: Digest,
+    /// The hashes of the secrets whose open calls continue, newest first, each with the time until which it starts calls.
+    pub(crate) earlier: Vec<(Digest, Timestamp)>,
 }
 
 /// Whether a token works.
@@ -84,7 +103,27 @@ impl TokenState {
 impl Token {
     /// Its id.
     pub fn id(&self) -> TokenId {
-        TokenId::of(&self.spec.hash)
+        TokenId::of(self.first_hash())
+    }
+
+    pub(crate) fn first_hash(&self) -> &Digest {
+        self.rotation.as_ref().map_or(&self.spec.hash, |rotation| &rotation.first)
+    }
+
+    /// Until when an earlier secret can start calls.
+    pub fn overlap_end(&self) -> Option<Timestamp> {
+        self.secrets().nth(1).map(|(_, end)| end)
+    }
+
+    /// The hash of its secret, and then [`Rotation::earlier`].
+    pub(crate) fn secrets(&self) -> impl Iterator<Item = (Digest, Timestamp)> {
+        let earlier = self.rotation.iter().flat_map(|rotation| rotation.earlier.iter().copied());
+        std::iter::once((self.spec.hash, Timestamp(i64::MAX))).chain(earlier)
+    }
+
+    /// The hashes by which it is found.
+    pub(crate) fn hashes(&self) -> impl Iterator<Item = [u8; 32]> {
+        self.secrets().map(|(hash, _)| hash.0).chain([self.first_hash().0])
     }
 
     /// The principal of a caller who has presented this token.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use crate::access::{AccessEvent, Quota, SshEvent, SshKeyId, SshKeyOrigin, Token};
+use crate::access::{AccessEvent, Quota, SandboxRules, SshEvent, SshKey, SshKeyId, SshKeyOrigin, Token};
 use crate::ids::{Label, Timestamp};
 use crate::state::{AccessRecord, SshRecord, SshTable, State};
 
@@ -12,8 +12,14 @@ impl State {
         let record = match event {
             AccessEvent::TokenCreated { spec, expires } => {
                 assert!(self.token(&spec.name).is_none(), "token {} is created twice", spec.name);
-                let token =
-                    Token { spec: spec.clone(), created: time, expires: *expires, joined: Vec::new() };
+                let token = Token {
+                    spec: spec.clone(),
+                    created: time,
+                    expires: *expires,
+                    rotation: None,
+                    signing_key: None,
+                    joined: Vec::new(),
+                };
                 AccessRecord::Token(token.into())
             }
             AccessEvent::TokenRevoked(name) => {
@@ -38,13 +44,48 @@ impl State {
                 AccessRecord::Secured
             }
             AccessEvent::QuotaSet { namespace, quota } if *quota == Quota::default() => {
-                return self.remove_quota(namespace);
+                return self.remove_quota(Some(namespace));
             }
             AccessEvent::QuotaSet { namespace, quota } => AccessRecord::Quota(namespace.clone(), *quota),
+            AccessEvent::QuotaChanged { namespace, quota } => {
+                return self.replace_quota(namespace.as_ref(), quota.as_deref());
+            }
+            AccessEvent::TokenRotated { name, hash, rotation, expires } => {
+                for id in self.ssh_keys_from(Some(&SshKeyOrigin::Token(name.as_str().into()))) {
+                    let key = self.ssh().key(id).expect("the key was just found").clone();
+                    self.put_access(&AccessRecord::Ssh(SshRecord::Key(
+                        SshKey { expires: *expires, ..key }.into(),
+                    )));
+                }
+                let mut token = Arc::unwrap_or_clone(self.existing_token(name));
+                (token.spec.hash, token.rotation, token.expires) = (*hash, Some(rotation.clone()), *expires);
+                token.signing_key.take_if(|_| rotation.earlier.is_empty());
+                AccessRecord::Token(token.into())
+            }
+            AccessEvent::SigningKeySet { name, sealed } => {
+                let mut token = self.existing_token(name);
+                Arc::make_mut(&mut token).signing_key = Some(sealed.clone());
+                AccessRecord::Token(token)
+            }
             AccessEvent::Ssh(event) => return self.apply_to_ssh(event),
             AccessEvent::Egress(event) => return self.apply_to_egress(event),
         };
         self.put_access(&record);
+    }
+
+    fn replace_quota(&mut self, namespace: Option<&Label>, quota: Option<&(Quota, SandboxRules)>) {
+        let before = self.clone();
+        self.remove_quota(namespace);
+        if let Some((limits, rules)) = quota {
+            self.put_access(&match namespace {
+                Some(namespace) => AccessRecord::Quota(namespace.clone(), *limits),
+                None => AccessRecord::DefaultQuota(*limits),
+            });
+            if *rules != SandboxRules::default() {
+                self.put_access(&AccessRecord::Rules(namespace.cloned(), rules.clone().into()));
+            }
+        }
+        self.outdate_instances(&before);
     }
 
     fn apply_to_ssh(&mut self, event: &SshEvent) {

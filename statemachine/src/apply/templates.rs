@@ -29,6 +29,7 @@ impl State {
                 version: revision,
                 spec: Arc::clone(spec),
                 warm: *warm,
+                shared: None,
                 hits: 0,
                 misses: 0,
                 backoff: None,
@@ -49,11 +50,34 @@ impl State {
                 (template.warm, template.revision) = (*warm, revision);
                 (template.backoff, template.blocked) = (None, None);
             }
+            TemplateChange::Shared(shared) => {
+                (template.shared, template.revision) = (shared.then_some(()), revision)
+            }
             TemplateChange::Deleted => return,
             TemplateChange::InstanceFailed(backoff) => template.backoff = Some(backoff.clone()),
             TemplateChange::Blocked(blocked) => template.blocked = Some(blocked.clone()),
         }
         self.put_template(template);
+    }
+
+    /// Outdates the instances of the templates that take other defaults from their quota than they did `before`.
+    pub(super) fn outdate_instances(&mut self, before: &Self) {
+        for template in before.templates() {
+            let (disk, spec) = (template.spec.instance.disk.as_ref(), &template.spec.instance.template);
+            let taken = |state: &Self| {
+                let rules = state.sandbox_rules(&template.name.namespace).cloned().unwrap_or_default();
+                let defaults = rules.effective_defaults();
+                (
+                    defaults.cpu_millis.filter(|_| spec.resources.cpu_millis == 0),
+                    defaults.memory_bytes.filter(|_| spec.resources.memory_bytes == 0),
+                    defaults.disk_bytes.filter(|_| disk.is_none_or(|disk| disk.size_bytes.is_none())),
+                    rules.runtime_class.filter(|_| spec.runtime_class.is_none()),
+                )
+            };
+            if taken(before) != taken(self) {
+                self.put_template(NamedTemplate { version: self.revision, ..template.clone() });
+            }
+        }
     }
 
     /// Turns the warm instances of a backup into ordinary sandboxes. Any of them may have been claimed after the backup,

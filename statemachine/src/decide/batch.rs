@@ -25,12 +25,16 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         check_batch(creates)?;
         let create_all = |draft: &mut Self| draft.create_all(cause, creates, context);
-        let sandboxes =
-            if self.state().has_warm_instances() || creates.iter().any(|create| create.volumes.is_some()) {
-                self.attempt(create_all)?
-            } else {
-                self.attempt_creates(create_all)?
-            };
+        let rules = self.state().sandbox_rules(&creates[0].spec.name.namespace);
+        let get_disks = rules.is_some_and(|rules| rules.effective_defaults().disk_bytes.is_some());
+        let sandboxes = if get_disks
+            || self.state().has_warm_instances()
+            || creates.iter().any(|create| create.volumes.is_some())
+        {
+            self.attempt(create_all)?
+        } else {
+            self.attempt_creates(create_all)?
+        };
         let at = self.state().revision();
         let first = sandboxes.first().and_then(|first| self.state().sandbox(&first.id));
         let revision = first.map_or(at, |first| first.status.queued);

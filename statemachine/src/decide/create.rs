@@ -1,5 +1,7 @@
 //! Creating a sandbox.
 
+use std::borrow::Cow;
+
 use super::waiting::allocated;
 use crate::command::{CreateSandbox, Expiry};
 use crate::context::DecisionContext;
@@ -47,8 +49,8 @@ impl Draft {
         create: &CreateSandbox,
         context: &mut dyn DecisionContext,
     ) -> Result<SandboxId, Rejection> {
-        let resolved = self.with_cluster_image(create);
-        let create = resolved.as_ref().unwrap_or(create);
+        let resolved = self.with_cluster_image(create).map_or(Cow::Borrowed(create), Cow::Owned);
+        let create = &*self.with_defaults(&create.spec.name.namespace, resolved);
         let Some(requests) = &create.volumes else {
             return self.make_with_mounts(cause, create, Vec::new(), context);
         };
@@ -96,13 +98,13 @@ impl Draft {
         self.check_kept_bytes(spec.text_bytes() + labels.text_bytes() as u64)
     }
 
-    /// The spec of a new sandbox with these volumes.
+    /// The spec and the expiry time of a new sandbox with these volumes.
     fn checked_new_spec(
         &self,
         cause: &Cause,
         create: &CreateSandbox,
         mounts: Vec<Mount>,
-    ) -> Result<SandboxSpec, Rejection> {
+    ) -> Result<(SandboxSpec, Option<Timestamp>), Rejection> {
         check_create(create).map_err(Rejection::Invalid)?;
         let mut spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         if spec.template.mounts() != mounts {
@@ -110,7 +112,8 @@ impl Draft {
         }
         self.confine(&mut spec)?;
         self.govern(&mut spec)?;
-        self.check_new_record(cause, &spec, &create.labels).map(|()| spec)
+        self.check_new_record(cause, &spec, &create.labels)?;
+        self.admit(&mut spec, create.expiry).map(|expire_time| (spec, expire_time))
     }
 
     fn require_free_id(&self, id: &SandboxId) -> Result<(), Rejection> {
@@ -128,8 +131,7 @@ impl Draft {
         mounts: Vec<Mount>,
     ) -> Result<SandboxId, Rejection> {
         const REASON: &str = "created without being started";
-        let spec = self.checked_new_spec(cause, create, mounts)?;
-        let expire_time = expire_time(create.expiry, self.next_time())?;
+        let (spec, expire_time) = self.checked_new_spec(cause, create, mounts)?;
         let id = SandboxId::fast(&spec.name, self.next_time());
         self.require_free_id(&id)?;
         let subject = Subject::of_sandbox(&id, &spec.name, None);
@@ -156,9 +158,8 @@ impl Draft {
         mounts: Vec<Mount>,
         context: &mut dyn DecisionContext,
     ) -> Result<SandboxId, Rejection> {
-        let spec = &self.checked_new_spec(cause, create, mounts)?;
+        let (ref spec, expire_time) = self.checked_new_spec(cause, create, mounts)?;
         let created = self.next_time();
-        let expire_time = expire_time(create.expiry, created)?;
         let shape = spec.template.shape();
         let ahead = self.state().queue_length(&shape);
         let known_shortage = self.known_shortage(&shape);
@@ -243,21 +244,19 @@ impl SandboxCreated {
     }
 }
 
-/// The expiry time of a sandbox created at `created`.
-pub(super) fn expire_time(
-    expiry: Option<Expiry>,
-    created: Timestamp,
-) -> Result<Option<Timestamp>, Rejection> {
-    match expiry {
-        None => Ok(None),
-        Some(Expiry::After(nanos)) => Ok(Some(created.plus(nanos))),
-        Some(Expiry::At(time)) if time > created => Ok(Some(time)),
-        Some(Expiry::At(time)) => {
-            let past = created.0.saturating_sub(time.0) / 1_000_000_000;
-            Err(Rejection::invalid(
-                "expire_time",
-                format!("must be in the future, but is {past} s in the past"),
-            ))
+impl Expiry {
+    /// The expiry time of a sandbox created at `created`.
+    pub(super) fn time(self, created: Timestamp) -> Result<Timestamp, Rejection> {
+        match self {
+            Self::After(nanos) => Ok(created.plus(nanos)),
+            Self::At(time) if time > created => Ok(time),
+            Self::At(time) => {
+                let past = created.0.saturating_sub(time.0) / 1_000_000_000;
+                Err(Rejection::invalid(
+                    "expire_time",
+                    format!("must be in the future, but is {past} s in the past"),
+                ))
+            }
         }
     }
 }

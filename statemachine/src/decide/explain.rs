@@ -11,12 +11,14 @@ use crate::command::{SandboxRef, Target};
 use crate::context::{DecisionContext, StoreStatus};
 use crate::decide::Outcome;
 use crate::draft::Draft;
+use crate::encoding::tags;
 use crate::ids::{AgentId, Label, SandboxName};
 use crate::limits::MAX_AGENTS_EXPLAINED;
 use crate::placement::lacks;
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
 use crate::state::{Agent, Held, Phase, Sandbox, State};
+use crate::version::TEAMS_SINCE;
 
 /// Why a sandbox is in its current phase, and what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,9 @@ pub struct Explanation {
     pub summary: String,
     /// If it is waiting for capacity, what each agent of its pool lacks. At most [`MAX_AGENTS_EXPLAINED`], by name.
     pub agents: Vec<AgentExplained>,
+    /// If it is waiting for capacity, its place among the sandboxes with the same requirements. 1 is next.
+    #[serde(with = "tags::QueuePosition")]
+    pub queue_position: Option<u64>,
     /// How many agents its pool has.
     pub pool_agents: u64,
     /// Suggested actions, best first. Empty if no action is needed.
@@ -58,7 +63,7 @@ impl Draft {
         let (state, shape) = (self.state(), sandbox.spec.template.shape());
         let waits = sandbox.status.phase == Phase::Pending;
         let mut agents = Vec::new();
-        // What an agent lacks, and the length of a queue, show what other namespaces use.
+        // What an agent lacks shows what other namespaces use. So does the place in a queue without turns.
         let sees_all = !self.caller_is_confined();
         if waits && sees_all {
             let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
@@ -68,9 +73,11 @@ impl Draft {
             };
             agents = of_pool.take(MAX_AGENTS_EXPLAINED).map(explained).collect();
         }
+        let takes_turns = state.cluster_version() >= TEAMS_SINCE;
+        let ahead = (waits && (sees_all || takes_turns)).then(|| state.place_in_queue(&sandbox));
         let said = match sandbox.status.phase {
             Phase::Pending => {
-                volumes::pinned(state, &sandbox).unwrap_or_else(|| pending(state, &sandbox, &shape, sees_all))
+                volumes::pinned(state, &sandbox).unwrap_or_else(|| pending(state, &sandbox, &shape, ahead))
             }
             Phase::Stopping => stopping(state, &sandbox),
             Phase::Stopped => volumes::stopped(state, &sandbox),
@@ -82,6 +89,7 @@ impl Draft {
             Phase::Lost => lost(state, &sandbox),
         };
         Ok(Outcome::Explained(Box::new(Explanation {
+            queue_position: ahead.filter(|_| takes_turns).map(|ahead| ahead as u64 + 1),
             pool_agents: state.pool(&shape.pool).agents as u64,
             sandbox: Box::new(sandbox),
             summary: said.summary,
@@ -91,7 +99,7 @@ impl Draft {
     }
 }
 
-fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, sees_all: bool) -> Diagnosis {
+fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, ahead: Option<usize>) -> Diagnosis {
     let status = &sandbox.status;
     let (name, pool) = (&sandbox.spec.name, &shape.pool);
     if let Some(older) = status.held.iter().min_by_key(|held| held.generation) {
@@ -109,15 +117,14 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, sees_all: bool) -> D
         );
         return Diagnosis { summary, advice: if lost { vec![off] } else { Vec::new() } };
     }
-    let ahead = state.place_in_queue(sandbox);
     let summary = match (state.pool(pool).agents, ahead) {
         (0, _) => format!("The sandbox is pending: pool {pool} has no agents."),
-        _ if !sees_all => "The sandbox is pending: no agent has capacity for it.".to_owned(),
-        (_, 0) => {
+        (_, None) => "The sandbox is pending: no agent has capacity for it.".to_owned(),
+        (_, Some(0)) => {
             "The sandbox is pending: no agent has capacity for it. It is first in the queue of sandboxes with the \
              same requirements.".to_owned()
         }
-        (_, ahead) => format!("The sandbox is pending: no agent has capacity for it. It is queued behind {ahead} with \
+        (_, Some(ahead)) => format!("The sandbox is pending: no agent has capacity for it. It is queued behind {ahead} with \
              the same requirements."),
     };
     let before = if !status.reason.is_empty() && status.generation > 0 {

@@ -30,7 +30,8 @@ impl Draft {
                 break;
             }
             left = left.saturating_sub(sandbox.event_weight());
-            match sandbox.possible_pause() {
+            let has_time_left = sandbox.spec.template.lifetime_end.is_none_or(|end| end > now);
+            match sandbox.possible_pause().filter(|_| has_time_left) {
                 Some(policy) => self.pause_expired(cause, &sandbox, policy.action),
                 None => self.terminate(cause, &sandbox, None, "expired"),
             }

@@ -75,11 +75,15 @@ impl Draft {
             self.state().template(&SandboxName { namespace, name: from.name.clone() })
         });
         let inherited = template.map_or(0, |template| template.spec.instance.template.resources.memory_bytes);
+        let rules = self.state().sandbox_rules(&create.spec.name.namespace);
+        let max = rules.and_then(|rules| rules.max.memory_bytes).unwrap_or(u64::MAX);
+        let default = DEFAULT_CASE_MEMORY.min(max);
         let limit = &mut create.spec.template_mut().resources.memory_bytes;
-        let limits = [*limit, inherited.min(DEFAULT_CASE_MEMORY)];
-        memory.command = limits.into_iter().find(|bytes| *bytes > 0).unwrap_or(DEFAULT_CASE_MEMORY);
+        let limits = [*limit, inherited.min(default)];
+        memory.command = limits.into_iter().find(|bytes| *bytes > 0).unwrap_or(default);
         let running = memory.command.saturating_add(memory.jury).max(memory.compiler);
-        *limit = running.saturating_add(FILES_MEMORY).max(inherited);
+        // A ceiling rejects only what the caller has asked for, and cuts the rest.
+        *limit = running.saturating_add(FILES_MEMORY).max(inherited).min(max.max(memory.command));
     }
 
     /// Fails unless the blobs of a new job exist and fit on an agent.
@@ -130,7 +134,8 @@ impl Draft {
             (all, _) if all > MAX_JOB_BYTES => Err(Rejection::TooManyJobs),
             (_, own) if own > NAMESPACE_SHARE && self.caller_is_confined() => {
                 let why = format!(
-                    "its jobs have their share of {NAMESPACE_SHARE} bytes; wait for some to finish, or delete results"
+                    "its jobs have their share of {NAMESPACE_SHARE} bytes; wait for some to finish, delete results, or lower \
+                     the output limit, of which an unfinished job reserves twice the amount"
                 );
                 Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why })
             }

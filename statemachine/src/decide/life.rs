@@ -1,10 +1,9 @@
 //! Updating, resetting and terminating a sandbox.
 
 use crate::capabilities::Capabilities;
-use crate::command::{Expiry, SandboxRef, Target};
+use crate::command::{SandboxRef, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
-use crate::decide::create::expire_time;
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind, SandboxUpdate};
 use crate::limits::{check_grace, check_update};
@@ -57,9 +56,8 @@ impl Draft {
         if sandbox.status.phase == Phase::Terminating {
             return Err(being_terminated(&sandbox));
         }
-        if let Some(Some(time)) = update.expire_time {
-            expire_time(Some(Expiry::At(time)), self.next_time())?;
-        }
+        let expire_time = update.expire_time.map(|time| self.admit_expiry(&sandbox, time)).transpose()?;
+        let update = &SandboxUpdate { expire_time, ..update.clone() };
         let status = &sandbox.status;
         if let (Some(principal), Some(_)) = (&self.principal, &update.envs) {
             // Variables such as LD_PRELOAD decide what runs.

@@ -69,7 +69,7 @@ impl Draft {
             let of_pool = self.state().queue_heads(pool).count();
             (heads + of_pool, all + of_pool * self.state().ready_count(pool))
         });
-        // The longest wait goes first. If one pass cannot check all queues, rotate, because the oldest may fit nowhere.
+        // If one pass cannot check all queues, rotate, because the first ones may fit nowhere.
         let turn = if all <= checks { 0 } else { self.next_time().0 / HOUSEKEEPING_TURN };
         let passed_over = usize::try_from(turn).unwrap_or(0) % heads.max(1);
         self.allocate_waiting(&pools, passed_over, |draft, sandbox| {
@@ -80,26 +80,26 @@ impl Draft {
         });
     }
 
-    /// Allocates a bounded number of waiting sandboxes. Each shape's queue is FIFO. The queue heads go in order of
-    /// longest wait, skipping the first `passed_over`. Free capacity only shrinks meanwhile, so a shape that does not
-    /// fit is not tried again.
+    /// Allocates a bounded number of waiting sandboxes. Namespaces take turns, and each is served in order. The first
+    /// `passed_over` queues are skipped. Free capacity only shrinks meanwhile, so a shape that does not fit is not tried
+    /// again.
     fn allocate_waiting(
         &mut self,
         pools: &BTreeSet<Label>,
         passed_over: usize,
         mut choose: impl FnMut(&Self, &Sandbox) -> Option<AgentId>,
     ) {
-        let heads = pools.iter().flat_map(|pool| self.state().queue_heads(pool));
-        let heads: BTreeSet<(Revision, SandboxId)> = heads.cloned().collect();
+        let heads: BTreeSet<_> = pools.iter().flat_map(|pool| self.state().queue_heads(pool)).collect();
         let mut heads: BTreeSet<_> = heads.into_iter().skip(passed_over).collect();
         let mut left = MAX_HOUSEKEEPING_EVENTS;
-        while let Some((_, id)) = heads.pop_first().filter(|_| left > 0) {
-            let sandbox = self.state().sandbox(&id).expect("queued sandboxes are in the state").clone();
-            if let Some(agent) = choose(self, &sandbox) {
-                self.allocate(&mut Cause::leader(), &id, agent, "");
+        while let Some(head) = heads.pop_first().filter(|_| left > 0) {
+            let sandbox = self.state().sandbox(&head.id).expect("queued sandboxes are in the state").clone();
+            if self.state().has_kept_turn(&head, &sandbox.spec) {
+                let Some(agent) = choose(self, &sandbox) else { continue };
+                self.allocate(&mut Cause::leader(), &head.id, agent, "");
                 left = left.saturating_sub(sandbox.event_weight());
-                heads.extend(self.state().queue_head(&sandbox.spec.template.shape()).cloned());
             }
+            heads.extend(self.state().queue_head(&sandbox.spec.template.shape()));
         }
     }
 }

@@ -94,6 +94,18 @@ pub(crate) type JobOptions = Tag<15, 1>;
 pub(crate) type JobDetails = Tag<15, 2>;
 /// [`crate::JobInput::note`] and [`crate::Job::note`].
 pub(crate) type JobNote = Tag<15, 3>;
+/// [`crate::SharedSpec::lifetime_end`].
+pub(crate) type LifetimeEnd = Tag<16, 1>;
+/// [`crate::NamedTemplate::shared`].
+pub(crate) type Shared = Tag<16, 2>;
+/// [`crate::Token::rotation`].
+pub(crate) type Rotation = Tag<16, 3>;
+/// [`crate::Cluster::metered_since`].
+pub(crate) type MeteredSince = Tag<16, 4>;
+/// [`crate::Explanation::queue_position`].
+pub(crate) type QueuePosition = Tag<16, 5>;
+/// [`crate::Token::signing_key`].
+pub(crate) type SigningKey = Tag<16, 6>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

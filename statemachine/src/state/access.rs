@@ -10,7 +10,9 @@ use super::State;
 use super::digest::RecordSum;
 use super::egress::{EgressRecord, EgressTable};
 use super::ssh::{SshRecord, SshTable};
-use crate::access::{Quota, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenId, TokenState};
+use crate::access::{
+    Quota, SandboxRules, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, Token, TokenId, TokenState,
+};
 use crate::encoding::digest_of;
 use crate::ids::{Digest, Label, Timestamp};
 
@@ -21,6 +23,9 @@ pub(crate) struct AccessTable {
     tokens: OrdMap<Label, Arc<Token>>,
     revocations: OrdMap<SmolStr, Timestamp>,
     quotas: OrdMap<Label, Quota>,
+    default_quota: Option<Quota>,
+    /// The rules of the quotas that have any. None: of the default quota.
+    rules: OrdMap<Option<Label>, Arc<SandboxRules>>,
     ssh: SshTable,
     pub(super) egress: EgressTable,
     token_hashes: OrdMap<[u8; 32], Arc<Token>>,
@@ -35,6 +40,8 @@ pub(crate) enum AccessRecord {
     Quota(Label, Quota),
     Ssh(SshRecord),
     Egress(EgressRecord),
+    DefaultQuota(Quota),
+    Rules(Option<Label>, Arc<SandboxRules>),
 }
 
 impl AccessRecord {
@@ -58,6 +65,8 @@ impl AccessTable {
             .chain(quotas)
             .chain(self.ssh.records().map(AccessRecord::Ssh))
             .chain(self.egress.records().map(AccessRecord::Egress))
+            .chain(self.default_quota.map(AccessRecord::DefaultQuota))
+            .chain(self.rules.iter().map(|(of, rules)| AccessRecord::Rules(of.clone(), Arc::clone(rules))))
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -115,9 +124,26 @@ impl State {
         self.access.revocations.iter().map(|(identity, time)| (identity.as_str(), *time))
     }
 
-    /// The quota of a namespace, if it has any limit.
+    /// The quota that applies to a namespace: its own, or else the default quota.
     pub fn quota(&self, namespace: &Label) -> Option<Quota> {
-        self.access.quotas.get(namespace).copied()
+        self.access.quotas.get(namespace).copied().or(self.access.default_quota)
+    }
+
+    /// The rules of that quota, if it has any.
+    pub(crate) fn sandbox_rules(&self, namespace: &Label) -> Option<&SandboxRules> {
+        let own = self.access.quotas.contains_key(namespace).then(|| namespace.clone());
+        self.access.rules.get(&own).map(Arc::as_ref)
+    }
+
+    /// A namespace's own quota with its rules. None selects the default quota.
+    pub fn own_quota(&self, namespace: Option<&Label>) -> Option<(Quota, SandboxRules)> {
+        let table = &self.access;
+        let limits =
+            namespace.map_or(table.default_quota, |namespace| table.quotas.get(namespace).copied())?;
+        Some((
+            limits,
+            table.rules.get(&namespace.cloned()).map(|rules| (**rules).clone()).unwrap_or_default(),
+        ))
     }
 
     /// All quotas, by namespace.
@@ -175,7 +201,7 @@ impl State {
                 std::mem::replace(&mut table.secured, true).then_some(AccessRecord::Secured)
             }
             AccessRecord::Token(token) => {
-                table.token_hashes.insert(token.spec.hash.0, Arc::clone(token));
+                table.token_hashes.extend(token.hashes().map(|hash| (hash, Arc::clone(token))));
                 table.tokens.insert(token.spec.name.clone(), Arc::clone(token)).map(AccessRecord::Token)
             }
             AccessRecord::Revocation(who, time) => table
@@ -188,6 +214,13 @@ impl State {
                 .map(|old| AccessRecord::Quota(namespace.clone(), old)),
             AccessRecord::Ssh(record) => table.ssh.put(record).map(AccessRecord::Ssh),
             AccessRecord::Egress(record) => table.egress.put(record).map(AccessRecord::Egress),
+            AccessRecord::DefaultQuota(quota) => {
+                table.default_quota.replace(*quota).map(AccessRecord::DefaultQuota)
+            }
+            AccessRecord::Rules(of, rules) => table
+                .rules
+                .insert(of.clone(), Arc::clone(rules))
+                .map(|old| AccessRecord::Rules(of.clone(), old)),
         };
         old.inspect(|old| self.sum.remove(|| old.digest())).is_none()
     }
@@ -195,14 +228,21 @@ impl State {
     /// Removes a token and returns it.
     pub(crate) fn take_token(&mut self, name: &Label) -> Option<Arc<Token>> {
         let old = self.access.tokens.remove(name)?;
-        self.access.token_hashes.remove(&old.spec.hash.0);
+        for hash in old.hashes() {
+            self.access.token_hashes.remove(&hash);
+        }
         self.sum.remove(|| AccessRecord::Token(Arc::clone(&old)).digest());
         Some(old)
     }
 
-    pub(crate) fn remove_quota(&mut self, namespace: &Label) {
-        if let Some(old) = self.access.quotas.remove(namespace) {
-            self.sum.remove(|| AccessRecord::Quota(namespace.clone(), old).digest());
-        }
+    /// Removes a quota with its rules. None: the default quota.
+    pub(crate) fn remove_quota(&mut self, namespace: Option<&Label>) {
+        let (table, of) = (&mut self.access, namespace.cloned());
+        let limits = match namespace {
+            Some(name) => table.quotas.remove(name).map(|old| AccessRecord::Quota(name.clone(), old)),
+            None => table.default_quota.take().map(AccessRecord::DefaultQuota),
+        };
+        let rules = table.rules.remove(&of).map(|old| AccessRecord::Rules(of, old));
+        limits.into_iter().chain(rules).for_each(|old| self.sum.remove(|| old.digest()));
     }
 }

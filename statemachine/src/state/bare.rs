@@ -75,6 +75,7 @@ impl State {
             templates: self.templates,
             jobs: self.jobs,
             catalogs: self.catalogs,
+            meters: self.meters,
             request_ends: self.request_ends,
             stream_ends: self.stream_ends,
             remembered_more: self.remembered_more,

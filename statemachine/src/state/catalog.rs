@@ -268,6 +268,7 @@ impl State {
             (record.namespace.clone(), record.item.key(), record.item.memory_bytes());
         let old = self.take_catalog_record(&namespace, &key);
         self.sum.add(|| record.digest());
+        self.meter_storage(&namespace, record.item.charged_bytes());
         let all = &mut self.catalogs;
         match &record.item {
             Item::SharedTag(name, _) => drop(all.shared.insert(name.clone(), namespace.clone())),
@@ -305,6 +306,7 @@ impl State {
             _ => {}
         }
         self.sum.remove(|| record.digest());
+        self.meter_storage(namespace, record.item.charged_bytes().wrapping_neg());
         Some(record)
     }
 }

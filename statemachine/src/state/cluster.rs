@@ -16,6 +16,9 @@ pub struct Cluster {
     pub version: u32,
     /// When it was created.
     pub created: Timestamp,
+    /// When it began to record usage, if that came with an upgrade.
+    #[serde(with = "tags::MeteredSince")]
+    pub metered_since: Option<Timestamp>,
     /// The cluster whose agents and sandboxes an operator has told this one to take over.
     pub predecessor: Option<Uuid>,
     /// Set if it was restored from a backup of another cluster.

@@ -80,6 +80,7 @@ impl State {
     /// If its id or name is taken.
     pub(crate) fn put_sandbox(&mut self, sandbox: Sandbox) {
         self.sum.add(|| sandbox.digest());
+        self.meter_allocations(&sandbox.spec, 0, sandbox.status.held.len());
         let id = sandbox.id.clone();
         let traced = (!self.is_bare).then(|| sandbox.clone());
         let old = self.sandboxes.insert(id.clone(), sandbox);
@@ -94,10 +95,12 @@ impl State {
         let Some(record) = self.sandboxes.get_mut(id) else { return false };
         let before = (!self.is_bare).then(|| Traces::of(record));
         self.sum.remove(|| record.digest());
+        let held = record.status.held.len();
         change(record);
         self.sum.add(|| record.digest());
+        let after = record.clone();
+        self.meter_allocations(&after.spec, held, after.status.held.len());
         if let Some(before) = before {
-            let after = record.clone();
             self.retrace(id, &after.spec, &before, &Traces::of(&after));
         }
         true
@@ -107,6 +110,7 @@ impl State {
     pub(crate) fn remove_sandbox(&mut self, id: &SandboxId) -> Option<Sandbox> {
         let old = self.sandboxes.remove(id)?;
         self.sum.remove(|| old.digest());
+        self.meter_allocations(&old.spec, old.status.held.len(), 0);
         if !self.is_bare {
             self.retrace(id, &old.spec, &Traces::of(&old), &Traces::default());
         }
@@ -259,21 +263,6 @@ impl State {
             if of_agent.is_empty() {
                 self.held.remove(&held.agent);
             }
-        }
-    }
-
-    fn requeue(
-        &mut self,
-        id: &SandboxId,
-        spec: &SandboxSpec,
-        before: Option<Revision>,
-        after: Option<Revision>,
-    ) {
-        let shape = spec.template.shape();
-        let mut queue = self.queues.remove(&shape).unwrap_or_default();
-        move_in(&mut queue, before, after, id);
-        if !queue.is_empty() {
-            self.queues.insert(shape, queue);
         }
     }
 

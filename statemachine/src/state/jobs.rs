@@ -68,7 +68,7 @@ pub(super) struct JobTable {
     /// When each finished job is deleted.
     ends: OrdSet<(Timestamp, SandboxId)>,
     bytes: u64,
-    namespace_bytes: OrdMap<Label, u64>,
+    pub(super) namespace_bytes: OrdMap<Label, u64>,
 }
 
 impl Job {

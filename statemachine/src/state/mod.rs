@@ -26,6 +26,8 @@ mod interner;
 mod jobs;
 mod machines;
 mod mass_loss;
+mod meters;
+mod queues;
 mod references;
 mod request;
 mod request_table;
@@ -38,7 +40,6 @@ mod volume;
 mod volumes;
 mod warm;
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -58,6 +59,8 @@ use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;
 pub use jobs::{Job, JobProgress, JobQueue};
 pub use mass_loss::TOGETHER_NANOS;
+pub(crate) use meters::MeterRecord;
+pub use meters::{Consumption, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS};
 pub use references::Reference;
 pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
 pub(crate) use sandbox::{FORK_REASON, IDLE_REASON, SAVE_FAILED};
@@ -83,6 +86,8 @@ use crate::shared_spec::Shape;
 use catalog::Catalogs;
 use digest::{KeptSum, RecordSum};
 use jobs::JobTable;
+use meters::Meters;
+use queues::Queue;
 use request_table::RequestTable;
 use volumes::VolumeTable;
 use warm::WarmIndex;
@@ -106,12 +111,13 @@ pub struct State {
     templates: OrdMap<SandboxName, Arc<NamedTemplate>>,
     jobs: JobTable,
     catalogs: Catalogs,
+    pub(crate) meters: Meters,
     // Indexes, kept by index.rs.
     names: OrdMap<NameKey, SandboxId>,
     leaving: OrdSet<(SandboxName, SandboxId)>,
     held: OrdMap<AgentId, OrdSet<(SandboxId, Generation)>>,
     expiries: OrdSet<(Timestamp, SandboxId)>,
-    queues: OrdMap<Shape, OrdSet<(Revision, SandboxId)>>,
+    queues: OrdMap<Shape, Queue>,
     wait_ends: OrdSet<(Timestamp, SandboxId)>,
     request_ends: OrdSet<(Timestamp, RequestKey)>,
     stream_ends: OrdSet<(Timestamp, StreamKey)>,
@@ -193,6 +199,7 @@ impl State {
             self.templates().for_each(|template| sum.add(template.digest()));
             self.jobs().for_each(|job| sum.add(job.digest()));
             self.catalog_records().for_each(|record| sum.add(record.digest()));
+            self.meters.records().for_each(|record| sum.add(record.digest()));
             sum
         })
     }
@@ -325,61 +332,6 @@ impl State {
         self.unsettled.iter()
     }
 
-    /// The pools that have waiting sandboxes.
-    pub(crate) fn waiting_pools(&self) -> BTreeSet<Label> {
-        self.queues.keys().map(|shape| shape.pool.clone()).collect()
-    }
-
-    /// The wait queues of a pool, by shape.
-    fn queues_of(&self, pool: &Label) -> impl Iterator<Item = (&Shape, &OrdSet<(Revision, SandboxId)>)> {
-        let of_pool = move |(shape, _): &(&Shape, &OrdSet<_>)| shape.pool == *pool;
-        self.queues.range(Shape::first_of(pool.clone())..).take_while(of_pool)
-    }
-
-    /// The heads of a pool's queues: the longest-waiting sandbox of each shape.
-    pub(crate) fn queue_heads(&self, pool: &Label) -> impl Iterator<Item = &(Revision, SandboxId)> {
-        self.queues_of(pool).filter_map(|(_, queue)| queue.get_min())
-    }
-
-    /// The shapes in a pool that have a waiting sandbox with no allocation. A reset sandbox may still hold its old one.
-    pub(crate) fn shapes_without_a_place(&self, pool: &Label) -> impl Iterator<Item = &Shape> {
-        let has_none = |(_, id): &(Revision, SandboxId)| self.indexed_sandbox(id).status.held.is_empty();
-        self.queues_of(pool).filter(move |(_, queue)| queue.iter().any(has_none)).map(|(shape, _)| shape)
-    }
-
-    /// The PENDING sandboxes that have volumes.
-    pub(crate) fn pending_with_volumes(&self) -> impl Iterator<Item = &Sandbox> {
-        let queues = self.queues.iter().filter(|(shape, _)| shape.volumes.is_some());
-        queues.flat_map(|(_, queue)| queue).map(|(_, id)| self.indexed_sandbox(id))
-    }
-
-    /// The head of a shape's queue.
-    pub(crate) fn queue_head(&self, shape: &Shape) -> Option<&(Revision, SandboxId)> {
-        self.queues.get(shape).and_then(OrdSet::get_min)
-    }
-
-    /// The number of shapes that have a wait queue.
-    pub(crate) fn queue_count(&self) -> usize {
-        self.queues.len()
-    }
-
-    /// The number of wait queues whose first sandbox belongs to a namespace.
-    pub(crate) fn queues_led_by(&self, namespace: &Label) -> usize {
-        let heads = self.queues.values().filter_map(OrdSet::get_min);
-        heads.filter(|(_, id)| self.indexed_sandbox(id).spec.name.namespace == *namespace).count()
-    }
-
-    /// How many sandboxes of a shape wait.
-    pub(crate) fn queue_length(&self, shape: &Shape) -> usize {
-        self.queues.get(shape).map_or(0, OrdSet::len)
-    }
-
-    /// How many sandboxes are ahead of this one in its shape's queue.
-    pub(crate) fn place_in_queue(&self, sandbox: &Sandbox) -> usize {
-        let place = (sandbox.status.queued, sandbox.id.clone());
-        self.queues.get(&sandbox.spec.template.shape()).map_or(0, |queue| queue.range(..place).count())
-    }
-
     /// The sandboxes that have expired at `now`, oldest first. Empty while a restore is unconfirmed: an expiry may have
     /// been extended since the backup, which only the agent knows.
     pub(crate) fn expired(&self, now: Timestamp) -> impl Iterator<Item = &Sandbox> {
@@ -419,11 +371,6 @@ impl State {
             self.next_job_expiry(),
         ];
         firsts.into_iter().flatten().min()
-    }
-
-    /// Whether no sandbox is waiting for capacity.
-    pub fn nobody_waits(&self) -> bool {
-        self.queues.is_empty()
     }
 
     /// The total, allocated and free capacity of the fleet.

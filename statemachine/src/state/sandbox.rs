@@ -322,15 +322,16 @@ impl Sandbox {
     }
 
     /// When it is terminated, also by its agent alone. That is its expiry time, plus the retention of a pause that is still to
-    /// come.
+    /// come, or the end of its lifetime.
     pub fn end_time(&self) -> Option<Timestamp> {
         let retention = self.pending_pause().map_or(Some(0), |policy| policy.paused_retention);
-        Some(self.status.expire_time?.plus(retention?))
+        let expired = self.status.expire_time.zip(retention).map(|(time, retention)| time.plus(retention));
+        expired.into_iter().chain(self.spec.template.lifetime_end).min()
     }
 
     /// When housekeeping pauses or terminates it.
     pub(crate) fn next_expiry(&self) -> Option<Timestamp> {
-        if self.possible_pause().is_some() { self.status.expire_time } else { self.end_time() }
+        self.possible_pause().and(self.status.expire_time).into_iter().chain(self.end_time()).min()
     }
 
     /// Whether a command, file call or connection resumes or starts it.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::State;
-use crate::encoding::digest_of;
+use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Label, Revision, Timestamp};
 use crate::named_template::{Backoff, Blocked, TemplateName, TemplateSpec, WarmRange};
 
@@ -29,6 +29,9 @@ pub struct NamedTemplate {
     pub spec: Arc<TemplateSpec>,
     /// The size of its pool.
     pub warm: WarmRange,
+    /// Set if the users of all namespaces may use it.
+    #[serde(with = "tags::Shared")]
+    pub shared: Option<()>,
     /// The creates that claimed an instance.
     pub hits: u64,
     /// The creates that started cold.

@@ -1,5 +1,7 @@
 //! The index of what each namespace uses.
 
+use std::collections::BTreeSet;
+
 use super::{Phase, State, Status};
 use crate::access::Usage;
 use crate::ids::Label;
@@ -34,6 +36,18 @@ impl State {
             storage_bytes: self.stored_in(namespace).bytes.saturating_add(self.blob_bytes(namespace)),
             ..of_sandboxes
         }
+    }
+
+    /// The namespaces that have a resource, a token, an SSH key or an egress policy. It scans most tables, but no sandboxes.
+    pub fn namespaces(&self) -> BTreeSet<Label> {
+        let all = (self.usage.keys().chain(self.volumes.stored.keys()).chain(self.catalog_namespaces()))
+            .chain(self.templates.keys().map(|name| &name.namespace))
+            .chain(self.jobs.namespace_bytes.keys())
+            .chain(self.tokens().filter_map(|token| token.spec.namespace.as_ref()))
+            .chain(self.ssh().keys(None, None).map(|key| &key.namespace))
+            .chain(self.access.egress.secrets.keys().map(|(namespace, _)| namespace))
+            .chain(self.access.egress.policies.keys());
+        all.cloned().collect()
     }
 
     /// `waiting` and `kept_bytes` are wrapping differences.

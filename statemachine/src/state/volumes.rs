@@ -36,7 +36,7 @@ pub(crate) struct VolumeTable {
     /// Each volume with the snapshots that were taken from it.
     origins: OrdSet<(VolumeId, Uuid)>,
     ready: OrdSet<Uuid>,
-    stored: OrdMap<Label, Stored>,
+    pub(super) stored: OrdMap<Label, Stored>,
 }
 
 /// The volumes and snapshots of one namespace.
@@ -257,6 +257,7 @@ impl State {
     pub(crate) fn put_volume(&mut self, volume: Volume) {
         self.take_volume(&volume.id);
         self.sum.add(|| volume.digest());
+        self.meter_storage(&volume.name.namespace, volume.size_bytes);
         let table = &mut self.volumes;
         table.volume_names.insert((volume.name.clone(), volume.created), volume.id);
         table.derived.extend(volume.snapshot.as_ref().map(|(snapshot, _)| (*snapshot, volume.id)));
@@ -295,6 +296,7 @@ impl State {
                 table.pinned.remove(agent);
             }
         }
+        self.meter_storage(&old.name.namespace, old.size_bytes.wrapping_neg());
         Some(old)
     }
 
@@ -302,6 +304,7 @@ impl State {
     pub(crate) fn put_volume_snapshot(&mut self, snapshot: VolumeSnapshot) {
         self.take_volume_snapshot(&snapshot.id);
         self.sum.add(|| snapshot.digest());
+        self.meter_storage(&snapshot.name.namespace, snapshot.charged_bytes());
         let (table, id) = (&mut self.volumes, snapshot.id);
         table.snapshot_names.insert(snapshot.name.clone(), id);
         table.snapshot_checkpoints.extend(index_entry(snapshot.checkpoint.as_ref(), id));
@@ -325,6 +328,7 @@ impl State {
         table.damaged.remove(id);
         table.origins.remove(&(old.origin.volume, *id));
         table.ready.remove(id);
+        self.meter_storage(&old.name.namespace, old.charged_bytes().wrapping_neg());
         Some(old)
     }
 }

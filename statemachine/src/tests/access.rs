@@ -3,6 +3,7 @@
 mod golden;
 mod namespaces;
 mod quotas;
+mod rotation;
 pub(super) mod ssh;
 mod tokens;
 
@@ -57,11 +58,11 @@ impl World {
         token.principal(proof)
     }
 
-    fn user(&mut self, namespace: &str) -> Principal {
+    pub(super) fn user(&mut self, namespace: &str) -> Principal {
         self.issue(spec(namespace, Role::User, Some(namespace)), None)
     }
 
-    fn call(&mut self, principal: &Principal, command: Command) -> Result<Outcome, Rejection> {
+    pub(super) fn call(&mut self, principal: &Principal, command: Command) -> Result<Outcome, Rejection> {
         self.run(&Request { actor: Actor::Principal(principal.clone().into()), id: None, command }).0
     }
 

@@ -15,7 +15,7 @@ async fn racing_creates_through_three_nodes_fill_a_quota_exactly() {
     })
     .await;
     let limits = Some(v1::QuotaLimits { sandboxes: Some(10), ..Default::default() });
-    let quota = v1::SetQuotaRequest { namespace: "team".into(), limits, unset: Vec::new() };
+    let quota = v1::SetQuotaRequest { namespace: "team".into(), limits, ..Default::default() };
     cluster.client().set_quota(quota).await.unwrap();
     let token = cluster.create_token("alice", v1::Role::User, "team").await;
     let clients = [0, 1, 2].map(|node| cluster.client_with_token_of(&[node], &token));

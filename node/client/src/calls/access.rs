@@ -5,6 +5,7 @@ use sandkeeper_proto::v1;
 use super::change;
 use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
+use crate::versions::TEAMS;
 
 /// A mutation without a request ID that has the same effect when it is repeated.
 pub(super) const IDEMPOTENT: Kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
@@ -26,6 +27,23 @@ impl Client {
             request.entropy = rand::random::<[u8; 32]>().to_vec();
         }
         self.unary(IDEMPOTENT, &request).await
+    }
+
+    /// Gives a token a new secret. A retry returns the same one, as in [`Self::create_token`].
+    pub async fn rotate_token(
+        &self,
+        mut request: v1::RotateTokenRequest,
+    ) -> Result<v1::RotateTokenResponse, ClientError> {
+        self.require_version(TEAMS, "rotating a token").await?;
+        if request.entropy.is_empty() {
+            request.entropy = rand::random::<[u8; 32]>().to_vec();
+        }
+        self.unary(IDEMPOTENT, &request).await
+    }
+
+    /// For gateways: stores a signing key with the client's token unless it has one, and returns the stored key.
+    pub async fn keep_signing_key(&self, key: &[u8]) -> Result<v1::KeepSigningKeyResponse, ClientError> {
+        self.unary(IDEMPOTENT, &v1::KeepSigningKeyRequest { key: key.to_vec() }).await
     }
 
     /// Lists all tokens, without their secrets.
@@ -74,8 +92,11 @@ impl Client {
         self.unary(IDEMPOTENT, &request).await
     }
 
-    /// Changes the quota of a namespace.
+    /// Changes the quota of a namespace, or the default quota.
     pub async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<v1::SetQuotaResponse, ClientError> {
+        if request.rules.is_some() || request.default_quota || request.delete {
+            self.require_version(TEAMS, "this change of a quota").await?;
+        }
         self.unary(IDEMPOTENT, &request).await
     }
 

@@ -9,6 +9,7 @@ mod file;
 mod fleet;
 mod image;
 mod job;
+mod namespace;
 mod process;
 mod sandbox;
 mod ssh_key;

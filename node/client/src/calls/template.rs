@@ -5,7 +5,7 @@ use sandkeeper_proto::v1;
 use super::{change, not_older};
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::IMAGES;
+use crate::versions::{IMAGES, TEAMS};
 
 impl Client {
     /// Creates a template. The call does not wait for its warm instances.
@@ -52,6 +52,15 @@ impl Client {
         request: v1::UpdateTemplateRequest,
     ) -> Result<v1::UpdateTemplateResponse, ClientError> {
         self.check_spec(request.spec.as_ref()).await?;
+        change!(self, Kind::SHORT, request)
+    }
+
+    /// Lets all namespaces use a template, or ends that.
+    pub async fn share_template(
+        &self,
+        request: v1::ShareTemplateRequest,
+    ) -> Result<v1::ShareTemplateResponse, ClientError> {
+        self.require_version(TEAMS, "sharing a template").await?;
         change!(self, Kind::SHORT, request)
     }
 

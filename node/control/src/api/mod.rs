@@ -25,6 +25,7 @@ mod egress;
 mod event;
 mod fleet;
 mod job;
+mod namespace;
 mod oversized;
 mod runner;
 mod sandbox;

@@ -9,6 +9,7 @@ use tonic::{Code, Request, Response, Status};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::template::{self as convert, TemplateQuery};
+use super::scope::Namespaced;
 use super::status::{Problem, fault, rejected};
 use crate::wall_clock::wall;
 
@@ -51,11 +52,14 @@ impl TemplateService for Api {
         &self,
         request: Request<v1::GetTemplateRequest>,
     ) -> Answer<v1::GetTemplateResponse> {
-        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let name =
-            convert::only_template_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let (call, mut wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.into_inner());
+        let (confined, name) = (wire.confine(&call.scope()), convert::only_template_ref(wire.r#ref.as_ref()));
         let read = self.read(wire.read, call.deadline).await?;
-        let found = read.state.template(&name).ok_or_else(|| rejected(&Rejection::TemplateNotFound(name)))?;
+        let found = name.and_then(|name| read.state.template(&name).ok_or(Rejection::TemplateNotFound(name)));
+        if !found.as_ref().is_ok_and(|found| found.shared.is_some()) {
+            confined?;
+        }
+        let found = found.map_err(|rejection| rejected(&rejection))?;
         let mut template = Some(convert::template(found, read.state.pool_status(found, wall())));
         call.scope().redact_templates(&mut template);
         Ok(Response::new(v1::GetTemplateResponse { header: Some(self.header(&read)), template }))
@@ -83,6 +87,15 @@ impl TemplateService for Api {
         let command = convert::update(&wire, call.actor, &self.parts().retention);
         let (header, template) = self.change_template(command, call.deadline).await?;
         Ok(Response::new(v1::UpdateTemplateResponse { header, template }))
+    }
+
+    async fn share_template(
+        &self,
+        request: Request<v1::ShareTemplateRequest>,
+    ) -> Answer<v1::ShareTemplateResponse> {
+        let (command, deadline) = self.command(request, convert::share)?;
+        let (header, template) = self.change_template(Ok(command), deadline).await?;
+        Ok(Response::new(v1::ShareTemplateResponse { header, template }))
     }
 
     async fn delete_template(

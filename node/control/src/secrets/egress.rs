@@ -59,7 +59,12 @@ impl Secrets {
         .map_err(|why| format!("cannot decrypt the egress authority: {why}"))
     }
 
-    fn open_or_explain(&self, namespace: &str, name: &str, sealed: &str) -> Result<String, String> {
+    pub(super) fn open_or_explain(
+        &self,
+        namespace: &str,
+        name: &str,
+        sealed: &str,
+    ) -> Result<String, String> {
         let key = match self.keys().map(|keys| keys.open(namespace, name, sealed)) {
             Some(Ok(value)) => return Ok(value),
             Some(Err(OpenError::Invalid)) => return Err("it is damaged".to_owned()),

@@ -6,6 +6,7 @@ mod egress;
 mod host_key;
 mod keys;
 pub(crate) mod memory_keys;
+mod signing_key;
 
 use std::collections::BTreeMap;
 use std::fs::File;

@@ -5,6 +5,7 @@ use crate::actor::Actor;
 use crate::command::{CatalogAction, Command, Request, SandboxRef};
 use crate::draft::Draft;
 use crate::ids::Label;
+use crate::named_template::TemplateAction;
 use crate::rejection::Rejection;
 use crate::volume::VolumeCommand;
 
@@ -42,6 +43,7 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         | Command::StopSandbox { target, .. }
         | Command::StartSandbox { target, .. }
         | Command::ForkSandbox { target, .. } => Needs::Writer(namespace_of(&target.sandbox)),
+        Command::Template(command) if matches!(command.action, TemplateAction::Share(_)) => Needs::Admin,
         Command::Template(command) => Needs::Writer(&command.name.namespace),
         Command::Job(command) => command.namespace().map_or(Needs::ControlPlane, Needs::Writer),
         Command::Catalog(command) => match command.action {
@@ -79,12 +81,13 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         },
         Command::Access(command) => match &**command {
             AccessCommand::CreateToken { .. }
+            | AccessCommand::RotateToken { .. }
             | AccessCommand::RevokeToken(_)
             | AccessCommand::RevokeCertificates { .. }
             | AccessCommand::Secure { .. } => Needs::Admin,
-            AccessCommand::SetQuota { .. } | AccessCommand::Egress(EgressCommand::SetPolicy { .. }) => {
-                Needs::Operator
-            }
+            AccessCommand::SetQuota { .. }
+            | AccessCommand::ChangeQuota { .. }
+            | AccessCommand::Egress(EgressCommand::SetPolicy { .. }) => Needs::Operator,
             AccessCommand::Egress(EgressCommand::SetAuthority(_)) => Needs::ControlPlane,
             AccessCommand::Join { .. } => Needs::JoinToken,
             AccessCommand::Ssh(
@@ -97,7 +100,8 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             AccessCommand::Ssh(SshCommand::Remove { namespace, .. }) => {
                 namespace.as_ref().map_or(Needs::Operator, Needs::Writer)
             }
-            AccessCommand::Ssh(SshCommand::SignUp { .. } | SshCommand::SetHostKey { .. }) => Needs::Gateway,
+            AccessCommand::SetSigningKey { .. }
+            | AccessCommand::Ssh(SshCommand::SignUp { .. } | SshCommand::SetHostKey { .. }) => Needs::Gateway,
         },
         // It enables the tokens of the backup.
         Command::ConfirmRestore => Needs::Admin,
@@ -144,6 +148,16 @@ impl Needs<'_> {
             Self::Reader(namespace) => {
                 operates || uses(namespace) || (role == Role::Viewer && principal.sees(namespace))
             }
+        }
+    }
+}
+
+impl Command {
+    /// The namespace of a command that a user could give. None for those of agents, the leader and operators.
+    pub fn tenant(&self) -> Option<&Label> {
+        match needs(self) {
+            Needs::Writer(namespace) | Needs::Reader(namespace) => Some(namespace),
+            _ => None,
         }
     }
 }

@@ -5,6 +5,7 @@ mod authorize;
 mod egress;
 mod grants;
 mod quotas;
+mod rules;
 mod shares;
 mod ssh;
 mod tokens;
@@ -34,6 +35,15 @@ impl Draft {
             AccessCommand::RevokeCertificates { identity } => self.revoke_certificates(cause, identity),
             AccessCommand::Secure { keep } => self.secure(cause, keep),
             AccessCommand::SetQuota { namespace, change } => self.set_quota(cause, namespace, *change),
+            AccessCommand::ChangeQuota { namespace, change } => {
+                self.change_quota(cause, namespace.as_ref(), change.as_deref())
+            }
+            AccessCommand::RotateToken { name, hash, overlap, ttl } => {
+                self.rotate_token(cause, name, *hash, *overlap, *ttl)
+            }
+            AccessCommand::SetSigningKey { sealed, replaces } => {
+                self.set_signing_key(cause, sealed, replaces.as_deref())
+            }
             AccessCommand::Ssh(command) => self.decide_ssh(cause, command),
             AccessCommand::Egress(command) => self.decide_egress(cause, command, context),
         }

@@ -1,14 +1,16 @@
 //! Sets and enforces quotas.
 
 use super::authorize::{Needs, needs};
-use crate::access::{AccessEvent, QuotaChange};
+use super::rules::check_rules;
+use crate::access::{AccessEvent, Quota, QuotaChange, RulesChange};
 use crate::command::{Command, SandboxRef};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::Label;
 use crate::limits::MAX_QUOTAS;
 use crate::rejection::Rejection;
-use crate::volume::VolumeCommand;
+use crate::version::TEAMS_SINCE;
+use crate::volume::{VolumeCommand, check_size};
 
 impl Draft {
     pub(super) fn set_quota(
@@ -17,18 +19,47 @@ impl Draft {
         namespace: &Label,
         change: QuotaChange,
     ) -> Result<Outcome, Rejection> {
-        let before = self.state().quota(namespace);
-        let quota = before.unwrap_or_default().changed(change);
-        if quota == before.unwrap_or_default() {
+        self.change_quota(cause, Some(namespace), Some(&(change, RulesChange::default())))
+    }
+
+    /// Changes or deletes the quota of a namespace, or the default quota.
+    pub(super) fn change_quota(
+        &mut self,
+        cause: &mut Cause,
+        namespace: Option<&Label>,
+        change: Option<&(QuotaChange, RulesChange)>,
+    ) -> Result<Outcome, Rejection> {
+        let state = self.state();
+        let (before, inherited) = (state.own_quota(namespace), namespace.and(state.own_quota(None)));
+        // A first quota copies the default, so that raising one limit does not lift all the others.
+        let (limits, rules) = before.clone().or_else(|| inherited.clone()).unwrap_or_default();
+        let quota = change.map(|change| (limits.changed(change.0), rules.changed(&change.1)));
+        // A quota without limits matters only as an exemption from the default.
+        let mut quota = quota.filter(|quota| inherited.is_some() || *quota != Default::default());
+        if let Some((_, rules)) = &mut quota {
+            check_rules(rules)?;
+            for size in [&mut rules.defaults.disk_bytes, &mut rules.max.disk_bytes] {
+                *size = size.and_then(|size| check_size(size).ok());
+            }
+        }
+        if quota == before {
             return Ok(Outcome::Done);
         }
-        if before.is_none() && self.state().quotas().len() >= MAX_QUOTAS {
+        if before.is_none() && namespace.is_some() && state.quotas().len() >= MAX_QUOTAS {
             return Err(Rejection::FailedPrecondition(format!(
                 "the limit of {MAX_QUOTAS} namespaces with a quota is reached; remove some quotas"
             )));
         }
-        let event = AccessEvent::QuotaSet { namespace: namespace.clone(), quota };
-        self.push_access(cause, event, format!("namespace {namespace}: {quota}"));
+        let (limits, rules) = quota.clone().or(inherited).unwrap_or_default();
+        let subject =
+            namespace.map_or_else(|| "default quota".to_owned(), |name| format!("namespace {name}"));
+        let event = match namespace.cloned() {
+            Some(namespace) if state.cluster_version() < TEAMS_SINCE => {
+                AccessEvent::QuotaSet { namespace, quota: limits }
+            }
+            namespace => AccessEvent::QuotaChanged { namespace, quota: quota.map(Box::new) },
+        };
+        self.push_access(cause, event, format!("{subject}: {limits}{rules}"));
         Ok(Outcome::Done)
     }
 
@@ -51,7 +82,9 @@ impl Draft {
         namespace: &Label,
         decide: impl FnOnce(&mut Self) -> Result<T, Rejection>,
     ) -> Result<T, Rejection> {
-        let Some(quota) = self.state().quota(namespace) else { return decide(self) };
+        let Some(quota) = self.state().quota(namespace).filter(|quota| *quota != Quota::default()) else {
+            return decide(self);
+        };
         let before = self.state().usage(namespace);
         self.attempt(|draft| {
             let outcome = decide(draft)?;

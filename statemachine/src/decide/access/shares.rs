@@ -64,7 +64,7 @@ impl Draft {
         if !is_new_shape {
             return Ok(());
         }
-        let own = |namespace: &Label| state.queues_led_by(namespace) as u64;
+        let own = |namespace: &Label| state.queues_with(namespace) as u64;
         self.check_share("distinct shapes that wait for capacity", shapes, MAX_WAITING_SHAPES as u64, own)
     }
 

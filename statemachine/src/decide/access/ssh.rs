@@ -89,7 +89,7 @@ impl Draft {
                 self.make_room_for_ssh_key(namespace)?;
             }
             Some(known) => {
-                // Adding it with another credential moves it to that one, so that it survives a rotation.
+                // Adding it with another credential moves it to that one, so that it outlasts the first.
                 if !is_verified {
                     key.verified = known.verified;
                 }
@@ -173,7 +173,7 @@ impl Draft {
         }
         let (state, id) = (self.state(), public.id());
         let namespace = id.namespace();
-        let has_quota = state.quota(&namespace).is_some();
+        let has_quota = state.own_quota(Some(&namespace)).is_some();
         match state.ssh().signup(id) {
             Some(owner) if *owner == public.digest => {}
             Some(_) => return Err(id_is_taken(id)),
@@ -190,10 +190,10 @@ impl Draft {
         self.make_room_for_ssh_key(&namespace)?;
         if !has_quota {
             let change = QuotaChange {
-                sandboxes: Some(quota.sandboxes),
-                cpu_millis: Some(quota.cpu_millis),
-                memory_bytes: Some(quota.memory_bytes),
-                storage_bytes: Some(quota.storage_bytes),
+                sandboxes: quota.sandboxes.map(Some),
+                cpu_millis: quota.cpu_millis.map(Some),
+                memory_bytes: quota.memory_bytes.map(Some),
+                storage_bytes: quota.storage_bytes.map(Some),
             };
             self.set_quota(cause, &namespace, change)?;
         }
@@ -220,9 +220,7 @@ impl Draft {
         let (namespace, cause) = (id.namespace(), &mut Cause::leader());
         let reason = format!("namespace {namespace} is empty, and is no longer reserved for key {id}");
         self.push_ssh(cause, SshEvent::SignUpForgotten(id), reason);
-        let reason = format!("namespace {namespace}: {}", Quota::default());
-        self.push_access(cause, AccessEvent::QuotaSet { namespace, quota: Quota::default() }, reason);
-        Ok(())
+        self.change_quota(cause, Some(&namespace), None).map(drop)
     }
 
     fn set_host_key(&mut self, cause: &mut Cause, key: &SshHostKey, replaces: Option<&SshHostKey>) {

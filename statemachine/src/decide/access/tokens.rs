@@ -4,7 +4,9 @@ use std::fmt::Write as _;
 
 use smol_str::SmolStr;
 
-use crate::access::{AccessEvent, Credential, Grants, Joined, Role, SshKeyOrigin, Token, TokenSpec};
+use crate::access::{
+    AccessEvent, Credential, Grants, Joined, Role, Rotation, SshKeyOrigin, Token, TokenSpec,
+};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::{AgentId, Digest, Label, Timestamp};
@@ -17,6 +19,10 @@ use crate::volume::format_time;
 
 /// The most expired tokens that one create deletes. More than one, so that the table shrinks.
 const PRUNED_A_CREATE: usize = 8;
+/// An open call outlasts this many rotations of its token.
+const EARLIER_SECRETS: usize = 8;
+/// The longest overlap of a rotation, in nanoseconds: 30 days.
+const MAX_OVERLAP: i64 = 30 * 24 * 3_600_000_000_000;
 
 impl Draft {
     pub(super) fn create_token(
@@ -72,6 +78,63 @@ impl Draft {
         );
         let token = self.state().token(&spec.name).expect("the token was just created");
         Ok(Outcome::Token(Box::new(token.clone())))
+    }
+
+    pub(super) fn rotate_token(
+        &mut self,
+        cause: &mut Cause,
+        name: &Label,
+        hash: Digest,
+        overlap: i64,
+        ttl: Option<i64>,
+    ) -> Result<Outcome, Rejection> {
+        let (state, now) = (self.state(), self.next_time());
+        let token = state.token(name).ok_or_else(|| Rejection::TokenNotFound(name.clone()))?;
+        if token.spec.hash == hash && token.rotation.is_some() {
+            return Ok(Outcome::Token(Box::new(token.clone())));
+        }
+        if token.spec.join.is_some() || token.expires.is_some_and(|expires| expires <= now) {
+            let why = if token.spec.join.is_some() { "is a join token" } else { "has expired" };
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot rotate {name}: it {why}; create a new one"
+            )));
+        }
+        check_token(&token.spec, ttl)?;
+        if !(0..=MAX_OVERLAP).contains(&overlap) {
+            return Err(Rejection::invalid("overlap", "must be between 0 and 30 days"));
+        }
+        if state.token_with_hash(&hash).is_some() {
+            return Err(Rejection::invalid("entropy", "was already used for another secret"));
+        }
+        let (end, expires) = (now.plus(overlap), ttl.map(|ttl| now.plus(ttl)).or(token.expires));
+        let earlier = token.secrets().take(if overlap > 0 { EARLIER_SECRETS } else { 0 });
+        let earlier = earlier.map(|(hash, until)| (hash, until.min(end))).collect();
+        let rotation = Box::new(Rotation { time: now, first: *token.first_hash(), earlier });
+        let reason = format!("{}, old secret ends {}", describe(&token.spec, expires), format_time(end));
+        self.push_access(
+            cause,
+            AccessEvent::TokenRotated { name: name.clone(), hash, rotation, expires },
+            reason,
+        );
+        let token = self.state().token(name).expect("the token was just rotated");
+        Ok(Outcome::Token(Box::new(token.clone())))
+    }
+
+    pub(super) fn set_signing_key(
+        &mut self,
+        cause: &mut Cause,
+        sealed: &str,
+        replaces: Option<&str>,
+    ) -> Result<Outcome, Rejection> {
+        let Some(Credential::Token(proof)) = self.principal.as_ref().map(|caller| &caller.credential) else {
+            return Err(Rejection::Unauthenticated("storing a signing key needs a token".to_owned()));
+        };
+        let token = self.state().authenticate(proof, self.next_time())?;
+        if token.signing_key.as_deref() == replaces {
+            let (name, reason) = (token.spec.name.clone(), format!("token {}", token.spec.name));
+            self.push_access(cause, AccessEvent::SigningKeySet { name, sealed: sealed.to_owned() }, reason);
+        }
+        Ok(Outcome::Done)
     }
 
     pub(super) fn revoke_token(&mut self, cause: &mut Cause, name: &Label) -> Result<Outcome, Rejection> {

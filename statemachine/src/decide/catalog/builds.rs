@@ -1,5 +1,6 @@
 //! Starting and finishing builds.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use uuid::Uuid;
@@ -20,7 +21,7 @@ use crate::state::Phase;
 
 /// The specifications of all templates of a build. Its result must fit into one entry.
 const MAX_TEMPLATE_BYTES: usize = 256 * 1024;
-/// The limits of a build that sets none, in a namespace whose quota demands them.
+/// The limits of a build that sets none, in a namespace whose quota demands them and has no defaults.
 const DEFAULT_CPU_MILLIS: u64 = 1_000;
 const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 
@@ -75,8 +76,9 @@ impl Draft {
     ) -> CreateSandbox {
         let mut create = one_off(&new.sandbox, "build", new.input.timeout, context);
         create.spec.name.namespace = namespace.clone();
+        create.spec.template_mut().build = Some(());
+        let mut create = self.with_defaults(namespace, Cow::Owned(create)).into_owned();
         let (spec, quota) = (create.spec.template_mut(), self.state().quota(namespace).unwrap_or_default());
-        spec.build = Some(());
         for (amount, quota, default) in [
             (&mut spec.resources.cpu_millis, quota.cpu_millis, DEFAULT_CPU_MILLIS),
             (&mut spec.resources.memory_bytes, quota.memory_bytes, DEFAULT_MEMORY_BYTES),

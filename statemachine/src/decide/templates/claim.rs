@@ -1,11 +1,13 @@
 //! A create from a template: it claims a warm instance, or starts cold.
 
-use super::create_of;
+use std::borrow::Cow;
+
 use super::overrides::{can_take_on, merged};
+use super::{create_of, require_no_secrets};
+use crate::capabilities::Capabilities;
 use crate::command::CreateSandbox;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
-use crate::decide::create::expire_time;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
 use crate::limits::check_create;
@@ -36,7 +38,10 @@ impl Draft {
             self.template_named(&name)?
         };
         let base = create_of(&template.spec, name);
-        let mut create = merged(&base, create, from);
+        let mut create = self.with_defaults(own, Cow::Owned(merged(&base, create, from))).into_owned();
+        // Warm instances have the defaults of the template's namespace. They fill what the sandbox's own leave open.
+        let base = self.with_defaults(&template.name.namespace, Cow::Owned(base));
+        create = self.with_defaults(&template.name.namespace, Cow::Owned(create)).into_owned();
         // A push must not change what a template runs, because its author may have had more grants.
         if create.spec.template.image != base.spec.template.image {
             let image = self.state().resolve_image(own, &create.spec.template.image);
@@ -69,7 +74,7 @@ impl Draft {
         }
     }
 
-    /// A template for a sandbox of another namespace. A gateway may use any, since it may act in every namespace.
+    /// A template for a sandbox of another namespace. A gateway needs no sharing, since it may act in every namespace.
     fn foreign_template(
         &self,
         name: &TemplateName,
@@ -77,26 +82,23 @@ impl Draft {
     ) -> Result<NamedTemplate, Rejection> {
         if let Some(principal) = &self.principal
             && !principal.sees(&name.namespace)
+            && self.state().template(name).is_none_or(|template| template.shared.is_none())
             && !self.state().is_gateway(principal)
         {
             return Err(Rejection::PermissionDenied(format!(
-                "{principal} is limited to namespace {}, and cannot use the templates of another",
+                "{principal} is limited to namespace {}, and can use the templates of another only if an admin has \
+                 shared them",
                 create.spec.name.namespace
             )));
         }
         let template = self.template_named(name)?;
-        if template.spec.instance.template.secrets.is_some() {
-            return Err(Rejection::FailedPrecondition(format!(
-                "template {name} has secret variables, which never leave its namespace; use a template without them"
-            )));
-        }
-        if template.spec.instance.template.options().egress_options().secrets().next().is_some() {
-            return Err(Rejection::FailedPrecondition(format!(
-                "template {name} has headers with secrets, which never leave its namespace; use a template without them"
-            )));
-        }
-        if create.volumes.as_ref().is_some_and(|volumes| volumes.home.is_some() || volumes.disk.is_some()) {
-            return Err(Rejection::invalid("template_namespace", "cannot be combined with a home or a disk"));
+        require_no_secrets(name, &template.spec)?;
+        // The snapshot would be looked up in the template's namespace.
+        if create.volumes.iter().flat_map(|volumes| &volumes.home).any(|home| home.from.is_some()) {
+            return Err(Rejection::invalid(
+                "template_namespace",
+                "cannot be combined with a home from a snapshot",
+            ));
         }
         Ok(template)
     }
@@ -109,12 +111,15 @@ impl Draft {
         context: &dyn DecisionContext,
     ) -> Option<Sandbox> {
         let (state, shape) = (self.state(), spec.template.shape());
+        let is_foreign_job =
+            spec.template.job_needs.is_some() && spec.name.namespace != template.name.namespace;
         let is_usable = |instance: &&Sandbox| {
             let agent = instance.holder().and_then(|agent| state.agent(agent));
             agent.is_some_and(|agent| {
+                let capabilities = agent.spec.effective_capabilities();
                 agent.schedulable()
                     && context.is_connected(&agent.spec.agent_id)
-                    && agent.spec.effective_capabilities().missing(&shape).is_none()
+                    && capabilities.missing(&shape).is_none() && (!is_foreign_job || capabilities.features.contains(Capabilities::CLAIM_NAMESPACE))
             }) && self.principal.as_ref().is_none_or(|principal| state.may_enter(principal, instance).is_ok())
                 && self.has_network(instance, spec)
                 // The shape already demands that feature for the other egress settings.
@@ -149,11 +154,11 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         self.check_new_record(cause, &create.spec, &create.labels)?;
         let CreateSandbox { mut spec, labels, expiry, failure_policy, recovery_timeout_seconds, .. } = create;
-        let expire_time = expire_time(expiry, self.next_time())?;
         let renamed = |mount: &Mount| Mount { base: spec.name.name.clone(), ..mount.clone() };
         let mounts =
             instance.spec.template.volumes.as_ref().map(|mounts| mounts.iter().map(renamed).collect());
         spec.template_mut().volumes = mounts;
+        let expire_time = self.admit(&mut spec, expiry)?;
         let subject = Subject::of_sandbox(&instance.id, &spec.name, instance.status.agent.clone());
         let claim = SandboxCreated {
             spec,

@@ -62,12 +62,23 @@ impl Draft {
                 }
                 let spec = spec.filter(|spec| *spec != old.spec);
                 if let Some(spec) = &spec {
+                    old.shared.map_or(Ok(()), |()| require_no_secrets(name, spec))?;
                     self.check_template_share(&name.namespace, std::slice::from_ref(&name.name), spec)?;
                 }
                 if spec.is_none() && warm == old.warm {
                     return Ok(self.answer_template(name));
                 }
                 TemplateChange::Updated { spec, warm }
+            }
+            TemplateAction::Share(shared) => {
+                let template = self.template_named(name)?;
+                if template.shared.is_some() == *shared {
+                    return Ok(self.answer_template(name));
+                }
+                if *shared {
+                    require_no_secrets(name, &template.spec)?;
+                }
+                TemplateChange::Shared(*shared)
             }
             TemplateAction::Delete => self.template_named(name).map(|_| TemplateChange::Deleted)?,
         };
@@ -124,6 +135,9 @@ impl Draft {
                 format!(": {} to {} warm instances", warm.min, warm.max)
             }
             TemplateChange::Deleted => String::new(),
+            TemplateChange::Shared(shared) => {
+                if *shared { ": shared" } else { ": no longer shared" }.to_owned()
+            }
             TemplateChange::InstanceFailed(backoff) => format!(": {}", backoff.reason),
             TemplateChange::Blocked(blocked) => format!(": {}", blocked.reason),
         };
@@ -195,6 +209,21 @@ fn create_of(spec: &TemplateSpec, name: SandboxName) -> CreateSandbox {
         recovery_timeout_seconds: spec.recovery_timeout_seconds,
         wait: None,
     }
+}
+
+/// Checks that another namespace can use a template.
+fn require_no_secrets(name: &TemplateName, spec: &TemplateSpec) -> Result<(), Rejection> {
+    let spec = &spec.instance.template;
+    let what = if spec.secrets.is_some() {
+        "secret variables"
+    } else if spec.options().egress_options().secrets().next().is_some() {
+        "headers with secrets"
+    } else {
+        return Ok(());
+    };
+    Err(Rejection::FailedPrecondition(format!(
+        "template {name} has {what}, which never leave its namespace; use a template without them"
+    )))
 }
 
 fn check_range(warm: WarmRange) -> Result<WarmRange, Rejection> {

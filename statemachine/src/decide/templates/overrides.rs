@@ -115,6 +115,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         job_needs: own.job_needs,
         cluster_image: base.cluster_image.clone(),
         build: None,
+        lifetime_end: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }
 }

@@ -104,7 +104,7 @@ impl Draft {
         }
         let pools = state.waiting_pools();
         let heads =
-            pools.iter().flat_map(|pool| state.queue_heads(pool)).filter_map(|(_, id)| state.sandbox(id));
+            pools.iter().flat_map(|pool| state.queue_heads(pool)).filter_map(|head| state.sandbox(&head.id));
         // A sandbox that was reset gets the capacity of its own previous generation.
         let heads = heads.filter(|head| !head.spec.template.is_warm() && head.status.held.is_empty());
         let shapes = heads.map(|head| head.spec.template.shape()).collect();

@@ -1,6 +1,7 @@
 //! Creating, resizing and deleting volumes.
 
 use super::repairs::require_whole;
+use crate::access::Amounts;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -161,6 +162,8 @@ impl Draft {
         if growth == 0 {
             return Ok(self.answer_volume(&volume.id));
         }
+        let disk_bytes = (name.kind == VolumeKind::Disk).then_some(size_bytes);
+        self.check_ceilings(&name.namespace, Amounts { disk_bytes, ..Amounts::default() })?;
         self.require_detached(&volume)?;
         if let Some(holder) =
             self.holder_of(&volume).filter(|holder| self.state().saved_memory(holder).is_some())

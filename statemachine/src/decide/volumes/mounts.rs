@@ -181,10 +181,8 @@ impl Draft {
             recovery_timeout_seconds: status.recovery_timeout_seconds,
             wait: fork.wait,
         };
-        if spec.template.origin.is_some() || spec.template.job.is_some() {
-            let template = create.spec.template_mut();
-            (template.origin, template.job, template.job_needs) = (None, None, None);
-        }
+        let template = create.spec.template_mut();
+        (template.origin, template.job, template.job_needs, template.lifetime_end) = (None, None, None, None);
         if let Some(envs) = &fork.envs {
             if let Some(principal) = &self.principal {
                 // Variables such as LD_PRELOAD decide what runs.

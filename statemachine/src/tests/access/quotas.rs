@@ -93,7 +93,7 @@ fn one_namespace_cannot_take_all_stream_clients() {
 
 #[test]
 fn a_namespace_gets_only_a_share_of_the_wait_queue() {
-    for (shapes, share) in [(1, 4_375), (u64::MAX, 438)] {
+    for (shapes, share) in [(1, 8_750), (u64::MAX, 438)] {
         let mut world = World::secured();
         let users = [world.user("a"), world.user("b")];
         let mut draft = Draft::new(world.state.clone(), world.now);

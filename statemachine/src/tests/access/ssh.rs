@@ -9,7 +9,7 @@ use crate::limits::{MAX_SSH_COMMENT_BYTES, MAX_SSH_KEYS_PER_NAMESPACE, MAX_SSH_S
 
 const QUOTA: Quota = Quota { sandboxes: Some(2), cpu_millis: None, memory_bytes: None, storage_bytes: None };
 
-fn key(number: usize) -> SshPublicKey {
+pub(super) fn key(number: usize) -> SshPublicKey {
     let mut digest = [0; 32];
     digest[..8].copy_from_slice(&(number as u64).to_be_bytes());
     SshPublicKey { digest: Digest(digest), algorithm: "ssh-ed25519".into(), comment: "ada@laptop".into() }

@@ -216,7 +216,7 @@ pub fn check_step(before: &State, after: &State, request: &Request, outcome: &Re
     }
 }
 
-/// Each shape's queue is FIFO.
+/// Each shape's queue is FIFO within a namespace.
 fn check_fairness(before: &State, after: &State) {
     let waited = |sandbox: &&Sandbox| sandbox.status.phase == Phase::Pending;
     for sandbox in before.sandboxes().filter(waited) {
@@ -227,7 +227,10 @@ fn check_fairness(before: &State, after: &State) {
         let (shape, place) = (sandbox.spec.template.shape(), sandbox.status.queued);
         let passed_over = before.sandboxes().filter(waited).find(|other| {
             let still = after.sandbox(&other.id).is_some_and(|now| waited(&now));
-            still && other.spec.template.shape() == shape && other.status.queued < place
+            still
+                && other.spec.name.namespace == sandbox.spec.name.namespace
+                && other.spec.template.shape() == shape
+                && other.status.queued < place
         });
         assert!(passed_over.is_none(), "{:?} was passed over", passed_over.map(|other| &other.id));
     }

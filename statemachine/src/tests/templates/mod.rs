@@ -9,6 +9,7 @@ mod jobs;
 mod pools;
 mod properties;
 mod suspension;
+mod teams;
 
 use super::world::*;
 use crate::*;

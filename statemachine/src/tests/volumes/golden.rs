@@ -77,6 +77,7 @@ fn version_5_matches_its_golden_file() {
         "vm_written",
         "cluster_image",
         "build",
+        "lifetime_end",
         "on_expiry",
         "egress",
     ];

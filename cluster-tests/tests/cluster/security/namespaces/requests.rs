@@ -34,6 +34,8 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ("GetTrust", Reads, one(json!({}))),
         ("WhoAmI", Reads, one(json!({}))),
         ("GetStatus", Reads, one(json!({}))),
+        ("GetUsage", Reads, one(json!({}))),
+        ("ListNamespaces", Reads, one(json!({}))),
         ("GetQuota", Reads, one(json!({}))),
         ("GetSandbox", ShowsEnvs, one(json!({"ref": job}))),
         ("ListSandboxes", ShowsEnvs, one(json!({}))),
@@ -235,7 +237,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("StartBuildRequest", "images" | "templates")
         | ("UploadBlobStart", "alias")
         | ("BuildRef", "build_id")
-        | ("ListBuildsRequest", "page_token")
+        | ("ListBuildsRequest" | "GetUsageRequest" | "ListNamespacesRequest", "page_token")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")

@@ -2,6 +2,7 @@
 
 pub(super) mod certificate;
 pub(super) mod securing;
+mod signing_key;
 pub(super) mod ssh_key;
 
 use futures::future::join_all;
@@ -14,7 +15,7 @@ use sandkeeper_statemachine::{
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE};
-use super::convert::{Fields, access, invalid};
+use super::convert::{Fields, access, invalid, quota};
 use super::status::{fault, rejected};
 use super::{Api, Read};
 use crate::access::Caller;
@@ -34,6 +35,18 @@ impl Api {
         let request = sandkeeper_statemachine::Request { actor: call.actor.clone(), id, command };
         let outcome = self.submit(request, call.deadline).await?;
         Ok((outcome, self.read(None, call.deadline).await?))
+    }
+
+    /// Creates or rotates a token. Returns the header and the token of the response.
+    async fn change_token(
+        &self,
+        call: &Call,
+        command: AccessCommand,
+    ) -> Result<(Option<v1::ResponseHeader>, Option<v1::Token>), Status> {
+        let (Outcome::Token(token), read) = self.change_access(call, None, command).await? else {
+            return Err(fault("the decision has an unexpected outcome"));
+        };
+        Ok((Some(self.header(&read)), Some(access::token(&read.state, &token, wall()))))
     }
 
     /// Rejects the revocation of a voter unless a majority of other voters responds. Without it, they could not remove it.
@@ -82,11 +95,26 @@ impl AccessService for Api {
                 return Err(rejected(&Rejection::FailedPrecondition(why)));
             }
         };
-        let (Outcome::Token(created), read) = self.change_access(&call, None, new.command).await? else {
-            return Err(fault("the decision has an unexpected outcome"));
-        };
-        let info = Some(access::token(&read.state, &created, wall()));
-        Ok(Response::new(v1::CreateTokenResponse { header: Some(self.header(&read)), token, info }))
+        let (header, info) = self.change_token(&call, new.command).await?;
+        Ok(Response::new(v1::CreateTokenResponse { header, token, info }))
+    }
+
+    async fn rotate_token(
+        &self,
+        request: Request<v1::RotateTokenRequest>,
+    ) -> Answer<v1::RotateTokenResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let new = access::rotated_token(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
+        let (header, info) = self.change_token(&call, new.command).await?;
+        Ok(Response::new(v1::RotateTokenResponse { header, token: new.secret, info }))
+    }
+
+    async fn keep_signing_key(
+        &self,
+        request: Request<v1::KeepSigningKeyRequest>,
+    ) -> Answer<v1::KeepSigningKeyResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        self.signing_key(&call, &request.get_ref().key).await.map(Response::new)
     }
 
     async fn list_tokens(&self, request: Request<v1::ListTokensRequest>) -> Answer<v1::ListTokensResponse> {
@@ -124,11 +152,7 @@ impl AccessService for Api {
     ) -> Answer<v1::RevokeTokenResponse> {
         let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
         let wire = request.get_ref();
-        // The error must not repeat a secret that was passed in place of the name.
-        let name = wire
-            .name
-            .parse()
-            .map_err(|_| rejected(&invalid("name", "must be a token's name, as `token list` shows it")))?;
+        let name = access::token_name(&wire.name).map_err(|rejection| rejected(&rejection))?;
         let id = self.parts().retention.caller_id(&mut fields, &wire.request_id);
         fields.done().map_err(|rejection| rejected(&rejection))?;
         let (_, read) = self.change_access(&call, Some(id), AccessCommand::RevokeToken(name)).await?;
@@ -183,12 +207,13 @@ impl AccessService for Api {
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::SetQuotaResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let (namespace, change) =
-            access::quota_change(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
-        let command = AccessCommand::SetQuota { namespace: namespace.clone(), change };
+        let (namespace, command) =
+            quota::change(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
         let (_, read) = self.change_access(&call, None, command).await?;
-        let quota = Some(access::quota(&read.state, &namespace));
-        Ok(Response::new(v1::SetQuotaResponse { header: Some(self.header(&read)), quota }))
+        let quota = Some(quota::quota(&read.state, namespace.as_ref()));
+        let namespace_unused =
+            read.scan(|state| Ok(namespace.is_some_and(|name| !state.namespaces().contains(&name)))).await?;
+        Ok(Response::new(v1::SetQuotaResponse { header: Some(self.header(&read)), quota, namespace_unused }))
     }
 
     async fn get_quota(&self, request: Request<v1::GetQuotaRequest>) -> Answer<v1::GetQuotaResponse> {
@@ -199,10 +224,14 @@ impl AccessService for Api {
         fields.done().map_err(|rejection| rejected(&rejection))?;
         let read = self.read(wire.read, call.deadline).await?;
         let quotas = match &namespace {
-            Some(namespace) => vec![access::quota(&read.state, namespace)],
-            None => read.state.quotas().map(|(namespace, _)| access::quota(&read.state, namespace)).collect(),
+            Some(namespace) => vec![quota::quota(&read.state, Some(namespace))],
+            None => {
+                read.state.quotas().map(|(namespace, _)| quota::quota(&read.state, Some(namespace))).collect()
+            }
         };
-        Ok(Response::new(v1::GetQuotaResponse { header: Some(self.header(&read)), quotas }))
+        let shows_default = call.scope().namespace().is_none() && read.state.own_quota(None).is_some();
+        let default_quota = shows_default.then(|| quota::quota(&read.state, None));
+        Ok(Response::new(v1::GetQuotaResponse { header: Some(self.header(&read)), quotas, default_quota }))
     }
 }
 
@@ -240,11 +269,12 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
         ..certified(access::role(principal.role))
     };
     if let Credential::Token(proof) = &principal.credential {
-        let expires = state.authenticate(proof, wall()).ok().and_then(|token| token.expires);
+        let token = state.reauthenticate(proof, wall()).ok();
+        let expires = token.and_then(|token| token.expires);
         (response.credential, response.expire_time) = ("token".to_owned(), expires.map_or(0, |time| time.0));
         // An older node would ignore the id in a gateway's call.
         if state.cluster_version() >= DERIVED_ACCESS_SINCE {
-            response.token_id = proof.token_id().to_string();
+            response.token_id = token.map_or_else(|| proof.token_id(), Token::id).to_string();
         }
     }
     response

@@ -1,18 +1,19 @@
-//! Tokens, principals and quotas.
+//! Tokens and principals.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AccessCommand, Grants, JoinTerms, Label, QuotaChange, Rejection, Role, State, Timestamp, Token,
-    TokenProof, TokenSpec,
+    AccessCommand, Grants, JoinTerms, Label, Rejection, Role, State, Timestamp, Token, TokenProof, TokenSpec,
 };
 
-use super::Fields;
+use super::{Fields, invalid};
 use crate::access::{JOIN_TOKEN_PREFIX, TOKEN_PREFIX};
 
 /// Long enough to copy a command to another machine.
 const DEFAULT_JOIN_TTL_NANOS: i64 = 15 * 60 * 1_000_000_000;
+/// Long enough to roll a new secret out.
+const DEFAULT_OVERLAP_NANOS: i64 = 60 * 60 * 1_000_000_000;
 const ENTROPY_BYTES: usize = 32;
 
 const ROLES: [(Role, v1::Role); 7] = [
@@ -50,12 +51,14 @@ pub(crate) fn token(state: &State, token: &Token, now: Timestamp) -> v1::Token {
         expire_time: token.expires.map_or(0, |time| time.0),
         state: state.token_state(token, now).as_str().to_owned(),
         max_uses: join.map_or(0, |terms| terms.max_uses),
+        rotate_time: token.rotation.as_ref().map_or(0, |rotation| rotation.time.0),
+        overlap_end_time: token.overlap_end().filter(|end| *end > now).map_or(0, |end| end.0),
         uses: token.joined.len() as u32,
         join_id: join.and_then(|terms| terms.id.as_deref()).unwrap_or_default().to_owned(),
     }
 }
 
-/// A token that is to be created.
+/// A token that is to be created or rotated.
 pub(crate) struct NewToken {
     pub secret: String,
     pub is_join_token: bool,
@@ -86,74 +89,43 @@ pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejec
         max_uses: wire.max_uses.max(1),
         id: (!wire.join_id.is_empty()).then(|| wire.join_id.as_str().into()),
     });
-    let ttl = wire.ttl.map(|ttl| ttl.seconds.saturating_mul(1_000_000_000).saturating_add(ttl.nanos.into()));
-    let entropy = <[u8; ENTROPY_BYTES]>::try_from(&wire.entropy[..]);
-    let rule = format!("must have {ENTROPY_BYTES} bytes, or none");
-    fields.require(entropy.is_ok() || wire.entropy.is_empty(), "entropy", rule);
-    let entropy = entropy.unwrap_or_else(|_| rand::random());
+    let prefix = if is_join_token { JOIN_TOKEN_PREFIX } else { TOKEN_PREFIX };
+    let (secret, ttl) = (secret(&mut fields, prefix, &wire.name, &wire.entropy), wire.ttl.map(signed_nanos));
     let namespace = fields.optional("namespace", &wire.namespace);
     fields.done()?;
-    let prefix = if is_join_token { JOIN_TOKEN_PREFIX } else { TOKEN_PREFIX };
-    let secret = format!(
-        "{prefix}{}",
-        URL_SAFE_NO_PAD.encode(blake3::keyed_hash(&entropy, wire.name.as_bytes()).as_bytes())
-    );
     let spec = TokenSpec { name, hash: TokenProof::of(&secret).hash(), role, namespace, grants, join };
     let ttl = ttl.or(is_join_token.then_some(DEFAULT_JOIN_TTL_NANOS));
     Ok(NewToken { secret, is_join_token, command: AccessCommand::CreateToken { spec, ttl } })
 }
 
-pub(crate) fn quota_change(wire: &v1::SetQuotaRequest) -> Result<(Label, QuotaChange), Rejection> {
-    let mut fields = Fields::default();
-    let namespace = fields.label_or_default("namespace", &wire.namespace);
-    let limits = wire.limits.unwrap_or_default();
-    let mut change = QuotaChange {
-        sandboxes: limits.sandboxes.map(Some),
-        cpu_millis: limits.cpu_millis.map(Some),
-        memory_bytes: limits.memory_bytes.map(Some),
-        storage_bytes: limits.storage_bytes.map(Some),
+pub(crate) fn rotated_token(wire: &v1::RotateTokenRequest) -> Result<NewToken, Rejection> {
+    let (name, mut fields) = (token_name(&wire.name)?, Fields::default());
+    let secret = secret(&mut fields, TOKEN_PREFIX, &wire.name, &wire.entropy);
+    let command = AccessCommand::RotateToken {
+        name,
+        hash: TokenProof::of(&secret).hash(),
+        overlap: wire.overlap.map_or(DEFAULT_OVERLAP_NANOS, signed_nanos),
+        ttl: wire.ttl.map(signed_nanos),
     };
-    for name in &wire.unset {
-        let limit = match name.as_str() {
-            "sandboxes" => &mut change.sandboxes,
-            "cpu_millis" => &mut change.cpu_millis,
-            "memory_bytes" => &mut change.memory_bytes,
-            "storage_bytes" => &mut change.storage_bytes,
-            _ => {
-                fields.refuse(
-                    "unset",
-                    "must contain only sandboxes, cpu_millis, memory_bytes and storage_bytes",
-                );
-                continue;
-            }
-        };
-        fields.require(
-            limit.replace(None).flatten().is_none(),
-            "unset",
-            "must not name a limit that is also set",
-        );
-    }
-    fields.require(change != QuotaChange::default(), "limits", "must set or unset at least one limit");
-    fields.done()?;
-    Ok((namespace, change))
+    fields.done().map(|()| NewToken { secret, is_join_token: false, command })
 }
 
-/// The limits and usage of a namespace.
-pub(crate) fn quota(state: &State, namespace: &Label) -> v1::Quota {
-    let (limits, used) = (state.quota(namespace).unwrap_or_default(), state.usage(namespace));
-    v1::Quota {
-        namespace: namespace.to_string(),
-        limits: Some(v1::QuotaLimits {
-            sandboxes: limits.sandboxes,
-            cpu_millis: limits.cpu_millis,
-            memory_bytes: limits.memory_bytes,
-            storage_bytes: limits.storage_bytes,
-        }),
-        used: Some(v1::QuotaUsage {
-            sandboxes: used.sandboxes,
-            cpu_millis: used.cpu_millis,
-            memory_bytes: used.memory_bytes,
-            storage_bytes: used.storage_bytes,
-        }),
-    }
+/// The error must not repeat a secret that was passed in place of the name.
+pub(crate) fn token_name(text: &str) -> Result<Label, Rejection> {
+    text.parse().map_err(|_| invalid("name", "must be a token's name, as `token list` shows it"))
+}
+
+fn secret(fields: &mut Fields, prefix: &str, name: &str, entropy: &[u8]) -> String {
+    let key = <[u8; ENTROPY_BYTES]>::try_from(entropy);
+    fields.require(
+        key.is_ok() || entropy.is_empty(),
+        "entropy",
+        format!("must have {ENTROPY_BYTES} bytes, or none"),
+    );
+    let hash = blake3::keyed_hash(&key.unwrap_or_else(|_| rand::random()), name.as_bytes());
+    format!("{prefix}{}", URL_SAFE_NO_PAD.encode(hash.as_bytes()))
+}
+
+fn signed_nanos(wire: prost_types::Duration) -> i64 {
+    wire.seconds.saturating_mul(1_000_000_000).saturating_add(wire.nanos.into())
 }

@@ -79,6 +79,7 @@ pub(super) fn what(
             job_needs: None,
             cluster_image: None,
             build: None,
+            lifetime_end: None,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),

@@ -63,10 +63,10 @@ impl Filter {
         let nothing = filter.sandbox.is_none() && filter.agent.is_none() && filter.namespace.is_none();
         let by_name = filter.name.is_some() || filter.volume.is_some();
         // The events about access have no subject, so only their types can select them.
-        let access = v1::EventType::ClusterSecured..=v1::EventType::SshHostKeyCreated;
-        let egress = v1::EventType::SecretSet..=v1::EventType::EgressAuthoritySet;
+        let access = v1::EventType::ClusterSecured..=v1::EventType::TokenRotated;
+        let secrets = v1::EventType::SecretSet..=v1::EventType::SigningKeySet;
         let of_access = !filter.types.is_empty()
-            && filter.types.iter().all(|kind| access.contains(kind) || egress.contains(kind));
+            && filter.types.iter().all(|kind| access.contains(kind) || secrets.contains(kind));
         if nothing && !by_name && !of_access {
             let whose = "must select a subject: sandbox_id, namespace and name, namespace and volume, agent_id, or namespace";
             return Err(super::invalid("filter", whose));
@@ -155,7 +155,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::SandboxClaimed(_) => v1::EventType::SandboxClaimed,
         EventKind::Template(event) => match event.change {
             TemplateChange::Created { .. } => v1::EventType::TemplateCreated,
-            TemplateChange::Updated { .. } => v1::EventType::TemplateUpdated,
+            TemplateChange::Updated { .. } | TemplateChange::Shared(_) => v1::EventType::TemplateUpdated,
             TemplateChange::Deleted => v1::EventType::TemplateDeleted,
             TemplateChange::InstanceFailed(_) | TemplateChange::Blocked(_) => v1::EventType::TemplateBackoff,
             _ => v1::EventType::Unspecified,
@@ -183,7 +183,9 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             AccessEvent::TokenRevoked(_) => v1::EventType::TokenRevoked,
             AccessEvent::JoinTokenUsed { .. } => v1::EventType::JoinTokenUsed,
             AccessEvent::CertificatesRevoked { .. } => v1::EventType::CertificatesRevoked,
-            AccessEvent::QuotaSet { .. } => v1::EventType::QuotaSet,
+            AccessEvent::TokenRotated { .. } => v1::EventType::TokenRotated,
+            AccessEvent::SigningKeySet { .. } => v1::EventType::SigningKeySet,
+            AccessEvent::QuotaSet { .. } | AccessEvent::QuotaChanged { .. } => v1::EventType::QuotaSet,
             AccessEvent::Ssh(SshEvent::KeyAdded(_)) => v1::EventType::SshKeyAdded,
             AccessEvent::Ssh(SshEvent::KeyRemoved { .. } | SshEvent::SignUpForgotten(_)) => {
                 v1::EventType::SshKeyRemoved

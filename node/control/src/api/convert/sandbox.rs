@@ -511,6 +511,7 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         generation: 0,
         endpoints: Vec::new(),
         labels: BTreeMap::new(),
+        lifetime_end: spec.template.lifetime_end.map_or(0, |time| time.0),
         expire_time: 0,
         failure_policy: 0,
         recovery_timeout_seconds: 0,

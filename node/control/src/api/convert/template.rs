@@ -1,6 +1,7 @@
 //! Templates: decoding their requests, encoding them, and pages of them.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use prost::Message;
 use sandkeeper_proto::v1::{self, create_sandbox_request::Expiry as WireExpiry};
@@ -88,6 +89,14 @@ pub(crate) fn update(
     })
 }
 
+pub(crate) fn share(
+    wire: &v1::ShareTemplateRequest,
+    actor: Actor,
+    retention: &Retention,
+) -> Result<Request, Rejection> {
+    command((&wire.request_id, wire.r#ref.as_ref()), actor, retention, |_| TemplateAction::Share(wire.shared))
+}
+
 pub(crate) fn delete(
     wire: &v1::DeleteTemplateRequest,
     actor: Actor,
@@ -141,6 +150,7 @@ pub(crate) fn template(template: &NamedTemplate, pool: PoolStatus) -> v1::Templa
         spec: Some(wire_spec(&template.spec)),
         secret_env_names: secrets.map(|(name, _)| name.to_owned()).collect(),
         envs_redacted: false,
+        shared: template.shared.is_some(),
         warm_min: template.warm.min,
         warm_max: template.warm.max,
         create_timestamp: template.created.0,
@@ -216,7 +226,11 @@ fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
 }
 
 /// A decoded `ListTemplatesRequest`.
-pub(crate) struct TemplateQuery(Paging<TemplateName>, TextMap);
+pub(crate) struct TemplateQuery {
+    paging: Paging<TemplateName>,
+    labels: TextMap,
+    include_shared: bool,
+}
 
 impl TemplateQuery {
     pub(crate) fn decode(wire: &v1::ListTemplatesRequest) -> Result<Self, Rejection> {
@@ -226,16 +240,26 @@ impl TemplateQuery {
             let (namespace, name) = token.split_once('/')?;
             Some(TemplateName { namespace: namespace.parse().ok()?, name: name.parse().ok()? })
         });
-        fields.done().map(|()| Self(paging, wire.labels.clone().into()))
+        fields.done().map(|()| Self {
+            paging,
+            labels: wire.labels.clone().into(),
+            include_shared: wire.include_shared,
+        })
     }
 
     /// The page, and the token of the next one.
     pub(crate) fn page(&self, state: &State, now: Timestamp) -> (Vec<v1::Template>, String) {
-        let start = self.0.start(|namespace, name| TemplateName { namespace, name });
-        let found = state.templates_from(start).take_while(|found| self.0.includes(&found.name.namespace));
+        let start = if self.include_shared {
+            self.paging.after.clone().map_or(Bound::Unbounded, Bound::Excluded)
+        } else {
+            self.paging.start(|namespace, name| TemplateName { namespace, name })
+        };
+        let is_own = |found: &NamedTemplate| self.paging.includes(&found.name.namespace);
+        let found = state.templates_from(start).take_while(|found| self.include_shared || is_own(found));
+        let found = found.filter(|found| found.shared.is_some() || is_own(found));
         let (mut page, mut bytes) = (Vec::<v1::Template>::new(), 0);
-        for found in found.filter(|found| found.spec.labels.includes(&self.1)) {
-            if let Some(last) = page.last().filter(|_| page.len() == self.0.size || bytes > PAGE_BYTES) {
+        for found in found.filter(|found| found.spec.labels.includes(&self.labels)) {
+            if let Some(last) = page.last().filter(|_| page.len() == self.paging.size || bytes > PAGE_BYTES) {
                 let token = format!("{}/{}", last.namespace, last.name);
                 return (page, token);
             }

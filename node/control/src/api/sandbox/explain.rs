@@ -54,7 +54,7 @@ impl Api {
         read: &Read,
         call: &Call,
     ) -> Result<v1::ExplainSandboxResponse, Status> {
-        let Explanation { sandbox, mut summary, agents, pool_agents, advice } = explained;
+        let Explanation { sandbox, mut summary, agents, queue_position, pool_agents, advice } = explained;
         summary.extend(self.awaited_transfers(&read.state, &sandbox));
         let namespace = Some(sandbox.spec.name.namespace.clone());
         let filter = Filter { sandbox: Some(sandbox.id.clone()), namespace, ..Filter::default() };
@@ -83,6 +83,7 @@ impl Api {
             since,
             agents: agents.collect(),
             pool_agents,
+            queue_position: queue_position.unwrap_or(0),
             advice,
         })
     }

@@ -63,6 +63,8 @@ namespaced! {
     ExplainSandboxRequest: r#ref;
     StreamLogsRequest: r#ref;
 
+    GetUsageRequest: namespace;
+
     EventFilter: namespace;
     WatchEventsRequest: filter;
     ListEventsRequest: filter;
@@ -72,6 +74,7 @@ namespaced! {
     GetTemplateRequest: r#ref;
     ListTemplatesRequest: namespace;
     UpdateTemplateRequest: r#ref;
+    ShareTemplateRequest: r#ref;
     DeleteTemplateRequest: r#ref;
 
     SubmitJobRequest: namespace;

@@ -20,6 +20,7 @@ use sandkeeper_proto::v1::file_service_server::FileServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::image_service_server::ImageServiceServer;
 use sandkeeper_proto::v1::job_service_server::JobServiceServer;
+use sandkeeper_proto::v1::namespace_service_server::NamespaceServiceServer;
 use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::secret_service_server::SecretServiceServer;
@@ -114,6 +115,7 @@ pub async fn serve<A: AgentService>(
         .add_service(FleetServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(TemplateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SshKeyServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(NamespaceServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SecretServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EgressServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(JobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

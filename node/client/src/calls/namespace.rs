@@ -1,0 +1,60 @@
+//! `NamespaceService`.
+
+use sandkeeper_proto::v1;
+
+use super::not_older;
+use crate::client::{Client, Kind};
+use crate::error::ClientError;
+use crate::versions::TEAMS;
+
+impl Client {
+    /// Returns one page of [`Self::list_namespaces`].
+    pub async fn list_namespaces_page(
+        &self,
+        request: v1::ListNamespacesRequest,
+    ) -> Result<v1::ListNamespacesResponse, ClientError> {
+        self.require_version(TEAMS, "listing namespaces").await?;
+        self.unary(Kind::SHORT, &request).await
+    }
+
+    /// Returns one page of [`Self::get_usage`].
+    pub async fn get_usage_page(
+        &self,
+        request: v1::GetUsageRequest,
+    ) -> Result<v1::GetUsageResponse, ClientError> {
+        self.require_version(TEAMS, "usage").await?;
+        self.unary(Kind::SHORT, &request).await
+    }
+
+    /// Lists the namespaces in use, reading every page. The header is the first page's.
+    pub async fn list_namespaces(
+        &self,
+        mut request: v1::ListNamespacesRequest,
+    ) -> Result<v1::ListNamespacesResponse, ClientError> {
+        let mut all = self.list_namespaces_page(request.clone()).await?;
+        request.read = Some(not_older(request.read, all.header.as_ref()));
+        while !all.next_page_token.is_empty() {
+            request.page_token = all.next_page_token;
+            let page = self.unary(Kind::SHORT, &request).await?;
+            all.namespaces.extend(page.namespaces);
+            all.next_page_token = page.next_page_token;
+        }
+        Ok(all)
+    }
+
+    /// Returns what namespaces have held over time, reading every page. The header is the first page's.
+    pub async fn get_usage(
+        &self,
+        mut request: v1::GetUsageRequest,
+    ) -> Result<v1::GetUsageResponse, ClientError> {
+        let mut all = self.get_usage_page(request.clone()).await?;
+        request.read = Some(not_older(request.read, all.header.as_ref()));
+        while !all.next_page_token.is_empty() {
+            request.page_token = all.next_page_token;
+            let page = self.unary(Kind::SHORT, &request).await?;
+            all.records.extend(page.records);
+            (all.until, all.next_page_token) = (page.until, page.next_page_token);
+        }
+        Ok(all)
+    }
+}

@@ -1,0 +1,105 @@
+//! Quotas, and their rules for each sandbox.
+
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{
+    AccessCommand, Amounts, Label, QuotaChange, Rejection, RulesChange, SandboxRules, State,
+};
+
+use super::Fields;
+
+/// Decodes a change. The namespace is None for the default quota.
+pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, AccessCommand), Rejection> {
+    let mut fields = Fields::default();
+    let namespace = (!wire.default_quota).then(|| fields.label_or_default("namespace", &wire.namespace));
+    fields.require(
+        !wire.default_quota || wire.namespace.is_empty(),
+        "namespace",
+        "must be empty for the default quota",
+    );
+    let (limits, asked) = (wire.limits.unwrap_or_default(), wire.rules.clone().unwrap_or_default());
+    let mut unset = Unset { names: wire.unset.iter().map(String::as_str).collect(), conflicts: false };
+    let change = QuotaChange {
+        sandboxes: unset.change("sandboxes", limits.sandboxes),
+        cpu_millis: unset.change("cpu_millis", limits.cpu_millis),
+        memory_bytes: unset.change("memory_bytes", limits.memory_bytes),
+        storage_bytes: unset.change("storage_bytes", limits.storage_bytes),
+    };
+    let mut rules = RulesChange::default();
+    for (kind, amounts, wire) in
+        [("defaults", &mut rules.defaults, asked.defaults), ("max", &mut rules.max, asked.max)]
+    {
+        let v1::SandboxAmounts { cpu_millis, memory_bytes, disk_bytes, ttl_seconds } =
+            wire.unwrap_or_default();
+        amounts.cpu_millis = unset.change(&format!("{kind}.cpu_millis"), cpu_millis);
+        amounts.memory_bytes = unset.change(&format!("{kind}.memory_bytes"), memory_bytes);
+        amounts.disk_bytes = unset.change(&format!("{kind}.disk_bytes"), disk_bytes);
+        amounts.ttl_seconds = unset.change(&format!("{kind}.ttl_seconds"), ttl_seconds);
+    }
+    let class = Some(asked.runtime_class).filter(|class| !class.is_empty());
+    rules.runtime_class = unset.change("runtime_class", class.map(Into::into));
+    let known = "must contain only sandboxes, cpu_millis, memory_bytes and storage_bytes, runtime_class, and amounts such as \
+                 defaults.cpu_millis or max.ttl_seconds";
+    fields.require(unset.names.is_empty(), "unset", known);
+    fields.require(!unset.conflicts, "unset", "must not name a limit that is also set");
+    let keeps_rules = rules == RulesChange::default();
+    let changes = !keeps_rules || change != QuotaChange::default();
+    fields.require(changes || wire.delete, "limits", "must set or unset at least one limit");
+    fields.require(!(changes && wire.delete), "delete", "cannot be combined with limits or rules");
+    fields.done()?;
+    let command = match namespace.clone() {
+        // A cluster below version 16 knows only this command.
+        Some(namespace) if changes && keeps_rules => AccessCommand::SetQuota { namespace, change },
+        namespace => {
+            AccessCommand::ChangeQuota { namespace, change: changes.then(|| Box::new((change, rules))) }
+        }
+    };
+    Ok((namespace, command))
+}
+
+/// The names in `unset` that are not decoded yet.
+struct Unset<'a> {
+    names: Vec<&'a str>,
+    conflicts: bool,
+}
+
+impl Unset<'_> {
+    #[allow(clippy::option_option, reason = "a change keeps, removes or sets a value")]
+    fn change<T>(&mut self, name: &str, value: Option<T>) -> Option<Option<T>> {
+        let is_unset = self.names.contains(&name);
+        self.names.retain(|other| *other != name);
+        self.conflicts |= is_unset && value.is_some();
+        (is_unset || value.is_some()).then_some(value)
+    }
+}
+
+/// The quota and the usage of a namespace. None: the default quota.
+pub(crate) fn quota(state: &State, namespace: Option<&Label>) -> v1::Quota {
+    let (own, default) = (state.own_quota(namespace), state.own_quota(None));
+    let inherited = own.is_none() && default.is_some();
+    let (limits, rules) = own.or(default).unwrap_or_default();
+    v1::Quota {
+        namespace: namespace.map(ToString::to_string).unwrap_or_default(),
+        limits: Some(v1::QuotaLimits {
+            sandboxes: limits.sandboxes,
+            cpu_millis: limits.cpu_millis,
+            memory_bytes: limits.memory_bytes,
+            storage_bytes: limits.storage_bytes,
+        }),
+        used: namespace.map(|namespace| state.usage(namespace)).map(|used| v1::QuotaUsage {
+            sandboxes: used.sandboxes,
+            cpu_millis: used.cpu_millis,
+            memory_bytes: used.memory_bytes,
+            storage_bytes: used.storage_bytes,
+        }),
+        rules: (rules != SandboxRules::default()).then(|| v1::SandboxRules {
+            defaults: Some(amounts(rules.defaults)),
+            max: Some(amounts(rules.max)),
+            runtime_class: rules.runtime_class.unwrap_or_default().into(),
+        }),
+        inherited,
+    }
+}
+
+fn amounts(Amounts { cpu_millis, memory_bytes, disk_bytes, ttl_seconds, .. }: Amounts) -> v1::SandboxAmounts {
+    v1::SandboxAmounts { cpu_millis, memory_bytes, disk_bytes, ttl_seconds }
+}

@@ -1,0 +1,56 @@
+//! `NamespaceService`.
+
+use sandkeeper_proto::v1::{self, namespace_service_server::NamespaceService};
+use sandkeeper_statemachine::{Rejection, State, TEAMS_SINCE};
+use tonic::{Request, Response, Status};
+
+use super::call::{Call, DEFAULT_DEADLINE};
+use super::convert::namespace as convert;
+use super::status::{fault, rejected};
+use super::{Api, Read};
+use crate::wall_clock::wall;
+
+type Answer<T> = Result<Response<T>, Status>;
+
+impl Read {
+    /// Runs work that scans tables on a thread that may block.
+    pub(super) async fn scan<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&State) -> Result<T, Rejection> + Send + 'static,
+    ) -> Result<T, Status> {
+        let state = self.state.clone();
+        let done = tokio::task::spawn_blocking(move || work(&state)).await;
+        done.map_err(|_| fault("reading the state failed"))?.map_err(|rejection| rejected(&rejection))
+    }
+}
+
+#[sandkeeper_macros::service]
+impl NamespaceService for Api {
+    async fn list_namespaces(
+        &self,
+        request: Request<v1::ListNamespacesRequest>,
+    ) -> Answer<v1::ListNamespacesResponse> {
+        let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.into_inner());
+        let (read, scope) = (self.read(wire.read, call.deadline).await?, call.scope());
+        let (namespaces, next_page_token) =
+            read.scan(move |state| convert::list(state, scope.namespace(), &wire.page_token)).await?;
+        Ok(Response::new(v1::ListNamespacesResponse {
+            header: Some(self.header(&read)),
+            namespaces,
+            next_page_token,
+        }))
+    }
+
+    async fn get_usage(&self, request: Request<v1::GetUsageRequest>) -> Answer<v1::GetUsageResponse> {
+        let ((call, wire), now) = (Call::confined(request, DEFAULT_DEADLINE)?, wall());
+        let read = self.read(wire.read, call.deadline).await?;
+        if read.state.cluster_version() < TEAMS_SINCE {
+            let why = format!(
+                "usage is recorded from cluster version {TEAMS_SINCE} on; upgrade every control node"
+            );
+            return Err(rejected(&Rejection::FailedPrecondition(why)));
+        }
+        let page = read.scan(move |state| convert::usage(state, &wire, now)).await?;
+        Ok(Response::new(v1::GetUsageResponse { header: Some(self.header(&read)), ..page }))
+    }
+}

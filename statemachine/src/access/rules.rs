@@ -1,0 +1,107 @@
+//! The defaults and ceilings that a quota sets for each sandbox.
+
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
+
+use crate::volume::format_size;
+
+/// One value for each amount of a sandbox that has a default and a ceiling.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Amounts<T = u64> {
+    /// Thousandths of a CPU.
+    pub cpu_millis: Option<T>,
+    /// Bytes of memory.
+    pub memory_bytes: Option<T>,
+    /// The size of its disk.
+    pub disk_bytes: Option<T>,
+    /// Its lifetime.
+    pub ttl_seconds: Option<T>,
+}
+
+/// What a quota demands of each new sandbox.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SandboxRules {
+    /// What a sandbox gets if it sets no amount. A missing default is the maximum.
+    pub defaults: Amounts,
+    /// The ceilings.
+    pub max: Amounts,
+    /// The runtime class of every sandbox.
+    pub runtime_class: Option<SmolStr>,
+}
+
+/// A change of [`SandboxRules`]. None keeps a rule, and `Some(None)` removes it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RulesChange {
+    /// See [`SandboxRules::defaults`].
+    pub defaults: Amounts<Option<u64>>,
+    /// See [`SandboxRules::max`].
+    pub max: Amounts<Option<u64>>,
+    /// See [`SandboxRules::runtime_class`].
+    pub runtime_class: Option<Option<SmolStr>>,
+}
+
+/// One field of [`Amounts`].
+pub(crate) struct Amount {
+    /// Its name in messages.
+    pub name: &'static str,
+    /// Its name in the API.
+    pub field: &'static str,
+    pub value: Option<u64>,
+    pub format: fn(u64) -> String,
+}
+
+impl Amounts {
+    pub(crate) fn each(&self) -> [Amount; 4] {
+        let amount = |name, field, value, format: fn(u64) -> String| Amount { name, field, value, format };
+        [
+            amount("CPU", "cpu_millis", self.cpu_millis, |millis| format!("{millis}m")),
+            amount("memory", "memory_bytes", self.memory_bytes, format_size),
+            amount("disk", "disk_bytes", self.disk_bytes, format_size),
+            amount("lifetime", "ttl_seconds", self.ttl_seconds, |seconds| {
+                humantime::format_duration(Duration::from_secs(seconds)).to_string()
+            }),
+        ]
+    }
+
+    fn zip<T>(self, other: Amounts<T>, pick: impl Fn(Option<u64>, Option<T>) -> Option<u64>) -> Self {
+        Self {
+            cpu_millis: pick(self.cpu_millis, other.cpu_millis),
+            memory_bytes: pick(self.memory_bytes, other.memory_bytes),
+            disk_bytes: pick(self.disk_bytes, other.disk_bytes),
+            ttl_seconds: pick(self.ttl_seconds, other.ttl_seconds),
+        }
+    }
+}
+
+impl SandboxRules {
+    /// What a sandbox gets for the amounts that it does not set.
+    pub(crate) fn effective_defaults(&self) -> Amounts {
+        self.defaults.zip(self.max, Option::or)
+    }
+
+    pub(crate) fn changed(self, change: &RulesChange) -> Self {
+        Self {
+            defaults: self.defaults.zip(change.defaults, |old, new| new.unwrap_or(old)),
+            max: self.max.zip(change.max, |old, new| new.unwrap_or(old)),
+            runtime_class: change.runtime_class.clone().unwrap_or(self.runtime_class),
+        }
+    }
+}
+
+/// Each rule after a comma, to follow the limits of a quota.
+impl fmt::Display for SandboxRules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (kind, amounts) in [("default", self.defaults), ("maximum", self.max)] {
+            for Amount { name, value, format, .. } in amounts.each() {
+                value.map_or(Ok(()), |value| write!(f, ", {kind} {name} {}", format(value)))?;
+            }
+        }
+        self.runtime_class.as_ref().map_or(Ok(()), |class| write!(f, ", runtime class {class}"))
+    }
+}

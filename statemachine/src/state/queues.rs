@@ -1,0 +1,147 @@
+//! The queues of sandboxes that wait for capacity. Each shape has one, in which namespaces take turns.
+
+use std::collections::BTreeSet;
+
+use imbl::{OrdMap, OrdSet};
+
+use super::{Sandbox, State};
+use crate::ids::{Label, Revision, SandboxId, Timestamp};
+use crate::shared_spec::Shape;
+use crate::spec::SandboxSpec;
+use crate::version::TEAMS_SINCE;
+
+/// The waiting sandboxes of one shape.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Queue {
+    length: usize,
+    by_namespace: OrdMap<Label, Waiting>,
+}
+
+/// Sandboxes in the order of their arrival.
+type Waiting = OrdSet<(Revision, SandboxId)>;
+
+/// The first waiting sandbox of a namespace and shape. The smallest head is served first.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QueueHead {
+    last_turn: Option<Timestamp>,
+    /// Among the namespaces that have had no turn, the one with the fewest waiting sandboxes begins.
+    waiting: u64,
+    queued: Revision,
+    pub id: SandboxId,
+}
+
+impl State {
+    /// Whether no sandbox is waiting for capacity.
+    pub fn nobody_waits(&self) -> bool {
+        self.queues.is_empty()
+    }
+
+    /// The pools that have waiting sandboxes.
+    pub(crate) fn waiting_pools(&self) -> BTreeSet<Label> {
+        self.queues.keys().map(|shape| shape.pool.clone()).collect()
+    }
+
+    fn queues_of(&self, pool: &Label) -> impl Iterator<Item = (&Shape, &Queue)> {
+        self.queues.range(Shape::first_of(pool.clone())..).take_while(move |(shape, _)| shape.pool == *pool)
+    }
+
+    fn sandboxes_of<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a Sandbox> {
+        queue.by_namespace.values().flatten().map(|(_, id)| self.indexed_sandbox(id))
+    }
+
+    fn head_of(&self, pool: &Label, (namespace, own): (&Label, &Waiting)) -> Option<QueueHead> {
+        let (queued, id) = own.get_min()?.clone();
+        let usage = self.usage.get(namespace).filter(|_| self.cluster_version() >= TEAMS_SINCE);
+        let waiting = usage.map_or(0, |usage| usage.waiting);
+        Some(QueueHead { last_turn: self.last_turn(namespace, pool), waiting, queued, id })
+    }
+
+    fn next_in(&self, pool: &Label, queue: &Queue) -> Option<QueueHead> {
+        queue.by_namespace.iter().filter_map(|own| self.head_of(pool, own)).min()
+    }
+
+    /// The next sandbox of each queue of a pool.
+    pub(crate) fn queue_heads(&self, pool: &Label) -> impl Iterator<Item = QueueHead> {
+        self.queues_of(pool).filter_map(|(_, queue)| self.next_in(pool, queue))
+    }
+
+    /// The next sandbox of a shape's queue.
+    pub(crate) fn queue_head(&self, shape: &Shape) -> Option<QueueHead> {
+        self.next_in(&shape.pool, self.queues.get(shape)?)
+    }
+
+    /// Whether the namespace of a head has not been served, in any queue of the pool, since the head was found.
+    pub(crate) fn has_kept_turn(&self, head: &QueueHead, spec: &SandboxSpec) -> bool {
+        head.last_turn == self.last_turn(&spec.name.namespace, &spec.template.pool)
+    }
+
+    /// The shapes in a pool that have a waiting sandbox with no allocation. A reset sandbox may still hold its old one.
+    pub(crate) fn shapes_without_a_place(&self, pool: &Label) -> impl Iterator<Item = &Shape> {
+        self.queues_of(pool)
+            .filter(|(_, queue)| self.sandboxes_of(queue).any(|sandbox| sandbox.status.held.is_empty()))
+            .map(|(shape, _)| shape)
+    }
+
+    /// The PENDING sandboxes that have volumes.
+    pub(crate) fn pending_with_volumes(&self) -> impl Iterator<Item = &Sandbox> {
+        let queues = self.queues.iter().filter(|(shape, _)| shape.volumes.is_some());
+        queues.flat_map(|(_, queue)| self.sandboxes_of(queue))
+    }
+
+    /// The number of shapes that have a queue.
+    pub(crate) fn queue_count(&self) -> usize {
+        self.queues.len()
+    }
+
+    /// The number of queues in which a namespace waits.
+    pub(crate) fn queues_with(&self, namespace: &Label) -> usize {
+        self.queues.values().filter(|queue| queue.by_namespace.contains_key(namespace)).count()
+    }
+
+    /// How many sandboxes of a shape wait.
+    pub(crate) fn queue_length(&self, shape: &Shape) -> usize {
+        self.queues.get(shape).map_or(0, |queue| queue.length)
+    }
+
+    /// How many sandboxes will be served before this one, if no more arrive. Those that need something else of an agent,
+    /// apart from their own volumes, do not count.
+    pub(crate) fn place_in_queue(&self, sandbox: &Sandbox) -> usize {
+        let needs =
+            |shape: &Shape| Shape { volumes: shape.volumes.as_ref().map(|_| [].into()), ..shape.clone() };
+        let (shape, namespace) = (needs(&sandbox.spec.template.shape()), &sandbox.spec.name.namespace);
+        let alike = self.queues_of(&shape.pool).filter(|(other, _)| needs(other) == shape);
+        let all = OrdMap::unions_with(alike.map(|(_, queue)| queue.by_namespace.clone()), Waiting::union);
+        let older = |waiting: &Waiting| waiting.range(..(sandbox.status.queued, sandbox.id.clone())).count();
+        let Some(own) = all.get(namespace).filter(|_| self.cluster_version() >= TEAMS_SINCE) else {
+            return all.values().map(older).sum();
+        };
+        let (rounds, head) = (older(own), self.head_of(&shape.pool, (namespace, own)));
+        let turns = |other| rounds + usize::from(self.head_of(&shape.pool, other) < head);
+        all.iter().map(|other| other.1.len().min(turns(other))).sum()
+    }
+
+    /// Moves a sandbox from one place in its queue to another.
+    pub(super) fn requeue(
+        &mut self,
+        id: &SandboxId,
+        spec: &SandboxSpec,
+        before: Option<Revision>,
+        after: Option<Revision>,
+    ) {
+        let (shape, namespace) = (spec.template.shape(), &spec.name.namespace);
+        let mut queue = self.queues.remove(&shape).unwrap_or_default();
+        let own = queue.by_namespace.entry(namespace.clone()).or_default();
+        queue.length -= own.len();
+        if let Some(place) = before {
+            own.remove(&(place, id.clone()));
+        }
+        own.extend(after.map(|place| (place, id.clone())));
+        queue.length += own.len();
+        if own.is_empty() {
+            queue.by_namespace.remove(namespace);
+        }
+        if queue.length > 0 {
+            self.queues.insert(shape, queue);
+        }
+    }
+}
