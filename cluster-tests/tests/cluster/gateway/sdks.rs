@@ -17,6 +17,7 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_laptop.py",
     "test_previews.py",
     "test_ssh.py",
+    "test_teams.py",
     "test_registry.py",
     "test_console_images.py",
     "test_templates.py",
