@@ -101,7 +101,10 @@ pub(super) async fn lines(
 
 async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entry>, ApiError> {
     let mut page = Page::new(filter)?;
-    sandbox::find(caller, id).await?;
+    // The agent may already have removed the sandbox with its log, while it still saves the disk.
+    if sandbox::find(caller, id).await?.sandbox.is_some_and(|found| found.phase() == v1::Phase::Stopping) {
+        return Ok(page.entries);
+    }
     let first = page.cursor.filter(|_| page.filter.direction == Direction::Forward);
     let age = first.map(|first| (Timestamp::now().duration_since(first) + LEAD).max(LEAD).unsigned_abs());
     let request = v1::StreamLogsRequest {
