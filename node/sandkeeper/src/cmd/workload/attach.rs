@@ -104,9 +104,10 @@ pub async fn follow(
         is_whole &= stream.gaps() == 0;
     }
     // The exit code does not give the cause, such as running out of memory.
-    if sandbox.exit_code.is_some()
-        && let Some((why, _)) = sandbox.reason.split_once(": ")
-    {
+    let cause = sandbox.reason.split_once(": ").map(|(why, _)| why);
+    let cause =
+        cause.or_else(|| sandbox.reason.starts_with("out of memory").then_some(sandbox.reason.as_str()));
+    if let Some(why) = cause.filter(|_| sandbox.exit_code.is_some()) {
         note(format!("{name}: {why}"));
     }
     match sandbox.exit_code {
