@@ -7,10 +7,11 @@ use clap::{CommandFactory, FromArgMatches};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
-use crate::cmd::access::{quota, ssh_key, tls, token, whoami};
+use crate::cmd::access::{ssh_key, tls, token, whoami};
 use crate::cmd::daemon::{agent, dev, gateway, server};
 use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
+use crate::cmd::namespace::{self, quota, usage};
 use crate::cmd::sandbox::{create, explain, fork, get, list, reset, start, stop, terminate, update, wait};
 use crate::cmd::version_check::{
     explain_no_access_service, explain_no_egress, explain_no_ssh_keys, explain_no_tasks,
@@ -20,7 +21,7 @@ use crate::cmd::workload::{attach, cp, exec, files, logs, port_forward, process,
 use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
-use crate::output::{self, note};
+use crate::output::{self, Format, note};
 use crate::{logging, redact};
 
 /// Parses the command line, runs the subcommand and returns the exit code.
@@ -49,6 +50,11 @@ pub fn run() -> ExitCode {
 }
 
 fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
+    if globals.output == Format::Csv && !matches!(command, Command::Usage(_)) {
+        return Err(CliError::Usage(
+            "only `sandkeeper usage` supports -o csv; use table, json or yaml".to_owned(),
+        ));
+    }
     match command {
         Command::Completion(args) => completion::run(&args, Cli::command()),
         Command::Man(args) => crate::cmd::man::run(&args, cli::command()),
@@ -167,6 +173,8 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Quota(args) => {
                 quota::run(args, &context).await.map_err(|error| explain_no_access_service("quota", error))
             }
+            Command::Namespace(args) => namespace::list::run(&args, &context).await,
+            Command::Usage(args) => usage::run(&args, &context).await,
             Command::Completion(_)
             | Command::Man(_)
             | Command::Server(_)

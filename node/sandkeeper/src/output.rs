@@ -35,6 +35,8 @@ pub enum Format {
     Json,
     /// The same fields in YAML
     Yaml,
+    /// Comma-separated values, only for `usage`
+    Csv,
 }
 
 /// Prints results in the selected format.
@@ -80,7 +82,7 @@ impl Output {
         line: impl FnOnce(&M) -> String,
     ) -> Result<String, CliError> {
         Ok(match self.format {
-            Format::Table => escape(&line(message)).into_owned(),
+            Format::Table | Format::Csv => escape(&line(message)).into_owned(),
             Format::Json => escape_json(serde_json::to_string(&Shown::new(message)?))?,
             Format::Yaml => format!("---\n{}", self.render(&Shown::new(message)?)?),
         })
@@ -89,7 +91,7 @@ impl Output {
     fn render(self, value: &impl Serialize) -> Result<String, CliError> {
         let rendered = match self.format {
             Format::Yaml => to_yaml(value)?,
-            Format::Json | Format::Table => escape_json(serde_json::to_string_pretty(value))?,
+            Format::Json | Format::Table | Format::Csv => escape_json(serde_json::to_string_pretty(value))?,
         };
         Ok(rendered)
     }

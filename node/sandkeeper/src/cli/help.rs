@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 10] = [
+const GROUPS: [(&str, &[&str]); 11] = [
     ("Common commands", &["dev", "run", "create", "list", "get", "logs", "exec", "terminate"]),
     (
         "Sandbox lifecycle",
@@ -14,7 +14,8 @@ const GROUPS: [(&str, &[&str]); 10] = [
     ("Images, templates, volumes and events", &["image", "template", "volume", "history", "watch"]),
     ("Jobs", &["judge"]),
     ("Network access", &["egress", "secret"]),
-    ("Access", &["whoami", "token", "ssh-key", "quota", "tls"]),
+    ("Access", &["whoami", "token", "ssh-key", "tls"]),
+    ("Namespaces", &["namespace", "quota", "usage"]),
     ("Cluster operations", &["cluster", "agents", "capacity", "inspect", "bench"]),
     ("Servers", &["server", "agent", "gateway", "mcp"]),
     ("Shell", &["completion", "man"]),

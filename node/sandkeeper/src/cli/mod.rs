@@ -164,7 +164,10 @@ pub enum Command {
     SshKey(cmd::access::ssh_key::SshKeyArgs),
     Whoami(cmd::access::whoami::WhoAmIArgs),
     #[command(alias = "quotas")]
-    Quota(cmd::access::quota::QuotaArgs),
+    Quota(cmd::namespace::quota::QuotaArgs),
+    #[command(alias = "namespaces")]
+    Namespace(cmd::namespace::list::NamespaceArgs),
+    Usage(cmd::namespace::usage::UsageArgs),
     Tls(cmd::access::tls::TlsArgs),
     Inspect(cmd::inspect::InspectArgs),
     Bench(cmd::bench::BenchArgs),

@@ -16,6 +16,7 @@ pub mod inspect;
 pub mod judge;
 pub mod man;
 pub mod mcp;
+pub mod namespace;
 pub mod sandbox;
 mod spec;
 mod target;

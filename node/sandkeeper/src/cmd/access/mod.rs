@@ -1,6 +1,5 @@
-//! The commands for credentials, certificates and quotas.
+//! The commands for credentials and certificates.
 
-pub mod quota;
 pub mod roles;
 pub mod ssh_key;
 mod ssh_signature;

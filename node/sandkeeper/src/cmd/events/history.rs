@@ -72,6 +72,9 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         if context.client.has_version(versions::EGRESS_NAMES).await? {
             types.extend(EGRESS_EVENTS.map(i32::from));
         }
+        if context.client.has_version(versions::TEAMS).await? {
+            types.push(v1::EventType::TokenRotated.into());
+        }
     }
     let by_id = args.sandbox_id.is_some() || args.agent.is_some() || args.access;
     let filter = v1::EventFilter {

@@ -32,7 +32,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 pub async fn run(args: Box<JudgeArgs>, context: &Context) -> Result<(), CliError> {
     let (client, namespace, sandbox) = (&context.client, context.namespace(), request::sandbox(&args));
-    let is_builtin = sandbox.template == "judge";
+    let is_builtin = sandbox.template == "judge" && sandbox.template_namespace.is_empty();
     let reading = blocking(move || {
         let task = request::task(&args)?;
         let tests = layout::find(&args.tests, task.checker.is_none() && task.interactor.is_none())?;
@@ -50,7 +50,11 @@ pub async fn run(args: Box<JudgeArgs>, context: &Context) -> Result<(), CliError
     let interrupt = Interrupt::listen()?;
     let job = match Box::pin(client.submit_job(request)).await {
         Err(error) if is_builtin && error.reason() == Some("TEMPLATE_NOT_FOUND") => {
-            return Err(anyhow!("{error}\nBuild it with `sandkeeper template install judge`.").into());
+            return Err(anyhow!(
+                "{error}\nBuild it with `sandkeeper template install judge`, or name a shared one with \
+                 --template NAMESPACE/judge."
+            )
+            .into());
         }
         submitted => submitted?.job.unwrap_or_default(),
     };

@@ -11,12 +11,13 @@ use crate::{human, output};
 
 /// Explain a sandbox's current state and suggest what to do
 ///
-/// For a PENDING sandbox, shows what each agent in its pool lacks. For a FAILED or LOST sandbox, shows what happened
-/// and what to do next. It also works for removed sandboxes, as far back as the log is retained. Use `history` for the
-/// full list of events.
+/// For a PENDING sandbox, shows its place in the queue, and what each agent in its pool lacks. For a FAILED or LOST
+/// sandbox, shows what happened and what to do next. It also works for removed sandboxes, as far back as the log is
+/// retained. Use `history` for the full list of events.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper explain web\n  \
     sandkeeper explain --id e4b85f2f7d8fb1918a47168a87c62761 -o json\n  \
+    sandkeeper explain web -o json | jq -r .queue_position\n  \
     sandkeeper explain web -o json | jq -r .agents[].lacks[]")]
 pub struct ExplainArgs {
     #[command(flatten)]

@@ -46,8 +46,8 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         0 => String::new(),
         nanos => human::moment_and_age(nanos, now),
     };
-    let expires = match sandbox.expire_time {
-        0 => "never".to_owned(),
+    let deadline = |nanos: i64, unset: &str| match nanos {
+        0 => unset.to_owned(),
         nanos => format!("{} ({})", human::moment(nanos), human::until(nanos, now)),
     };
     let origin = match (sandbox.template.as_str(), sandbox.warm, sandbox.claimed) {
@@ -81,7 +81,8 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
     rows.extend([
         ("created", moment(sandbox.create_timestamp)),
         ("running since", moment(sandbox.running_timestamp)),
-        ("expires", expires),
+        ("expires", deadline(sandbox.expire_time, "never")),
+        ("lifetime ends", deadline(sandbox.lifetime_end, "")),
         ("revision", sandbox.revision.to_string()),
         ("request id", sandbox.request_id.clone()),
     ]);

@@ -17,7 +17,7 @@ use super::spec::{self, SpecArgs};
 use super::target::RequestId;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::human;
+use crate::{human, parse};
 
 /// The flags of `create` that a template does not take.
 const NOT_FOR_TEMPLATES: [&str; 4] = ["template", "volume", "wait-for-capacity", "capacity-timeout"];
@@ -67,6 +67,8 @@ enum TemplateCommand {
         flags: Box<install::InstallFlags>,
     },
     /// List templates with the state of their warm pools
+    ///
+    /// The shared templates of other namespaces are listed as NAMESPACE/NAME.
     #[command(visible_alias = "ls")]
     #[command(after_help = "Examples:\n  sandkeeper template list\n  sandkeeper template list -A -o json")]
     List {
@@ -78,9 +80,22 @@ enum TemplateCommand {
     #[command(after_help = "Examples:\n  sandkeeper template get python\n  \
         sandkeeper template get python -o json | jq .template.pool.ready")]
     Get {
-        /// Template name
-        name: String,
+        /// Template name, with its namespace if that is another one
+        #[arg(value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
+        name: (String, String),
     },
+    /// Let all namespaces use a template and its warm pool
+    ///
+    /// Users name it as NAMESPACE/NAME, and can read its specification. Their sandboxes belong to their own namespaces,
+    /// whose quotas and policies apply. Only admins share templates. A template with secrets cannot be shared.
+    #[command(after_help = "Examples:\n  sandkeeper template share python -n platform\n  \
+        sandkeeper run -n team-a --template platform/python -- python -V")]
+    Share(ShareArgs),
+    /// Stop sharing a template
+    ///
+    /// Sandboxes that were created from the template keep running.
+    #[command(after_help = "Examples:\n  sandkeeper template unshare python -n platform")]
+    Unshare(ShareArgs),
     /// Change a template's specification or the size of its warm pool
     ///
     /// Only what you give changes. Variables, secrets and labels are added to the existing ones; ports, the command and
@@ -102,6 +117,15 @@ enum TemplateCommand {
         #[command(flatten)]
         id: RequestId,
     },
+}
+
+#[derive(Args, Debug)]
+struct ShareArgs {
+    /// Template name
+    #[arg(value_name = "[NAMESPACE/]NAME", value_parser = parse::template)]
+    name: (String, String),
+    #[command(flatten)]
+    id: RequestId,
 }
 
 #[derive(Args, Debug)]
@@ -142,49 +166,66 @@ fn hide_unsupported(arg: clap::Arg) -> clap::Arg {
 /// Runs the subcommand.
 pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> {
     let (client, output) = (&context.client, context.output);
-    let named = |name| v1::TemplateRef { namespace: context.namespace(), name };
+    let namespace = context.namespace();
+    let row = |template: &Option<_>| view::rows(template.as_slice(), Some(&namespace), human::now_nanos());
     match args.command {
         TemplateCommand::Create(args) => {
             let created = Box::pin(create(*args, context)).await?;
-            output.response(&created, |created| {
-                view::rows(created.template.as_slice(), false, human::now_nanos())
-            })
+            output.response(&created, |created| row(&created.template))
         }
         TemplateCommand::Install { name, warm_min, flags } => {
             let mut request = flags.prepare(&name, client, &context.namespace()).await?;
             request.warm_min = warm_min;
             let built = build::run(name, request, context).await?;
-            output.response(&built, |built| view::rows(built.template.as_slice(), false, human::now_nanos()))
+            output.response(&built, |built| row(&built.template))
         }
         TemplateCommand::List { all_namespaces } => {
+            let only = (!all_namespaces).then_some(namespace.as_str());
             let request = v1::ListTemplatesRequest {
-                namespace: if all_namespaces { String::new() } else { context.namespace() },
+                namespace: only.unwrap_or_default().to_owned(),
+                include_shared: true,
                 read: Some(context.read()),
                 ..Default::default()
             };
             output.response(&client.list_templates(request).await?, |answer| {
                 match answer.templates.as_slice() {
                     [] => "No templates.".to_owned(),
-                    templates => view::rows(templates, all_namespaces, human::now_nanos()),
+                    templates => view::rows(templates, only, human::now_nanos()),
                 }
             })
         }
         TemplateCommand::Get { name } => {
-            let answer = client.get_template(named(name), context.read()).await?;
+            let answer = client.get_template(named(name, context), context.read()).await?;
             let details = |template| view::details(template, human::now_nanos());
             output.response(&answer, |_| answer.template.as_ref().map_or_else(String::new, details))
         }
+        TemplateCommand::Share(args) => share(args, true, context).await,
+        TemplateCommand::Unshare(args) => share(args, false, context).await,
         TemplateCommand::Update(args) => {
             let answer = Box::pin(update::run(*args, context)).await?;
-            output
-                .response(&answer, |answer| view::rows(answer.template.as_slice(), false, human::now_nanos()))
+            output.response(&answer, |answer| row(&answer.template))
         }
         TemplateCommand::Delete { name, id } => {
             let deleted = format!("Deleted template {name}.");
-            let request = v1::DeleteTemplateRequest { request_id: id.request_id, r#ref: Some(named(name)) };
+            let request = v1::DeleteTemplateRequest {
+                request_id: id.request_id,
+                r#ref: Some(v1::TemplateRef { namespace: context.namespace(), name }),
+            };
             output.response(&client.delete_template(request).await?, |_| deleted)
         }
     }
+}
+
+fn named((namespace, name): (String, String), context: &Context) -> v1::TemplateRef {
+    v1::TemplateRef { namespace: if namespace.is_empty() { context.namespace() } else { namespace }, name }
+}
+
+async fn share(args: ShareArgs, shared: bool, context: &Context) -> Result<(), CliError> {
+    let template = named(args.name, context);
+    let state = if shared { "shared with all namespaces" } else { "not shared" };
+    let result = format!("Template {}/{} is {state}.", template.namespace, template.name);
+    let request = v1::ShareTemplateRequest { request_id: args.id.request_id, r#ref: Some(template), shared };
+    context.output.response(&context.client.share_template(request).await?, |_| result)
 }
 
 async fn create(args: CreateArgs, context: &Context) -> Result<v1::CreateTemplateResponse, CliError> {

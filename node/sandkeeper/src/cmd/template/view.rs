@@ -7,15 +7,21 @@ use sandkeeper_client::v1::{self, create_sandbox_request::Expiry};
 use crate::cmd::sandbox::get;
 use crate::{human, output};
 
-/// A table of templates.
-pub fn rows(templates: &[v1::Template], with_namespace: bool, now: i64) -> String {
-    let header = ["NAMESPACE", "NAME", "STATUS", "READY", "MIN", "MAX", "HITS", "MISSES", "AGE", "IMAGE"];
-    let first = usize::from(!with_namespace);
+/// A table of templates as one namespace names them, or else with their namespaces.
+pub fn rows(templates: &[v1::Template], namespace: Option<&str>, now: i64) -> String {
+    let header =
+        ["NAMESPACE", "NAME", "STATUS", "READY", "MIN", "MAX", "HITS", "MISSES", "AGE", "IMAGE", "SHARED"];
+    let is_any_shared = templates.iter().any(|template| template.shared);
+    let columns = usize::from(namespace.is_some())..header.len() - usize::from(!is_any_shared);
     let row = |template: &v1::Template| {
         let pool = template.pool.clone().unwrap_or_default();
         let cells = [
             template.namespace.clone(),
-            template.name.clone(),
+            if namespace.is_some_and(|own| own != template.namespace) {
+                format!("{}/{}", template.namespace, template.name)
+            } else {
+                template.name.clone()
+            },
             status(&pool).to_owned(),
             format!("{}/{}", pool.ready, pool.target),
             template.warm_min.to_string(),
@@ -24,10 +30,11 @@ pub fn rows(templates: &[v1::Template], with_namespace: bool, now: i64) -> Strin
             pool.misses.to_string(),
             human::age(template.create_timestamp, now),
             human::or_none(template.spec.as_ref().map_or("", |spec| &spec.image)),
+            if template.shared { "yes" } else { "no" }.to_owned(),
         ];
-        cells[first..].to_vec()
+        cells[columns.clone()].to_vec()
     };
-    output::table(&header[first..], templates.iter().map(row))
+    output::table(&header[columns.clone()], templates.iter().map(row))
 }
 
 fn status(pool: &v1::WarmPoolStatus) -> &'static str {
@@ -51,6 +58,7 @@ pub fn details(template: &v1::Template, now: i64) -> String {
     let mut rows = vec![
         ("name", template.name.clone()),
         ("namespace", template.namespace.clone()),
+        ("shared", if template.shared { "with all namespaces".to_owned() } else { String::new() }),
         ("status", status(&pool).to_owned()),
         ("instances", format!("{} ready, {} starting, {} wanted", pool.ready, pool.starting, pool.target)),
         (
@@ -133,6 +141,7 @@ fn as_sandbox(template: &v1::Template, spec: v1::CreateSandboxRequest) -> v1::Sa
         restart_count: 0,
         volumes: Vec::new(),
         template: String::new(),
+        lifetime_end: 0,
         warm: false,
         claimed: false,
         suspension: 0,

@@ -1,7 +1,9 @@
 //! `sandkeeper token`.
 
 mod create;
+mod file;
 mod join;
+mod rotate;
 
 use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
@@ -13,12 +15,13 @@ use crate::credentials::is_token;
 use crate::error::CliError;
 use crate::{human, output};
 
-/// Create, list and revoke tokens
+/// Create, list, rotate and revoke tokens
 ///
 /// Only admins manage tokens. In an open cluster, so can any caller without credentials, except for join tokens.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper token create ci --role user -n builds --ttl 30d\n  \
-    sandkeeper token join --role agent\n  sandkeeper token list\n  sandkeeper token revoke ci")]
+    sandkeeper token join --role agent\n  sandkeeper token list\n  sandkeeper token rotate ci\n  \
+    sandkeeper token revoke ci")]
 pub struct TokenArgs {
     #[command(subcommand)]
     command: TokenCommand,
@@ -34,6 +37,7 @@ enum TokenCommand {
         after_help = "Examples:\n  sandkeeper token list\n  sandkeeper token list -o json | jq -r .tokens[].name"
     )]
     List,
+    Rotate(rotate::RotateArgs),
     /// Revoke a token
     ///
     /// Every control node rejects the token within 5 seconds, and ends the streams that use it. Its sandboxes keep
@@ -56,10 +60,11 @@ pub async fn run(args: TokenArgs, context: &Context) -> Result<(), CliError> {
             let answer = context.client.list_tokens(context.read()).await?;
             context.output.response(&answer, |answer| rows(&answer.tokens, human::now_nanos()))
         }
-        TokenCommand::Revoke { name, .. } if is_token(&name) => Err(CliError::Usage(
+        TokenCommand::Revoke { name, .. } | TokenCommand::Rotate(rotate::RotateArgs { name, .. }) if is_token(&name) => Err(CliError::Usage(
             "expected a token's name, but got a secret; `sandkeeper whoami` with that token shows its name"
                 .to_owned(),
         )),
+        TokenCommand::Rotate(args) => rotate::run(args, context).await,
         TokenCommand::Revoke { name, request: RequestId { request_id } } => {
             let request = v1::RevokeTokenRequest { name: name.clone(), request_id };
             let answer = context.client.revoke_token(request).await?;
@@ -87,12 +92,22 @@ fn rows(tokens: &[v1::Token], now: i64) -> String {
             human::age(token.create_time, now),
             human::until(token.expire_time, now),
             uses,
+            rotation(token, now),
         ]
     };
     output::table(
-        &["NAME", "ROLE", "NAMESPACE", "GRANTS", "STATE", "AGE", "EXPIRES", "USES"],
+        &["NAME", "ROLE", "NAMESPACE", "GRANTS", "STATE", "AGE", "EXPIRES", "USES", "ROTATED"],
         tokens.iter().map(row),
     )
+}
+
+fn rotation(token: &v1::Token, now: i64) -> String {
+    let age = human::age(token.rotate_time, now);
+    match (token.rotate_time, token.overlap_end_time) {
+        (0, _) => age,
+        (_, end) if end > now => format!("{age} ago, overlap ends {}", human::until(end, now)),
+        _ => format!("{age} ago"),
+    }
 }
 
 #[cfg(test)]
@@ -120,9 +135,9 @@ mod tests {
             ..Default::default()
         };
         insta::assert_snapshot!(rows(&[user, join], 0), @r"
-        NAME     ROLE         NAMESPACE   GRANTS               STATE    AGE   EXPIRES   USES
-        ci       user         builds      host-ports,process   active   -     never     -
-        join-1   join-agent   -           -                    used     -     in 30s    1/1 by a1
+        NAME     ROLE         NAMESPACE   GRANTS               STATE    AGE   EXPIRES   USES        ROTATED
+        ci       user         builds      host-ports,process   active   -     never     -           -
+        join-1   join-agent   -           -                    used     -     in 30s    1/1 by a1   -
         ");
     }
 }

@@ -1,0 +1,55 @@
+//! Replaces a token file, so that a reader sees either the old secret or the new one. Every function blocks.
+
+use std::fs::{self, File};
+use std::io::Write as _;
+use std::os::unix::fs::{MetadataExt as _, fchown};
+use std::path::{self, Path, PathBuf};
+
+use anyhow::{Context as _, Result, ensure};
+use tempfile::NamedTempFile;
+
+use crate::credentials::{is_token, read_token};
+
+/// A token file and its replacement. Dropping it leaves the file unchanged.
+pub struct TokenFile {
+    path: PathBuf,
+    directory: File,
+    replacement: NamedTempFile,
+}
+
+impl TokenFile {
+    /// Creates the replacement, so that a wrong path or a missing permission fails before the token changes.
+    pub fn prepare(path: &Path) -> Result<Self> {
+        Self::beside(path)
+            .with_context(|| format!("cannot write {}, so the token was not rotated", path.display()))
+    }
+
+    fn beside(path: &Path) -> Result<Self> {
+        ensure!(!path.to_string_lossy().ends_with('/'), "it names a directory");
+        let old = path.try_exists()?.then(|| path.metadata()).transpose()?;
+        if let Some(old) = &old {
+            ensure!(old.is_file(), "it is not a regular file");
+            let is_replaceable = old.len() == 0 || read_token(path).is_ok_and(|text| is_token(text.trim()));
+            ensure!(is_replaceable, "it is unreadable, or holds something other than a token");
+        }
+        // A symbolic link stays, and its target is replaced.
+        let path = fs::canonicalize(path).or_else(|_| path::absolute(path))?;
+        let parent = path.parent().context("it has no directory")?;
+        let (directory, replacement) = (File::open(parent)?, NamedTempFile::new_in(parent)?);
+        if let Some(old) = old {
+            fchown(&replacement, Some(old.uid()), Some(old.gid())).context("cannot keep its owner")?;
+            replacement.as_file().set_permissions(old.permissions())?;
+        }
+        Ok(Self { path, directory, replacement })
+    }
+
+    /// Stores the secret durably.
+    pub fn replace(self, secret: &str) -> Result<()> {
+        let Self { path, directory, mut replacement } = self;
+        writeln!(replacement, "{secret}")
+            .and_then(|()| replacement.as_file().sync_all())
+            .and_then(|()| Ok(replacement.persist(&path)?))
+            .and_then(|_| directory.sync_all())
+            .with_context(|| format!("cannot write {}; the new secret is on standard output", path.display()))
+    }
+}

@@ -1,0 +1,6 @@
+//! The commands for namespaces, their quotas and their usage.
+
+pub mod list;
+pub mod quota;
+pub mod usage;
+mod view;

@@ -1,0 +1,278 @@
+//! `sandkeeper quota`.
+
+use anyhow::anyhow;
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, Subcommand};
+use sandkeeper_client::v1;
+
+use super::view;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::{output, parse};
+
+const RULES: &str = "Rules for each sandbox";
+
+/// Set, show and delete the quotas of namespaces
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  sandkeeper quota set -n builds --sandboxes 100 --memory 64GiB\n  \
+    sandkeeper quota get -A")]
+pub struct QuotaArgs {
+    #[command(subcommand)]
+    command: QuotaCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum QuotaCommand {
+    /// Change the quota of a namespace, or the default quota
+    ///
+    /// Each limit also accepts `unlimited`, which removes it. So does `none` for the rules for each sandbox. Limits that
+    /// you do not name keep their values, and a namespace's first quota begins as a copy of the default quota. A limit
+    /// below the current usage terminates nothing, but rejects requests for more. The rules apply to new sandboxes.
+    #[command(after_help = "Examples:\n  \
+        sandkeeper quota set -n builds --sandboxes 100 --cpu 32 --memory 64GiB --storage 1TiB\n  \
+        sandkeeper quota set --default --sandboxes 20 --default-memory 512MiB --max-memory 4GiB --max-ttl 24h\n  \
+        sandkeeper quota set -n builds --cpu unlimited --runtime-class none")]
+    Set {
+        #[command(flatten)]
+        which: Which,
+        #[command(flatten)]
+        limits: Box<Limits>,
+    },
+    /// Show the quota and the usage of a namespace
+    #[command(
+        after_help = "Examples:\n  sandkeeper quota get -n builds\n  sandkeeper quota get --default\n  \
+        sandkeeper quota get -A -o json"
+    )]
+    Get {
+        #[command(flatten)]
+        which: Which,
+        /// Show every namespace that has a quota, and the default quota
+        #[arg(short = 'A', long, conflicts_with = "default")]
+        all_namespaces: bool,
+    },
+    /// Delete the quota of a namespace, or the default quota
+    ///
+    /// The namespace then inherits the default quota. Without one, it is unlimited.
+    #[command(visible_alias = "rm")]
+    #[command(
+        after_help = "Examples:\n  sandkeeper quota delete -n builds\n  sandkeeper quota delete --default"
+    )]
+    Delete(Which),
+}
+
+#[derive(Args, Debug)]
+struct Which {
+    /// Select the default quota, which applies to each namespace without a quota of its own
+    #[arg(long)]
+    default: bool,
+}
+
+impl Which {
+    /// The namespace of the quota, which is empty for the default quota.
+    fn namespace(&self, context: &Context) -> Result<String, CliError> {
+        if self.default && context.globals().namespace_is_flag {
+            return Err(CliError::Usage(
+                "the default quota has no namespace; omit -n or --default".to_owned(),
+            ));
+        }
+        Ok(if self.default { String::new() } else { context.namespace() })
+    }
+}
+
+#[derive(Args, Debug)]
+#[group(required = true, multiple = true)]
+struct Limits {
+    /// Maximum number of sandboxes, in any phase
+    #[arg(long, value_name = "N", value_parser = limit(parse::number))]
+    sandboxes: Option<Limit>,
+    /// Maximum total CPU of the sandboxes that are not stopped or failed, such as 500m or 32
+    #[arg(long, value_name = "CPUS", value_parser = limit(parse::cpu))]
+    cpu: Option<Limit>,
+    /// Maximum total memory of the sandboxes that are not stopped or failed
+    #[arg(long, value_name = "SIZE", value_parser = limit(parse::size))]
+    memory: Option<Limit>,
+    /// Maximum total size of volumes and volume snapshots
+    #[arg(long, value_name = "SIZE", value_parser = limit(parse::size))]
+    storage: Option<Limit>,
+    /// CPU limit of a sandbox that sets none [default: --max-cpu]
+    #[arg(long, value_name = "CPUS", value_parser = rule(parse::cpu), help_heading = RULES)]
+    default_cpu: Option<Limit>,
+    /// Memory limit of a sandbox that sets none [default: --max-memory]
+    #[arg(long, value_name = "SIZE", value_parser = rule(parse::size), help_heading = RULES)]
+    default_memory: Option<Limit>,
+    /// Disk of a sandbox that has an image and sets none; needs a volume store [default: --max-disk]
+    #[arg(long, value_name = "SIZE", value_parser = rule(parse::size), help_heading = RULES)]
+    default_disk: Option<Limit>,
+    /// Lifetime of a sandbox that sets none [default: --max-ttl]
+    #[arg(long, value_name = "DURATION", value_parser = rule(seconds), help_heading = RULES)]
+    default_ttl: Option<Limit>,
+    /// Largest CPU limit
+    #[arg(long, value_name = "CPUS", value_parser = rule(parse::cpu), help_heading = RULES)]
+    max_cpu: Option<Limit>,
+    /// Largest memory limit
+    #[arg(long, value_name = "SIZE", value_parser = rule(parse::size), help_heading = RULES)]
+    max_memory: Option<Limit>,
+    /// Largest disk
+    #[arg(long, value_name = "SIZE", value_parser = rule(parse::size), help_heading = RULES)]
+    max_disk: Option<Limit>,
+    /// Longest lifetime, including all extensions
+    #[arg(long, value_name = "DURATION", value_parser = rule(seconds), help_heading = RULES)]
+    max_ttl: Option<Limit>,
+    /// Runtime class that every sandbox gets; another one is rejected
+    #[arg(long, value_name = "CLASS", value_parser = NonEmptyStringValueParser::new(), help_heading = RULES)]
+    runtime_class: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Limit {
+    Unlimited,
+    AtMost(u64),
+}
+
+fn limit(amount: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<Limit, String> + Clone {
+    move |text| if text == "unlimited" { Ok(Limit::Unlimited) } else { amount(text).map(Limit::AtMost) }
+}
+
+/// A total does not accept `none`, which could also mean 0 there.
+fn removes_rule(text: &str) -> bool {
+    matches!(text, "unlimited" | "none")
+}
+
+fn rule(amount: fn(&str) -> Result<u64, String>) -> impl Fn(&str) -> Result<Limit, String> + Clone {
+    move |text| match (!removes_rule(text)).then(|| amount(text)).transpose()? {
+        None => Ok(Limit::Unlimited),
+        Some(0) => Err("it must be more than 0; `none` removes the rule".to_owned()),
+        Some(amount) => Ok(Limit::AtMost(amount)),
+    }
+}
+
+fn seconds(text: &str) -> Result<u64, String> {
+    let duration = parse::duration(text)?;
+    let whole = (duration.subsec_nanos() == 0).then_some(duration.as_secs());
+    whole.ok_or_else(|| format!("`{text}` is not a whole number of seconds"))
+}
+
+/// Runs the subcommand.
+pub async fn run(args: QuotaArgs, context: &Context) -> Result<(), CliError> {
+    match args.command {
+        QuotaCommand::Set { which, limits } => {
+            let namespace = which.namespace(context)?;
+            let set = context.client.set_quota(request(&limits, namespace.clone())).await?;
+            if set.namespace_unused {
+                output::warning(&format!(
+                    "nothing uses the namespace {namespace} yet; if it is misspelt, run `sandkeeper quota delete -n \
+                     {namespace}`"
+                ));
+            }
+            context.output.response(&set, |set| view::quotas(&set.quota))
+        }
+        QuotaCommand::Get { which, .. } if which.default => {
+            if context.is_confined() {
+                let why = "credentials with a namespace cannot read the default quota";
+                return Err(anyhow!("{why}; `sandkeeper quota get` shows what applies to you").into());
+            }
+            let mut found = context.client.get_quota(which.namespace(context)?, context.read()).await?;
+            found.quotas.clear();
+            context.output.response(&found, |found| match &found.default_quota {
+                Some(quota) => view::quotas([quota]),
+                None => "No default quota.".to_owned(),
+            })
+        }
+        QuotaCommand::Get { all_namespaces, .. } => {
+            let namespace = if all_namespaces { String::new() } else { context.namespace() };
+            let found = context.client.get_quota(namespace, context.read()).await?;
+            let default = found.default_quota.iter().filter(|_| all_namespaces);
+            context.output.response(&found, |_| view::quotas(default.chain(&found.quotas)))
+        }
+        QuotaCommand::Delete(which) => {
+            let (namespace, default_quota) = (which.namespace(context)?, which.default);
+            let request =
+                v1::SetQuotaRequest { namespace, default_quota, delete: true, ..Default::default() };
+            context.output.response(&context.client.set_quota(request).await?, |deleted| {
+                if default_quota {
+                    "Deleted the default quota.".to_owned()
+                } else {
+                    view::quotas(&deleted.quota)
+                }
+            })
+        }
+    }
+}
+
+fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
+    let mut unset = Vec::new();
+    let mut field = |name: &str, limit: Option<Limit>| match limit? {
+        Limit::AtMost(amount) => Some(amount),
+        Limit::Unlimited => {
+            unset.push(name.to_owned());
+            None
+        }
+    };
+    let totals = v1::QuotaLimits {
+        sandboxes: field("sandboxes", limits.sandboxes),
+        cpu_millis: field("cpu_millis", limits.cpu),
+        memory_bytes: field("memory_bytes", limits.memory),
+        storage_bytes: field("storage_bytes", limits.storage),
+    };
+    let mut amounts = |group: &str, [cpu, memory, disk, ttl]: [Option<Limit>; 4]| {
+        if_set(v1::SandboxAmounts {
+            cpu_millis: field(&format!("{group}.cpu_millis"), cpu),
+            memory_bytes: field(&format!("{group}.memory_bytes"), memory),
+            disk_bytes: field(&format!("{group}.disk_bytes"), disk),
+            ttl_seconds: field(&format!("{group}.ttl_seconds"), ttl),
+        })
+    };
+    let defaults = amounts(
+        "defaults",
+        [limits.default_cpu, limits.default_memory, limits.default_disk, limits.default_ttl],
+    );
+    let max = amounts("max", [limits.max_cpu, limits.max_memory, limits.max_disk, limits.max_ttl]);
+    let mut runtime_class = limits.runtime_class.clone().unwrap_or_default();
+    if removes_rule(&runtime_class) {
+        runtime_class.clear();
+        unset.push("runtime_class".to_owned());
+    }
+    let rules = if_set(v1::SandboxRules { defaults, max, runtime_class });
+    let default_quota = namespace.is_empty();
+    v1::SetQuotaRequest { namespace, limits: Some(totals), unset, rules, default_quota, delete: false }
+}
+
+/// Leaves out an empty message, so that a request without rules also works with an older cluster.
+fn if_set<M: Default + PartialEq>(message: M) -> Option<M> {
+    (message != M::default()).then_some(message)
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::cli::{Cli, Command};
+
+    fn set(flags: &str) -> Option<v1::SetQuotaRequest> {
+        let cli = Cli::try_parse_from(format!("sandkeeper quota set {flags}").split_whitespace()).ok()?;
+        let Command::Quota(QuotaArgs { command: QuotaCommand::Set { limits, .. } }) = cli.command else {
+            return None;
+        };
+        Some(request(&limits, "team".to_owned()))
+    }
+
+    #[test]
+    fn a_limit_is_set_removed_or_kept() {
+        let request = set("--sandboxes 0 --cpu 1.5 --memory unlimited").unwrap();
+        let limits = v1::QuotaLimits { sandboxes: Some(0), cpu_millis: Some(1_500), ..Default::default() };
+        assert_eq!((request.limits, request.unset), (Some(limits), vec!["memory_bytes".to_owned()]));
+        assert_eq!(request.rules, None);
+        for bad in [
+            "",
+            "--sandboxes many",
+            "--memory 64",
+            "--storage none",
+            "--default",
+            "--max-cpu 0",
+            "--max-ttl 1.5s",
+        ] {
+            assert_eq!(set(bad), None, "{bad}");
+        }
+    }
+}

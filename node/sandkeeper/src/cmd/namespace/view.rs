@@ -1,0 +1,77 @@
+//! Quotas and namespaces as tables.
+
+use std::time::Duration;
+
+use sandkeeper_client::v1;
+
+use crate::{human, output};
+
+const TOTALS: [&str; 6] = ["NAMESPACE", "SANDBOXES", "CPU", "MEMORY", "STORAGE", "INHERITED"];
+const RULES: [&str; 7] = ["NAMESPACE", "EACH SANDBOX", "CPU", "MEMORY", "DISK", "TTL", "RUNTIME CLASS"];
+
+/// A table of the totals, followed by one of the rules for each sandbox if there are any.
+pub fn quotas<'a>(quotas: impl IntoIterator<Item = &'a v1::Quota>) -> String {
+    let quotas: Vec<_> = quotas.into_iter().collect();
+    if quotas.is_empty() {
+        return "No quotas.".to_owned();
+    }
+    let table = output::table(&TOTALS, quotas.iter().copied().map(totals));
+    let rules: Vec<_> = quotas.into_iter().filter_map(rules).flatten().collect();
+    if rules.is_empty() { table } else { format!("{table}\n\n{}", output::table(&RULES, rules)) }
+}
+
+/// A table of namespaces.
+pub fn namespaces(namespaces: &[v1::Namespace]) -> String {
+    if namespaces.is_empty() {
+        return "No namespaces.".to_owned();
+    }
+    let row = |v1::Namespace { name, quota, waiting }: &v1::Namespace| {
+        let mut row = totals(&v1::Quota { namespace: name.clone(), ..quota.clone().unwrap_or_default() });
+        row.push(waiting.to_string());
+        row
+    };
+    output::table(&[&TOTALS[..], &["WAITING"]].concat(), namespaces.iter().map(row))
+}
+
+fn name(quota: &v1::Quota) -> String {
+    if quota.namespace.is_empty() { "(default quota)".to_owned() } else { quota.namespace.clone() }
+}
+
+fn limit(limit: Option<u64>, show: fn(u64) -> String) -> String {
+    limit.map_or_else(|| "unlimited".to_owned(), show)
+}
+
+/// A row whose cells are `USED/LIMIT`. The default quota has only limits.
+fn totals(quota: &v1::Quota) -> Vec<String> {
+    let cell = |used: u64, most: Option<u64>, show: fn(u64) -> String| {
+        let most = limit(most, show);
+        if quota.namespace.is_empty() { most } else { format!("{}/{most}", show(used)) }
+    };
+    let (used, limits) = (quota.used.unwrap_or_default(), quota.limits.unwrap_or_default());
+    vec![
+        name(quota),
+        cell(used.sandboxes, limits.sandboxes, |count| count.to_string()),
+        cell(used.cpu_millis, limits.cpu_millis, human::cpu),
+        cell(used.memory_bytes, limits.memory_bytes, human::bytes),
+        cell(used.storage_bytes, limits.storage_bytes, human::bytes),
+        if quota.inherited { "yes" } else { "no" }.to_owned(),
+    ]
+}
+
+/// The rows of the defaults and the maximums. An unset default is the maximum.
+fn rules(quota: &v1::Quota) -> Option<[Vec<String>; 2]> {
+    let rules = quota.rules.as_ref()?;
+    let max = rules.max.unwrap_or_default();
+    let row = |title: &str, amounts: v1::SandboxAmounts| {
+        vec![
+            name(quota),
+            title.to_owned(),
+            limit(amounts.cpu_millis.or(max.cpu_millis), human::cpu),
+            limit(amounts.memory_bytes.or(max.memory_bytes), human::bytes),
+            limit(amounts.disk_bytes.or(max.disk_bytes), human::bytes),
+            limit(amounts.ttl_seconds.or(max.ttl_seconds), |ttl| human::duration(Duration::from_secs(ttl))),
+            human::or_none(&rules.runtime_class),
+        ]
+    };
+    Some([row("default", rules.defaults.unwrap_or_default()), row("maximum", max)])
+}
