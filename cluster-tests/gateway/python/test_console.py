@@ -190,6 +190,46 @@ class OtherSite(http.server.BaseHTTPRequestHandler):
         self.wfile.write(f'<iframe src="{URL}/"></iframe>'.encode())
 
 
+def test_usage_is_charted_for_the_namespaces_of_the_token(page, admin):
+    sign_in(page, admin)
+    click(page, "Usage", "link")
+    page.get_by_label("Period").select_option("Last 24 hours")
+    chart = page.get_by_role("img", name="Sandbox hours per hour")
+    expect(chart.locator("> div")).to_have_count(24)
+    expect(chart.get_by_title("team, ").first).to_be_attached()
+    expect(page.locator("footer")).to_have_text(re.compile("^From .* UTC.$"))
+    page.get_by_label("Measure").select_option("CPU hours")
+    expect(page.get_by_title("team, ")).to_have_count(0)
+    expect(names(page).first).to_have_text("default")
+    page.get_by_label("Namespace").fill("nobody")
+    expect(page.get_by_text("No usage in this period")).to_be_visible()
+
+    sign_in(page, cli("token create accountant --role viewer -n team"))
+    expect(page.get_by_role("banner")).to_contain_text("viewer in team")
+    click(page, "Usage", "link")
+    expect(names(page)).to_have_text(["team"])
+
+
+def test_the_usage_chart_is_to_scale_and_groups_small_namespaces(page, admin):
+    def eight_namespaces(body):
+        hours = {MARKUP: 6, "b": 3, "c": 2, **dict.fromkeys("defgh", 1)}
+        real = body["records"][0]
+        body["records"] = [
+            {**real, "namespace": name, "sandbox_seconds": 3600 * hours[name]} for name in hours
+        ]
+
+    edit(page, "usage", eight_namespaces)
+    sign_in(page, admin)
+    click(page, "Usage", "link")
+    expect(page.locator("figcaption span")).to_have_text([MARKUP, "b", "c", "d", "e", "3 others"])
+    expect(page.locator(".scale span")).to_have_text(["16", "12", "8", "4", "0"])
+    expect(page.locator("tbody td:nth-child(2)")).to_have_text(list("63211111"))
+    whole = page.get_by_role("img", name="Sandbox hours per day").bounding_box()["height"]
+    assert page.get_by_title("3 others").bounding_box()["height"] == pytest.approx(whole * 3 / 16, abs=1)
+    page.set_viewport_size({"width": 360, "height": 740})
+    assert page.evaluate("() => document.documentElement.scrollWidth") <= 360
+
+
 def test_the_egress_log_stays_text(page, admin):
     policy = {"rules": {"egress": {"allow": []}, "deny": [MARKUP]}}
     entry = {"time": None, "outcome": "refused", "protocol": "dns", "port": 0, "count": 2}

@@ -25,6 +25,7 @@ macro_rules! embed {
 const ASSETS: &[(&str, &str)] = embed![
     "api.js",
     "base.css",
+    "chart.js",
     "dom.js",
     "feed.js",
     "format.js",
@@ -54,6 +55,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "views/sign-in.js",
     "views/storage.js",
     "views/templates.js",
+    "views/usage.js",
     "widgets.js",
 ];
 

@@ -39,6 +39,8 @@ struct Explanation {
     advice: Vec<String>,
     /// For a pending sandbox, what up to 100 agents of its pool lack.
     agents: Vec<AgentShortage>,
+    /// For a sandbox that waits for capacity, its place among those with the same needs. 1 is next.
+    queue_position: Option<u64>,
 }
 
 #[derive(Serialize, ToSchema)]
@@ -59,6 +61,7 @@ async fn explain_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json
         sandbox: found.sandbox.unwrap_or_default().into(),
         summary: found.summary,
         since: Time::of(found.since),
+        queue_position: (found.queue_position > 0).then_some(found.queue_position),
         advice: found.advice,
         agents: found.agents.into_iter().map(shortage).collect(),
     }))

@@ -16,6 +16,7 @@ mod fleet;
 mod images;
 mod inspect;
 mod lifecycle;
+mod namespaces;
 mod openapi;
 mod options;
 mod output;
@@ -58,6 +59,7 @@ pub(crate) fn routes(others: OpenApiRouter<Gateway>) -> Router<Gateway> {
         .merge(images::routes())
         .merge(builds::routes())
         .merge(events::routes())
+        .merge(namespaces::routes())
         .merge(fleet::routes())
         .merge(cluster::routes())
         .merge(others)

@@ -10,6 +10,10 @@ export const count = (value, noun, plural = `${noun}${noun.endsWith("x") ? "es" 
 /** @param {number} value */
 const rounded = (value) => number(Math.round(value * 10) / 10);
 
+/** Three significant digits, or all of the whole ones. @param {number} value */
+export const amount = (value) =>
+    value < 1000 ? value.toLocaleString("en", { maximumSignificantDigits: 3 }) : number(Math.round(value));
+
 /** @param {number} millis */
 export const cpus = (millis) => number(millis < 100 ? millis / 1000 : Math.round(millis / 10) / 100);
 

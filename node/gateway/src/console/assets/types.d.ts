@@ -232,3 +232,17 @@ export interface Exit {
     exit_code: number;
     usage: { limit: string | null; sandbox_end?: string | null } | null;
 }
+
+export type Measure = "sandbox_seconds" | "cpu_seconds" | "memory_byte_seconds" | "storage_byte_seconds";
+
+export interface UsageRecord extends Record<Measure, number> {
+    namespace: string;
+    start_time: string;
+}
+
+export interface UsageReport {
+    since: string;
+    until: string;
+    records: UsageRecord[];
+    next_page_token: string;
+}

@@ -14,6 +14,7 @@ import { overviewPage } from "./overview.js";
 import { sandboxPage } from "./sandbox.js";
 import { imagesPage, volumesPage } from "./storage.js";
 import { templatesPage } from "./templates.js";
+import { usagePage } from "./usage.js";
 
 const TABS = {
     "": "Overview",
@@ -23,6 +24,7 @@ const TABS = {
     images: "Images",
     builds: "Builds",
     volumes: "Volumes",
+    usage: "Usage",
     events: "Events",
 };
 
@@ -102,6 +104,7 @@ function currentPage(session, signal) {
     if (page === "templates") return templatesPage(session, signal);
     if (page === "images") return imagesPage(session, signal);
     if (page === "volumes") return volumesPage(session, signal);
+    if (page === "usage") return usagePage(session, signal);
     if (page === "events") return eventsPage(session, signal);
     return overviewPage(session, signal);
 }

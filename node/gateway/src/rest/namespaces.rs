@@ -1,0 +1,198 @@
+//! Namespaces, with their quotas and their usage over time.
+
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use super::call::{Call, Namespace};
+use super::values::{Time, all};
+use crate::auth::Caller;
+use crate::error::ApiError;
+use crate::extract::{Json, Query};
+use crate::gateway::Gateway;
+
+pub(super) fn routes() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new().routes(routes!(list_namespaces)).routes(routes!(get_usage))
+}
+
+/// A total of a namespace.
+#[derive(Serialize, ToSchema)]
+struct QuotaTotal {
+    used: u64,
+    /// Null means unlimited.
+    limit: Option<u64>,
+}
+
+/// Amounts for one sandbox. Null means that the quota sets none.
+#[derive(Serialize, ToSchema)]
+struct SandboxAmounts {
+    cpu_millis: Option<u64>,
+    memory_bytes: Option<u64>,
+    disk_bytes: Option<u64>,
+    /// The lifetime in seconds.
+    ttl: Option<u64>,
+}
+
+impl From<Option<v1::SandboxAmounts>> for SandboxAmounts {
+    fn from(wire: Option<v1::SandboxAmounts>) -> Self {
+        let v1::SandboxAmounts { cpu_millis, memory_bytes, disk_bytes, ttl_seconds } =
+            wire.unwrap_or_default();
+        Self { cpu_millis, memory_bytes, disk_bytes, ttl: ttl_seconds }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct Quota {
+    /// The namespace has no quota of its own, and this is the default quota.
+    inherited: bool,
+    sandboxes: QuotaTotal,
+    cpu_millis: QuotaTotal,
+    memory_bytes: QuotaTotal,
+    storage_bytes: QuotaTotal,
+    /// What a sandbox gets if it sets no amount. A default that is null is the maximum.
+    defaults: SandboxAmounts,
+    max: SandboxAmounts,
+    /// The runtime class of every sandbox. Empty allows any.
+    runtime_class: String,
+}
+
+impl From<v1::Quota> for Quota {
+    fn from(wire: v1::Quota) -> Self {
+        let (used, limits) = (wire.used.unwrap_or_default(), wire.limits.unwrap_or_default());
+        let v1::SandboxRules { defaults, max, runtime_class } = wire.rules.unwrap_or_default();
+        Self {
+            inherited: wire.inherited,
+            sandboxes: QuotaTotal { used: used.sandboxes, limit: limits.sandboxes },
+            cpu_millis: QuotaTotal { used: used.cpu_millis, limit: limits.cpu_millis },
+            memory_bytes: QuotaTotal { used: used.memory_bytes, limit: limits.memory_bytes },
+            storage_bytes: QuotaTotal { used: used.storage_bytes, limit: limits.storage_bytes },
+            defaults: defaults.into(),
+            max: max.into(),
+            runtime_class,
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct NamespaceStatus {
+    name: String,
+    quota: Quota,
+    /// The sandboxes that wait for capacity.
+    waiting: u64,
+}
+
+#[derive(Serialize, ToSchema)]
+struct NamespaceList {
+    namespaces: Vec<NamespaceStatus>,
+    /// Empty on the last page.
+    next_page_token: String,
+}
+
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct ListQuery {
+    /// The `next_page_token` of the previous page.
+    page_token: String,
+}
+
+/// List the namespaces in use
+///
+/// A token with a namespace sees only that one.
+#[utoipa::path(get, path = "/v1/namespaces", tag = "namespaces", params(ListQuery),
+    responses((status = 200, body = NamespaceList)))]
+async fn list_namespaces(
+    caller: Caller,
+    Query(query): Query<ListQuery>,
+) -> Result<Json<NamespaceList>, ApiError> {
+    let request = v1::ListNamespacesRequest { page_token: query.page_token, read: None };
+    let page = caller.client.list_namespaces_page(request).await?;
+    let status = |v1::Namespace { name, quota, waiting }| NamespaceStatus {
+        name,
+        quota: quota.unwrap_or_default().into(),
+        waiting,
+    };
+    let namespaces = page.namespaces.into_iter().map(status).collect();
+    Ok(Json(NamespaceList { namespaces, next_page_token: page.next_page_token }))
+}
+
+#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum UsageStep {
+    Hour,
+    Day,
+}
+
+#[derive(Default, Deserialize, IntoParams)]
+#[serde(default, deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+struct UsageQuery {
+    /// The start of the period. Defaults to the earliest that is kept.
+    since: Option<Time>,
+    /// The end of the period, which is not included. Defaults to now.
+    until: Option<Time>,
+    /// Returns a record for each hour or day, instead of one for each namespace. Hours are kept for 8 days.
+    #[param(inline)]
+    step: Option<UsageStep>,
+    /// The `next_page_token` of the previous page.
+    page_token: String,
+}
+
+/// The limits of a namespace's allocations and the size of its storage, multiplied by how long it held them.
+#[derive(Serialize, ToSchema)]
+struct UsageRecord {
+    namespace: String,
+    start_time: Time,
+    end_time: Time,
+    sandbox_seconds: f64,
+    cpu_seconds: f64,
+    memory_byte_seconds: f64,
+    storage_byte_seconds: f64,
+}
+
+impl From<v1::UsageRecord> for UsageRecord {
+    fn from(wire: v1::UsageRecord) -> Self {
+        Self {
+            namespace: wire.namespace,
+            start_time: Time(wire.start_time),
+            end_time: Time(wire.end_time),
+            sandbox_seconds: wire.sandbox_seconds,
+            cpu_seconds: wire.cpu_seconds,
+            memory_byte_seconds: wire.memory_byte_seconds,
+            storage_byte_seconds: wire.storage_byte_seconds,
+        }
+    }
+}
+
+#[derive(Serialize, ToSchema)]
+struct UsageReport {
+    since: Time,
+    until: Time,
+    /// By namespace and time. Records without any usage are left out.
+    records: Vec<UsageRecord>,
+    /// Empty on the last page.
+    next_page_token: String,
+}
+
+/// Get the usage of namespaces over time
+///
+/// The period is widened to whole hours or days, and cut to the time for which usage is known. The response has the
+/// period that it covers.
+#[utoipa::path(get, path = "/v1/usage", tag = "namespaces", params(Namespace, UsageQuery),
+    responses((status = 200, body = UsageReport)))]
+async fn get_usage(call: Call<UsageQuery>) -> Result<Json<UsageReport>, ApiError> {
+    let namespace = call.namespace_filter();
+    let UsageQuery { since, until, step, page_token } = call.query;
+    let [since, until] = [since, until].map(|time| time.map_or(0, |Time(nanos)| nanos));
+    let step = match step {
+        None => v1::UsageStep::Unspecified,
+        Some(UsageStep::Hour) => v1::UsageStep::Hour,
+        Some(UsageStep::Day) => v1::UsageStep::Day,
+    };
+    let request = v1::GetUsageRequest { namespace, since, until, step: step.into(), page_token, read: None };
+    let v1::GetUsageResponse { since, until, records, next_page_token, .. } =
+        call.caller.client.get_usage_page(request).await?;
+    Ok(Json(UsageReport { since: Time(since), until: Time(until), records: all(records), next_page_token }))
+}
