@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::Request;
 use sandkeeper_telemetry::trace::{Span, SpanKind};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
@@ -18,7 +18,7 @@ use tonic::Streaming;
 use tracing::{debug, warn};
 
 use super::{FORWARD_SPAN, Forwarded};
-use crate::decider::{MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK};
+use crate::decider::{MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK, QUIET_BACKLOG, QUIET_RESERVE, Share, Shares};
 use crate::raft::codec;
 use crate::raft::peers::Peers;
 use crate::raft_types::{Member, NodeId};
@@ -47,12 +47,25 @@ pub(super) struct Link {
     current: Mutex<Option<(NodeId, String, mpsc::Sender<Pending>)>>,
     /// Limits only new work, so that other commands always find capacity, as in the leader's queue.
     new_work: Semaphore,
+    /// More places for new work. Each namespace gets only a few, so that a flood leaves some for the others.
+    reserve: Semaphore,
+    reserve_shares: Shares,
 }
 
 impl Link {
     pub(super) fn new(peers: Arc<Peers>, stop: CancellationToken, tasks: TaskTracker) -> Self {
         let new_work = Semaphore::new(MAX_QUEUED_NEW_WORK);
-        Self { peers, stop, tasks, current: Mutex::new(None), new_work }
+        let (reserve, reserve_shares) = (Semaphore::new(QUIET_RESERVE), Shares::new(QUIET_BACKLOG));
+        Self { peers, stop, tasks, current: Mutex::new(None), new_work, reserve, reserve_shares }
+    }
+
+    /// Takes a place for new work, if one is left for its namespace.
+    fn admit(&self, request: &Request) -> Option<(SemaphorePermit<'_>, Option<Share>)> {
+        if let Ok(place) = self.new_work.try_acquire() {
+            return Some((place, None));
+        }
+        let share = self.reserve_shares.take(request.command.tenant()?, 0)?;
+        Some((self.reserve.try_acquire().ok()?, Some(share)))
     }
 
     /// Sends a command to `leader` and waits for the response.
@@ -65,7 +78,7 @@ impl Link {
     ) -> Forwarded {
         // Held until the response arrives or the wait is dropped, so that another leader can be tried at once.
         let _place = if request.command.is_new_work() {
-            let Ok(place) = self.new_work.try_acquire() else { return Forwarded::Full };
+            let Some(place) = self.admit(request) else { return Forwarded::Full };
             Some(place)
         } else {
             None
@@ -180,7 +193,7 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
     use std::task::Poll;
 
-    use sandkeeper_statemachine::{Actor, Command};
+    use sandkeeper_statemachine::{Actor, Command, SandboxName, SandboxRef, Target};
     use tokio::net::TcpListener;
     use tokio::task::unconstrained;
 
@@ -188,7 +201,7 @@ mod tests {
     use crate::raft::LocalNode;
 
     #[tokio::test]
-    async fn creates_leave_queue_capacity_for_other_commands() {
+    async fn creates_leave_queue_capacity_for_other_commands_and_namespaces() {
         // The leader accepts but never responds, so all commands wait for the stream.
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let member = Member { peer_address: listener.local_addr().unwrap().to_string(), ..Member::default() };
@@ -205,6 +218,13 @@ mod tests {
         }
         assert!(matches!(futures::poll!(send()), Poll::Ready(Forwarded::Full)));
         assert_eq!(link.sender(2, &member).capacity(), MAX_QUEUED_COMMANDS - MAX_QUEUED_NEW_WORK);
+        let places = ["flood", "quiet"].map(|namespace| {
+            let name = SandboxName { namespace: namespace.parse().unwrap(), name: "web".parse().unwrap() };
+            let target = Target { sandbox: SandboxRef::Name(name), expected_revision: None };
+            let reset = Request { command: Command::ResetSandbox(target), ..create.clone() };
+            std::iter::from_fn(|| link.admit(&reset)).collect::<Vec<_>>()
+        });
+        assert_eq!(places.map(|places| places.len()), [QUIET_BACKLOG; 2]);
         drop(waiting);
         stop.cancel();
         tasks.close();

@@ -1,5 +1,7 @@
 //! The responses that wait for one entry.
 
+use std::time::Duration;
+
 use sandkeeper_statemachine::{Outcome, Revision};
 use sandkeeper_telemetry::trace::Span;
 use tokio::sync::oneshot;
@@ -15,6 +17,10 @@ pub(super) struct Batch {
     revision: Option<Revision>,
     /// The `commit` spans of the traced commands.
     spans: Vec<Span>,
+    /// The time from the proposal of its entry to the outcome.
+    pub(super) commit_time: Option<Duration>,
+    /// The time that each unit of its work took to decide.
+    pub(super) decision_time: Option<Duration>,
 }
 
 impl Batch {

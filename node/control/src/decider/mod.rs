@@ -25,6 +25,8 @@ mod store_health;
 mod supervisor;
 #[cfg(test)]
 mod tests;
+mod turns;
+mod weight;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -52,13 +54,15 @@ pub use queue::{
     CommandQueue, Full, MAX_QUEUED_BYTES, MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK, QueueSender, Queued,
     queue,
 };
+pub(crate) use queue::{QUIET_BACKLOG, QUIET_RESERVE};
 pub use reporter::ReporterId;
+pub(crate) use shares::{Share, Shares};
 pub use supervisor::supervise;
 #[doc(hidden)]
 pub use {DeciderContext as Surroundings, ReporterId as Teller};
 
 /// The most entries in flight. Two keep both disk and CPU busy. More help only when the network is far slower than the
-/// disk, and make each failure more expensive. See also [`Decider::worth`].
+/// disk, and make each failure more expensive. See also [`CommandQueue::take`].
 const MAX_IN_FLIGHT: usize = 4;
 
 /// The most commands per entry: a few milliseconds of work, so that no response waits long for the others.
@@ -188,13 +192,6 @@ struct Decider {
 }
 
 impl Decider {
-    /// The minimum number of commands for the next entry. An entry costs each node about the same regardless of size,
-    /// so an additional one must carry as many commands as all entries in flight. Fewer commands wait for those to
-    /// finish.
-    fn worth(&self) -> usize {
-        self.unanswered.max(1)
-    }
-
     async fn serve(&mut self, queue: &mut CommandQueue, stop: &CancellationToken) -> Result<(), Undecided> {
         if self.working.cluster().is_none() {
             let cluster_version = self.cluster_version;
@@ -203,13 +200,16 @@ impl Decider {
             self.decide_own([create].into_iter().chain(self.secured.then_some(secure))).await?;
         }
         loop {
-            let (may_propose, worth) = (self.in_flight.len() < MAX_IN_FLIGHT, self.worth());
+            let may_propose = self.in_flight.len() < MAX_IN_FLIGHT;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
                 Some((batch, fate)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
                     self.unanswered -= batch.len();
                     let good = batch.holds(&fate);
+                    if good && let Some((commit, decision)) = batch.commit_time.zip(batch.decision_time) {
+                        queue.timed(commit, decision);
+                    }
                     batch.answer(fate);
                     self.batching_delay.answered(Instant::now());
                     if !good {
@@ -224,7 +224,7 @@ impl Decider {
                     // Scheduled from the end, so that slow housekeeping cannot starve commands.
                     self.next_housekeeping = Instant::now() + HOUSEKEEPING;
                 }
-                commands = queue.take(worth, MAX_BATCH, BATCH_BYTES), if may_propose => {
+                commands = queue.take(self.unanswered, MAX_BATCH, BATCH_BYTES), if may_propose => {
                     let Some(commands) = commands else { return Ok(()) };
                     if let Some(commands) = self.batching_delay.with(commands, Instant::now()) {
                         self.decide(commands).await?;
@@ -299,7 +299,7 @@ impl Decider {
             let mut batch = Batch::default();
             let mut context = self.knowledge.decision_context();
             let low = self.disk.refusal();
-            let mut paused = begun;
+            let (mut paused, mut work) = (begun, 0);
             while !draft.is_full()
                 && let Some(queued) = commands.next()
             {
@@ -332,9 +332,11 @@ impl Decider {
                 if span.is_recording() {
                     batch.trace(spans::commit(&span, &queued, &decision));
                 }
+                work += queued.work;
                 batch.push(queued.reply, decision);
             }
             self.metrics.decide_seconds.observe(begun.elapsed().as_secs_f64());
+            batch.decision_time = begun.elapsed().checked_div(work as u32);
             let full = draft.is_full();
             self.propose(draft, batch).await?;
             // Deciding never yields, so let Raft and other tasks on this thread run now.
@@ -373,7 +375,7 @@ impl Decider {
         let (metrics, proposed) = (Arc::clone(&self.metrics), Instant::now());
         self.in_flight.push_back(Box::pin(async move {
             let fate = fate.await;
-            metrics.commit_seconds.observe(proposed.elapsed().as_secs_f64());
+            metrics.commit_seconds.observe(batch.commit_time.insert(proposed.elapsed()).as_secs_f64());
             (batch, fate)
         }));
         Ok(())

@@ -1,18 +1,24 @@
 //! The queue in front of the decider: bounded by commands and by bytes.
+//!
+//! The commands of agents, operators and the leader go first. Namespaces follow in [turns](super::turns).
+//!
+//! The order alone does not protect a quiet namespace, because its command would still share an entry with a flood, and
+//! wait behind the flood's entries on every node. So while a busy and a quiet namespace contend, one entry is in flight
+//! at a time, and it has one turn of each namespace. The flood then waits here, where it can be overtaken.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use sandkeeper_statemachine::limits::MAX_SSH_COMMENT_BYTES;
-use sandkeeper_statemachine::{
-    BlobAction, CatalogAction, Command, CreateSandbox, JobCommand, Request, RequestId, Role, SandboxId,
-    TemplateAction, Term, TextMap,
-};
+use parking_lot::Mutex;
+use sandkeeper_statemachine::{Actor, Label, Request, Role, Term};
 use sandkeeper_telemetry::trace::{Span, TraceContext};
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
-use super::shares::{Share, Shares};
+use super::shares::{SHARE_COMMANDS, Share, Shares};
+use super::turns::Turns;
+use super::weight::{weight_of, work_of};
 use super::{Answer, Undecided};
 
 /// The most queued commands: a third of a second of work at full speed. A longer queue would only add latency.
@@ -26,6 +32,12 @@ const RESERVED: usize = 8;
 
 /// The most queued commands that are new work.
 pub const MAX_QUEUED_NEW_WORK: usize = MAX_QUEUED_COMMANDS - MAX_QUEUED_COMMANDS / RESERVED;
+
+/// The part of the reserve that quiet namespaces may use when others have filled the queue.
+pub(crate) const QUIET_RESERVE: usize = MAX_QUEUED_COMMANDS / RESERVED / 2;
+
+/// The backlog up to which a namespace may use [`QUIET_RESERVE`], in creates.
+pub(crate) const QUIET_BACKLOG: usize = 16;
 
 /// The queue is full: try again in a moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,6 +58,8 @@ pub struct Queued {
     /// The span that submitted it, if it is traced.
     pub(super) trace: Option<TraceContext>,
     bytes: usize,
+    /// Its work, in creates.
+    pub(super) work: u64,
     /// For a user's new work, its part of the namespace's share.
     _share: Option<Share>,
 }
@@ -61,33 +75,74 @@ impl Queued {
 /// The sending half; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct QueueSender {
-    sender: mpsc::Sender<Queued>,
+    waiting: Arc<Mutex<Waiting>>,
     shares: Shares,
-    bytes: Arc<AtomicUsize>,
-    wanted: Arc<Wanted>,
+    wake: mpsc::Sender<()>,
 }
 
 /// The decider's half.
 #[derive(Debug)]
 pub struct CommandQueue {
-    receiver: mpsc::Receiver<Queued>,
-    bytes: Arc<AtomicUsize>,
-    wanted: Arc<Wanted>,
+    waiting: Arc<Mutex<Waiting>>,
+    woken: mpsc::Receiver<()>,
 }
 
-/// How many commands the decider waits for, so that it is woken only once.
 #[derive(Debug, Default)]
-struct Wanted {
-    commands: AtomicUsize,
-    there: Notify,
+struct Waiting {
+    priority: VecDeque<Queued>,
+    tenants: Turns<Queued>,
+    bytes: usize,
+    /// How many commands the decider waits for, so that it is woken only once.
+    wanted: Option<usize>,
+}
+
+impl Waiting {
+    fn len(&self) -> usize {
+        self.priority.len() + self.tenants.len()
+    }
+
+    /// See [`CommandQueue::take`]. `None` if the decider must wait.
+    fn take(&mut self, in_flight: usize, most: usize, most_bytes: usize) -> Option<Vec<Queued>> {
+        self.wanted = None;
+        let limit = self.tenants.contention(Instant::now());
+        if limit.is_some() && in_flight > 0 {
+            return None;
+        }
+        let least = in_flight.clamp(1, MAX_QUEUED_COMMANDS);
+        if self.len() < least {
+            self.wanted = Some(least);
+            return None;
+        }
+        let (mut taken, mut bytes) = (Vec::new(), 0);
+        while taken.len() < most
+            && bytes < most_bytes
+            && let Some(next) = self.priority.pop_front().or_else(|| self.tenants.pop(limit))
+        {
+            bytes += next.bytes;
+            taken.push(next);
+        }
+        self.bytes -= bytes;
+        Some(taken)
+    }
 }
 
 /// A new queue.
 pub fn queue() -> (QueueSender, CommandQueue) {
-    let (sender, receiver) = mpsc::channel(MAX_QUEUED_COMMANDS);
-    let (bytes, wanted) = (Arc::new(AtomicUsize::new(0)), Arc::<Wanted>::default());
-    let queue = CommandQueue { receiver, bytes: Arc::clone(&bytes), wanted: Arc::clone(&wanted) };
-    (QueueSender { sender, shares: Shares::default(), bytes, wanted }, queue)
+    let (wake, woken) = mpsc::channel(1);
+    let queue = CommandQueue { waiting: Arc::default(), woken };
+    (QueueSender { waiting: Arc::clone(&queue.waiting), shares: Shares::new(SHARE_COMMANDS), wake }, queue)
+}
+
+/// The namespace in whose turn a command is decided. `None`: it has priority.
+fn tenant_of(request: &Request) -> Option<&Label> {
+    match &request.actor {
+        Actor::Agent(_) | Actor::Leader => None,
+        Actor::Principal(caller) if matches!(caller.role, Role::Admin | Role::Operator) => {
+            request.command.tenant().filter(|_| request.command.is_new_work())
+        }
+        Actor::Principal(caller) => request.command.tenant().or(caller.namespace.as_ref()),
+        Actor::Client(_) | Actor::Authenticated(_) => request.command.tenant(),
+    }
 }
 
 impl QueueSender {
@@ -102,9 +157,9 @@ impl QueueSender {
         term: Option<Term>,
     ) -> Result<oneshot::Receiver<Answer>, Full> {
         let request = request.into();
-        let bytes = weight_of(&request);
+        let (bytes, is_new_work) = (weight_of(&request), request.command.is_new_work());
         let (mut most, mut most_bytes) = (MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES);
-        if request.command.is_new_work() {
+        if is_new_work {
             (most, most_bytes) = (MAX_QUEUED_NEW_WORK, most_bytes - most_bytes / RESERVED);
         }
         let user = request.actor.principal().filter(|principal| principal.role == Role::User);
@@ -112,34 +167,43 @@ impl QueueSender {
             // Even users' terminates stop below the limit for new work, which leaves room for operators.
             (most, most_bytes) = (most - most / 4, most_bytes - most_bytes / 4);
         }
-        if self.len() >= most {
-            return Err(Full);
-        }
         let namespace =
             user.and_then(|user| user.namespace.as_ref()).filter(|_| !request.command.is_release());
         let share = namespace.map(|namespace| self.shares.take(namespace, bytes).ok_or(Full)).transpose()?;
-        if self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > most_bytes {
-            self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-            return Err(Full);
-        }
+        let (tenant, work) = (tenant_of(&request).cloned(), work_of(&request.command, bytes));
         let (reply, answer) = oneshot::channel();
         let trace = Span::current().context();
-        self.sender
-            .try_send(Queued { request, deadline, term, reply, trace, bytes, _share: share })
-            .map_err(|_| {
-                self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-                Full
-            })?;
-        let wanted = self.wanted.commands.load(Ordering::SeqCst);
-        if wanted > 1 && self.len() >= wanted {
-            self.wanted.there.notify_one();
+        let queued = Queued { request, deadline, term, reply, trace, bytes, work, _share: share };
+
+        let mut waiting = self.waiting.lock();
+        let fits = |most, most_bytes| waiting.len() < most && waiting.bytes + bytes <= most_bytes;
+        let fits_reserve = |tenant| {
+            waiting.tenants.backlog(tenant) < QUIET_BACKLOG as u64
+                && fits(
+                    MAX_QUEUED_NEW_WORK + QUIET_RESERVE,
+                    MAX_QUEUED_BYTES - MAX_QUEUED_BYTES / RESERVED / 2,
+                )
+        };
+        if self.wake.is_closed() || !(fits(most, most_bytes) || tenant.as_ref().is_some_and(fits_reserve)) {
+            return Err(Full);
+        }
+        waiting.bytes += bytes;
+        match tenant {
+            Some(tenant) => waiting.tenants.push(tenant, queued, work, is_new_work, Instant::now()),
+            None => waiting.priority.push_back(queued),
+        }
+        if waiting.wanted.is_some_and(|wanted| waiting.len() >= wanted) {
+            waiting.wanted = None;
+            drop(waiting);
+            // A full channel wakes the decider too.
+            let _ = self.wake.try_send(());
         }
         Ok(answer)
     }
 
     /// How many commands wait.
     pub fn len(&self) -> usize {
-        self.sender.max_capacity() - self.sender.capacity()
+        self.waiting.lock().len()
     }
 
     /// Whether no command waits.
@@ -149,30 +213,34 @@ impl QueueSender {
 }
 
 impl CommandQueue {
-    /// Waits for `least` commands (at least one), and takes all that wait, up to the limits. None: all senders are gone.
-    pub(super) async fn take(&mut self, least: usize, most: usize, most_bytes: usize) -> Option<Vec<Queued>> {
-        let least = least.min(MAX_QUEUED_COMMANDS);
-        self.wanted.commands.store(least, Ordering::SeqCst);
-        while self.receiver.len() < least && least > 1 {
-            self.wanted.there.notified().await;
+    /// Waits for the commands of the next entry, and takes them up to the limits. None: all senders are gone.
+    ///
+    /// An entry costs each node about the same regardless of size, so an additional one must carry as many commands as
+    /// are `in_flight`. The caller starts a new wait when that number changes.
+    pub(super) async fn take(
+        &mut self,
+        in_flight: usize,
+        most: usize,
+        most_bytes: usize,
+    ) -> Option<Vec<Queued>> {
+        // The queue may never be empty.
+        tokio::task::coop::consume_budget().await;
+        loop {
+            if let Some(taken) = self.waiting.lock().take(in_flight, most, most_bytes) {
+                return Some(taken);
+            }
+            self.woken.recv().await?;
         }
-        let first = self.receiver.recv().await?;
-        let mut bytes = first.bytes;
-        let mut taken = vec![first];
-        while taken.len() < most
-            && bytes < most_bytes
-            && let Ok(next) = self.receiver.try_recv()
-        {
-            bytes += next.bytes;
-            taken.push(next);
-        }
-        self.bytes.fetch_sub(bytes, Ordering::Relaxed);
-        Some(taken)
+    }
+
+    /// Notes how long an entry took to commit, and each unit of its work to decide.
+    pub(super) fn timed(&self, commit: Duration, decision: Duration) {
+        self.waiting.lock().tenants.timed(commit, decision);
     }
 
     /// While this node does not lead: answers every command that comes with `why`, until cancelled from outside.
     pub async fn refuse_all(&mut self, why: &str) {
-        while let Some(commands) = self.take(1, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await {
+        while let Some(commands) = self.take(0, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await {
             for command in commands {
                 command.give_up(why);
             }
@@ -180,82 +248,40 @@ impl CommandQueue {
     }
 }
 
-/// The approximate size of a command, which is dominated by its strings.
-fn weight_of(request: &Request) -> usize {
-    let text = match &request.command {
-        Command::CreateSandbox(create) | Command::CreateInStream { create, .. } => size_of_create(create),
-        Command::CreateSandboxes(creates) => creates.iter().map(|create| size_of_create(create) + 256).sum(),
-        Command::UpdateSandbox { update, .. } => {
-            let envs = update.envs.as_deref().map_or(0, |envs| {
-                size_of_texts(&envs.set)
-                    + envs.secrets.as_ref().map_or(0, size_of_texts)
-                    + envs.unset.iter().fold(0, |bytes, name| bytes + name.len())
-            });
-            envs + update.labels.as_ref().map_or(0, size_of_texts)
-        }
-        Command::AdoptSandboxes { ids, .. } => ids.len() * size_of::<SandboxId>() * 2,
-        Command::Template(command) => match &command.action {
-            TemplateAction::Create { spec, .. } | TemplateAction::Update { spec: Some(spec), .. } => {
-                let spec = spec.instance.named(command.name.clone(), RequestId::Uuid(uuid::Uuid::nil()));
-                spec.text_bytes() as usize
-            }
-            _ => 0,
-        },
-        Command::Job(command) => match &**command {
-            JobCommand::Submit { sandbox, input, .. } => size_of_create(sandbox) + input.bytes(),
-            JobCommand::Finish { result, .. } => result.bytes(),
-            _ => 0,
-        },
-        Command::Catalog(command) => match &command.action {
-            CatalogAction::Blob(BlobAction::Keep(names)) => names.iter().map(|name| name.len() + 24).sum(),
-            CatalogAction::Tag(_, image) | CatalogAction::FinishBuild { image: Ok(image), .. } => {
-                size_of_val(&image.blobs[..])
-            }
-            CatalogAction::StartBuild(new) => {
-                new.input.template.as_ref().map_or(0, |spec| spec.text_bytes() as usize)
-                    + new.input.secrets.as_ref().map_or(0, String::len)
-                    + size_of_create(&new.sandbox)
-            }
-            _ => 0,
-        },
-        Command::RegisterAgent(spec) => size_of_texts(&spec.labels),
-        Command::Access(_) => MAX_SSH_COMMENT_BYTES,
-        _ => 0,
-    };
-    text + 256
-}
-
-fn size_of_create(create: &CreateSandbox) -> usize {
-    let spec = &create.spec;
-    let pairs: usize =
-        [&spec.template.envs, &create.labels, &spec.template.agent_selector].map(size_of_texts).iter().sum();
-    let args: usize = spec.template.command.iter().chain(&spec.template.args).map(String::len).sum();
-    let mounts = create.volumes.iter().flat_map(|volumes| &volumes.mounts);
-    let paths: usize = mounts.map(|mount| mount.path.len()).sum();
-    let secrets = spec.template.secrets.as_ref().map_or(0, size_of_texts);
-    pairs + secrets + args + paths + spec.template.image.len() + spec.template.working_dir.len()
-}
-
-fn size_of_texts(texts: &TextMap) -> usize {
-    texts.iter().map(|(name, text)| name.len() + text.len()).sum()
+impl Drop for CommandQueue {
+    /// Drops the waiting commands, so that their callers stop waiting.
+    fn drop(&mut self) {
+        self.woken.close();
+        *self.waiting.lock() = Waiting::default();
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use sandkeeper_proto::v1;
-    use sandkeeper_statemachine::{Actor, SandboxName, SandboxRef, Target};
+    use sandkeeper_statemachine::{Command, SandboxName, SandboxRef, Target};
 
     use super::*;
     use crate::api::convert::create::create;
     use crate::api::testing::{RETENTION, principal};
-    use crate::decider::shares::SHARE_COMMANDS;
+
+    fn terminate() -> Command {
+        let web = SandboxName { namespace: "a".parse().unwrap(), name: "web".parse().unwrap() };
+        let target = Target { sandbox: SandboxRef::Name(web), expected_revision: None };
+        Command::TerminateSandbox { target, grace: None }
+    }
 
     #[tokio::test]
     async fn users_leave_room_for_each_other_and_for_operators() {
         let (sender, mut queue) = queue();
-        let fill = |role, namespace, command: Option<Command>| {
+        let fill = |role, namespace: &str, command: Option<Command>| {
             let actor = Actor::Principal(principal(role, namespace).into());
-            let wire = v1::CreateSandboxRequest { name: "web".into(), ..Default::default() };
+            let wire = v1::CreateSandboxRequest {
+                namespace: String::from(namespace),
+                name: "web".into(),
+                ..Default::default()
+            };
             let create = create(wire, actor, &RETENTION).unwrap();
             let request = Arc::new(Request { command: command.unwrap_or(create.command), ..create });
             std::iter::from_fn(|| sender.push(Arc::clone(&request), Instant::now(), None).ok()).count()
@@ -264,11 +290,88 @@ mod tests {
         assert_eq!(fill(Role::User, "b", None), SHARE_COMMANDS);
         assert_eq!(fill(Role::User, "c", None), 1_280);
         assert_eq!(fill(Role::User, "a", Some(Command::Housekeeping)), 0);
-        let web = SandboxName { namespace: "a".parse().unwrap(), name: "web".parse().unwrap() };
-        let target = Target { sandbox: SandboxRef::Name(web), expected_revision: None };
-        assert_eq!(fill(Role::User, "a", Some(Command::TerminateSandbox { target, grace: None })), 768);
+        assert_eq!(fill(Role::User, "a", Some(terminate())), 768);
         assert_eq!(fill(Role::Operator, "a", None), 1_024);
-        queue.take(1, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await.unwrap();
+        queue.take(0, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await.unwrap();
         assert_eq!(fill(Role::User, "a", None), SHARE_COMMANDS);
+    }
+
+    fn create_in(namespace: &str, actor: Actor) -> Request {
+        let wire = v1::CreateSandboxRequest {
+            namespace: namespace.into(),
+            name: "web".into(),
+            ..Default::default()
+        };
+        create(wire, actor, &RETENTION).unwrap()
+    }
+
+    fn client() -> Actor {
+        Actor::Client("test".into())
+    }
+
+    /// Returns how many of `count` copies are accepted.
+    fn push(sender: &QueueSender, request: &Request, count: usize) -> usize {
+        let request = Arc::new(request.clone());
+        (0..count).flat_map(|_| sender.push(Arc::clone(&request), Instant::now(), None)).count()
+    }
+
+    fn take(queue: &mut CommandQueue, in_flight: usize) -> Vec<Request> {
+        let taken = queue.take(in_flight, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).now_or_never();
+        taken.flatten().into_iter().flatten().map(|queued| (*queued.request).clone()).collect()
+    }
+
+    #[tokio::test]
+    async fn agents_and_operators_overtake_creates() {
+        let (sender, mut queue) = queue();
+        let operator = Actor::Principal(principal(Role::Operator, "a").into());
+        push(&sender, &create_in("a", operator.clone()), 100);
+        let first = [
+            (Actor::Agent("x".parse().unwrap()), Command::Housekeeping),
+            (client(), Command::UncordonAgent("x".parse().unwrap())),
+            (operator, terminate()),
+        ]
+        .map(|(actor, command)| Request { actor, id: None, command });
+        for request in &first {
+            push(&sender, request, 1);
+        }
+        let taken = take(&mut queue, 0);
+        assert_eq!((&taken[..3], taken.len()), (&first[..], 103));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_quiet_namespace_waits_for_one_entry_and_not_for_more_batches() {
+        let (sender, mut queue) = queue();
+        let Command::CreateSandbox(one) = create_in("a", client()).command else { panic!("not a create") };
+        let batch = Request { actor: client(), id: None, command: Command::CreateSandboxes(vec![*one; 100]) };
+        let quiet = create_in("b", client());
+        push(&sender, &batch, 10);
+        push(&sender, &quiet, 1);
+        assert_eq!(take(&mut queue, 0), [batch.clone(), quiet.clone()]);
+        push(&sender, &quiet, 1);
+        assert_eq!(take(&mut queue, 2), []);
+        assert_eq!(take(&mut queue, 0), [quiet]);
+        assert_eq!(take(&mut queue, 0), [batch]);
+    }
+
+    #[tokio::test]
+    async fn a_full_queue_rejects_the_flood_and_not_a_quiet_namespace() {
+        let (sender, _queue) = queue();
+        assert_eq!(push(&sender, &create_in("a", client()), MAX_QUEUED_COMMANDS), MAX_QUEUED_NEW_WORK);
+        let user = Actor::Principal(principal(Role::User, "b").into());
+        assert_eq!(push(&sender, &create_in("b", user), 100), QUIET_BACKLOG);
+        for number in 0..100 {
+            push(&sender, &create_in(&format!("n{number}"), client()), 100);
+        }
+        let own = Request { actor: Actor::Leader, id: None, command: Command::Housekeeping };
+        assert_eq!(push(&sender, &own, MAX_QUEUED_COMMANDS), 512);
+    }
+
+    #[tokio::test]
+    async fn a_dropped_queue_fails_its_commands() {
+        let (sender, queue) = queue();
+        let answer = sender.push(create_in("a", client()), Instant::now(), None).unwrap();
+        drop(queue);
+        assert!(answer.await.is_err());
+        assert_eq!(push(&sender, &create_in("a", client()), 1), 0);
     }
 }
