@@ -17,6 +17,7 @@ pub mod rig;
 pub mod schedule;
 pub mod store_checks;
 pub mod timeline;
+pub mod usage_checks;
 pub mod versions;
 pub mod violation;
 pub mod volumes;
@@ -207,6 +208,7 @@ impl Campaign {
             audit.lock().await.round(true).await;
         }
         rig.oracle.close();
+        usage_checks::usage_is_exact(rig).await;
         self.workload.assert_sighted()
     }
 

@@ -16,6 +16,7 @@ use super::invariants::claims::Claims;
 use super::invariants::digests::Digests;
 use super::invariants::durable::{Durable, Heard, acknowledged};
 use super::invariants::request_ids::RequestIds;
+use super::invariants::usage::UsageFold;
 use super::invariants::watches::Watcher;
 use super::invariants::{linearizable, single_life};
 use super::record::{LIVES, Operation, Outcome};
@@ -63,6 +64,7 @@ struct Inner {
     digests: Digests,
     request_ids: RequestIds,
     claims: Claims,
+    usage: UsageFold,
     timeline: Timeline,
     /// Each event's namespace, as an index into `names`.
     spaces: Vec<u16>,
@@ -92,6 +94,7 @@ impl Oracle {
             digests: Digests::default(),
             request_ids: RequestIds::default(),
             claims: Claims::default(),
+            usage: UsageFold::default(),
             timeline,
             spaces: Vec::new(),
             names: Vec::new(),
@@ -262,6 +265,11 @@ impl Oracle {
         ask(&self.inner().fold)
     }
 
+    /// The usage by the events so far.
+    pub fn usage(&self) -> UsageFold {
+        self.inner().usage.clone()
+    }
+
     /// The sandbox that a request created and, if it has a liveness log, when its removal was observed, in hundredths
     /// of a second since boot.
     pub fn made_by(&self, namespace: &str, request_id: &str) -> Option<(String, Option<u64>)> {
@@ -350,6 +358,7 @@ impl Inner {
             self.names.len() - 1
         });
         self.spaces.push(u16::try_from(space).unwrap_or(u16::MAX));
+        self.usage.apply(event);
         let folded = self.fold.apply(event);
         let fits = self.totals.fits(&self.fold, event);
         let made = self.request_ids.event(event);

@@ -44,11 +44,13 @@ pub enum Invariant {
     StoreDamage,
     /// I17: every acknowledged image reads back whole, until it is replaced or deleted.
     ClusterImages,
+    /// I18: usage equals a fold of the history, on every replica and after a restore.
+    Usage,
 }
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Durable,
         Self::SingleLife,
         Self::Capacity,
@@ -66,6 +68,7 @@ impl Invariant {
         Self::NewestCheckpoint,
         Self::StoreDamage,
         Self::ClusterImages,
+        Self::Usage,
     ];
 
     /// Whether only a campaign with volumes checks it.
@@ -82,7 +85,7 @@ impl Invariant {
         )
     }
 
-    /// I1 to I17.
+    /// I1 to I18.
     pub fn number(self) -> &'static str {
         self.title().split_once(' ').map_or("", |(number, _)| number)
     }
@@ -107,6 +110,7 @@ impl Invariant {
             Self::NewestCheckpoint => "I15 no volume goes back in time",
             Self::StoreDamage => "I16 store damage is handled",
             Self::ClusterImages => "I17 cluster images read back whole",
+            Self::Usage => "I18 usage equals the history",
         }
     }
 }
@@ -116,7 +120,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I17"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I18"))
     }
 }
 

@@ -17,5 +17,6 @@ pub mod single_life;
 pub mod store_damage;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod usage;
 pub mod volume_data;
 pub mod watches;
