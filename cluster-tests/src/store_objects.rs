@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 use std::collections::BTreeSet;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -39,12 +40,12 @@ pub async fn largest_pack(cluster: &Cluster, volume_id: &str) -> PathBuf {
     objects.into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap()
 }
 
-/// Flips a bit in the middle of an object.
+/// Flips a bit in the middle of an object. It writes in place, so that a concurrent check never finds a truncated one.
 pub fn corrupt(object: &Path) {
-    let mut bytes = std::fs::read(object).unwrap();
+    let bytes = std::fs::read(object).unwrap();
     let middle = bytes.len() / 2;
-    bytes[middle] ^= 1;
-    std::fs::write(object, bytes).unwrap();
+    let file = std::fs::File::options().write(true).open(object).unwrap();
+    file.write_all_at(&[bytes[middle] ^ 1], middle as u64).unwrap();
 }
 
 /// Waits until a collection has deleted every object under a directory.

@@ -225,9 +225,14 @@ async fn a_dead_follower_is_dialled_at_intervals() {
     for _ in 0..100 {
         write(&nodes, 1).await;
     }
-    // Each heartbeat dials again, and replication backs off for 50 ms or more.
-    let (beats, pauses) = (began.elapsed().as_millis() / 100, began.elapsed().as_millis() / 50);
-    let dialled = u128::from(dialled.load(Ordering::Relaxed));
-    assert!(dialled <= beats + pauses + 10, "{dialled} times in {:?}", began.elapsed());
+    let (dialled, took) = (u128::from(dialled.load(Ordering::Relaxed)), began.elapsed());
+    let every = |millis| took.as_millis() / millis + 1;
+    // Our timer and openraft's both send heartbeats.
+    let heartbeats = every(100) + every(600);
+    // A connection that closes during a call is retried up to 11 times at once. Then replication backs off.
+    let appends = 11 + every(50);
+    // The channel dials again if a connection closes before its first call.
+    let redials = 10;
+    assert!(dialled <= heartbeats + appends + redials, "{dialled} times in {took:?}");
     counts.abort();
 }
