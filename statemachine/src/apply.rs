@@ -185,7 +185,7 @@ impl State {
                 cluster.restored = Some(Restored { from, revision, time, backup_time, confirmed: false });
                 cluster.id = *cluster_id;
                 cluster.predecessor = None;
-                self.release_all_instances();
+                self.release_all_instances(*cluster_id);
                 self.fail_all_jobs(time);
                 self.fail_all_builds(time);
                 self.discard_pinned_memory();

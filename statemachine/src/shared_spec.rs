@@ -177,6 +177,12 @@ impl SharedSpec {
         self.volumes.as_deref().unwrap_or_default()
     }
 
+    /// Its volumes, which it must all own, after it has got a new name.
+    pub(crate) fn mounts_for(&self, name: &Label) -> Option<Arc<[Mount]>> {
+        let renamed = |mount: &Mount| Mount { base: name.clone(), ..mount.clone() };
+        self.volumes.as_ref().map(|mounts| mounts.iter().map(renamed).collect())
+    }
+
     /// The names of its secret variables, with their encrypted values.
     pub fn sealed(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.secrets.iter().flat_map(TextMap::iter)

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use uuid::Uuid;
+
 use super::status::{change_status, check_transition};
 use super::subject_sandbox;
 use crate::event::{Event, EventKind, SandboxCreated, SandboxUpdate};
-use crate::ids::Timestamp;
+use crate::ids::{Label, Timestamp};
 use crate::named_template::{TemplateChange, TemplateEvent};
 use crate::shared_spec::TemplateStart;
 use crate::spec::SandboxSpec;
@@ -82,7 +84,12 @@ impl State {
 
     /// Turns the warm instances of a backup into ordinary sandboxes. Any of them may have been claimed after the backup,
     /// so it must neither be claimed again nor be deleted with somebody's files.
-    pub(super) fn release_all_instances(&mut self) {
+    ///
+    /// Those of a shared template may hold any team's files, so they move to a new namespace, which has no users.
+    pub(super) fn release_all_instances(&mut self, cluster_id: Uuid) {
+        let quarantine: Label =
+            format!("restored-{}", cluster_id.simple()).parse().expect("it is a valid label");
+        let mut moved = 0;
         let is_instance = |sandbox: &&Sandbox| {
             let template = &sandbox.spec.template;
             template.is_warm() && !template.is_golden() && sandbox.status.phase != Phase::Terminating
@@ -90,10 +97,21 @@ impl State {
         for mut sandbox in self.sandboxes().filter(is_instance).cloned().collect::<Vec<_>>() {
             self.remove_sandbox(&sandbox.id);
             let mut spec = (*sandbox.spec).clone();
-            let template = spec.template_mut().origin.take().map(|origin| origin.name);
+            let template = spec.template_mut().origin.take().map(|origin| origin.template_name(&spec.name));
+            if template
+                .as_ref()
+                .is_some_and(|name| self.template(name).is_some_and(|found| found.shared.is_some()))
+            {
+                // Names from several namespaces could collide.
+                moved += 1;
+                spec.name.name = format!("instance-{moved}").parse().expect("it is a valid label");
+                spec.name.namespace = quarantine.clone();
+                spec.template_mut().volumes = spec.template.mounts_for(&spec.name.name);
+                self.rename_volumes(&spec, self.last_time);
+            }
             let record = sandbox.record_mut();
             record.status.labels =
-                template.iter().map(|name| (RESTORED_INSTANCE_LABEL, name.as_str())).collect();
+                template.iter().map(|name| (RESTORED_INSTANCE_LABEL, name.name.as_str())).collect();
             record.spec = Hashed::new(spec);
             self.intern(record);
             self.put_sandbox(sandbox);
@@ -143,12 +161,17 @@ impl State {
         record.spec = Hashed::new(claim.spec.clone());
         self.intern(record);
         self.put_sandbox(sandbox);
-        for mount in claim.spec.template.mounts() {
+        self.rename_volumes(&claim.spec, time);
+        self.count_start(&claim.spec, started, time);
+    }
+
+    /// Gives the volumes of a former warm instance the names in its new spec.
+    fn rename_volumes(&mut self, spec: &SandboxSpec, time: Timestamp) {
+        for mount in spec.template.mounts() {
             let mut volume = self.take_volume(&mount.volume).expect("an instance has its volumes");
             // The newest volume of a name wins over that of a terminating predecessor.
-            (volume.name, volume.created) = (mount.name(&claim.spec.name.namespace), time);
+            (volume.name, volume.created) = (mount.name(&spec.name.namespace), time);
             self.put_volume(volume);
         }
-        self.count_start(&claim.spec, started, time);
     }
 }

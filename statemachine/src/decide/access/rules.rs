@@ -6,6 +6,7 @@ use crate::access::{Amount, Amounts, SandboxRules};
 use crate::command::{CreateSandbox, Expiry};
 use crate::draft::Draft;
 use crate::ids::{Label, Timestamp};
+use crate::job::JobNeeds;
 use crate::limits::{MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, Violation};
 use crate::rejection::Rejection;
 use crate::runtime_class::RUNTIME_CLASS_LABEL;
@@ -82,7 +83,7 @@ impl Draft {
     }
 
     /// The expiry time that a sandbox gets when a caller asks for `asked`. Clients that keep a sandbox alive do not know
-    /// the end of its lifetime, so a later time is cut to it.
+    /// the end of its lifetime, so a time within the maximum from now is cut to it.
     pub(in crate::decide) fn admit_expiry(
         &self,
         sandbox: &Sandbox,
@@ -124,9 +125,10 @@ fn seconds_until(now: Timestamp, time: Timestamp) -> u64 {
     (time.0.saturating_sub(now.0) / SECOND).max(1).cast_unsigned()
 }
 
-/// The steps of a build write to layers of their own.
+/// The steps of a build write to layers of their own, and the cases of a job to memory.
 fn can_have_disk(spec: &SandboxSpec) -> bool {
-    !spec.template.image.is_empty() && !spec.read_only_root && spec.template.build.is_none()
+    let writes_elsewhere = spec.template.build.is_some() || spec.template.job_needs == Some(JobNeeds::Cases);
+    !(spec.template.image.is_empty() || spec.read_only_root || writes_elsewhere)
 }
 
 fn check_class(rules: &SandboxRules, spec: &SandboxSpec) -> Result<(), Rejection> {

@@ -18,7 +18,6 @@ use crate::shared_spec::{TemplateOrigin, TemplateStart};
 use crate::spec::SandboxSpec;
 use crate::state::{NamedTemplate, Readiness, Sandbox};
 use crate::version::EGRESS_NAMES_SINCE;
-use crate::volume::Mount;
 
 impl Draft {
     pub(in crate::decide) fn create_from_template(
@@ -37,7 +36,9 @@ impl Draft {
         } else {
             self.template_named(&name)?
         };
-        let base = create_of(&template.spec, name);
+        let mut base = create_of(&template.spec, name);
+        // A job with cases gets no default disk, and can use an instance that has one.
+        base.spec.template_mut().job_needs = create.spec.template.job_needs;
         let mut create = self.with_defaults(own, Cow::Owned(merged(&base, create, from))).into_owned();
         // Warm instances have the defaults of the template's namespace. They fill what the sandbox's own leave open.
         let base = self.with_defaults(&template.name.namespace, Cow::Owned(base));
@@ -154,10 +155,7 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         self.check_new_record(cause, &create.spec, &create.labels)?;
         let CreateSandbox { mut spec, labels, expiry, failure_policy, recovery_timeout_seconds, .. } = create;
-        let renamed = |mount: &Mount| Mount { base: spec.name.name.clone(), ..mount.clone() };
-        let mounts =
-            instance.spec.template.volumes.as_ref().map(|mounts| mounts.iter().map(renamed).collect());
-        spec.template_mut().volumes = mounts;
+        spec.template_mut().volumes = instance.spec.template.mounts_for(&spec.name.name);
         let expire_time = self.admit(&mut spec, expiry)?;
         let subject = Subject::of_sandbox(&instance.id, &spec.name, instance.status.agent.clone());
         let claim = SandboxCreated {

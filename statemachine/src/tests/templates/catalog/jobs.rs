@@ -117,6 +117,24 @@ fn the_sandbox_has_memory_for_all_runs_and_stays_warm_if_its_template_suffices()
 }
 
 #[test]
+fn cases_fit_under_a_ceiling_and_share_one_queue_despite_a_default_disk() {
+    let mut world = with_store();
+    world.must(judge("a1", &[&ALL[..], &[Capabilities::DISKS]].concat()));
+    world.upload_blobs(&[1, 2]);
+    world.must(teams::quota("", |_, rules| {
+        (rules.max.memory_bytes, rules.max.disk_bytes) = (Some(Some(512 * MIB)), Some(Some(64 * MIB)));
+    }));
+    world.must(define("judge", spec_of("gcc"), 1, 1));
+    world.settle();
+    for number in 0..12 {
+        let spec = submitted(&mut world, submit(from("judge", "job"), 0)).spec.template.clone();
+        assert_eq!((spec.is_claimed(), spec.resources.memory_bytes), (number == 0, 512 * MIB));
+    }
+    assert_eq!(world.state.queue_count(), 1);
+    assert!(world.rejection(submit(from("judge", "job"), 513)).contains("maximum memory"));
+}
+
+#[test]
 fn version_15_matches_its_golden_file() {
     assert!(World::of_version(14).rejection(submit(of_image("job", "gcc"), 0)).contains("version 15"));
     let (state, namespace) = (replay(VERSION_15).1, label("default"));

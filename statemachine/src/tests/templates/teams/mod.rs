@@ -20,7 +20,7 @@ fn sized(mut create: CreateSandbox, memory_bytes: u64) -> CreateSandbox {
 }
 
 /// Changes the quota of a namespace, or with "" the default quota.
-fn quota(namespace: &str, edit: impl FnOnce(&mut QuotaChange, &mut RulesChange)) -> Command {
+pub(super) fn quota(namespace: &str, edit: impl FnOnce(&mut QuotaChange, &mut RulesChange)) -> Command {
     let mut change = Box::<(QuotaChange, RulesChange)>::default();
     edit(&mut change.0, &mut change.1);
     Command::Access(
@@ -58,6 +58,20 @@ fn one_pool_serves_all_teams_while_it_is_shared() {
     assert_eq!(claim(&mut world, "py", "a/y").unwrap_err().code(), "QUOTA_EXCEEDED");
     world.must(share(false));
     assert_eq!(claim(&mut world, "py", "a/y").unwrap_err(), unshared);
+}
+
+#[test]
+fn a_restore_keeps_shared_instances_from_the_owner_of_their_template() {
+    let (mut world, mut with_home) = (cluster(4), spec("python"));
+    with_home.instance.home = Some(OwnedVolume::default());
+    world.must(define("platform/py", with_home, 2, 2));
+    world.must(about("platform/py", TemplateAction::Share(true)));
+    world.settle();
+    let before = world.state.usage(&label("platform")).storage_bytes;
+    world.must(Command::RestoreCluster { cluster_id: uuid::Uuid::max() });
+    assert_eq!(world.state.usage(&label("platform")), Usage::default());
+    let moved = world.state.usage(&label(&format!("restored-{}", "f".repeat(32))));
+    assert_eq!((moved.sandboxes, moved.storage_bytes), (2, before));
 }
 
 #[test]
