@@ -54,10 +54,6 @@ def test_only_shared_templates_are_visible():
     api("DELETE", "/templates/platform%2Fdisk", 403)
 
 
-def test_a_shared_base_serves_volumes():
-    use_a_volume()
-
-
 def test_defaults_fit_the_ceilings():
     sandbox = Sandbox.create("disk")
     sandbox.set_timeout(3600)

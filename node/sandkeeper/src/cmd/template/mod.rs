@@ -67,14 +67,17 @@ enum TemplateCommand {
         flags: Box<install::InstallFlags>,
     },
     /// List templates with the state of their warm pools
-    ///
-    /// The shared templates of other namespaces are listed as NAMESPACE/NAME.
     #[command(visible_alias = "ls")]
-    #[command(after_help = "Examples:\n  sandkeeper template list\n  sandkeeper template list -A -o json")]
+    #[command(
+        after_help = "Examples:\n  sandkeeper template list --shared\n  sandkeeper template list -A -o json"
+    )]
     List {
         /// List templates in all namespaces
         #[arg(short = 'A', long)]
         all_namespaces: bool,
+        /// Also list the shared templates of other namespaces, as NAMESPACE/NAME
+        #[arg(long)]
+        shared: bool,
     },
     /// Show a template, its warm pool, and why the pool is not being filled
     #[command(after_help = "Examples:\n  sandkeeper template get python\n  \
@@ -179,11 +182,11 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
             let built = build::run(name, request, context).await?;
             output.response(&built, |built| row(&built.template))
         }
-        TemplateCommand::List { all_namespaces } => {
+        TemplateCommand::List { all_namespaces, shared } => {
             let only = (!all_namespaces).then_some(namespace.as_str());
             let request = v1::ListTemplatesRequest {
                 namespace: only.unwrap_or_default().to_owned(),
-                include_shared: true,
+                include_shared: shared,
                 read: Some(context.read()),
                 ..Default::default()
             };

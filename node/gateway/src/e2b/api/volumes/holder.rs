@@ -117,15 +117,6 @@ async fn remove(client: &Client, id: &str) -> Result<(), ClientError> {
     client.with_deadline(START_DEADLINE).wait(by_id(id), [Phase::Gone]).await.map(drop)
 }
 
-/// The first namespace that shares a template for helpers. Empty if there is none, or `own` has such a template.
-async fn helper_namespace(client: &Client, own: &str) -> Result<String, ClientError> {
-    if client.find_template(own, HELPER_TEMPLATE).await?.is_some() {
-        return Ok(String::new());
-    }
-    let shared = client.usable_templates(own).await?.into_iter().find(|found| found.name == HELPER_TEMPLATE);
-    Ok(shared.map(|template| template.namespace).unwrap_or_default())
-}
-
 /// Succeeds also if another request has taken the volume first.
 async fn start_helper(gateway: &Gateway, client: &Client, volume: &v1::Volume) -> Result<(), ApiError> {
     let path = HELPER_MOUNT_PATH.to_owned();
@@ -133,7 +124,6 @@ async fn start_helper(gateway: &Gateway, client: &Client, volume: &v1::Volume) -
         namespace: volume.namespace.clone(),
         name: format!("{HELPER_PREFIX}{}", volume.volume_id),
         template: HELPER_TEMPLATE.to_owned(),
-        template_namespace: helper_namespace(client, &volume.namespace).await?,
         volumes: vec![v1::VolumeMount { volume: volume.name.clone(), path, ..Default::default() }],
         expiry: gateway.ceilings(&volume.namespace).await.ttl(HELPER_TTL).try_into().ok().map(Expiry::Ttl),
         ..Default::default()
