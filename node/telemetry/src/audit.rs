@@ -1,6 +1,7 @@
 //! The lines of the audit log. Control nodes and gateways fill them in, and the program decides where they go.
 
 use std::fmt::Display;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use sandkeeper_proto::text;
 
 /// The longest value. A longer one loses its middle.
 const MAX_VALUE_BYTES: usize = 512;
-/// The most refusals that are logged in a second. More would fill the disk, or reach a log collector's own rate limit.
+/// The most refusals of one budget that are logged in a second. More would fill the disk, or reach a log collector's own rate limit.
 const REFUSALS_PER_SECOND: u32 = 100;
 
 /// The lines about refusals that were dropped.
@@ -19,8 +20,9 @@ pub static DROPPED_REFUSALS: AtomicU64 = AtomicU64::new(0);
 pub static DROPPED_ACCESSES: AtomicU64 = AtomicU64::new(0);
 
 static WRITER: OnceLock<fn(&Line)> = OnceLock::new();
-/// Anybody can cause refusals without a principal, so those with one have a budget of their own.
-static BUDGETS: [Mutex<Budget>; 2] = [const { Mutex::new(Budget(None)) }; 2];
+/// Anybody can cause refusals without a principal, so those have the first budget. Principals are spread over the others,
+/// so that one client's retries hide few other refusals.
+static BUDGETS: [Mutex<Budget>; 17] = [const { Mutex::new(Budget(None)) }; 17];
 
 /// Turns the audit log on. `writer` must not block. Only the first call has an effect.
 pub fn set_writer(writer: fn(&Line)) {
@@ -91,7 +93,9 @@ impl Line {
 /// Logs a line without waiting. `fill` adds its other fields, and is not called for a line that goes nowhere.
 pub fn log(action: &str, outcome: Outcome, principal: Option<&str>, fill: impl FnOnce(&mut Line)) {
     let Some(write) = WRITER.get() else { return };
-    if outcome == Outcome::Refused && !BUDGETS[usize::from(principal.is_some())].lock().take(Instant::now()) {
+    let hash = |name| BuildHasherDefault::<DefaultHasher>::new().hash_one(name) as usize;
+    let budget = principal.map_or(0, |name| 1 + hash(name) % (BUDGETS.len() - 1));
+    if outcome == Outcome::Refused && !BUDGETS[budget].lock().take(Instant::now()) {
         DROPPED_REFUSALS.fetch_add(1, Ordering::Relaxed);
         return;
     }
