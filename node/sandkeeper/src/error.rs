@@ -112,8 +112,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
                 "Run `sandkeeper whoami` to see your role, namespace and grants. An admin can create another token.",
             ),
             Code::ResourceExhausted if refusal.reason.as_deref() == Some("QUOTA_EXCEEDED") => Some(
-                "Check the usage with `sandkeeper quota get`. Remove sandboxes, volumes or images (`sandkeeper image \
-                 prune`), or ask an admin to raise the quota.",
+                "`sandkeeper quota get` shows the limits and the usage. If storage is short, try `sandkeeper image prune`.",
             ),
             Code::NotFound => Some(match refusal.reason.as_deref() {
                 Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",

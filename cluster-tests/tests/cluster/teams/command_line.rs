@@ -89,7 +89,7 @@ async fn a_user_sees_and_claims_a_template_only_while_it_is_shared() {
     cluster.cli("template create shell -n platform --warm-min 1 -- sleep 600").await;
     cluster.cli("template share shell -n platform").await;
     wait_warm(&cluster, "platform/shell").await;
-    for line in ["template list", "template list -A"] {
+    for line in ["template list --shared", "template list -A --shared"] {
         assert_shows(&user(line).await.replace('/', " "), &["SHARED platform shell WARM", "yes"]);
     }
     assert_shows(&user("template get platform/shell").await, &["shared with all namespaces"]);
@@ -98,7 +98,7 @@ async fn a_user_sees_and_claims_a_template_only_while_it_is_shared() {
     assert_shows(&user("history mine").await, &["template platform/shell"]);
 
     cluster.cli("template unshare platform/shell").await;
-    assert_eq!(user("template list").await, "No templates.\n");
+    assert_eq!(user("template list --shared").await, "No templates.\n");
     for line in ["template get", "template share", "create other --template"] {
         let refused = cluster.try_cli_with_token(&token, &format!("{line} platform/shell")).await;
         refused.failed_saying(&["PERMISSION_DENIED"]);
@@ -155,7 +155,9 @@ async fn a_rotation_prints_the_secret_or_replaces_a_token_file() {
     let [file, link, notes, missing] =
         ["token", "link", "notes", "no/token"].map(|name| cluster.folder().join(name));
     fs::write(&notes, "not a token").unwrap();
-    for wrong in [&notes, &missing, &file.join(""), cluster.folder()] {
+    let other = cluster.folder().join("other");
+    fs::write(&other, cluster.cli("token create other --role viewer").await).unwrap();
+    for wrong in [&other, &notes, &missing, &file.join(""), cluster.folder()] {
         let line = format!("token rotate ci --overlap 0s --write {}", wrong.display());
         cluster.try_cli(&line).await.failed_saying(&["was not rotated"]);
     }

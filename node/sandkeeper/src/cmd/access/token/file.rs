@@ -12,6 +12,8 @@ use crate::credentials::{is_token, read_token};
 
 /// A token file and its replacement. Dropping it leaves the file unchanged.
 pub struct TokenFile {
+    /// What the file holds now. Empty if it does not exist.
+    pub secret: String,
     path: PathBuf,
     directory: File,
     replacement: NamedTempFile,
@@ -27,9 +29,11 @@ impl TokenFile {
     fn beside(path: &Path) -> Result<Self> {
         ensure!(!path.to_string_lossy().ends_with('/'), "it names a directory");
         let old = path.try_exists()?.then(|| path.metadata()).transpose()?;
+        let mut secret = String::new();
         if let Some(old) = &old {
             ensure!(old.is_file(), "it is not a regular file");
-            let is_replaceable = old.len() == 0 || read_token(path).is_ok_and(|text| is_token(text.trim()));
+            secret = read_token(path).unwrap_or_default();
+            let is_replaceable = old.len() == 0 || is_token(secret.trim());
             ensure!(is_replaceable, "it is unreadable, or holds something other than a token");
         }
         // A symbolic link stays, and its target is replaced.
@@ -40,12 +44,12 @@ impl TokenFile {
             fchown(&replacement, Some(old.uid()), Some(old.gid())).context("cannot keep its owner")?;
             replacement.as_file().set_permissions(old.permissions())?;
         }
-        Ok(Self { path, directory, replacement })
+        Ok(Self { secret, path, directory, replacement })
     }
 
     /// Stores the secret durably.
     pub fn replace(self, secret: &str) -> Result<()> {
-        let Self { path, directory, mut replacement } = self;
+        let Self { path, directory, mut replacement, .. } = self;
         writeln!(replacement, "{secret}")
             .and_then(|()| replacement.as_file().sync_all())
             .and_then(|()| Ok(replacement.persist(&path)?))

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use anyhow::anyhow;
 use clap::Args;
 use sandkeeper_client::{text, v1};
 
@@ -17,7 +18,8 @@ use crate::{human, parse};
 /// Give a token a new secret, and print it
 ///
 /// The token keeps its role, its SSH keys and what gateways have issued to it. The old secret works until the overlap
-/// ends, and calls that are open by then continue. If the secret has leaked, use --overlap 0s, which also ends them.
+/// ends, and calls that are open by then continue, unless the overlap is 0s. If a secret has leaked, revoke the
+/// token instead, which also ends the SSH keys and the gateway tokens that were obtained with it.
 ///
 /// Standard output has nothing but the secret. With -o json, the secret is the field `token`.
 #[derive(Args, Debug)]
@@ -51,6 +53,16 @@ pub async fn run(args: RotateArgs, context: &Context) -> Result<(), CliError> {
     };
     let path = args.write.clone();
     let file = blocking(move || path.as_deref().map(TokenFile::prepare).transpose()).await?;
+    if let Some(holder) = file.as_ref().and_then(|file| context.client.with_token(file.secret.trim()).ok())
+        && let Ok(v1::WhoAmIResponse { name, .. }) = holder.who_am_i().await
+        && name != request.name
+    {
+        return Err(anyhow!(
+            "the file holds the secret of token {name}, so {} was not rotated",
+            request.name
+        )
+        .into());
+    }
     let mut rotated = context.client.rotate_token(request).await?;
     if args.e2b {
         rotated.token = text::to_e2b_key(&rotated.token);
