@@ -188,6 +188,9 @@ impl Run {
         empty.last_time = state.last_time();
         empty.history = state.history_digest();
         empty.put_cluster(state.cluster().unwrap());
+        for record in state.meters.records() {
+            empty.put_meter(record);
+        }
         assert!(*state == empty, "something is left over: {state:#?}");
         assert_eq!(state.next_deadline(), None);
     }

@@ -114,7 +114,6 @@ async fn race(cluster: &Cluster) -> usize {
         }
     };
     join_all((0..3 * KINDS.len()).map(|index| worker(index / 3, index % 3))).await;
-    println!("admitted, over a total and over a ceiling, by kind: {:?}", outcomes.borrow());
     outcomes.take().iter().map(|counts| counts[ADMITTED]).sum()
 }
 
@@ -127,7 +126,7 @@ fn check(events: &[v1::Event]) -> usize {
         .filter_map(|event| event.volume.as_ref())
         .map(|disk| (&disk.volume_id, disk.size_bytes))
         .collect();
-    let (mut held, mut seen, mut peak) = (BTreeMap::<_, Amounts>::new(), BTreeSet::new(), [0; 4]);
+    let (mut held, mut seen) = (BTreeMap::<_, Amounts>::new(), BTreeSet::new());
     for event in events.iter().filter(|event| event.namespace == "default") {
         let id = &event.sandbox_id;
         match event.r#type() {
@@ -151,8 +150,6 @@ fn check(events: &[v1::Event]) -> usize {
         }
         let totals = std::array::from_fn(|index| held.values().map(|amounts| amounts[index]).sum());
         assert!(fits(totals, TOTALS), "{totals:?} after {event:?}");
-        peak = std::array::from_fn(|index| totals[index].max(peak[index]));
     }
-    println!("the highest totals were {peak:?} of {TOTALS:?}");
     seen.len()
 }

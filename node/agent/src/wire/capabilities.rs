@@ -153,7 +153,7 @@ mod tests {
         if nix::unistd::geteuid().is_root() {
             expected.extend(["egress-rules", "egress-names"]);
         }
-        expected.extend(["jobs", "job-limits"]);
+        expected.extend(["jobs", "job-limits", "claim-namespace"]);
         assert_eq!(declared.features, expected);
         assert!(declared.runtime_classes.is_empty());
     }

@@ -71,7 +71,7 @@ impl Api {
         let is_command = matches!(task.task, Some(Task::Command(_) | Task::Start(_) | Task::Attach(_)));
         let mut repeats = 0;
         let (mut running, sandbox) = loop {
-            let (state, sandbox) = self.started(&wanted, call, enters).await?;
+            let (state, sandbox) = Box::pin(self.started(&wanted, call, enters)).await?;
             let agent = match (sandbox.status.phase, &sandbox.status.agent) {
                 (Phase::Failed, Some(agent)) if outlasts_exit => agent,
                 _ => agent_of_running(&sandbox, enters)?,
@@ -86,7 +86,7 @@ impl Api {
                 Box::pin(self.confirm_egress(&sandbox.id, state.revision(), None, call.deadline)).await?;
             }
             // The node that the caller has reached wakes the sandbox, and reports its end.
-            match self.open_task(call, &state, agent, &sandbox, task.clone()).await {
+            match Box::pin(self.open_task(call, &state, agent, &sandbox, task.clone())).await {
                 opened if call.forwarded || !enters => return opened,
                 Err(status) if repeats < WAKE_REPEATS && self.was_asleep(&sandbox, &status) => repeats += 1,
                 opened => break (opened?, sandbox),
