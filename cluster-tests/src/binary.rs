@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use cargo_metadata::Message;
+use serde_json::{Deserializer, Value};
 
 /// Names an existing binary to test, which is then not built.
 pub(crate) const BINARY: &str = "SANDKEEPER_TEST_BINARY";
@@ -46,12 +46,10 @@ pub(crate) fn build(arguments: &[&str], name: &str) -> PathBuf {
     }
     let output = cargo.stderr(Stdio::inherit()).output().expect("cargo runs, as it runs this test");
     assert!(output.status.success(), "{name} does not build");
-    Message::parse_stream(&output.stdout[..])
-        .filter_map(Result::ok)
-        .find_map(|message| match message {
-            Message::CompilerArtifact(artifact) if artifact.target.name == name => artifact.executable,
-            _ => None,
-        })
+    // `cargo_metadata` would add a feature to `serde_json`, and the benchmarks could not reuse the release build.
+    let messages = Deserializer::from_slice(&output.stdout).into_iter::<Value>().map_while(Result::ok);
+    messages
+        .filter(|message| message["target"]["name"] == name)
+        .find_map(|artifact| artifact["executable"].as_str().map(PathBuf::from))
         .expect("cargo names the program that it built")
-        .into()
 }
