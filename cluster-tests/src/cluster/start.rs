@@ -122,6 +122,8 @@ impl Cluster {
         }
         if let Some(election_ms) = self.options.election_ms {
             command.env("SANDKEEPER_ELECTION_MS", election_ms.to_string());
+            // The default ratio. Heartbeats are most of an idle cluster's CPU time.
+            command.env("SANDKEEPER_HEARTBEAT_MS", (election_ms / 10).to_string());
         }
         command.args(self.volume_flags());
         command.env("RUST_BACKTRACE", "1").envs(self.options.environment.iter().cloned());

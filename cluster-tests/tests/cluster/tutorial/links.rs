@@ -1,5 +1,6 @@
 //! Checks that references to files and headings in the repository resolve, and that the manual's index is complete.
 
+use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -61,20 +62,22 @@ fn anchors(page: &str) -> Vec<String> {
     anchors
 }
 
-/// Whether a link in the file `from` leads to an existing file, and to a heading if it has an anchor.
-fn resolves(from: &Path, link: &str) -> bool {
+/// Whether a link in the file `from` leads to an existing file, and to a heading if it has an anchor. `pages` caches anchors.
+fn resolves(from: &Path, link: &str, pages: &mut HashMap<PathBuf, Vec<String>>) -> bool {
     let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
     let target = if path.is_empty() { from.to_owned() } else { from.with_file_name(path) };
     if anchor.is_empty() {
         return target.exists();
     }
-    fs::read_to_string(target).is_ok_and(|page| anchors(&page).iter().any(|known| known == anchor))
+    let read = |page: &PathBuf| anchors(&fs::read_to_string(page).unwrap_or_default());
+    pages.entry(target).or_insert_with_key(read).iter().any(|known| known == anchor)
 }
 
 /// Panics with all links that do not resolve. Each link comes with its file and the file that it is relative to.
 fn assert_all_resolve(links: &[(&Path, &Path, String)]) {
     assert!(!links.is_empty(), "no links were found");
-    let broken = links.iter().filter(|(_, base, link)| !resolves(base, link));
+    let mut pages = HashMap::new();
+    let broken = links.iter().filter(|(_, base, link)| !resolves(base, link, &mut pages));
     let broken: Vec<_> = broken.map(|(file, _, link)| format!("{}: {link}", file.display())).collect();
     assert!(broken.is_empty(), "broken references:\n{}", broken.join("\n"));
 }
