@@ -4,7 +4,7 @@
 //! ```text
 //! cargo run --release -p cluster-tests --bin failover -- --kills 100 --writers 16
 //! ```
-#![allow(clippy::print_stdout, reason = "the program prints a report")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -120,7 +120,7 @@ async fn main() -> anyhow::Result<()> {
         if !args.json {
             let Kill { leader, client_of, millis, .. } = &kill;
             bar.suspend(|| {
-                println!("{number:>3}  {leader} killed, client connected to {client_of}: {millis:>7.1} ms");
+                eprintln!("{number:>3}  {leader} killed, client connected to {client_of}: {millis:>7.1} ms");
             });
         }
         kills.push(kill);

@@ -3,7 +3,7 @@
 //! ```text
 //! cargo run --release -p cluster-tests --bin history -- --events 1000000
 //! ```
-#![allow(clippy::print_stdout, reason = "the program prints a report")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -146,7 +146,7 @@ async fn make(client: &Client, args: &Args) -> anyhow::Result<Created> {
             let at = answer.header.map_or(0, |header| header.revision);
             revision.fetch_max(at, Ordering::Relaxed);
             if number.is_multiple_of(20_000) && !args.json {
-                println!("{at} events");
+                eprintln!("{at} events");
             }
             if !stays {
                 let target = v1::TerminateSandboxRequest {

@@ -1,30 +1,25 @@
-//! Benchmarks Sandkeeper against etcd and Nomad on one machine and updates `docs/reference/benchmarks.md`.
+//! Benchmarks Sandkeeper against etcd and Nomad on one machine, and prints the results as Markdown. `cluster-tests/measure` puts
+//! them into `docs/reference/benchmarks.md`.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --features etcd --bin compare -- comparison      # the main comparison
-//! cargo run --release -p cluster-tests --features etcd --bin compare -- creates watch   # other parts
-//! cargo run --release -p cluster-tests --features etcd --bin compare                    # all parts
+//! cargo run --release -p cluster-tests --features etcd --bin compare -- creates watch
 //! ```
 //!
-//! Each part replaces its own section of the page and leaves the other sections unchanged.
-//!
 //! Building needs `protobuf-compiler` and `libprotobuf-dev`.
-#![allow(clippy::print_stdout, reason = "the program prints its results")]
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints its results")]
 
 mod args;
 mod certificates;
 mod etcd;
-mod machine;
 mod nomad;
 mod ours;
-mod page;
 mod parts;
 mod progress;
 mod section;
 mod system;
 
 use std::path::PathBuf;
-use std::time::{Instant, SystemTime};
+use std::process::Command;
 
 use anyhow::Context;
 use clap::{Parser, ValueEnum};
@@ -37,7 +32,7 @@ use crate::progress::Progress;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Benchmark Sandkeeper against etcd and Nomad, and update the benchmarks page
+/// Benchmark Sandkeeper against etcd and Nomad
 ///
 /// The variables ETCD and NOMAD name those programs if they are not in PATH. Only the part `comparison` needs Nomad.
 /// SANDKEEPER_TEST_BINARY names a `sandkeeper` binary to measure; without it, one is built.
@@ -49,34 +44,40 @@ struct Cli {
     parts: Vec<Part>,
     #[command(flatten)]
     args: Args,
-    /// Markdown page to update; only the sections of the measured parts are replaced. Charts go into `images` beside it
-    #[arg(long, value_name = "FILE", default_value = "docs/reference/benchmarks.md")]
-    page: PathBuf,
+    /// Directory for the chart of the part `comparison`
+    #[arg(long, value_name = "DIR")]
+    images: Option<PathBuf>,
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let cli = Cli::parse();
     let parts = if cli.parts.is_empty() { Part::value_variants() } else { &cli.parts };
-    let machine = machine::describe(parts.contains(&Part::Comparison))?;
-    // Built before the first part begins, so that its time is not reported.
-    println!("Measuring {}", cluster_tests::binary().display());
+    let etcd = version(&etcd::program())
+        .context("cannot run etcd; install it (Debian: etcd-server), or set ETCD to its path")?;
+    let nomad = parts.contains(&Part::Comparison).then(|| version(&nomad::program())).transpose();
+    let nomad =
+        nomad.context("cannot run Nomad; install it (conda-forge: nomad), or set NOMAD to its path")?;
+    // Builds it now, and not during a measurement.
+    cluster_tests::binary();
     for part in parts {
-        let date = humantime::format_rfc3339_seconds(SystemTime::now());
-        let (progress, began) = (Progress::start(part.name()), Instant::now());
+        let progress = Progress::start(part.name());
         let section = Box::pin(part.measure(&cli.args, &progress)).await.with_context(|| part.name())?;
         progress.finish();
-        let body = format!(
-            "```sh\n{}\n```\n\n{}Measured at {date} in {} s on {machine}.\n",
-            cli.args.command(part.name()),
-            section.markdown(),
-            began.elapsed().as_secs(),
-        );
-        println!("## {}\n\n{body}", part.title());
-        section.write_images(&cli.page).context("cannot write the chart")?;
-        page::update(&cli.page, part.title(), &body)
-            .with_context(|| format!("cannot update {}", cli.page.display()))?;
+        print!("{}", section.markdown());
+        if let Some(directory) = &cli.images {
+            section.write_images(directory).context("cannot write the chart")?;
+        }
     }
-    println!("Updated {}", cli.page.display());
+    if let Some(nomad) = nomad {
+        println!("The versions are etcd {etcd} and Nomad {nomad}.");
+    }
     Ok(())
+}
+
+/// The last word of the first line of `program --version`.
+fn version(program: &str) -> anyhow::Result<String> {
+    let output = String::from_utf8(Command::new(program).arg("--version").output()?.stdout)?;
+    let word = output.lines().next().and_then(|line| line.rsplit(' ').next());
+    Ok(word.context("it printed no version")?.trim_start_matches('v').to_owned())
 }

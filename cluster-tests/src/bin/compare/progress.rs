@@ -24,7 +24,7 @@ impl Progress {
     pub fn set_step(&self, what: impl Into<String>) {
         let what = what.into();
         if self.0.is_hidden() {
-            println!("{} after {} s: {what}", self.0.prefix(), self.0.elapsed().as_secs());
+            eprintln!("{} after {} s: {what}", self.0.prefix(), self.0.elapsed().as_secs());
         }
         self.0.set_message(what);
     }

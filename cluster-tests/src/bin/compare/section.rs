@@ -4,8 +4,8 @@ use std::fmt::Write;
 use std::path::Path;
 use std::{fs, io};
 
-/// The directory of images, beside the page.
-const IMAGES: &str = "images";
+/// The directory of images, relative to the page.
+const IMAGES: &str = "../images";
 
 /// Paragraphs, tables and images, each followed by a blank line.
 #[derive(Debug, Default)]
@@ -37,11 +37,10 @@ impl Section {
         self.images.push((name, svg));
     }
 
-    /// Writes the images where `page` refers to them.
-    pub fn write_images(&self, page: &Path) -> io::Result<()> {
-        let directory = page.with_file_name(IMAGES);
+    /// Writes the images into `directory`.
+    pub fn write_images(&self, directory: &Path) -> io::Result<()> {
         for (name, svg) in &self.images {
-            fs::create_dir_all(&directory)?;
+            fs::create_dir_all(directory)?;
             fs::write(directory.join(name), svg)?;
         }
         Ok(())

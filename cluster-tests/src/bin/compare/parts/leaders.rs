@@ -8,7 +8,7 @@ use sandkeeper_load::median;
 use tokio::time::sleep;
 
 use crate::args::Args;
-use crate::etcd::Etcd;
+use crate::etcd::{self, Etcd};
 use crate::ours::{self, AGENTS, Fleet};
 use crate::progress::Progress;
 use crate::section::Section;
@@ -18,32 +18,61 @@ use crate::system::{NODES, System};
 const EACH: u16 = 2;
 /// The number of writes still measured after a transfer completes.
 const AFTER: u32 = 20;
+/// The least number of records in the second series.
+const RECORDS: u64 = 10_000;
+/// The time for the previous transfer's background work, which would slow down the other system.
+const SETTLE: Duration = Duration::from_millis(500);
 
 const DESCRIPTION: &str = "\
 The result is the slowest write of a client that writes continuously during a transfer
-(`sandkeeper cluster transfer-leader`; etcd: `MoveLeader`). [Comparison](#comparison) has killed and frozen leaders.";
+(`sandkeeper cluster transfer-leader`; etcd: `MoveLeader`). [Comparison](#comparison) has killed and frozen leaders.
+Sandkeeper's new leader also reads the inventories of 100 agents, which run a sandbox for each record.";
 
 /// Runs the part and adds its results to `section`.
 pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
     let cluster = ours::start(&[Fleet::of(AGENTS)], &[]).await;
     let etcd = Etcd::start().await?;
-    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
-    for number in 0..args.rounds * EACH {
-        progress.set_step(format!("{} of {}", number + 1, args.rounds * EACH));
-        ours.push(our_transfer(&cluster, number).await?.as_secs_f64() * 1e3);
-        theirs.push(Box::pin(etcd_transfer(&etcd, number)).await?.as_secs_f64() * 1e3);
-    }
+    let mut rows = Vec::from(transfers(args, progress, &cluster, &etcd, 0).await?);
+    progress.set_step("writing records");
+    let records = ours::fill(&cluster, RECORDS).await?;
+    etcd::fill(&etcd, records).await?;
+    rows.extend(transfers(args, progress, &cluster, &etcd, records).await?);
     section.paragraph(DESCRIPTION);
-    let rows = [("Sandkeeper", ours), ("etcd", theirs)].map(|(whose, mut gaps)| {
-        gaps.sort_by(f64::total_cmp);
-        let (p50, most) = (median(&gaps), gaps.last().copied().unwrap_or_default());
-        vec![whose.to_owned(), gaps.len().to_string(), format!("{p50:.1}"), format!("{most:.1}")]
-    });
-    section.table(&["System", "Samples", "p50 ms", "Max ms"], rows);
+    section.table(&["System", "Records", "Samples", "p50 ms", "Max ms"], rows);
     Ok(())
 }
 
-async fn our_transfer(cluster: &Cluster, number: u16) -> anyhow::Result<Duration> {
+/// Returns the rows of both systems, which hold this many records.
+async fn transfers(
+    args: &Args,
+    progress: &Progress,
+    cluster: &Cluster,
+    etcd: &Etcd,
+    records: u64,
+) -> anyhow::Result<[Vec<String>; 2]> {
+    let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    for number in 0..args.rounds * EACH {
+        progress.set_step(format!("{records} records, {} of {}", number + 1, args.rounds * EACH));
+        let number = records + u64::from(number);
+        sleep(SETTLE).await;
+        ours.push(Box::pin(our_transfer(cluster, number)).await?.as_secs_f64() * 1e3);
+        sleep(SETTLE).await;
+        theirs.push(Box::pin(etcd_transfer(etcd, number)).await?.as_secs_f64() * 1e3);
+    }
+    Ok([("Sandkeeper", ours), ("etcd", theirs)].map(|(whose, mut gaps)| {
+        gaps.sort_by(f64::total_cmp);
+        let (p50, most) = (median(&gaps), gaps.last().copied().unwrap_or_default());
+        vec![
+            whose.to_owned(),
+            records.to_string(),
+            gaps.len().to_string(),
+            format!("{p50:.1}"),
+            format!("{most:.1}"),
+        ]
+    }))
+}
+
+async fn our_transfer(cluster: &Cluster, number: u64) -> anyhow::Result<Duration> {
     let (client, operator) = (cluster.client(), cluster.client());
     client.create(shell(&format!("calm-{number}"), "sleep 600")).await?;
     let transfer =
@@ -55,7 +84,7 @@ async fn our_transfer(cluster: &Cluster, number: u16) -> anyhow::Result<Duration
     .await
 }
 
-async fn etcd_transfer(etcd: &Etcd, number: u16) -> anyhow::Result<Duration> {
+async fn etcd_transfer(etcd: &Etcd, number: u64) -> anyhow::Result<Duration> {
     let leader = etcd.leader().await?;
     let next = (leader + 1) % NODES;
     let next = etcd.connect(next).await?.status().await?;

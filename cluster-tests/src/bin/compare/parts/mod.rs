@@ -56,21 +56,6 @@ impl Part {
         }
     }
 
-    /// The heading that identifies the part's section in the page.
-    pub fn title(self) -> &'static str {
-        match self {
-            Self::Comparison => "Comparison",
-            Self::Creates => "Creates",
-            Self::Calls => "Reads, batches, streams and life cycles",
-            Self::Watch => "Watchers",
-            Self::Leaders => "Leadership transfers",
-            Self::Million => "One million sandboxes",
-            Self::Fleet => "10,000 agents",
-            Self::Starts => "Process start latency",
-            Self::Placement => "Placement",
-        }
-    }
-
     /// Runs the part and returns its results.
     pub async fn measure(self, args: &Args, progress: &Progress) -> anyhow::Result<Section> {
         let mut section = Section::default();
