@@ -18,6 +18,9 @@ use crate::storage::StorageError;
 /// How much is read at once for a follower or for apply. A gRPC message must be able to hold it, with an entry that
 /// exceeds it.
 const READ_BYTES: usize = 1 << 20;
+/// How much is read for a follower at a new position. A new leader finds the end of each follower's log by bisection, and accepts
+/// no writes meanwhile. openraft sends entries at each step, which the follower usually has already.
+const PROBE_BYTES: usize = 8 << 10;
 
 /// Why history can't be read.
 #[derive(Debug, thiserror::Error)]
@@ -37,11 +40,13 @@ pub enum HistoryError {
 #[derive(Clone)]
 pub struct LogReader {
     shared: Arc<Shared>,
+    /// The index after the last entry that was read for replication. Each follower has its own reader.
+    replicated_to: Option<u64>,
 }
 
 impl LogReader {
     pub(super) fn new(shared: Arc<Shared>) -> Self {
-        Self { shared }
+        Self { shared, replicated_to: None }
     }
 
     /// The index of the oldest readable entry, even if Raft has purged it. For an empty log, the next index.
@@ -198,7 +203,9 @@ impl RaftLogReader<TypeConfig> for LogReader {
     /// Reads at most about [`READ_BYTES`]. Returns nothing if `start` is purged, which openraft treats as a heartbeat.
     /// Otherwise it would send entries from a different index than it claims (#1795).
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, io::Error> {
-        let (first, entries) = self.read(Reads::Raft, start..end, Some(READ_BYTES)).await?;
+        let limit = if self.replicated_to == Some(start) { READ_BYTES } else { PROBE_BYTES };
+        let (first, entries) = self.read(Reads::Raft, start..end, Some(limit)).await?;
+        self.replicated_to = entries.last().map(|entry| entry.log_id.index + 1);
         Ok(if start < first { Vec::new() } else { entries })
     }
 

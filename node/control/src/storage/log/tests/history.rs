@@ -80,8 +80,10 @@ async fn a_stream_reads_piece_by_piece() {
     let mut reader = store.reader();
     let read: Vec<_> = reader.entries_stream(1..7).await.try_collect().await.unwrap();
     assert!(read == entries[1..7], "the same entries");
-    let limited = reader.limited_get_log_entries(0, 8).await.unwrap();
-    assert_eq!(indexes(&limited), [0, 1, 2], "about a megabyte");
+    // Replication reads little at a new position, and about a megabyte when it continues.
+    for wanted in [&[0][..], &[1, 2, 3], &[5], &[6, 7]] {
+        assert_eq!(indexes(&reader.limited_get_log_entries(wanted[0], 8).await.unwrap()), wanted);
+    }
     store.shutdown().await.unwrap();
     let failed: io::Result<Vec<_>> = reader.entries_stream(1..7).await.try_collect().await;
     failed.unwrap_err();
