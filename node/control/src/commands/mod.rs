@@ -10,7 +10,7 @@ use std::time::Duration;
 use sandkeeper_statemachine::{Outcome, Rejection, Request, RequestId, Term, check_cluster_version};
 use sandkeeper_telemetry::trace::Span;
 use serde::{Deserialize, Serialize};
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -131,6 +131,7 @@ impl Commands {
             if let Some(why) = self.inner.raft.outside() {
                 return Err(SubmitError::Unavailable(why.into()));
             }
+            let leader = self.inner.raft.leader_id();
             let answer = tokio::select! {
                 () = self.inner.stop.cancelled() => {
                     return Err(SubmitError::Unavailable("this node is shutting down; use another node".into()));
@@ -152,7 +153,8 @@ impl Commands {
             if Instant::now() + pause >= deadline {
                 return Err(self.unavailable(&request, &why));
             }
-            sleep(pause).await;
+            // A new leader is tried at once.
+            let _ = timeout(pause, self.inner.raft.other_leader_than(leader)).await;
             pause = LONGEST_PAUSE.min(pause + pause / 2);
         }
     }
@@ -185,7 +187,8 @@ impl Commands {
 
     async fn attempt(&self, request: &Arc<Request>, deadline: Instant) -> Forwarded {
         let Inner { queue, raft, link, .. } = &*self.inner;
-        if raft.leadership().borrow().is_some() {
+        // A node that was just elected holds the command until its decider starts.
+        if raft.leader_id() == Some(raft.local().node_id) {
             let queued = queue.push(Arc::clone(request), deadline, None);
             return match queued {
                 Ok(answer) => Forwarded::from(Ok(answer.await.unwrap_or_else(|_| Err(dropped())))),
@@ -207,7 +210,7 @@ impl Commands {
         }
         match raft.leader() {
             Some((id, _)) if id == raft.local().node_id => {
-                Forwarded::Undecided("this node was just elected and is catching up".into())
+                Forwarded::Undecided("this node was just elected".into())
             }
             Some((id, member)) => tokio::select! {
                 answer = link.send(id, &member, request, deadline) => answer,

@@ -33,22 +33,30 @@ pub async fn supervise(
     stop: CancellationToken,
 ) {
     let mut leads = raft.leadership();
+    let mut started_in = None;
     while !stop.is_cancelled() {
         let leadership = *leads.borrow_and_update();
         let Some(LeaderTerm { term }) = leadership else {
+            // Between the election and the term's first entry, commands wait. Their senders would otherwise back off.
+            let leader = raft.leader_id();
+            let is_elected = leader == Some(raft.local().node_id);
             tokio::select! {
+                biased;
                 () = stop.cancelled() => {}
                 changed = leads.changed() => if changed.is_err() { return },
-                () = queue.refuse_all("this node is not the leader") => return,
+                () = raft.other_leader_than(leader) => {}
+                () = queue.refuse_all("this node is not the leader"), if !is_elected => return,
             }
             continue;
         };
         // Wait until the whole log is applied, including proposals of an earlier decider in this term. Otherwise the
         // new decider would work on stale state.
         let last = raft.status().last_log_index.unwrap_or(0);
+        // The first decider of a term has no predecessor, and a quorum has just stored the term's first entry.
+        let is_first = started_in.replace(term) != Some(term);
         let barrier = async {
             let deadline = Instant::now() + BARRIER;
-            let view = if planted(Bug::BaseRevisionIgnored) {
+            let view = if is_first || planted(Bug::BaseRevisionIgnored) {
                 raft.replica().view()
             } else {
                 raft.replica().wait_applied_index(last, deadline).await.ok()?;

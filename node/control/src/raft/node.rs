@@ -345,6 +345,11 @@ impl RaftNode {
         leadership::known_leader(&self.inner.raft)
     }
 
+    /// The id of [`Self::leader`].
+    pub(crate) fn leader_id(&self) -> Option<NodeId> {
+        leadership::with_known_leader(&self.inner.raft, |id, _| id)
+    }
+
     /// Returns when the known leader differs from `known`. Never returns once Raft has stopped.
     pub(crate) async fn other_leader_than(&self, known: Option<NodeId>) {
         leadership::other_leader_than(&self.inner.raft, known).await;

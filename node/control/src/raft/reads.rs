@@ -209,8 +209,7 @@ async fn any_round(raft: Raft<TypeConfig, StateMachine>, peers: Arc<Peers>, own:
         peers.client(&member.peer_address, Some(leader)).map_err(|error| failed(error.to_string()))?;
     let answer = tokio::select! {
         answer = timeout(ROUND_TIMEOUT, client.read_index(ReadIndexRequest {})) => answer,
-        // A frozen leader closes no connection. All later reads wait for this round, including the one with which this
-        // node starts its decider if it is the successor.
+        // A frozen leader closes no connection. All later reads wait for this round.
         () = other_leader_than(&raft, Some(leader)) => return Err(failed("lost leadership".to_owned())),
     };
     let answer = answer.map_err(|_| timed_out())?.map_err(|status| failed(reason(&status)))?;
