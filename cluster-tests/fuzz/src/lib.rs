@@ -38,6 +38,45 @@ pub fn damaged(samples: &[Vec<u8>], (which, changes, cut, instead): &Damage) -> 
     bytes
 }
 
+/// Text that parsers tend to mishandle, separated by `|`.
+const AWKWARD: &str = "é|İ|\u{a0}|\u{2028}|\u{feff}|\u{1f600}|\0|\r|\n|\t| |\\|\"|'|..|-|0|255|65536|4294967296|\
+    9223372036854775807|18446744073709551615|1e999|NaN";
+
+/// Like [`damaged`], but inserts, deletes and repeats characters, and copies them between samples.
+pub fn edited(samples: &[String], (which, changes, _, choices): &Damage) -> String {
+    let mut text = samples[usize::from(which / 4) % samples.len()].clone();
+    let mut choices = choices.iter().map(|byte| usize::from(*byte)).cycle();
+    let mut below = |limit: usize| choices.by_ref().take(2).fold(0, |all, byte| all * 256 + byte) % limit;
+    let span =
+        |text: &str, start, length| text.floor_char_boundary(start)..text.floor_char_boundary(start + length);
+    for (at, how) in changes.iter().take(1 + usize::from(which % 4)) {
+        let length = if how % 2 == 0 { 0 } else { 1 + below(6) };
+        let old = span(&text, usize::from(*at) % (text.len() + 1), length);
+        let new = match how / 2 % 4 {
+            0 => char::from(below(128) as u8).to_string(),
+            1 => AWKWARD.split('|').cycle().nth(below(256)).unwrap_or_default().to_owned(),
+            2 => text[old.clone()].repeat([0, 0, 2, 300][below(4)]),
+            _ => {
+                let other = &samples[below(samples.len())];
+                other[span(other, below(other.len() + 1), 1 + below(16))].to_owned()
+            }
+        };
+        text.replace_range(old, &new);
+    }
+    text
+}
+
+/// Recomputes the checksum of every block that looks like a tar header, so that a changed header is read.
+pub fn with_tar_checksums(stream: &[u8]) -> Vec<u8> {
+    let mut stream = stream.to_vec();
+    for block in stream.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
+        block[148..156].fill(b' ');
+        let sum: u32 = block.iter().copied().map(u32::from).sum();
+        block[148..156].copy_from_slice(format!("{sum:07o}\0").as_bytes());
+    }
+    stream
+}
+
 /// Counts a target's executions, and prints the counts when it is dropped.
 pub struct Count {
     name: &'static str,
@@ -69,9 +108,12 @@ impl Drop for Count {
 /// valid, or the target would test only the decoder's first check.
 #[macro_export]
 macro_rules! fuzz {
-    ($name:literal, $samples:expr, $target:expr) => {{
+    ($name:literal, $samples:expr, $target:expr) => {
+        $crate::fuzz!($name, $samples, $target, any, damaged)
+    };
+    ($name:literal, $samples:expr, $target:expr, $valid:ident, $mutate:ident) => {{
         let (samples, count, target) = ($samples, $crate::Count::new($name), $target);
-        assert!(samples.iter().any(|sample| target(sample)), "{}: no sample is valid", $name);
+        assert!(samples.iter().$valid(|sample| target(sample)), "{}: too few samples are valid", $name);
         let run = std::panic::AssertUnwindSafe((&samples, &count, &target));
         $crate::bolero::check!()
             .with_type::<$crate::Damage>()
@@ -80,7 +122,15 @@ macro_rules! fuzz {
             .with_max_len($crate::INPUT_BYTES)
             .for_each(move |damage: &$crate::Damage| {
                 let std::panic::AssertUnwindSafe((samples, count, target)) = &run;
-                count.one(target(&$crate::damaged(&samples[..], damage)));
+                count.one(target(&$crate::$mutate(&samples[..], damage)));
             });
     }};
+}
+
+/// Like [`fuzz!`], for an array of texts and a `$target` that takes text. Every sample must be valid.
+#[macro_export]
+macro_rules! fuzz_text {
+    ($name:literal, $samples:expr, $target:expr) => {
+        $crate::fuzz!($name, $samples.map(String::from), $target, all, edited)
+    };
 }

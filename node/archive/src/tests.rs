@@ -261,17 +261,6 @@ fn paths_and_links_cannot_escape_the_destination() {
     assert_eq!(written, "new");
 }
 
-/// Recomputes the checksum of every block that looks like a header, so that a changed header is read.
-fn with_valid_checksums(stream: &[u8]) -> Vec<u8> {
-    let mut stream = stream.to_vec();
-    for block in stream.chunks_exact_mut(512).filter(|block| block[257..].starts_with(b"ustar")) {
-        let mut header = Header::from_byte_slice(block).clone();
-        header.set_cksum();
-        block.copy_from_slice(header.as_bytes());
-    }
-    stream
-}
-
 #[test]
 fn fuzz_tar_streams() {
     let source = tempfile::tempdir().unwrap();
@@ -286,7 +275,7 @@ fn fuzz_tar_streams() {
         let [inside, beside] = ["inside", "beside"].map(|name| root.path().join(name));
         fs::create_dir(&inside).unwrap();
         fs::create_dir(&beside).unwrap();
-        let unpacked = unpack(&with_valid_checksums(bytes)[..], Place::Into(&inside)).is_ok();
+        let unpacked = unpack(&test_fuzz::with_tar_checksums(bytes)[..], Place::Into(&inside)).is_ok();
         let entries = [root.path(), &beside].map(|directory| fs::read_dir(directory).unwrap().count());
         assert_eq!(entries, [2, 0], "something was written outside the destination");
         unpacked

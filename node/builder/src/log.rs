@@ -231,4 +231,22 @@ mod tests {
         assert!(part.encoded_len() <= MAX_READ_BYTES);
         assert_eq!(part.entries[0], entries[1]);
     }
+
+    #[test]
+    fn fuzz_build_output() {
+        let mut secrets = BuildSecrets::default();
+        secrets.files.insert("key".into(), b"hunter2".to_vec());
+        let long = "é".repeat(MAX_LINE_BYTES / 2 - 2) + "hunter2hunter2";
+        test_fuzz::fuzz_text!("build output", ["a hunter2\r\n\nb\rhunter2", &long], |text: &str| {
+            let log = Log::default();
+            log.hide(&secrets).unwrap();
+            let mut output = Output::new(&log, 1);
+            text.as_bytes().chunks(5).for_each(|part| output.write(part));
+            assert!(!output.finish().contains("hunter2"));
+            let entries = BuildLog::decode(&log.close()[..]).unwrap().entries;
+            let stars: usize = entries.iter().map(|entry| entry.text.matches('*').count()).sum();
+            assert_eq!(stars, text.replace("hunter2", "****").matches('*').count());
+            true
+        });
+    }
 }

@@ -10,7 +10,7 @@ use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
 use hickory_resolver::lookup::Lookup;
 use hickory_resolver::net::NetError;
 use hickory_resolver::net::runtime::TokioRuntimeProvider;
-use hickory_resolver::proto::rr::{RData, RecordType};
+use hickory_resolver::proto::rr::{Name as DnsName, RData, RecordType};
 use ipnet::Ipv4Net;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -128,7 +128,8 @@ impl Dialer {
 
     /// The caller must have checked the name.
     pub(crate) async fn look_up(&self, name: &Name, kind: RecordType) -> Result<Lookup, NetError> {
-        self.resolver.lookup(format!("{name}."), kind).await
+        // The resolver would apply IDNA to text, which forbids an underscore inside a label.
+        self.resolver.lookup(DnsName::from_ascii(format!("{name}."))?, kind).await
     }
 
     /// Connects to the server that a sandbox wants, if it may. `chosen` is the address that the sandbox connected to.

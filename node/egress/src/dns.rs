@@ -116,3 +116,54 @@ pub(crate) async fn serve(dialer: &Dialer, sandbox: &Sandbox, mut socket: Socket
         timeout(IDLE_TIMEOUT, socket.write_all(&framed)).await??;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_proto::v1;
+
+    use super::*;
+    use crate::log::Log;
+    use crate::policy::Policy;
+
+    /// It has no name server, so it sends nothing.
+    fn dialer() -> Dialer {
+        Dialer::new(&[], PLACEHOLDERS, Vec::new(), None).unwrap()
+    }
+
+    #[tokio::test]
+    async fn every_valid_name_reaches_the_resolver() {
+        let dialer = dialer();
+        let failure = async |name: &str| {
+            dialer.look_up(&name.parse().unwrap(), RecordType::A).await.unwrap_err().to_string()
+        };
+        for name in ["my_bucket.a.test", "_srv.a.test", "r3---sn.a.test", "a-.a.test", "xn--a.test"] {
+            assert_eq!(failure(name).await, failure("a.test").await, "{name}");
+        }
+    }
+
+    #[test]
+    fn fuzz_egress_queries() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let egress = Some(v1::Egress { allow: vec!["*.a.test".into()] });
+        let plan =
+            v1::EgressPlan { own: Some(v1::EgressRules { egress, deny: Vec::new() }), ..Default::default() };
+        let sandbox = Sandbox::new(Policy::new(&plan).unwrap().into(), Log::default(), |_, _| {});
+        let dialer = dialer();
+        let samples = [RecordType::A, RecordType::AAAA, RecordType::TXT].map(|kind| {
+            let mut message = Message::new(7, MessageType::Query, OpCode::Query);
+            message.queries.push(Query::query("www.a.test.".parse().unwrap(), kind));
+            message.to_vec().unwrap()
+        });
+        test_fuzz::fuzz!("DNS queries of sandboxes", samples, |bytes: &[u8]| {
+            let Some(response) = runtime.block_on(respond(&dialer, &sandbox, bytes, true)) else {
+                return false;
+            };
+            assert_eq!(response[..2], bytes[..2]);
+            let response = Message::from_vec(&response).unwrap();
+            if ![ResponseCode::NXDomain, ResponseCode::NotImp].contains(&response.metadata.response_code) {
+                assert_eq!(response.queries[0].name.trim_to(2).to_lowercase().to_ascii(), "a.test.");
+            }
+            true
+        });
+    }
+}

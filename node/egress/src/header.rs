@@ -162,4 +162,17 @@ mod tests {
             assert!(error.contains(says) && !error.contains("hunter2"), "{error}");
         }
     }
+
+    #[test]
+    fn fuzz_header_rules() {
+        let samples =
+            ["api.test=Authorization: Bearer ${secret:KEY}", "A.test.:8443= X:${secret:a}=${secret:b.2}}"];
+        test_fuzz::fuzz_text!("header rules", samples, |text: &str| {
+            let Ok(rule) = text.parse::<HeaderRule>() else { return false };
+            assert_eq!(rule.to_string().parse().as_ref(), Ok(&rule));
+            assert_eq!(rule.expand(|name| Ok::<_, ()>(format!("${{secret:{name}}}"))).unwrap(), rule.value);
+            hyper::header::HeaderValue::from_str(&rule.value).unwrap();
+            true
+        });
+    }
 }

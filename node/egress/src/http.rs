@@ -166,7 +166,7 @@ impl Forwarder {
 
     /// An error resets the connection or stream, as the server has done.
     async fn respond(self: Arc<Self>, mut request: Request<Incoming>) -> Result<Response<Body>, h2::Error> {
-        let name = match self.name_in(&request) {
+        let name = match name_in(&request, self.chosen.port()) {
             Ok(name) => name,
             Err(reason) => {
                 let rejection = Rejection::refused(StatusCode::BAD_REQUEST, reason);
@@ -220,25 +220,6 @@ impl Forwarder {
             });
         }
         Ok(response.map(Either::Left))
-    }
-
-    /// The name of the server that a request is for. `None`: it has an address, or nothing.
-    fn name_in(&self, request: &Request<Incoming>) -> Result<Option<Name>, &'static str> {
-        let mut hosts = request.headers().get_all(HOST).iter();
-        let host = hosts.next().map(|host| Authority::try_from(host.as_bytes())).transpose();
-        let (host, target) = (host.map_err(|_| "the Host header is not valid")?, request.uri().authority());
-        if hosts.next().is_some() || host.as_ref().zip(target).is_some_and(|(host, target)| host != target) {
-            return Err("the request names more than one host");
-        }
-        let Some(authority) = host.as_ref().or(target) else { return Ok(None) };
-        let host = authority.host();
-        if authority.as_str() != host && authority.as_str() != format!("{host}:{}", self.chosen.port()) {
-            return Err("the request's host has a user, or another port than its connection");
-        }
-        if host.parse::<Ipv4Addr>().is_ok() {
-            return Ok(None);
-        }
-        host.parse().map(Some).map_err(|_| "the request's host is not a valid name")
     }
 
     /// Checks and completes a request, and returns a connection to its server that is ready for it.
@@ -341,6 +322,25 @@ impl Forwarder {
     }
 }
 
+/// The name of the server that a request is for. `None`: it has an address, or nothing.
+fn name_in<B>(request: &Request<B>, port: u16) -> Result<Option<Name>, &'static str> {
+    let mut hosts = request.headers().get_all(HOST).iter();
+    let host = hosts.next().map(|host| Authority::try_from(host.as_bytes())).transpose();
+    let (host, target) = (host.map_err(|_| "the Host header is not valid")?, request.uri().authority());
+    if hosts.next().is_some() || host.as_ref().zip(target).is_some_and(|(host, target)| host != target) {
+        return Err("the request names more than one host");
+    }
+    let Some(authority) = host.as_ref().or(target) else { return Ok(None) };
+    let host = authority.host();
+    if authority.as_str() != host && authority.as_str() != format!("{host}:{port}") {
+        return Err("the request's host has a user, or another port than its connection");
+    }
+    if host.parse::<Ipv4Addr>().is_ok() {
+        return Ok(None);
+    }
+    host.parse().map(Some).map_err(|_| "the request's host is not a valid name")
+}
+
 /// Tells the sandbox why a request has no response. It may repeat one that a closing server has not processed.
 fn reset_for(error: &hyper::Error) -> h2::Error {
     let cause = std::error::Error::source(error).and_then(|cause| cause.downcast_ref::<h2::Error>());
@@ -354,5 +354,29 @@ fn reset_for(error: &hyper::Error) -> h2::Error {
 pub(crate) async fn relay(connection: &Connection, mut client: impl Io, mut server: impl Io) {
     if copy_bidirectional_with_sizes(&mut client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await.is_err() {
         connection.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_request_hosts() {
+        let samples = ["/a?b A.test.:80", "http://a.test/ a.test", "http://a.test:80/@b", "* 192.0.2.1"];
+        test_fuzz::fuzz_text!("hosts of requests", samples, |text: &str| {
+            let mut words = text.split(' ');
+            let request = Request::get(words.next().unwrap());
+            let request = words.clone().fold(request, |request, host| request.header(HOST, host));
+            let Ok(request) = request.body(()) else { return false };
+            let found = name_in(&request, 80);
+            if let Ok(Some(name)) = &found {
+                // A server finds the checked name wherever it looks.
+                for host in words.chain(request.uri().authority().map(Authority::as_str)) {
+                    assert_eq!(host.trim_end_matches(":80").parse().as_ref(), Ok(name), "{text:?}");
+                }
+            }
+            found.is_ok()
+        });
     }
 }

@@ -158,4 +158,30 @@ mod tests {
             assert_eq!(a.overlap(&b), b.overlap(&a));
         }
     }
+
+    #[test]
+    fn fuzz_egress_rules() {
+        let samples = ["*.a.test B.a.test.:443", "*.b.a.test:22 *.a.test:22", "192.0.2.7/24 2001:db8::1"];
+        test_fuzz::fuzz_text!("egress rules", samples, |text: &str| {
+            let rules: Vec<Rule> = text.split(' ').filter_map(|word| word.parse().ok()).collect();
+            for rule in &rules {
+                assert_eq!(rule.to_string().parse().as_ref(), Ok(rule));
+            }
+            if let [a @ Rule::Name(first), b @ Rule::Name(second)] = &rules[..] {
+                let names =
+                    [first, second].map(|rule| [rule.domain.to_string(), format!("x.{}", rule.domain)]);
+                for name in names.as_flattened().iter().filter_map(|name| name.parse().ok()) {
+                    for port in [22, 80, 443] {
+                        let allows = |rule: &Rule| matches!(rule, Rule::Name(rule) if rule.matches(&name) && rule.allows_port(port));
+                        assert_eq!(
+                            a.overlap(b).as_ref().is_some_and(allows),
+                            allows(a) && allows(b),
+                            "{text:?}"
+                        );
+                    }
+                }
+            }
+            rules.len() == 2
+        });
+    }
 }

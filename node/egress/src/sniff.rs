@@ -85,16 +85,20 @@ mod tests {
 
     use super::*;
 
-    #[tokio::test]
-    async fn bytes_that_arrive_one_by_one_are_recognized_and_replayed() {
+    fn hello() -> Vec<u8> {
         let config = crate::tls::client_config().unwrap();
         let mut hello = Vec::new();
         ClientConnection::new(config.into(), "A.test".try_into().unwrap())
             .unwrap()
             .write_tls(&mut hello)
             .unwrap();
+        hello
+    }
+
+    #[tokio::test]
+    async fn bytes_that_arrive_one_by_one_are_recognized_and_replayed() {
         for (bytes, expected) in [
-            (hello, Protocol::Tls { name: "a.test".parse().ok(), protocols: Vec::new() }),
+            (hello(), Protocol::Tls { name: "a.test".parse().ok(), protocols: Vec::new() }),
             (b"GET / HTTP/1.1\r\n".to_vec(), Protocol::Http),
             (b"SSH-2.0-OpenSSH\r\n".to_vec(), Protocol::Other),
         ] {
@@ -105,5 +109,19 @@ mod tests {
             stream.read_to_end(&mut replayed).await.unwrap();
             assert_eq!((protocol, replayed), (expected, bytes));
         }
+    }
+
+    #[test]
+    fn fuzz_first_bytes() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let samples = [hello(), b"GET / HTTP/1.1\r\n".to_vec(), b"PRI * HTTP/2.0\r\n".to_vec()];
+        test_fuzz::fuzz!("first bytes of connections", samples, |bytes: &[u8]| {
+            let [whole, early, late] = [0, bytes.len().min(3), bytes.len() / 2].map(|at| {
+                let (first, rest) = bytes.split_at(at);
+                runtime.block_on(recognize(&mut first.chain(rest), &mut Vec::with_capacity(2_048))).ok()
+            });
+            assert_eq!([&early, &late], [&whole; 2]);
+            matches!(whole, Some(Protocol::Http | Protocol::Tls { name: Some(_), .. }))
+        });
     }
 }

@@ -218,7 +218,7 @@ impl<'de> Deserialize<'de> for Seconds {
         let from_number = |seconds| Duration::try_from_secs_f64(seconds).ok();
         let duration = match serde_json::Value::deserialize(deserializer)? {
             serde_json::Value::String(text) => {
-                text.parse().map_or_else(|_| humantime::parse_duration(&text).ok(), from_number)
+                text.parse().map_or_else(|_| sandkeeper_client::parse_duration(&text).ok(), from_number)
             }
             other => other.as_f64().and_then(from_number),
         };

@@ -39,3 +39,27 @@ impl Outline {
         serde_json::from_slice(&self.kept).ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_message_outlines() {
+        let samples = [r#"{"params":{"id":1,"a":["}\\","\"]"]},"id":"x{","b":[[]]}"#];
+        test_fuzz::fuzz_text!("outlines of messages", samples, |text: &str| {
+            let mut outline = Outline::default();
+            text.as_bytes().chunks(3).for_each(|part| outline.push(part));
+            let Ok(mut fields) = serde_json::from_str::<JsonObject>(text) else { return false };
+            for value in fields.values_mut() {
+                match value {
+                    serde_json::Value::Array(items) => items.clear(),
+                    serde_json::Value::Object(entries) => entries.clear(),
+                    _ => {}
+                }
+            }
+            assert!(text.len() > MAX_BYTES || outline.fields() == Some(fields), "{text}");
+            true
+        });
+    }
+}

@@ -77,7 +77,7 @@ pub fn mount(text: &str) -> Result<v1::VolumeMount, String> {
 
 /// A duration, as `10m`, `1h 30m`, `1.5s` or `+500ms`.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text.strip_prefix('+').unwrap_or(text)).map_err(|error| {
+    sandkeeper_client::parse_duration(text.strip_prefix('+').unwrap_or(text)).map_err(|error| {
         format!("`{text}` is not a duration ({error}); use a value such as 30s, 10m or 1h 30m")
     })
 }

@@ -1,4 +1,6 @@
-//! Fuzzes the documents that a registry sends. containerd unpacks the layers.
+//! Fuzzes the documents that a registry sends, and image archives.
+
+use std::os::unix::fs::FileExt as _;
 
 use oci_spec::image::ImageConfiguration;
 use serde_json::json;
@@ -6,6 +8,8 @@ use serde_json::json;
 use super::manifest::{Document, chain_ids};
 use super::name::ImageName;
 use super::platform::{Machine, Search};
+use super::progress::Progress;
+use super::saved::SavedImages;
 
 #[test]
 fn fuzz_image_documents() {
@@ -34,4 +38,23 @@ fn fuzz_image_documents() {
                 | ImageName::parse(&String::from_utf8_lossy(bytes)).is_ok()
         }
     );
+}
+
+#[test]
+fn fuzz_image_archives() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let sample =
+        std::fs::read(test_containerd::Archive::scratch().with_file("a", b"text").write(file.path()))
+            .unwrap();
+    test_fuzz::fuzz!("image archives", [sample], |bytes: &[u8]| {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, test_fuzz::with_tar_checksums(bytes)).unwrap();
+        let Ok(saved) = SavedImages::read(file.path(), None, &Progress::default()) else { return false };
+        for (digest, blob) in saved.blobs {
+            let mut content = vec![0; blob.size as usize];
+            blob.file.read_exact_at(&mut content, blob.offset).unwrap();
+            assert_eq!(super::manifest::digest(&content), digest);
+        }
+        true
+    });
 }

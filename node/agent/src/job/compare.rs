@@ -190,4 +190,30 @@ mod tests {
         assert!(same("", "\n") && same("1 2", "1\n2"));
         assert!(!same("1", " 1") && !same("1", "2") && !same(" a", " b"));
     }
+
+    #[test]
+    fn fuzz_comparisons() {
+        let long = format!("{0} 1|{0}\n1", "7".repeat(MAX_TOKEN));
+        test_fuzz::fuzz_text!(
+            "comparisons",
+            ["a 1.0\n\nb|a 1.0 \r\n\nb\n", "1e3|1000.1", &long],
+            |text: &str| {
+                let Some((a, b)) = text.split_once('|') else { return false };
+                let [left, right] =
+                    [a, b].map(|text| text.trim_ascii_end().split('\n').map(str::trim_ascii_end));
+                let same_tokens = a.split_ascii_whitespace().eq(b.split_ascii_whitespace());
+                for (by, same) in [
+                    (Comparison::Exact, a == b),
+                    (Comparison::Lines, left.eq(right)),
+                    (Comparison::Tokens, same_tokens),
+                ] {
+                    let found = compare(by, None, a, b);
+                    assert_eq!(found.is_none(), same, "{by:?} {text:?}");
+                    assert_eq!(found, difference(by, None, &mut a.as_bytes(), &mut b.as_bytes()).unwrap());
+                }
+                assert!(compare(Comparison::Tokens, Some(1e-3), a, b).is_none() || !same_tokens, "{text:?}");
+                true
+            }
+        );
+    }
 }

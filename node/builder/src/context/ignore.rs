@@ -8,15 +8,11 @@ use crate::error::because;
 use crate::files::Pattern;
 use crate::image::clean_names;
 
-/// Each `**` inside a name doubles the patterns of a rule.
-const MAX_INNER_WILDCARDS: usize = 4;
-
 #[derive(Default)]
 pub(super) struct Rules(Vec<Rule>);
 
 struct Rule {
-    /// A path must match one of them.
-    patterns: Vec<Pattern>,
+    pattern: Pattern,
     /// The line starts with `!`.
     is_exception: bool,
     /// The patterns of its names, up to the first `**`.
@@ -43,7 +39,7 @@ impl Rules {
         let paths = || path.ancestors().map(Path::as_os_str).filter(|path| !path.is_empty());
         self.0
             .iter()
-            .rfind(|rule| paths().any(|path| rule.patterns.iter().any(|pattern| pattern.matches(path))))
+            .rfind(|rule| paths().any(|path| rule.pattern.matches(path)))
             .is_some_and(|rule| !rule.is_exception)
     }
 
@@ -61,33 +57,14 @@ impl Rule {
         let path = line.strip_prefix('!').unwrap_or(line).trim();
         // A path outside the context matches nothing.
         let names = if path.starts_with("../") { Vec::new() } else { clean_names(path) };
-        let alternatives = alternatives(&names.join("/"))?;
         let fixed = names.iter().take_while(|name| !name.contains("**"));
         Ok(Self {
-            patterns: alternatives.iter().map(|text| Pattern::new(text)).collect::<io::Result<_>>()?,
+            pattern: Pattern::path(&names.join("/"))?,
             is_exception: line.starts_with('!'),
-            names: fixed.map(|name| Pattern::new(name)).collect::<io::Result<_>>()?,
+            names: fixed.map(|name| Pattern::name(name)).collect::<io::Result<_>>()?,
             has_any_depth: line.contains("**"),
         })
     }
-}
-
-/// Rewrites each `**` inside a name. In Docker, it and a `/` after it match nothing, or any text that ends with `/`.
-fn alternatives(pattern: &str) -> io::Result<Vec<String>> {
-    let (mut found, mut rest) = (vec![String::new()], pattern);
-    while let Some((before, after)) = rest.split_once("**") {
-        let after = after.trim_start_matches('*');
-        let is_inner = !after.is_empty() && !before.is_empty() && !before.ends_with('/');
-        rest = if is_inner { after.strip_prefix('/').unwrap_or(after) } else { after };
-        let endings: &[&str] = if is_inner { &["", "*/**/"] } else { &["**"] };
-        if found.len() * endings.len() > 1 << MAX_INNER_WILDCARDS {
-            return Err(io::Error::other(format!("more than {MAX_INNER_WILDCARDS} ** are inside names")));
-        }
-        let extend =
-            |start: &String| endings.iter().map(|end| format!("{start}{before}{end}")).collect::<Vec<_>>();
-        found = found.iter().flat_map(extend).collect();
-    }
-    Ok(found.into_iter().map(|start| start + rest).collect())
 }
 
 #[cfg(test)]
@@ -109,6 +86,11 @@ mod tests {
             ("a**/b", "ab", "x/a/b"),
             ("config**/*.key", "config-old/a.key", "other/a.key"),
             ("file[^a]", "fileb", "filea"),
+            (r"[a\-c]", "-", "b"),
+            (r"[\]x]", "]", "[]"),
+            ("[[]id].js", "[id].js", "i.js"),
+            ("[!a]", "a", "b"),
+            ("a[^x]b", "a-b", "a/b"),
             (r"\*", "*", "a"),
             ("\u{feff}.env \r\n#a\r\n", ".env", "#a"),
         ] {
@@ -121,8 +103,24 @@ mod tests {
     #[test]
     fn a_bad_pattern_is_reported_with_its_line() {
         assert!(Rules::parse("a\n[").err().unwrap().to_string().starts_with("line 2: invalid pattern"));
-        assert!(
-            Rules::parse(&"a**/b".repeat(5)).err().unwrap().to_string().starts_with("line 1: more than 4")
-        );
+    }
+
+    #[test]
+    fn many_wildcards_do_not_take_exponential_time() {
+        let rules = Rules::parse(&("*a".repeat(30) + "b")).unwrap();
+        assert!(!rules.excludes(&Path::new(&"a".repeat(100)).join("file")));
+    }
+
+    #[test]
+    fn fuzz_ignore_files() {
+        let samples = ["*\n!a/b*/c.log", "# x\r\n/a/\n!**/*.log", "a**/c.l?g\n[^b-d]\n!./a/../[a\\]]/**"];
+        test_fuzz::fuzz_text!("ignore files", samples, |text: &str| {
+            let Ok(rules) = Rules::parse(text) else { return false };
+            for path in ["a/b/c.log", "a/c.log", "é/a/b"].map(Path::new) {
+                let is_skipped = |parent| rules.excludes(parent) && !rules.may_include_below(parent);
+                assert!(rules.excludes(path) || !path.ancestors().skip(1).any(is_skipped), "{text:?}");
+            }
+            true
+        });
     }
 }

@@ -211,4 +211,21 @@ mod tests {
             assert_eq!(expander.heredoc(r"it's $V \$V \n").unwrap(), r"it's 1.22.3 $V \n")
         });
     }
+
+    #[test]
+    fn fuzz_dockerfile_words() {
+        let samples =
+            [r#"A='$V' B="\$V ${V}"\ b"#, "A ${EMPTY:-${V:+/b}} ${V?x}", "A=${V##*.}${V%.?} B=${V//./_}"];
+        test_fuzz::fuzz_text!("Dockerfile words", samples, |text: &str| {
+            let mut is_valid = false;
+            with_expander(|expander| {
+                let escaped = text.replace('\\', r"\\").replace('$', r"\$");
+                assert_eq!(expander.heredoc(&escaped).unwrap(), text);
+                let quoted = format!("A=\"{}\"", escaped.replace('"', "\\\""));
+                assert_eq!(expander.pairs(&quoted).unwrap(), [("A".to_owned(), text.to_owned())]);
+                is_valid = expander.pairs(text).is_ok() & expander.heredoc(text).is_ok();
+            });
+            is_valid
+        });
+    }
 }

@@ -1,49 +1,68 @@
-//! Wildcards in Go's syntax, which Docker uses.
+//! Wildcards in Go's syntax, which Docker uses. They become regular expressions, which match without backtracking.
 
 use std::ffi::OsStr;
 use std::io;
 
-use glob::MatchOptions;
+use regex::Regex;
 
-/// The matcher recurses at each wildcard.
 const MAX_BYTES: usize = 1_024;
 
 /// A pattern for a name or a relative path.
-pub(crate) struct Pattern(glob::Pattern);
+pub(crate) struct Pattern(Regex);
 
 impl Pattern {
     pub(crate) fn has_wildcards(text: &str) -> bool {
         text.contains(['*', '?', '['])
     }
 
-    pub(crate) fn new(text: &str) -> io::Result<Self> {
+    /// A pattern in which `**` is the same as `*`.
+    pub(crate) fn name(text: &str) -> io::Result<Self> {
+        Self::new(text, false)
+    }
+
+    /// A pattern in which `**` matches any number of directories.
+    pub(crate) fn path(text: &str) -> io::Result<Self> {
+        Self::new(text, true)
+    }
+
+    fn new(text: &str, is_path: bool) -> io::Result<Self> {
         if text.len() > MAX_BYTES {
             return Err(io::Error::other(format!("a pattern is longer than {MAX_BYTES} bytes")));
         }
-        let (mut input, mut glob) = (text.chars().peekable(), String::new());
+        let literal = |c: char| regex::escape(&c.to_string());
+        let (mut input, mut regex, mut in_class) = (text.chars().peekable(), String::new(), false);
         while let Some(c) = input.next() {
             match c {
-                '\\' => glob += &glob::Pattern::escape(&input.next().unwrap_or(c).to_string()),
-                '[' if input.next_if_eq(&'^').is_some() => glob += "[!",
-                '*' if input.peek() == Some(&'*') => {
-                    while input.next_if_eq(&'*').is_some() {}
-                    // The library accepts `**` only as a whole name.
-                    glob += match (glob.is_empty() || glob.ends_with('/'), input.peek()) {
-                        (true, Some('/')) => "**",
-                        (true, _) => "**/*",
-                        (false, _) => "*",
-                    };
+                '\\' => regex += &literal(input.next().unwrap_or(c)),
+                ']' if in_class => {
+                    regex += "]&&[^/]]";
+                    in_class = false;
                 }
-                _ => glob.push(c),
+                '-' if in_class && !regex.ends_with('-') => regex.push(c),
+                _ if in_class => regex += &literal(c),
+                '[' => {
+                    regex += if input.next_if_eq(&'^').is_some() { "[[^" } else { "[[" };
+                    regex.extend(input.next_if_eq(&']').map(literal));
+                    in_class = true;
+                }
+                '*' if is_path && input.peek() == Some(&'*') => {
+                    while input.next_if_eq(&'*').is_some() {}
+                    let is_inner = !regex.is_empty() && !regex.ends_with('/') && input.peek().is_some();
+                    regex += if input.next_if_eq(&'/').is_some() || is_inner { "(?:.*/)?" } else { ".*" };
+                }
+                '*' => regex += "[^/]*",
+                '?' => regex += "[^/]",
+                _ => regex += &literal(c),
             }
         }
-        let invalid =
-            |error: glob::PatternError| io::Error::other(format!("invalid pattern {text:?}: {}", error.msg));
-        glob::Pattern::new(&glob).map(Self).map_err(invalid)
+        Regex::new(&format!("(?s)^{regex}$")).map(Self).map_err(|_| {
+            io::Error::other(format!(
+                "invalid pattern {text:?}; write a set like [a-z], and a bracket as \\["
+            ))
+        })
     }
 
     pub(crate) fn matches(&self, path: &OsStr) -> bool {
-        let options = MatchOptions { require_literal_separator: true, ..MatchOptions::new() };
-        self.0.matches_with(&path.to_string_lossy(), options)
+        self.0.is_match(&path.to_string_lossy())
     }
 }

@@ -127,7 +127,7 @@ impl Tree<'_> {
         }
         let mut paths = vec![PathBuf::new()];
         for name in source.split('/').filter(|name| !name.is_empty()) {
-            let (pattern, mut budget) = (Pattern::new(name)?, MatchBudget::default());
+            let (pattern, mut budget) = (Pattern::name(name)?, MatchBudget::default());
             for parent in std::mem::take(&mut paths) {
                 self.check()?;
                 let Some(directory) = self.find(&parent)?.filter(|node| node.metadata.is_dir()) else {

@@ -1,6 +1,6 @@
 //! The variables and the configuration that an instruction sees.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use parse_dockerfile::Flag;
 use sandkeeper_proto::v1::BuildRecipe;
@@ -95,7 +95,8 @@ impl Scope {
     /// The environment of a command. `ENV` takes precedence over `ARG`.
     pub(super) fn environment(&self) -> Vec<String> {
         let config = &self.metadata.config;
-        let args = self.args.iter().filter(|(name, _)| config.variable(name).is_none());
+        let names: BTreeSet<_> = config.env.iter().filter_map(|pair| Some(pair.split_once('=')?.0)).collect();
+        let args = self.args.iter().filter(|(name, _)| !names.contains(name.as_str()));
         config.env.iter().cloned().chain(args.map(|(name, value)| format!("{name}={value}"))).collect()
     }
 }

@@ -14,6 +14,8 @@ use crate::image::Config;
 const MAX_VARIABLES: usize = 4_096;
 /// The memory that an exposed port counts for.
 const PORT_BYTES: usize = 64;
+/// A longer duration can overflow, and then its parser panics.
+const MAX_DURATION_BYTES: usize = 20;
 
 pub(super) fn apply(statement: &Statement, scope: &mut Scope, globals: &Globals<'_>) -> Result<()> {
     let lookup = |name: &str| scope.variable(name);
@@ -113,6 +115,9 @@ fn healthcheck(check: &HealthcheckInstruction<'_>, statement: &Statement) -> Res
         ("start-interval", "StartInterval"),
     ] {
         let Some(text) = flag(&check.options, name) else { continue };
+        if text.len() > MAX_DURATION_BYTES {
+            bail!("HEALTHCHECK --{name} is longer than {MAX_DURATION_BYTES} bytes; write it like 1m30s");
+        }
         match humantime::parse_duration(text).map(|duration| i64::try_from(duration.as_nanos())) {
             Ok(Ok(nanos)) => value[field] = json!(nanos),
             _ => bail!("HEALTHCHECK --{name}={text} is not a duration; write it like 30s or 1m30s"),

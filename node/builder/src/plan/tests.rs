@@ -112,3 +112,35 @@ fn the_longest_chain_of_stages_fits_on_the_stack() {
     let error = check(&recipe(&format!("FROM base\n{}", stages.concat()))).unwrap_err();
     assert!(error.to_string().contains("in a chain"), "{error}");
 }
+
+#[test]
+fn a_duration_that_overflows_is_rejected() {
+    let text = "FROM base\nHEALTHCHECK --timeout=18446744073709551615s1000ms CMD true";
+    assert_eq!(check(&recipe(text)).unwrap_err().line, 2);
+}
+
+#[test]
+fn fuzz_dockerfiles() {
+    let samples = [
+        "ARG B=base\nFROM --platform=$BUILDPLATFORM $B AS a\nFROM a\nCOPY --from=0 --chmod=u=rwX,g-w a* /b/\n",
+        "# escape=`\nFROM base\nENV A=1 `\n# note\n B=\"$PORT\"\nWORKDIR ../$A\nUSER 1:2\nLABEL a b\n",
+        "FROM base\nRUN cat <<A 3<<-'B'\n$x\nA\n\ty\n\tB\nCOPY <<EOF /f\n${PORT}\nEOF\nRUN <<E\n#!/bin/sh\nE\n",
+        "FROM base\nRUN --mount=type=cache,dst=/c,mode=700 --mount=type=tmpfs,target=t,size=1m echo $((1 << 2))\n",
+        "FROM base\nRUN --network=none --mount=type=secret,id=k,required [\"a\", \"\\u00e9\\n\"]\n",
+        "FROM base\nEXPOSE 53/udp 80-82\nVOLUME [\"/v\"]\nHEALTHCHECK --interval=1m30s --retries=3 CMD true\n",
+        "FROM scratch\nSHELL [\"sh\"]\nADD --link [\"https://a.test/b\", \".\"]\nENTRYPOINT a\nCMD []\nSTOPSIGNAL 9\n",
+    ];
+    test_fuzz::fuzz_text!("Dockerfiles", samples, |text: &str| {
+        let outcome = |text: &str| {
+            let plan = planned(&recipe(text)).map_err(|error| error.line)?;
+            let steps: Vec<_> =
+                plan.stages.iter().flat_map(|stage| &stage.steps).map(|step| &step.action).collect();
+            Ok::<_, u32>(serde_json::to_string(&(steps, &plan.metadata)).unwrap())
+        };
+        let found = outcome(text);
+        if !text.contains('\r') {
+            assert_eq!(found, outcome(&format!("\u{feff}{}", text.replace('\n', "\r\n"))), "{text:?}");
+        }
+        check(&recipe(text)).is_ok() && found.is_ok()
+    });
+}

@@ -93,3 +93,20 @@ async fn blocking<T: Send + 'static>(
 fn internal(error: impl std::fmt::Display) -> ApiError {
     ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "INTERNAL", format!("cannot convert the job: {error}"))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_job_bodies() {
+        let samples = [
+            r#"{"image":"a","command":"cat","time_limit":"1s 5ms","memory_limit":"1.5GiB","stdin":{"base64":"YQ=="}}"#,
+            r#"{"image":"a","command":["a"],"compile":{"command":"cc","time_limit":1.5},"cases":[{"stdin":"1"}]}"#,
+            r#"{"template":"a/b","command":"a","files":{"a":{"text":"\"","executable":true}},"output_limit":9}"#,
+        ];
+        test_fuzz::fuzz_text!("job bodies", samples, |text: &str| {
+            parse(text.into()).inspect_err(|error| assert_eq!(error.status, 400, "{error:?}")).is_ok()
+        });
+    }
+}

@@ -91,3 +91,38 @@ pub(super) fn check_tree(files: &Files) -> Result<(), Error> {
     let conflict = parents.chain([""]).find(|parent| files.contains_key(*parent));
     conflict.map_or(Ok(()), |path| Err(invalid(format!("makes \"./{path}\" both a file and a directory"))))
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write as _;
+
+    use zip::CompressionMethod::{Deflated, Stored};
+    use zip::write::SimpleFileOptions;
+
+    use super::*;
+    use crate::admission::Admission;
+
+    #[test]
+    fn fuzz_zip_archives() {
+        let samples = [(Stored, false), (Deflated, false), (Stored, true)].map(|(method, is_large)| {
+            let options = SimpleFileOptions::default().compression_method(method).large_file(is_large);
+            let mut zip = zip::ZipWriter::new(Cursor::new(Vec::new()));
+            zip.add_directory("a", options).unwrap();
+            for path in ["run", "a/.b/c", r".a\b"] {
+                zip.start_file(path, options).unwrap();
+                zip.write_all(b"text text text").unwrap();
+            }
+            zip.finish().unwrap().into_inner()
+        });
+        let scratch = Scratch::new(Admission::of(&axum::http::Extensions::new()));
+        test_fuzz::fuzz!("zip archives", samples, |bytes: &[u8]| {
+            let Some(files) = unpack(bytes, &scratch).ok().filter(|files| check_tree(files).is_ok()) else {
+                return false;
+            };
+            assert!(
+                files.keys().flat_map(|path| path.split('/')).all(|name| !["", ".", ".."].contains(&name))
+            );
+            true
+        });
+    }
+}

@@ -176,3 +176,27 @@ fn split_words(text: &str) -> Result<Vec<String>, String> {
     words.extend(word);
     if quote.is_some() { Err("has a quote that is not closed".to_owned()) } else { Ok(words) }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_judge0_attributes() {
+        let samples = [
+            r#"{"cpu_time_limit":"1.5","memory_limit":64000,"enable_network":"true"}"#,
+            r#"{"stdin":"YW\nI=","compiler_options":"-O2 'a b' \"c\\$\" d\\ e"}"#,
+        ];
+        test_fuzz::fuzz_text!("Judge0's attributes", samples, |text: &str| {
+            let Ok(mut attributes) = serde_json::from_str(text).map(Attributes::new) else { return false };
+            assert!((0..=60).contains(&attributes.duration(CPU_TIME).unwrap().seconds));
+            assert!((2 << 20..=2 << 30).contains(&attributes.bytes(MEMORY)));
+            attributes.flag("enable_network");
+            attributes.data("stdin", true);
+            for word in attributes.words("compiler_options").into_iter().filter(|word| word.len() < 100) {
+                assert_eq!(split_words(&format!("'{}'", word.replace('\'', r"'\''"))).unwrap(), [word]);
+            }
+            attributes.finish().is_ok()
+        });
+    }
+}

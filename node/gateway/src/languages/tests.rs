@@ -51,3 +51,25 @@ fn errors_name_their_cause() {
         assert!(error.contains(cause), "{error}");
     }
 }
+
+#[test]
+fn fuzz_language_files() {
+    let samples = [
+        format!("{RUBY}run = ['ruby', '-m{{memory_mib*0.5}}m{{memory_bytes}}']"),
+        format!(
+            "{RUBY}run = ['a']\ncompile = ['cc', '{{options}}']\nextensions = ['.rb']\njudge0_ids = [72]"
+        ),
+    ];
+    test_fuzz::fuzz_text!("language files", samples, |text: &str| {
+        let Ok(languages) = Languages::parse(text) else { return false };
+        for language in languages.iter() {
+            assert!(
+                language.run_command(u64::MAX, &[]).iter().all(|word| !word.contains("{memory")),
+                "{text}"
+            );
+            let options = ["-O2".to_owned()];
+            assert!(language.compile_command(&options).is_none_or(|words| words.contains(&options[0])));
+        }
+        true
+    });
+}

@@ -64,3 +64,23 @@ async fn with_version(mut response: Response) -> Response {
         .insert("docker-distribution-api-version", HeaderValue::from_static("registry/2.0"));
     response
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_registry_paths() {
+        let samples =
+            ["/v2/a/b/manifests/1.0", "/v2/blobs/blobs/uploads/?size=1", "/v2/a/tags/list", "/v2/_catalog"];
+        test_fuzz::fuzz_text!("registry paths", samples, |text: &str| {
+            let Ok(uri) = text.parse() else { return false };
+            let Some(routed) = routable(&uri) else { return false };
+            let parts =
+                |uri: &Uri| (uri.path().replace("%2F", "/"), uri.query().unwrap_or_default().to_owned());
+            assert_eq!(parts(&routed), parts(&uri));
+            assert_eq!(routable(&routed), Some(routed));
+            true
+        });
+    }
+}

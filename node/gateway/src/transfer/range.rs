@@ -52,3 +52,21 @@ pub(crate) fn download_part(gateway: &Gateway, reader: FileReader, part: Range<u
         Source { first: Bytes::new(), rest: rest_of(reader), left: Some(end - start), encoder: None };
     (StatusCode::PARTIAL_CONTENT, OPAQUE, headers, stream(gateway, source)).into_response()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_ranges() {
+        test_fuzz::fuzz_text!("ranges", ["bytes=0-9", "bytes=5-", "bytes=-5"], |text: &str| {
+            let Ok(value) = text.parse() else { return false };
+            let headers = HeaderMap::from_iter([(RANGE, value)]);
+            [0, 7, u64::MAX].into_iter().all(|size| {
+                requested_range(&headers, size)
+                    .inspect(|range| assert!(range.end <= size, "{text}"))
+                    .is_some()
+            })
+        });
+    }
+}

@@ -229,3 +229,17 @@ fn a_printed_sandbox_needs_the_values_that_were_withheld() {
     let complete = one(&printed("envsRedacted: false, secretEnvNames: [B], secret_envs: {B: b}"));
     assert_eq!(complete.secret_envs["B"], "b");
 }
+
+#[test]
+fn fuzz_sandbox_files() {
+    let samples = [
+        "name: a\nttl: 1h 30m\ncpu: 0.5\nmemory: 1.5GiB\ncommand:\n- sh\n- |\n  a\n  b\nenvs: {A: '1'}\n---\nname: b\n",
+        "x-base: &b {command: [cat, -]}\nsandboxes:\n- {<<: *b, name: !!str a}# note\n- template: a/b\n",
+        "name: a\nport: ['8080:80']\nvolume: ['v:/v:ro']\negress-allow: [a.test]\nidle-timeout: 5m\n",
+        r#"[{"name": "a", "args": [1.10, "\ud83d\ude00"], "ttl": "1.5s", "failurePolicy": "auto-recreate"}]"#,
+    ];
+    test_fuzz::fuzz_text!("sandbox files", samples, |text: &str| {
+        assert_eq!(one(&to_yaml(&json!({ "args": [text] })).unwrap()).args, [text]);
+        batch(text).is_ok() | line(text).is_ok()
+    });
+}

@@ -3,12 +3,14 @@
 use prost::Message;
 use prost_types::{Duration as WireDuration, FieldMask};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{Rejection, Request};
-use test_fuzz::fuzz;
+use sandkeeper_statemachine::{ImageName, Rejection, Request};
+use test_fuzz::{fuzz, fuzz_text};
 
 use super::{actor, cpu, good, one, templates};
 use crate::api::convert::volume_list::{SnapshotQuery, VolumeQuery};
-use crate::api::convert::{create, event, exec, fleet, list, many, sandbox, template, volume_request};
+use crate::api::convert::{
+    build, create, event, exec, fleet, job, list, many, sandbox, template, volume_request,
+};
 use crate::api::testing::{RETENTION, World};
 
 /// Whether `bytes` are an `M` that `convert` accepts.
@@ -192,5 +194,79 @@ fn fuzz_read_requests() {
             | converts(bytes, |wire| event::Filter::of_list(Some(&wire)))
             | converts(bytes, |wire| sandbox::wait(&wire))
             | converts(bytes, |wire| exec::exec_task(Some(wire)))
+    });
+}
+
+#[test]
+fn fuzz_job_and_build_requests() {
+    let time = Some(WireDuration { seconds: 5, nanos: 999_999_999 });
+    let blob =
+        v1::BlobRange { digest: format!("sha256:{}", "ab".repeat(32)), offset: 1 << 30, length: Some(9) };
+    let [plain, with_blob] = [None, Some(blob)].map(|blob| {
+        let task = v1::JobTask {
+            command: vec!["./a".into()],
+            files: vec![v1::JobFile { path: "src/a.c".into(), blob, ..Default::default() }],
+            compile: Some(Box::new(v1::JobCompile {
+                command: vec!["cc".into()],
+                time_limit: time,
+                memory_limit: 1 << 30,
+            })),
+            cases: vec![v1::JobCase::default(); 2],
+            cpu_time_limit: time,
+            ..Default::default()
+        };
+        let sandbox = Some(v1::CreateSandboxRequest { image: "judge".into(), ..Default::default() });
+        v1::SubmitJobRequest {
+            request_id: good().request_id,
+            sandbox,
+            task: Some(task),
+            ..Default::default()
+        }
+        .encode_to_vec()
+    });
+    let start = v1::StartBuildRequest {
+        recipe: Some(v1::BuildRecipe {
+            dockerfile: "FROM a".into(),
+            args: one("A", "1"),
+            ..Default::default()
+        }),
+        images: vec!["team/app:1".into()],
+        templates: vec!["app".into()],
+        timeout: Some(WireDuration { seconds: 600, nanos: 1 }),
+        ..Default::default()
+    };
+    let world = world();
+    job::submit(Message::decode(&plain[..]).unwrap(), actor(), &RETENTION).unwrap();
+    build::start(&start).unwrap();
+    fuzz!("job and build requests", [plain, with_blob, start.encode_to_vec()], |bytes: &[u8]| {
+        decides(&world, bytes, |wire| job::submit(wire, actor(), &RETENTION))
+            | converts(bytes, |wire| build::start(&wire))
+    });
+}
+
+#[test]
+fn fuzz_image_names() {
+    fuzz_text!(
+        "image names",
+        ["index.docker.io/library/a", "docker.io/a/b:1", "a.test:5000/b:V1"],
+        |text: &str| {
+            let name = text.parse::<ImageName>();
+            name.inspect(|name| assert_eq!(name.to_string().parse().as_ref(), Ok(name))).is_ok()
+        }
+    );
+}
+
+#[test]
+fn fuzz_error_messages() {
+    use sandkeeper_proto::text::{error_within, escape};
+
+    let samples = [
+        "skt_0123456789abcdefghijkl at https://user:pass/word@a.test:1/",
+        "-----BEGIN PRIVATE KEY-----\nkey\n-----END invalid type: string \"a\", expected a map",
+    ];
+    fuzz_text!("error messages", samples, |text: &str| {
+        let shown = error_within(text, 64);
+        assert!(shown.len() <= 64 && escape(&shown) == shown, "{shown:?}");
+        true
     });
 }

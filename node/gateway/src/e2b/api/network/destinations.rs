@@ -177,4 +177,30 @@ mod tests {
             assert!(error.message.contains(says), "{error:?}");
         }
     }
+
+    #[test]
+    fn fuzz_network_options() {
+        let samples = [
+            "192.0.2.7/24;192.0.0.0/2 ::/0",
+            "*.a.test 1.0.0.1;0.0.0.0/0",
+            "9.0.0.0/25;9.0.0.0/8 99.0.0.1 199.0.0.1",
+        ];
+        test_fuzz::fuzz_text!("E2B's network options", samples, |text: &str| {
+            let (allow, deny) = text.split_once(';').unwrap_or(("", text));
+            let Ok(given) = parse(allow, deny, true) else { return false };
+            let (rules, allow, deny) = (egress(allow, deny, &RuleSet::default()), list(allow), list(deny));
+            let edges =
+                given.allowed.iter().chain(&given.denied).flat_map(|net| [net.network(), net.broadcast()]);
+            for address in
+                edges.filter(|address| !address.is_broadcast()).take(16).map(std::net::IpAddr::from)
+            {
+                let has = |rules: &[Rule]| {
+                    rules.iter().any(|rule| matches!(rule, Rule::Network(net) if net.contains(&address)))
+                };
+                let is_allowed = rules.allow.as_deref().is_none_or(has) && !has(&rules.deny);
+                assert_eq!(is_allowed, has(&allow) || !has(&deny), "{address} in {text:?}");
+            }
+            true
+        });
+    }
 }

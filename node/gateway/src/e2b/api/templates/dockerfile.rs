@@ -327,4 +327,27 @@ mod tests {
             assert!(file.add(&step(kind, args, false), Some("digest")).is_err(), "{kind} {args:?}");
         }
     }
+
+    #[test]
+    fn fuzz_template_steps() {
+        let samples = [
+            "ENV|A|$HOME/${B:-x}\n;WORKDIR|~/$A",
+            "USER|app:1;RUN|echo \"a\"|root",
+            "COPY|a/*.jar|b.jar|app|u+x",
+        ];
+        test_fuzz::fuzz_text!("E2B's build steps", samples, |text: &str| {
+            let mut file = Dockerfile::new("debian", Defaults::default(), false).unwrap();
+            let start = file.recipe.dockerfile.len();
+            let is_valid = text.split(';').all(|words| {
+                let words: Vec<_> = words.split('|').collect();
+                file.add(&step(words[0], &words[1..], false), Some("digest")).is_ok()
+            });
+            // No argument adds an instruction, or joins two.
+            let added = &file.recipe.dockerfile[start..];
+            assert_eq!(added.matches(['\n', '\r']).count(), file.layout.steps * STEP_LINES, "{text:?}");
+            assert!(!added.contains("\\\n"), "{text:?}");
+            describe(added);
+            is_valid
+        });
+    }
 }

@@ -19,7 +19,7 @@ fn time_at(text: &str, now: Timestamp) -> Option<Timestamp> {
     if text == "now" {
         return Some(now);
     }
-    if let Ok(ago) = humantime::parse_duration(text.trim_end_matches(" ago")) {
+    if let Ok(ago) = sandkeeper_client::parse_duration(text.trim_end_matches(" ago")) {
         return now.checked_sub(ago).ok();
     }
     // jiff would ignore a zone name that follows a time without an offset.

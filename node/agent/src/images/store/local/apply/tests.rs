@@ -146,3 +146,24 @@ fn the_disk_is_checked_before_a_link_can_copy_a_file() {
     let (_, error) = apply(&mut &*layer, &File::open(&root).unwrap(), IdMap::Identity, &limits).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::StorageFull);
 }
+
+#[test]
+fn fuzz_layers() {
+    let layers: [&[_]; 5] = [
+        &[(Dir, "d", ""), (Regular, "d/a", "text"), (Link, "b", "d/a"), (Regular, "d/.wh..wh..opq", "")],
+        &[(Symlink, "a", ".."), (Regular, "a/victim", "x"), (Regular, "a/.wh.victim", "")],
+        &[(EntryType::XHeader, "x", "13 mtime=1.5\n27 SCHILY.xattr.user.a=b\nc\n"), (Regular, "a", "x")],
+        &[(GNULongName, "x", "../victim"), (Regular, "a", "x")],
+        &[(Char, "null", ""), (Link, "a", "null")],
+    ];
+    let outer = tempfile::tempdir().unwrap();
+    let victim = outer.path().join("victim");
+    fs::write(&victim, "safe").unwrap();
+    test_fuzz::fuzz!("layers", layers.map(tar), |bytes: &[u8]| {
+        let root = tempfile::tempdir_in(&outer).unwrap();
+        let before = names(outer.path());
+        let applied = apply_to(root.path(), &test_fuzz::with_tar_checksums(bytes));
+        assert_eq!((names(outer.path()), fs::read(&victim).unwrap()), (before, b"safe".to_vec()));
+        applied.is_ok()
+    });
+}
