@@ -78,8 +78,9 @@ impl State {
             )));
         };
         let wrong_access = || self.wrong_access(assignment, waiter.access);
-        self.missing_copy(assignment)
-            .or_else(|| self.stale_copy(assignment))
+        let copy = self.copy_for(assignment);
+        Self::missing_copy(assignment, copy)
+            .or_else(|| Self::stale_copy(assignment, copy))
             .or_else(wrong_access)
             .map(MountError::Volume)
     }
@@ -100,8 +101,8 @@ impl State {
     }
 
     /// The error for an assignment whose data should be on this agent and is not.
-    pub(super) fn missing_copy(&self, assignment: &VolumeAssignment) -> Option<String> {
-        (assignment.copy_expected && self.copy_for(assignment).is_none()).then(|| {
+    pub(super) fn missing_copy(assignment: &VolumeAssignment, copy: Option<&LocalCopy>) -> Option<String> {
+        (assignment.copy_expected && copy.is_none()).then(|| {
             format!(
                 "the data of volume {name} is missing from its agent's disk; restore the agent's data directory, \
                  or run `sandkeeper volume unpin {name}` to continue from the last checkpoint",
@@ -111,8 +112,8 @@ impl State {
     }
 
     /// The error for an assignment whose copy is older than its head.
-    pub(super) fn stale_copy(&self, assignment: &VolumeAssignment) -> Option<String> {
-        self.copy_for(assignment).filter(|copy| copy.record.is_stale).map(|_| {
+    pub(super) fn stale_copy(assignment: &VolumeAssignment, copy: Option<&LocalCopy>) -> Option<String> {
+        copy.filter(|copy| copy.record.is_stale).map(|_| {
             format!(
                 "the agent's copy of volume {name} is older than its last checkpoint; start again to continue from that \
                  checkpoint, after `sandkeeper volume unpin {name}` if the volume stays pinned",

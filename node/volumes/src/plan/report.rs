@@ -1,5 +1,7 @@
 //! What the agent reports: its inventory and the status of its transfers.
 
+use std::collections::HashMap;
+
 use prost::Message;
 use sandkeeper_proto::v1::{
     Checkpoint, CheckpointOffer, CopyAction, CopyFault, CopyFaultKind, DamageReport, RepairOffer, Transfer,
@@ -34,8 +36,7 @@ pub struct Inventory {
 impl State {
     pub(crate) fn inventory(&self) -> Inventory {
         let plan = self.plan.as_ref();
-        let offers =
-            plan.into_iter().flat_map(|plan| plan.assignments.values().filter_map(|a| self.offer(a)));
+        let offers = self.assigned_copies().filter_map(|(assignment, copy)| self.offer(assignment, copy));
         let offers: Vec<_> = offers.collect();
         let assigned = self
             .copies
@@ -59,11 +60,23 @@ impl State {
         Inventory { copies: copies.collect(), offers, faults, damage, repairs }
     }
 
-    fn offer(&self, assignment: &VolumeAssignment) -> Option<CheckpointOffer> {
+    /// Each assignment with its copy, without a search for each.
+    fn assigned_copies(&self) -> impl Iterator<Item = (&VolumeAssignment, Option<&LocalCopy>)> {
+        let copies: HashMap<_, _> = self
+            .copies
+            .values()
+            .rev()
+            .map(|copy| ((&copy.record.volume_id, copy.record.pin), copy))
+            .collect();
+        let assignments = self.plan.iter().flat_map(|plan| plan.assignments.values());
+        assignments.map(move |found| (found, copies.get(&(&found.volume_id, found.pin)).copied()))
+    }
+
+    fn offer(&self, assignment: &VolumeAssignment, copy: Option<&LocalCopy>) -> Option<CheckpointOffer> {
         let is_requested = assignment.checkpoint_request != 0 && assignment.head.is_some();
         let is_attaching = (self.running.get(&Lane::Volume(assignment.volume_id.clone())))
             .is_some_and(|running| matches!(running.step.key(), Key::Attach(_)));
-        let is_unchanged = match self.copy_for(assignment) {
+        let is_unchanged = match copy {
             // After a restart, only the stored record shows that the copy descends from the checkpoint, and needs no salvage.
             Some(copy) if copy.unsaved => false,
             Some(LocalCopy { finished: Some(finished), .. }) => {
@@ -86,10 +99,11 @@ impl State {
             return VolumeStatus::default();
         };
         let mut activities = Vec::new();
-        for assignment in plan.assignments.values() {
-            let copy = self.copy_for(assignment);
-            let transfer = match (copy, self.missing_copy(assignment).or_else(|| self.stale_copy(assignment)))
-            {
+        for (assignment, copy) in self.assigned_copies() {
+            let transfer = match (
+                copy,
+                Self::missing_copy(assignment, copy).or_else(|| Self::stale_copy(assignment, copy)),
+            ) {
                 (_, Some(error)) => Some(Transfer { error, ..idle(TransferDirection::Upload) }),
                 (Some(copy), None) if copy.has_failed => {
                     let error =

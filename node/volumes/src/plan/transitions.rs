@@ -1,5 +1,6 @@
 //! How a new plan, and the start and the end of a step, change the state.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -36,8 +37,10 @@ impl State {
 
     /// Invents the copies that the plan expects. A simulated manager has no disk to keep them across a restart.
     pub(crate) fn assume_expected_copies(&mut self, cluster_id: &str, plan: &VolumePlan, now: Instant) {
+        let known: HashSet<_> =
+            self.copies.values().map(|copy| (copy.record.volume_id.clone(), copy.record.pin)).collect();
         for assignment in &plan.assignments {
-            if self.missing_copy(assignment).is_some() {
+            if assignment.copy_expected && !known.contains(&(assignment.volume_id.clone(), assignment.pin)) {
                 let record = Record::new(cluster_id, assignment);
                 self.copies.insert(record.copy_id, LocalCopy::new(record, false, now));
             }
