@@ -76,6 +76,7 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                             wakes.volume_waiters.wake(&volume.id());
                         }
                     }
+                    history.topics.announce(applied);
                     applied.count_as_work().await;
                 }
                 entries.last().map_or(at, crate::history::AppliedEntry::last_revision)

@@ -19,11 +19,13 @@ pub(crate) mod index;
 pub(crate) mod search;
 #[cfg(test)]
 pub(crate) mod testing;
+pub(crate) mod topics;
 
 use checkpoints::{Checkpoint, Checkpoints};
 use feed::Feed;
 pub use feed::{AppliedEntry, Digests, FEED_BYTES};
 use fold::{Fold, LogSource, SourceError};
+use topics::Topics;
 
 use crate::raft_types::LogEntry;
 use crate::replica::{Replica, WaitError};
@@ -139,12 +141,14 @@ pub struct History {
     replica: Replica,
     log: Arc<dyn LogSource>,
     elsewhere: Option<Arc<dyn Elsewhere>>,
+    /// The applier announces each entry here.
+    pub(crate) topics: Topics,
 }
 
 impl History {
     /// Reads recent entries from `recorder` and older ones from `log`, up to what `replica` has published.
     pub(crate) fn new(recorder: Recorder, replica: Replica, log: Arc<dyn LogSource>) -> Self {
-        Self { recorder, replica, log, elsewhere: None }
+        Self { recorder, replica, log, elsewhere: None, topics: Topics::default() }
     }
 
     /// Reads history that is older than `log` from `elsewhere`.

@@ -8,6 +8,7 @@ use sandkeeper_statemachine::{
 
 use super::{Fields, sandbox, volume_event};
 use crate::history::index::{namespace_of_kind, volume_of};
+use crate::history::topics::{Topic, namespace_of};
 use crate::wire::allocated;
 
 /// Selects the events that match every field that is set.
@@ -92,17 +93,20 @@ impl Filter {
         }
     }
 
+    /// The narrowest topic of all the events that it selects.
+    pub(crate) fn topic(&self) -> Option<Topic> {
+        let of_sandbox =
+            self.sandbox.clone().map(Topic::Sandbox).or_else(|| self.name.clone().map(Topic::Name));
+        of_sandbox.or_else(|| self.namespace.clone().map(Topic::Namespace))
+    }
+
     /// Whether the filter selects an event.
     pub(crate) fn matches(&self, event: &Event) -> bool {
         let subject = &event.header.subject;
         let named = subject.sandbox.as_ref();
         let is = |wanted: bool, found: Option<bool>| !wanted || found == Some(true);
         is(self.sandbox.is_some(), named.map(|(id, _)| self.sandbox.as_ref() == Some(id)))
-            && self.namespace.as_ref().is_none_or(|wanted| {
-                let of_volume = || subject.volume.as_ref().map(|volume| volume.namespace());
-                let named = named.map(|(_, name)| &name.namespace).or_else(|| namespace_of_kind(event));
-                named.or_else(of_volume) == Some(wanted)
-            })
+            && self.namespace.as_ref().is_none_or(|wanted| namespace_of(event) == Some(wanted))
             && self.volume.as_ref().is_none_or(|wanted| {
                 volume_of(event).is_some_and(|name| name.base == wanted.base && name.kind == wanted.kind)
             })

@@ -28,6 +28,7 @@ use crate::api::convert::event::{Filter, event};
 use crate::api::scope::Scope;
 use crate::api::status::{Problem, history as history_status, shutting_down, unavailable};
 use crate::api::{Api, DEFAULT_DEADLINE};
+use crate::history::topics::Topic;
 use crate::history::{AppliedEntry, History, HistoryError};
 use crate::metrics::Metrics;
 use crate::replica::WaitError;
@@ -227,7 +228,7 @@ impl Watcher {
                 Err(error) => return End::History(error),
             };
             let Some(last) = entries.last().map(AppliedEntry::last_revision) else {
-                match self.idle(last_sent).await {
+                match self.idle(filter.topic(), last_sent + BOOKMARK).await {
                     Ok(true) => {}
                     Ok(false) => {
                         if let Err(end) = self.send(Vec::new()).await {
@@ -257,9 +258,14 @@ impl Watcher {
         }
     }
 
-    /// Waits for new events. Returns `false` if a bookmark is due first.
-    async fn idle(&self, last_sent: Instant) -> Result<bool, End> {
-        let newer = self.history.wait_newer(self.next - 1, last_sent + BOOKMARK);
+    /// Waits for new events, and skips those about other topics. Returns `false` if the bookmark is due first.
+    async fn idle(&mut self, topic: Option<Topic>, bookmark: Instant) -> Result<bool, End> {
+        let newer = async {
+            if let Some(topic) = topic {
+                self.next = self.history.topics.skip_others(&topic, self.next - 1, bookmark).await + 1;
+            }
+            self.history.wait_newer(self.next - 1, bookmark).await
+        };
         let waited = tokio::select! {
             () = self.messages.closed() => return Err(End::Gone),
             waited = newer => waited,
@@ -436,6 +442,33 @@ mod tests {
         assert_eq!(news.revision, world.state.revision());
         drop(messages);
         assert!(matches!(task.await.unwrap(), End::Gone));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watcher_sleeps_through_other_topics_but_not_through_its_own_or_a_gap() {
+        let mut world = World::with_agent();
+        for name in ["first", "other", "web", "last"] {
+            world.create_strong(name);
+        }
+        let entries = world.applied.last_chunk::<4>().unwrap();
+        let (topic, seen) = (Topic::Name("web".parse().unwrap()), entries[0].last_revision());
+        for (announced, is_woken) in [(&[1][..], false), (&[1, 2, 3], true), (&[1, 3], true)] {
+            let (topics, deadline) = (crate::history::topics::Topics::default(), Instant::now() + BOOKMARK);
+            topics.announce(&entries[0]);
+            let announce = async {
+                for index in announced {
+                    topics.announce(&entries[*index]);
+                }
+            };
+            let (skipped, ()) =
+                futures::future::join(topics.skip_others(&topic, seen, deadline), announce).await;
+            assert_eq!((skipped, Instant::now() < deadline), (entries[1].last_revision(), is_woken));
+            assert_eq!(
+                topics.skip_others(&topic, seen, deadline).await,
+                seen,
+                "a late watcher skips nothing"
+            );
+        }
     }
 
     #[tokio::test(start_paused = true)]
