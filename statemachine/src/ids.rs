@@ -163,6 +163,11 @@ pub struct SandboxName {
 pub(crate) struct NameKey(u64, u64);
 
 impl SandboxName {
+    /// The smallest name of a namespace in sort order.
+    pub(crate) fn first_in(namespace: &Label) -> Self {
+        Self { namespace: namespace.clone(), name: "0".parse().expect("a digit is a valid label") }
+    }
+
     pub(crate) fn key(&self) -> NameKey {
         let mut text = [0; 2 * MAX_LABEL_BYTES + 1];
         let (namespace, name) = (self.namespace.as_str().as_bytes(), self.name.as_str().as_bytes());

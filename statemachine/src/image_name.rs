@@ -1,6 +1,7 @@
 //! Digests of blobs, and names of cluster images.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
@@ -48,6 +49,12 @@ impl ImageName {
     /// The name without its tag.
     pub fn repository(&self) -> &str {
         self.0.rsplit_once(':').map_or("", |(repository, _)| repository)
+    }
+
+    /// A range of names that includes all tags of its repository. The bounds are not valid names.
+    pub fn all_tags(&self) -> Range<Self> {
+        // ';' follows ':' in ASCII.
+        Self(format_smolstr!("{}:", self.repository()))..Self(format_smolstr!("{};", self.repository()))
     }
 
     pub(crate) fn bytes(&self) -> usize {

@@ -257,7 +257,7 @@ pub struct Shape {
     /// Only agents that have this runtime class. None: the agent's default.
     #[serde(with = "tags::RuntimeClass")]
     pub runtime_class: Option<SmolStr>,
-    /// Its volumes. No two sandboxes share one, so a sandbox with volumes has a queue of its own and blocks nobody.
+    /// Its volumes. Unless one is pinned, it shares a queue with sandboxes whose volumes have the same kinds and sizes.
     #[serde(with = "tags::Mounts")]
     pub volumes: Option<Arc<[Mount]>>,
     /// See [`SharedSpec::isolation`].

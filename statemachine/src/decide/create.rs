@@ -184,7 +184,7 @@ impl Draft {
             return Err(Rejection::NoCapacity(known_shortage.unwrap_or_else(|| self.find_shortage(&shape))));
         }
         if agent.is_none() {
-            self.check_queue(ahead == 0)?;
+            self.check_queue(&shape)?;
         }
         let id = match spec.mode {
             Mode::Fast => SandboxId::fast(&spec.name, created),

@@ -182,7 +182,7 @@ impl Draft {
         let state = self.state();
         let draining = |agent: &AgentId| state.drain(agent).is_some() && !state.is_lost(agent);
         let mut moving = BTreeMap::new();
-        for sandbox in state.pending_with_volumes().filter(|_| state.volume_store().is_some()) {
+        for sandbox in state.pending_with_pins().filter(|_| state.volume_store().is_some()) {
             if state.volumes_of(sandbox).filter_map(Volume::pinned_to).any(draining) {
                 *moving.entry(sandbox.spec.template.pool.clone()).or_default() += 1;
             }

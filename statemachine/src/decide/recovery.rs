@@ -61,7 +61,7 @@ impl Draft {
             state.volumes_of(sandbox).filter_map(|volume| volume.pinned_to()).find(due).cloned()
         };
         let stranded: Vec<(Sandbox, AgentId)> = state
-            .pending_with_volumes()
+            .pending_with_pins()
             .filter(|sandbox| sandbox.status.failure_policy == FailurePolicy::AutoRecreate)
             .filter(|sandbox| sandbox.status.held.is_empty() && state.unconfirmed_restore().is_none())
             .filter_map(|sandbox| Some((sandbox.clone(), lost_agent(sandbox)?)))

@@ -134,6 +134,6 @@ impl Draft {
         if !wait && !uploading && sandbox.status.held.is_empty() && !gets_room() {
             return Err(Rejection::NoCapacity(shortage(state, &shape)));
         }
-        self.check_queue(state.queue_length(&shape) == 0)
+        self.check_queue(&shape)
     }
 }

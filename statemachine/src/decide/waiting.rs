@@ -94,12 +94,14 @@ impl Draft {
         let mut left = MAX_HOUSEKEEPING_EVENTS;
         while let Some(head) = heads.pop_first().filter(|_| left > 0) {
             let sandbox = self.state().sandbox(&head.id).expect("queued sandboxes are in the state").clone();
+            // An allocation pins the volumes, which changes the key.
+            let queue = self.state().queue_key(sandbox.spec.template.shape());
             if self.state().has_kept_turn(&head, &sandbox.spec) {
                 let Some(agent) = choose(self, &sandbox) else { continue };
                 self.allocate(&mut Cause::leader(), &head.id, agent, "");
                 left = left.saturating_sub(sandbox.event_weight());
             }
-            heads.extend(self.state().queue_head(&sandbox.spec.template.shape()));
+            heads.extend(self.state().queue_head(&queue));
         }
     }
 }

@@ -180,15 +180,15 @@ fn fit_without_volumes(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
 }
 
 /// Whether one of these shapes fits on an agent once a sandbox has left it.
-pub(crate) fn any_fits_after<'a>(
+pub(crate) fn any_fits_after(
     state: &State,
     agent: &Agent,
     leaving: &Sandbox,
-    mut shapes: impl Iterator<Item = &'a Shape>,
+    mut shapes: impl Iterator<Item = Shape>,
 ) -> bool {
     let mut agent = agent.clone();
     eviction::release(&mut agent, leaving);
-    shapes.any(|shape| fit(state, &agent, shape).is_ok())
+    shapes.any(|shape| fit(state, &agent, &shape).is_ok())
 }
 
 fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {

@@ -5,7 +5,7 @@ use imbl::OrdMap;
 
 use super::State;
 use super::digest::{KeptSum, RecordSum};
-use crate::ids::{NameKey, SandboxId};
+use crate::ids::{Label, NameKey, SandboxId};
 
 /// The records are inconsistent, and therefore corrupt.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -13,7 +13,7 @@ use crate::ids::{NameKey, SandboxId};
 pub struct Impossible(pub(super) String);
 
 /// Live sandboxes by their names: see [`State::index_names`].
-pub struct NameIndex(pub(super) OrdMap<NameKey, SandboxId>);
+pub struct NameIndex(pub(super) OrdMap<Label, OrdMap<NameKey, SandboxId>>);
 
 impl State {
     /// Drops the digest and everything derived from agent and sandbox records: the indexes and agents' allocated
@@ -75,6 +75,7 @@ impl State {
             templates: self.templates,
             jobs: self.jobs,
             catalogs: self.catalogs,
+            uses: self.uses,
             meters: self.meters,
             request_ends: self.request_ends,
             stream_ends: self.stream_ends,

@@ -268,6 +268,7 @@ impl State {
             (record.namespace.clone(), record.item.key(), record.item.memory_bytes());
         let old = self.take_catalog_record(&namespace, &key);
         self.sum.add(|| record.digest());
+        self.uses.count_record(&record, 1);
         self.meter_storage(&namespace, record.item.charged_bytes());
         let all = &mut self.catalogs;
         match &record.item {
@@ -306,6 +307,7 @@ impl State {
             _ => {}
         }
         self.sum.remove(|| record.digest());
+        self.uses.count_record(&record, -1);
         self.meter_storage(namespace, record.item.charged_bytes().wrapping_neg());
         Some(record)
     }

@@ -1,41 +1,70 @@
 //! Finds the items of a catalog that nothing refers to.
 
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use uuid::Uuid;
+
+use super::State;
 use super::catalog::CatalogRecord;
-use super::{Job, State};
+use super::counts::Counts;
 use crate::ids::{Label, SandboxName, Timestamp};
-use crate::image::{BLOB_GRACE, BUILD_RETENTION, BlobState, Build, Item, UPLOAD_LEASE};
+use crate::image::{BLOB_GRACE, BUILD_RETENTION, BlobState, Build, Item, ItemKey, UPLOAD_LEASE};
 use crate::image_name::{BlobDigest, ClusterImage};
 
-impl State {
-    /// The images of all sandboxes and templates. A disk lives only as long as its sandbox.
-    pub(crate) fn images_in_use(&self) -> BTreeSet<&ClusterImage> {
-        let of_templates = self.templates().map(|template| &template.spec.instance.template);
-        let specs = self.sandboxes().map(|sandbox| &sandbox.spec.template).chain(of_templates);
-        specs.filter_map(|spec| spec.cluster_image.as_deref()).collect()
-    }
+/// How often each image and blob is referred to. Sandboxes are counted apart, because a bare state has no index of them.
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(test, derive(PartialEq))]
+pub(super) struct Uses {
+    /// By tags and templates.
+    pub(super) images: Counts<ClusterImage>,
+    /// By images, builds and jobs.
+    blobs: Counts<(Label, BlobDigest)>,
+}
 
-    /// The blobs that a namespace's images, builds and jobs refer to.
-    pub(crate) fn referenced_blobs(&self, namespace: &Label) -> BTreeSet<BlobDigest> {
-        let mut blobs: BTreeSet<_> = self.jobs_in(namespace).flat_map(Job::blobs).copied().collect();
-        for record in self.catalog_from(namespace, Bound::Unbounded) {
-            match &record.item {
-                Item::Image(image) => blobs.extend(&image.blobs),
-                Item::Build(build) => blobs.extend(build.blobs()),
-                _ => {}
-            }
+impl Uses {
+    pub(super) fn count_blobs(
+        &mut self,
+        namespace: &Label,
+        blobs: impl Iterator<Item = BlobDigest>,
+        change: i64,
+    ) {
+        for digest in blobs {
+            self.blobs.add(&(namespace.clone(), digest), change);
         }
-        blobs
     }
 
-    /// The namespaces in which [`crate::CatalogAction::Collect`] has work. This scans all sandboxes and catalogs.
+    pub(super) fn count_record(
+        &mut self,
+        CatalogRecord { namespace, item, .. }: &CatalogRecord,
+        change: i64,
+    ) {
+        match item {
+            Item::Image(image) => self.count_blobs(namespace, image.blobs.iter().copied(), change),
+            Item::Build(build) => self.count_blobs(namespace, build.blobs(), change),
+            Item::Tag(_, digest) | Item::SharedTag(_, digest) => {
+                self.images.add(&ClusterImage { namespace: namespace.clone(), digest: *digest }, change);
+            }
+            Item::Upload { .. } | Item::Blob(_) | Item::Alias(..) => {}
+        }
+    }
+}
+
+impl State {
+    /// Whether a tag, a template or a sandbox refers to an image. A disk lives only as long as its sandbox.
+    fn uses_image(&self, namespace: &Label, digest: BlobDigest) -> bool {
+        let image = ClusterImage { namespace: namespace.clone(), digest };
+        self.uses.images.get(&image) > 0 || self.sandbox_images.get(&image) > 0
+    }
+
+    /// Whether an image, a build or a job refers to a blob.
+    pub(crate) fn uses_blob(&self, namespace: &Label, digest: BlobDigest) -> bool {
+        self.uses.blobs.get(&(namespace.clone(), digest)) > 0
+    }
+
+    /// The namespaces in which [`crate::CatalogAction::Collect`] has work. This scans all catalogs.
     pub fn namespaces_with_garbage(&self, now: Timestamp) -> impl Iterator<Item = &Label> {
-        let in_use = OnceCell::new();
-        self.catalog_namespaces()
-            .filter(move |namespace| !self.garbage(namespace, &in_use, now, None).is_empty())
+        self.catalog_namespaces().filter(move |namespace| !self.garbage(namespace, now, None).is_empty())
     }
 
     /// The number of a namespace's items, and the size of all its blobs.
@@ -48,15 +77,33 @@ impl State {
         })
     }
 
-    /// What can be removed now. Removing it may turn more into garbage. `in_use` caches a scan that only an image without
-    /// a name needs.
-    pub(crate) fn garbage<'a>(
-        &'a self,
+    /// Those of these images that can be removed now.
+    pub(crate) fn unused_images(
+        &self,
         namespace: &Label,
-        in_use: &OnceCell<BTreeSet<&'a ClusterImage>>,
+        images: &BTreeSet<BlobDigest>,
         now: Timestamp,
-        older_than: Option<i64>,
-    ) -> Vec<&'a Item> {
+    ) -> Vec<&Item> {
+        let is_recent =
+            |digest| self.built_since(namespace, now.plus(-BLOB_GRACE)).any(|built| built == digest);
+        let unused =
+            images.iter().filter(|digest| !self.uses_image(namespace, **digest) && !is_recent(**digest));
+        unused
+            .filter_map(|digest| Some(&self.catalog_record(namespace, &ItemKey::Image(*digest))?.item))
+            .collect()
+    }
+
+    /// The images that recent builds keep. See [`Self::template_image`].
+    fn built_since(&self, namespace: &Label, since: Timestamp) -> impl Iterator<Item = BlobDigest> {
+        let builds = self.catalog_from(namespace, Bound::Included(ItemKey::Build(Uuid::nil())));
+        builds.filter_map(move |record| match &record.item {
+            Item::Build(build) if record.time >= since => self.template_image(namespace, build),
+            _ => None,
+        })
+    }
+
+    /// What can be removed now. Removing it may turn more into garbage.
+    pub(crate) fn garbage(&self, namespace: &Label, now: Timestamp, older_than: Option<i64>) -> Vec<&Item> {
         let records = || self.catalog_from(namespace, Bound::Unbounded);
         let ago = |usual: i64| now.plus(older_than.unwrap_or(usual).saturating_neg());
         // An unfinished build may need whatever was uploaded or kept since its start.
@@ -65,26 +112,15 @@ impl State {
         // A slow push needs the layers that it has finished, whatever a prune asks for.
         let is_pushing = records().next().is_some_and(|first| matches!(first.item, Item::Upload { .. }));
         let pushed_before = if is_pushing { unused_before.min(now.plus(-BLOB_GRACE)) } else { unused_before };
-        let named = |record: &CatalogRecord| match &record.item {
-            Item::Tag(_, digest) | Item::SharedTag(_, digest) => Some(*digest),
-            Item::Build(build) if record.time >= ago(BLOB_GRACE) => self.template_image(namespace, build),
-            _ => None,
-        };
-        let (images, blobs): (BTreeSet<_>, _) =
-            (records().filter_map(named).collect(), self.referenced_blobs(namespace));
+        let built: BTreeSet<_> = self.built_since(namespace, ago(BLOB_GRACE)).collect();
         let is_garbage = |record: &&CatalogRecord| match &record.item {
             Item::Upload { .. } => record.time.plus(UPLOAD_LEASE) < now,
             Item::Blob(blob) => {
                 let before = if blob.state == BlobState::Live { pushed_before } else { unused_before };
-                record.time < before && !blobs.contains(&blob.digest)
+                record.time < before && !self.uses_blob(namespace, blob.digest)
             }
             Item::Alias(..) => record.time < unused_before,
-            Item::Image(image) => {
-                !images.contains(&image.digest)
-                    && !in_use
-                        .get_or_init(|| self.images_in_use())
-                        .contains(&ClusterImage { namespace: namespace.clone(), digest: image.digest })
-            }
+            Item::Image(image) => !built.contains(&image.digest) && !self.uses_image(namespace, image.digest),
             Item::Build(build) => build.result().is_some() && record.time < ago(BUILD_RETENTION),
             Item::Tag(..) | Item::SharedTag(..) => false,
         };

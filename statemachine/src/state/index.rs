@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use imbl::OrdSet;
+use imbl::{OrdMap, OrdSet};
 use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
@@ -164,27 +164,42 @@ impl State {
     /// # Errors
     /// If two sandboxes have the same name.
     pub fn index_names(&self) -> Result<NameIndex, Impossible> {
-        let named = self.sandboxes.values().filter(|sandbox| has_name(sandbox.status.phase));
-        let mut names: Vec<_> = named.map(|sandbox| (sandbox.spec.name.key(), sandbox.id.clone())).collect();
-        // Sort, so that adjacent entries are inserted together.
-        names.sort_unstable();
-        if let Some(twice) = names.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            let name = &self.indexed_sandbox(&twice[0].1).spec.name;
-            return Err(Impossible(format!("two sandboxes have the name {name}")));
+        let mut namespaces = BTreeMap::<_, Vec<_>>::new();
+        for sandbox in self.sandboxes.values().filter(|sandbox| has_name(sandbox.status.phase)) {
+            let name = &sandbox.spec.name;
+            namespaces.entry(&name.namespace).or_default().push((name.key(), sandbox.id.clone()));
         }
-        Ok(NameIndex(packed(names).collect()))
+        let mut index = NameIndex(OrdMap::new());
+        for (namespace, mut names) in namespaces {
+            // Sort, so that adjacent entries are inserted together.
+            names.sort_unstable();
+            if let Some(twice) = names.windows(2).find(|pair| pair[0].0 == pair[1].0) {
+                let name = &self.indexed_sandbox(&twice[0].1).spec.name;
+                return Err(Impossible(format!("two sandboxes have the name {name}")));
+            }
+            index.0.insert(namespace.clone(), packed(names).collect());
+        }
+        Ok(index)
     }
 
     /// Updates the indexes from a sandbox's old entries to its new ones.
     fn retrace(&mut self, id: &SandboxId, spec: &SandboxSpec, before: &Traces, after: &Traces) {
         self.mark(id, spec, before.marks, after.marks);
-        match (before.marks.named, after.marks.named) {
-            (false, true) => {
-                let holder = self.names.insert(spec.name.key(), id.clone());
+        if before.marks.named != after.marks.named {
+            let namespace = &spec.name.namespace;
+            let names = match self.names.get_mut(namespace) {
+                Some(names) => names,
+                None => self.names.entry(namespace.clone()).or_default(),
+            };
+            if after.marks.named {
+                let holder = names.insert(spec.name.key(), id.clone());
                 assert!(holder.is_none() || before.marks.phase.is_some(), "name {} is taken", spec.name);
+            } else {
+                names.remove(&spec.name.key());
             }
-            (true, false) => drop(self.names.remove(&spec.name.key())),
-            _ => {}
+            if names.is_empty() {
+                self.names.remove(namespace);
+            }
         }
         for held in before.held.iter().filter(|held| !after.held.contains(held)) {
             self.release(held, id);
@@ -245,6 +260,17 @@ impl State {
         if spec.template.options().egress_options.is_some() {
             let namespace = |marks: Marks| marks.phase.map(|_| spec.name.namespace.clone());
             move_in(&mut self.with_egress_options, namespace(before), namespace(after), id);
+        }
+        if spec.template.job.is_some() {
+            let placed = |marks: Marks| {
+                marks.phase.filter(|phase| *phase != Phase::Pending).map(|_| spec.name.namespace.clone())
+            };
+            move_in(&mut self.placed_jobs, placed(before), placed(after), id);
+        }
+        if let Some(image) = spec.template.cluster_image.as_deref()
+            && before.phase.is_some() != after.phase.is_some()
+        {
+            self.sandbox_images.add(image, if after.phase.is_some() { 1 } else { -1 });
         }
         if before.queued != after.queued {
             self.requeue(id, spec, before.queued, after.queued);

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
-use super::{Phase, Sandbox, State, due};
+use super::counts::Counts;
+use super::{Sandbox, State, due};
 use crate::capabilities::Capabilities;
 use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Label, SandboxId, SandboxName, Timestamp};
@@ -63,12 +64,13 @@ pub struct JobQueue {
 #[cfg_attr(test, derive(PartialEq))]
 pub(super) struct JobTable {
     records: OrdMap<SandboxId, Job>,
-    unfinished: OrdSet<(Label, SandboxId)>,
+    counts: Counts<Label>,
+    unfinished: Counts<Label>,
     by_age: OrdSet<(Label, Timestamp, SandboxId)>,
     /// When each finished job is deleted.
     ends: OrdSet<(Timestamp, SandboxId)>,
     bytes: u64,
-    pub(super) namespace_bytes: OrdMap<Label, u64>,
+    pub(super) namespace_bytes: Counts<Label>,
 }
 
 impl Job {
@@ -124,33 +126,38 @@ impl State {
         self.jobs.records.values()
     }
 
-    /// The jobs of a namespace, the oldest first.
+    /// The jobs of a namespace, the newest first.
     pub fn jobs_in<'a>(&'a self, namespace: &'a Label) -> impl Iterator<Item = &'a Job> {
-        let all = self.jobs.by_age.range((namespace.clone(), Timestamp(i64::MIN), SandboxId::MIN)..);
-        all.take_while(move |(found, ..)| found == namespace).filter_map(|(.., id)| self.job(id))
+        let at = |time| (namespace.clone(), Timestamp(time), SandboxId::MIN);
+        self.jobs.by_age.range(at(i64::MIN)..at(i64::MAX)).rev().filter_map(|(.., id)| self.job(id))
+    }
+
+    /// How many jobs a namespace has.
+    pub fn job_count(&self, namespace: &Label) -> u64 {
+        self.jobs.counts.get(namespace)
     }
 
     /// Whether any job has no result yet.
     pub fn has_unfinished_jobs(&self) -> bool {
-        !self.jobs.unfinished.is_empty()
+        self.jobs.records.len() > self.jobs.ends.len()
     }
 
-    /// The sandboxes of the unfinished jobs of one namespace, or of all.
+    /// The sandboxes of the starting and running jobs of one namespace, or of all.
     pub fn job_sandboxes<'a>(&'a self, namespace: Option<&'a Label>) -> impl Iterator<Item = &'a Sandbox> {
         let first = namespace.map(|namespace| (namespace.clone(), SandboxId::MIN));
         let start = first.map_or(Bound::Unbounded, Bound::Included);
-        let all = self.jobs.unfinished.range((start, Bound::Unbounded));
+        let all = self.placed_jobs.range((start, Bound::Unbounded));
         let own = all.take_while(move |(found, _)| namespace.is_none_or(|namespace| found == namespace));
-        own.filter_map(|(_, id)| self.sandbox(id))
+        let unfinished = own.filter(|(_, id)| self.job(id).is_some_and(|job| job.input().is_some()));
+        unfinished.map(|(_, id)| self.indexed_sandbox(id))
     }
 
     /// Counts the unfinished jobs of one namespace or of all, and the slots of one pool.
     pub fn job_queue(&self, namespace: Option<&Label>, pool: &Label) -> JobQueue {
-        let mut queue = JobQueue::default();
-        for sandbox in self.job_sandboxes(namespace) {
-            *if sandbox.status.phase == Phase::Pending { &mut queue.waiting } else { &mut queue.running } +=
-                1;
-        }
+        let all = (self.jobs.records.len() - self.jobs.ends.len()) as u64;
+        let unfinished = namespace.map_or(all, |namespace| self.jobs.unfinished.get(namespace));
+        let running = self.job_sandboxes(namespace).count() as u64;
+        let mut queue = JobQueue { waiting: unfinished - running, running, ..JobQueue::default() };
         for agent in self.agents().filter(|agent| agent.spec.pool == *pool && agent.schedulable()) {
             if agent.spec.effective_capabilities().features.contains(Capabilities::JOBS) {
                 queue.slots += agent.spec.capacity.slots;
@@ -162,7 +169,7 @@ impl State {
 
     /// The bytes of all jobs, and of those of one namespace.
     pub(crate) fn job_bytes(&self, namespace: &Label) -> (u64, u64) {
-        (self.jobs.bytes, self.jobs.namespace_bytes.get(namespace).copied().unwrap_or(0))
+        (self.jobs.bytes, self.jobs.namespace_bytes.get(namespace))
     }
 
     /// The finished jobs whose retention is over at `now`, oldest first.
@@ -174,18 +181,25 @@ impl State {
         self.jobs.ends.get_min().map(|(time, _)| *time)
     }
 
+    fn count_job(&mut self, job: &Job, change: i64) {
+        let (namespace, bytes) = (&job.name.namespace, change * job.bytes().cast_signed());
+        self.jobs.bytes = self.jobs.bytes.wrapping_add_signed(bytes);
+        self.jobs.namespace_bytes.add(namespace, bytes);
+        self.jobs.counts.add(namespace, change);
+        self.uses.count_blobs(namespace, job.blobs().copied(), change);
+    }
+
     /// Inserts a job whose id is not in the table.
     pub(crate) fn put_job(&mut self, job: Job) {
         self.sum.add(|| job.digest());
         let (table, namespace) = (&mut self.jobs, &job.name.namespace);
         match job.expires() {
             Some(end) => drop(table.ends.insert((end, job.id.clone()))),
-            None => drop(table.unfinished.insert((namespace.clone(), job.id.clone()))),
+            None => table.unfinished.add(namespace, 1),
         }
         table.by_age.insert((namespace.clone(), job.created, job.id.clone()));
-        table.bytes += job.bytes();
-        *table.namespace_bytes.entry(namespace.clone()).or_default() += job.bytes();
-        table.records.insert(job.id.clone(), job);
+        self.count_job(&job, 1);
+        self.jobs.records.insert(job.id.clone(), job);
     }
 
     /// Removes a job and returns it.
@@ -195,14 +209,10 @@ impl State {
         let (table, namespace) = (&mut self.jobs, &job.name.namespace);
         match job.expires() {
             Some(end) => drop(table.ends.remove(&(end, id.clone()))),
-            None => drop(table.unfinished.remove(&(namespace.clone(), id.clone()))),
+            None => table.unfinished.add(namespace, -1),
         }
         table.by_age.remove(&(namespace.clone(), job.created, id.clone()));
-        table.bytes -= job.bytes();
-        let left = table.namespace_bytes.remove(namespace).unwrap_or(0) - job.bytes();
-        if left > 0 {
-            table.namespace_bytes.insert(namespace.clone(), left);
-        }
+        self.count_job(&job, -1);
         Some(job)
     }
 }

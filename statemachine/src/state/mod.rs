@@ -15,6 +15,7 @@ mod cluster;
 mod copies;
 #[cfg(debug_assertions)]
 mod corrupt;
+mod counts;
 pub(crate) mod digest;
 mod drain;
 mod egress;
@@ -81,14 +82,17 @@ use crate::access::Usage;
 use crate::ids::StreamKey;
 
 use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp};
+use crate::image_name::ClusterImage;
 use crate::resources::Capacity;
-use crate::shared_spec::Shape;
 use catalog::Catalogs;
+use counts::Counts;
 use digest::{KeptSum, RecordSum};
+use garbage::Uses;
 use jobs::JobTable;
 use meters::Meters;
-use queues::Queue;
+use queues::{Queue, QueueKey};
 use request_table::RequestTable;
+use templates::TemplateTable;
 use volumes::VolumeTable;
 use warm::WarmIndex;
 
@@ -108,16 +112,22 @@ pub struct State {
     pub(crate) drains: OrdMap<AgentId, Drain>,
     volumes: VolumeTable,
     pub(crate) access: AccessTable,
-    templates: OrdMap<SandboxName, Arc<NamedTemplate>>,
+    templates: TemplateTable,
     jobs: JobTable,
     catalogs: Catalogs,
+    uses: Uses,
     pub(crate) meters: Meters,
     // Indexes, kept by index.rs.
-    names: OrdMap<NameKey, SandboxId>,
+    names: OrdMap<Label, OrdMap<NameKey, SandboxId>>,
     leaving: OrdSet<(SandboxName, SandboxId)>,
     held: OrdMap<AgentId, OrdSet<(SandboxId, Generation)>>,
     expiries: OrdSet<(Timestamp, SandboxId)>,
-    queues: OrdMap<Shape, Queue>,
+    queues: OrdMap<QueueKey, Queue>,
+    /// The queue of each waiting sandbox with volumes. It changes with the volumes.
+    queue_keys: OrdMap<SandboxId, Arc<QueueKey>>,
+    /// The sandboxes of jobs that are not PENDING, by namespace.
+    placed_jobs: OrdSet<(Label, SandboxId)>,
+    sandbox_images: Counts<ClusterImage>,
     wait_ends: OrdSet<(Timestamp, SandboxId)>,
     request_ends: OrdSet<(Timestamp, RequestKey)>,
     stream_ends: OrdSet<(Timestamp, StreamKey)>,
@@ -221,7 +231,7 @@ impl State {
 
     /// The live sandbox of a name: neither TERMINATING nor gone.
     pub fn sandbox_named(&self, name: &SandboxName) -> Option<&Sandbox> {
-        self.names.get(&name.key()).map(|id| self.indexed_sandbox(id))
+        self.names.get(&name.namespace)?.get(&name.key()).map(|id| self.indexed_sandbox(id))
     }
 
     /// The TERMINATING sandbox that had a name: the newest, if there are several.
@@ -233,6 +243,16 @@ impl State {
     /// All sandboxes, by id.
     pub fn sandboxes(&self) -> impl Iterator<Item = &Sandbox> {
         self.sandboxes.values()
+    }
+
+    /// The ids of a namespace's sandboxes, in ascending order.
+    pub fn sandbox_ids_in(&self, namespace: &Label) -> Vec<&SandboxId> {
+        let leaving = self.leaving.range((SandboxName::first_in(namespace), SandboxId::MIN)..);
+        let leaving = leaving.take_while(|(name, _)| name.namespace == *namespace).map(|(_, id)| id);
+        let mut ids: Vec<_> =
+            self.names.get(namespace).into_iter().flat_map(OrdMap::values).chain(leaving).collect();
+        ids.sort_unstable();
+        ids
     }
 
     /// Sandboxes whose id is greater than `after`, by id.
@@ -357,7 +377,7 @@ impl State {
     /// The earliest time at which [`crate::Command::Housekeeping`] may have work. It is the time of the last event if a
     /// command left work unfinished, or if a sandbox is waiting in a pool with a free slot.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let may_fit = || self.queues.keys().any(|shape| self.ready.contains_key(&shape.pool));
+        let may_fit = || self.queues.keys().any(|key| self.ready.contains_key(&key.shape.pool));
         if !self.unsettled.is_empty() || may_fit() {
             return Some(self.last_time);
         }

@@ -1,14 +1,26 @@
 //! The queues of sandboxes that wait for capacity. Each shape has one, in which namespaces take turns.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
+use smol_str::SmolStr;
 
-use super::{Sandbox, State};
+use super::{Sandbox, State, Volume};
 use crate::ids::{Label, Revision, SandboxId, Timestamp};
 use crate::shared_spec::Shape;
 use crate::spec::SandboxSpec;
 use crate::version::TEAMS_SINCE;
+use crate::volume::VolumeKind;
+
+/// Sandboxes with the same key fit on the same agents.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QueueKey {
+    /// Its list of volumes is empty unless one is pinned. Such a sandbox has a queue of its own, and blocks no other.
+    pub(super) shape: Shape,
+    /// The kind and size of each volume, and the kind of machine that its saved memory needs.
+    volumes: Vec<(VolumeKind, u64, Option<SmolStr>)>,
+}
 
 /// The waiting sandboxes of one shape.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -38,11 +50,23 @@ impl State {
 
     /// The pools that have waiting sandboxes.
     pub(crate) fn waiting_pools(&self) -> BTreeSet<Label> {
-        self.queues.keys().map(|shape| shape.pool.clone()).collect()
+        self.queues.keys().map(|key| key.shape.pool.clone()).collect()
+    }
+
+    /// The queue for a shape, with its volumes as they are now.
+    pub(crate) fn queue_key(&self, mut shape: Shape) -> QueueKey {
+        let all = || shape.mounts().iter().filter_map(|mount| self.volume(&mount.volume));
+        let machine = |volume: &Volume| volume.memory.as_ref().map(|memory| memory.machine.clone());
+        let volumes = all().map(|volume| (volume.name.kind, volume.size_bytes, machine(volume))).collect();
+        if shape.volumes.is_some() && all().all(|volume| volume.pin.is_none()) {
+            shape.volumes = Some([].into());
+        }
+        QueueKey { shape, volumes }
     }
 
     fn queues_of(&self, pool: &Label) -> impl Iterator<Item = (&Shape, &Queue)> {
-        self.queues.range(Shape::first_of(pool.clone())..).take_while(move |(shape, _)| shape.pool == *pool)
+        let from_first = self.queues.range(self.queue_key(Shape::first_of(pool.clone()))..);
+        from_first.map(|(key, queue)| (&key.shape, queue)).take_while(move |(shape, _)| shape.pool == *pool)
     }
 
     fn sandboxes_of<'a>(&'a self, queue: &'a Queue) -> impl Iterator<Item = &'a Sandbox> {
@@ -65,9 +89,9 @@ impl State {
         self.queues_of(pool).filter_map(|(_, queue)| self.next_in(pool, queue))
     }
 
-    /// The next sandbox of a shape's queue.
-    pub(crate) fn queue_head(&self, shape: &Shape) -> Option<QueueHead> {
-        self.next_in(&shape.pool, self.queues.get(shape)?)
+    /// The next sandbox of a queue.
+    pub(crate) fn queue_head(&self, key: &QueueKey) -> Option<QueueHead> {
+        self.next_in(&key.shape.pool, self.queues.get(key)?)
     }
 
     /// Whether the namespace of a head has not been served, in any queue of the pool, since the head was found.
@@ -76,15 +100,15 @@ impl State {
     }
 
     /// The shapes in a pool that have a waiting sandbox with no allocation. A reset sandbox may still hold its old one.
-    pub(crate) fn shapes_without_a_place(&self, pool: &Label) -> impl Iterator<Item = &Shape> {
+    pub(crate) fn shapes_without_a_place(&self, pool: &Label) -> impl Iterator<Item = Shape> {
         self.queues_of(pool)
-            .filter(|(_, queue)| self.sandboxes_of(queue).any(|sandbox| sandbox.status.held.is_empty()))
-            .map(|(shape, _)| shape)
+            .filter_map(|(_, queue)| self.sandboxes_of(queue).find(|sandbox| sandbox.status.held.is_empty()))
+            .map(|sandbox| sandbox.spec.template.shape())
     }
 
-    /// The PENDING sandboxes that have volumes.
-    pub(crate) fn pending_with_volumes(&self) -> impl Iterator<Item = &Sandbox> {
-        let queues = self.queues.iter().filter(|(shape, _)| shape.volumes.is_some());
+    /// The PENDING sandboxes that have a pinned volume.
+    pub(crate) fn pending_with_pins(&self) -> impl Iterator<Item = &Sandbox> {
+        let queues = self.queues.iter().filter(|(key, _)| !key.shape.mounts().is_empty());
         queues.flat_map(|(_, queue)| self.sandboxes_of(queue))
     }
 
@@ -98,9 +122,20 @@ impl State {
         self.queues.values().filter(|queue| queue.by_namespace.contains_key(namespace)).count()
     }
 
-    /// How many sandboxes of a shape wait.
+    /// How many sandboxes are in the queue for a shape.
+    pub(crate) fn queued_alike(&self, shape: &Shape) -> usize {
+        if self.nobody_waits() {
+            return 0;
+        }
+        self.queues.get(&self.queue_key(shape.clone())).map_or(0, |queue| queue.length)
+    }
+
+    /// How many sandboxes of exactly this shape wait, and so go before a new one. Those with other volumes do not count:
+    /// one that was just unpinned waits for housekeeping, however much capacity is free.
     pub(crate) fn queue_length(&self, shape: &Shape) -> usize {
-        self.queues.get(shape).map_or(0, |queue| queue.length)
+        let Some(mount) = shape.mounts().first() else { return self.queued_alike(shape) };
+        let holder = self.volume(&mount.volume).and_then(|volume| volume.holder.as_ref());
+        holder.is_some_and(|holder| self.queue_keys.contains_key(holder)).into()
     }
 
     /// How many sandboxes will be served before this one, if no more arrive. Those that need something else of an agent,
@@ -120,7 +155,15 @@ impl State {
         all.iter().map(|other| other.1.len().min(turns(other))).sum()
     }
 
-    /// Moves a sandbox from one place in its queue to another.
+    /// Moves a sandbox to the right queue, if it waits, after one of its volumes has changed.
+    pub(super) fn requeue_holder(&mut self, id: &SandboxId) {
+        if self.queue_keys.contains_key(id) {
+            let sandbox = self.indexed_sandbox(id).clone();
+            self.requeue(id, &sandbox.spec, Some(sandbox.status.queued), Some(sandbox.status.queued));
+        }
+    }
+
+    /// Moves a sandbox from one place in the queues to another.
     pub(super) fn requeue(
         &mut self,
         id: &SandboxId,
@@ -128,20 +171,33 @@ impl State {
         before: Option<Revision>,
         after: Option<Revision>,
     ) {
-        let (shape, namespace) = (spec.template.shape(), &spec.name.namespace);
-        let mut queue = self.queues.remove(&shape).unwrap_or_default();
+        if let Some(place) = before {
+            let key = self
+                .queue_keys
+                .remove(id)
+                .map_or_else(|| self.queue_key(spec.template.shape()), Arc::unwrap_or_clone);
+            self.change_queue(key, &spec.name.namespace, |own| drop(own.remove(&(place, id.clone()))));
+        }
+        if let Some(place) = after {
+            let key = self.queue_key(spec.template.shape());
+            if spec.template.volumes.is_some() {
+                self.queue_keys.insert(id.clone(), Arc::new(key.clone()));
+            }
+            self.change_queue(key, &spec.name.namespace, |own| drop(own.insert((place, id.clone()))));
+        }
+    }
+
+    fn change_queue(&mut self, key: QueueKey, namespace: &Label, change: impl FnOnce(&mut Waiting)) {
+        let mut queue = self.queues.remove(&key).unwrap_or_default();
         let own = queue.by_namespace.entry(namespace.clone()).or_default();
         queue.length -= own.len();
-        if let Some(place) = before {
-            own.remove(&(place, id.clone()));
-        }
-        own.extend(after.map(|place| (place, id.clone())));
+        change(own);
         queue.length += own.len();
         if own.is_empty() {
             queue.by_namespace.remove(namespace);
         }
         if queue.length > 0 {
-            self.queues.insert(shape, queue);
+            self.queues.insert(key, queue);
         }
     }
 }

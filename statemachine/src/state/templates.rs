@@ -3,15 +3,27 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
 use super::State;
+use super::counts::Counts;
 use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Label, Revision, Timestamp};
 use crate::named_template::{Backoff, Blocked, TemplateName, TemplateSpec, WarmRange};
 
 /// The length of the windows in which claims are counted, in nanoseconds.
 const DEMAND_WINDOW: i64 = 30_000_000_000;
+
+#[derive(Clone, Debug, Default)]
+#[cfg_attr(test, derive(PartialEq))]
+pub(super) struct TemplateTable {
+    records: OrdMap<TemplateName, Arc<NamedTemplate>>,
+    /// Those that may have a warm pool.
+    pub(super) pooled: OrdSet<TemplateName>,
+    pub(super) counts: Counts<Label>,
+    bytes: Counts<Label>,
+}
 
 /// A sandbox specification with a name and a pool of warm instances.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,37 +97,53 @@ impl NamedTemplate {
 impl State {
     /// A template by its name.
     pub fn template(&self, name: &TemplateName) -> Option<&NamedTemplate> {
-        self.templates.get(name).map(Arc::as_ref)
+        self.templates.records.get(name).map(Arc::as_ref)
     }
 
     /// All templates, by name.
     pub fn templates(&self) -> impl ExactSizeIterator<Item = &NamedTemplate> {
-        self.templates.values().map(Arc::as_ref)
+        self.templates.records.values().map(Arc::as_ref)
     }
 
     /// The templates from a name onward.
     pub fn templates_from(&self, start: Bound<TemplateName>) -> impl Iterator<Item = &NamedTemplate> {
-        self.templates.range((start, Bound::Unbounded)).map(|(_, template)| template.as_ref())
+        self.templates.records.range((start, Bound::Unbounded)).map(|(_, template)| template.as_ref())
     }
 
     pub(crate) fn has_templates_in(&self, namespace: &Label) -> bool {
-        // "0" sorts before every other label.
-        let first = "0".parse().map(|name| TemplateName { namespace: namespace.clone(), name });
-        let first = first.ok().and_then(|first| self.templates_from(Bound::Included(first)).next());
-        first.is_some_and(|template| template.name.namespace == *namespace)
+        self.templates.counts.get(namespace) > 0
+    }
+
+    /// The number of a namespace's templates, and the bytes of their specifications.
+    pub(crate) fn templates_in(&self, namespace: &Label) -> (usize, u64) {
+        (self.templates.counts.get(namespace) as usize, self.templates.bytes.get(namespace))
+    }
+
+    fn count_template(&mut self, NamedTemplate { name, spec, .. }: &NamedTemplate, change: i64) {
+        self.templates.counts.add(&name.namespace, change);
+        self.templates.bytes.add(&name.namespace, change * spec.text_bytes().cast_signed());
+        if let Some(image) = spec.instance.template.cluster_image.as_deref() {
+            self.uses.images.add(image, change);
+        }
     }
 
     /// Inserts a template, or replaces the one with its name.
     pub(crate) fn put_template(&mut self, template: NamedTemplate) {
         self.take_template(&template.name);
         self.sum.add(|| template.digest());
-        self.templates.insert(template.name.clone(), Arc::new(template));
+        self.count_template(&template, 1);
+        if template.warm.min > 0 || template.warm.max > 0 {
+            self.templates.pooled.insert(template.name.clone());
+        }
+        self.templates.records.insert(template.name.clone(), Arc::new(template));
     }
 
     /// Removes a template and returns it.
     pub(crate) fn take_template(&mut self, name: &TemplateName) -> Option<NamedTemplate> {
-        let old = Arc::unwrap_or_clone(self.templates.remove(name)?);
+        let old = Arc::unwrap_or_clone(self.templates.records.remove(name)?);
         self.sum.remove(|| old.digest());
+        self.count_template(&old, -1);
+        self.templates.pooled.remove(name);
         Some(old)
     }
 }

@@ -41,7 +41,7 @@ impl State {
     /// The namespaces that have a resource, a token, an SSH key or an egress policy. It scans most tables, but no sandboxes.
     pub fn namespaces(&self) -> BTreeSet<Label> {
         let all = (self.usage.keys().chain(self.volumes.stored.keys()).chain(self.catalog_namespaces()))
-            .chain(self.templates.keys().map(|name| &name.namespace))
+            .chain(self.templates.counts.keys())
             .chain(self.jobs.namespace_bytes.keys())
             .chain(self.tokens().filter_map(|token| token.spec.namespace.as_ref()))
             .chain(self.ssh().keys(None, None).map(|key| &key.namespace))

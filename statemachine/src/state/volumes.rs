@@ -270,7 +270,11 @@ impl State {
             pinned.bytes = pinned.bytes.wrapping_add(volume.size_bytes);
         }
         table.count(&volume.name.namespace, 1, 0, volume.size_bytes);
+        let holder = volume.holder.clone();
         table.volumes.insert(volume.id, Arc::new(volume));
+        if let Some(holder) = holder {
+            self.requeue_holder(&holder);
+        }
     }
 
     /// Removes a volume and returns it.

@@ -1,5 +1,7 @@
 //! The indexes of warm instances, and the status of each template's pool.
 
+use std::collections::BTreeSet;
+
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 
@@ -225,6 +227,18 @@ impl State {
         self.warm.on_agents.values().map(OrdSet::len).sum()
     }
 
+    /// At least the templates that have or need instances, by name. With virtual machines, any may need a golden one.
+    pub(crate) fn active_templates(&self) -> Vec<&NamedTemplate> {
+        let is_worth_selecting =
+            self.templates().len() > self.agent_count() + 2 * self.templates.pooled.len();
+        if !is_worth_selecting || self.agents().any(|agent| agent.spec.runs_virtual_machines()) {
+            return self.templates().collect();
+        }
+        let names: BTreeSet<_> =
+            self.warm.groups.keys().map(|(name, _)| name).chain(&self.templates.pooled).collect();
+        names.into_iter().filter_map(|name| self.template(name)).collect()
+    }
+
     /// The earliest time at which a warm pool may need a change.
     pub(super) fn next_pool_change(&self) -> Option<Timestamp> {
         let now = self.last_time;
@@ -244,6 +258,6 @@ impl State {
                 std::cmp::Ordering::Greater => Some(now),
             }
         };
-        self.templates().filter_map(of).min()
+        self.active_templates().into_iter().filter_map(of).min()
     }
 }

@@ -95,8 +95,13 @@ impl JobService for Api {
         let read = self.read(wire.read, call.deadline).await?;
         let (header, state) = (Some(self.header(&read)), read.state);
         let list = tokio::task::spawn_blocking(move || {
+            let limit = if wire.limit == 0 { DEFAULT_LISTED } else { wire.limit };
+            // Without a filter, the total is known, and the jobs after the page are not needed.
+            let unfiltered = namespace.as_ref().filter(|_| !wire.unfinished && wire.tag.is_empty());
+            let total = unfiltered.map(|namespace| state.job_count(namespace));
+            let needed = total.map_or(usize::MAX, |_| wire.offset.saturating_add(limit.into()) as usize);
             let mut found: Vec<&Job> = match &namespace {
-                Some(namespace) => state.jobs_in(namespace).collect(),
+                Some(namespace) => state.jobs_in(namespace).take(needed).collect(),
                 None => state.jobs().collect(),
             };
             found.retain(|job| !wire.unfinished || job.input().is_some());
@@ -104,10 +109,9 @@ impl JobService for Api {
                 wire.tag.is_empty() || job.note.as_ref().is_some_and(|note| note.tag == wire.tag)
             });
             found.sort_unstable_by_key(|job| Reverse(job.created));
-            let limit = if wire.limit == 0 { DEFAULT_LISTED } else { wire.limit };
             let page = found.iter().skip(wire.offset as usize).take(limit as usize);
             let jobs = page.map(|job| convert::listed(job, &state)).collect();
-            v1::ListJobsResponse { header, jobs, total: found.len() as u64 }
+            v1::ListJobsResponse { header, jobs, total: total.unwrap_or(found.len() as u64) }
         });
         list.await.map(Response::new).map_err(|_| fault("cannot list jobs"))
     }

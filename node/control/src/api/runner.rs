@@ -31,7 +31,7 @@ const MAX_RUNNING_JOBS: usize = 1_280;
 /// The delays between attempts for one job.
 const FIRST_RETRY: Duration = Duration::from_millis(50);
 const LAST_RETRY: Duration = Duration::from_secs(2);
-/// The runner rests this many times as long as it took to scan the queue.
+/// The runner rests this many times as long as it took to scan the running jobs.
 const REST_FACTOR: u32 = 20;
 
 impl Api {

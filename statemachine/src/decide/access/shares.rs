@@ -8,6 +8,7 @@ use crate::limits::{
     MAX_WAITING_SHAPES,
 };
 use crate::rejection::Rejection;
+use crate::shared_spec::Shape;
 use crate::state::Phase;
 use crate::volume::VolumeCommand;
 
@@ -53,8 +54,9 @@ impl Draft {
     }
 
     /// Checks that one more sandbox may wait for capacity.
-    pub(in crate::decide) fn check_queue(&self, is_new_shape: bool) -> Result<(), Rejection> {
+    pub(in crate::decide) fn check_queue(&self, shape: &Shape) -> Result<(), Rejection> {
         let state = self.state();
+        let is_new_shape = state.queued_alike(shape) == 0;
         let (waiting, shapes) = (state.count_in(Phase::Pending) + 1, state.queue_count() as u64 + 1);
         if waiting > MAX_WAITING as u64 || (is_new_shape && shapes > MAX_WAITING_SHAPES as u64) {
             return Err(Rejection::QueueFull);

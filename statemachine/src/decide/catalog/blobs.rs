@@ -126,10 +126,8 @@ impl Draft {
         namespace: &Label,
         blobs: &BTreeSet<BlobDigest>,
     ) {
-        if blobs.is_empty() {
-            return;
-        }
-        let unused: Vec<_> = blobs.difference(&self.state().referenced_blobs(namespace)).copied().collect();
+        let unused: Vec<_> =
+            blobs.iter().copied().filter(|digest| !self.state().uses_blob(namespace, *digest)).collect();
         if !unused.is_empty() {
             let reason = format!("blobs released: {}", unused.len());
             self.push_catalog(cause, namespace, CatalogChange::Released(unused), reason);

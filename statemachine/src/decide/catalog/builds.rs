@@ -1,10 +1,12 @@
 //! Starting and finishing builds.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use uuid::Uuid;
 
+use super::Among;
 use crate::command::{CreateSandbox, NewBuild};
 use crate::context::{DecisionContext, Placement};
 use crate::decide::jobs::one_off;
@@ -166,10 +168,10 @@ impl Draft {
     ) -> Result<(), Rejection> {
         let build = self.state().build(namespace, id).cloned().ok_or(Rejection::BuildNotFound(id))?;
         let Some(input) = build.input() else { return Ok(()) };
-        let mut replaces = false;
+        let mut replaced = BTreeSet::new();
         let image = image.and_then(|content| {
             let recorded = self.attempt(|draft| {
-                replaces = draft.put_image(cause, namespace, &content, &build.images)?;
+                replaced = draft.put_image(cause, namespace, &content, &build.images)?;
                 draft.put_templates(cause, namespace, &build, content.digest)
             });
             recorded
@@ -183,9 +185,7 @@ impl Draft {
         self.push_build_result(cause, (namespace, &build), image, log);
         self.terminate_one_off(cause, &build.sandbox, "its build has finished");
         self.release_blobs(cause, namespace, &input.contexts.iter().copied().collect());
-        if replaces {
-            self.collect(cause, namespace, None);
-        }
+        self.collect(cause, namespace, Among::Images(replaced));
         Ok(())
     }
 }

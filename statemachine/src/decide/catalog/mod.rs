@@ -3,7 +3,6 @@
 mod blobs;
 mod builds;
 
-use std::cell::OnceCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -18,6 +17,14 @@ use crate::rejection::Rejection;
 
 /// One collection stops after about this many items and released blobs, so that it fits into an entry.
 const COLLECTED_AT_ONCE: usize = 1_000;
+
+/// Where a collection looks for garbage.
+enum Among {
+    /// The images that have just lost a name.
+    Images(BTreeSet<BlobDigest>),
+    /// The whole catalog of the namespace.
+    All { older_than: Option<i64> },
+}
 
 impl Draft {
     pub(super) fn decide_catalog(
@@ -54,15 +61,14 @@ impl Draft {
         match action {
             CatalogAction::Blob(action) => self.decide_blob(cause, namespace, action)?,
             CatalogAction::Tag(name, content) => {
-                if self.put_image(cause, namespace, content, std::slice::from_ref(name))? {
-                    self.collect(cause, namespace, None);
-                }
+                let replaced = self.put_image(cause, namespace, content, std::slice::from_ref(name))?;
+                self.collect(cause, namespace, Among::Images(replaced));
             }
             CatalogAction::Untag(name) => {
-                self.own_image(namespace, name)?;
+                let digest = self.own_image(namespace, name)?;
                 let change = CatalogChange::Removed(vec![ItemKey::Tag(name.clone())]);
                 self.push_catalog(cause, namespace, change, format!("image {name}"));
-                self.collect(cause, namespace, None);
+                self.collect(cause, namespace, Among::Images([digest].into()));
             }
             CatalogAction::Share(name) => {
                 let digest = self.own_image(namespace, name)?;
@@ -72,10 +78,12 @@ impl Draft {
             }
             CatalogAction::Unshare(name) => {
                 let missing = || Rejection::ImageNotFound(format!("{name} among the shared images"));
-                let owner = self.unshare(cause, name).ok_or_else(missing)?;
-                self.collect(cause, &owner, None);
+                let (owner, digest) = self.unshare(cause, name).ok_or_else(missing)?;
+                self.collect(cause, &owner, Among::Images([digest].into()));
             }
-            CatalogAction::Collect { older_than } => self.collect(cause, namespace, *older_than),
+            CatalogAction::Collect { older_than } => {
+                self.collect(cause, namespace, Among::All { older_than: *older_than })
+            }
             CatalogAction::StartBuild(new) => self.start_build(cause, namespace, new, context)?,
             CatalogAction::CancelBuild { id, log } => {
                 self.finish_build(
@@ -100,22 +108,23 @@ impl Draft {
             .ok_or_else(|| Rejection::ImageNotFound(format!("{name} in namespace {namespace}")))
     }
 
-    /// Returns the namespace that had shared the name.
-    fn unshare(&mut self, cause: &mut Cause, name: &ImageName) -> Option<Label> {
-        let owner = self.state().shared_image(name)?.namespace.clone();
+    /// Returns the namespace that had shared the name, and the image.
+    fn unshare(&mut self, cause: &mut Cause, name: &ImageName) -> Option<(Label, BlobDigest)> {
+        let image = self.state().shared_image(name)?;
+        let (owner, digest) = (image.namespace.clone(), image.content.digest);
         let change = CatalogChange::Removed(vec![ItemKey::SharedTag(name.clone())]);
         self.push_catalog(cause, &owner, change, format!("shared image {name}"));
-        Some(owner)
+        Some((owner, digest))
     }
 
-    /// Records an image with its names. Returns whether another image has lost a name.
+    /// Records an image with its names. Returns the images that had these names.
     fn put_image(
         &mut self,
         cause: &mut Cause,
         namespace: &Label,
         content: &ImageContent,
         names: &[ImageName],
-    ) -> Result<bool, Rejection> {
+    ) -> Result<BTreeSet<BlobDigest>, Rejection> {
         let digest = content.digest;
         // An index may gain platforms, but must never lose one that a sandbox runs.
         let known =
@@ -138,19 +147,22 @@ impl Draft {
                 format!("image {digest}"),
             );
         }
-        let mut replaces = false;
+        let mut replaced = BTreeSet::new();
         for name in names {
-            replaces |= self.own_image(namespace, name).is_ok_and(|old| old != digest);
+            replaced.extend(self.own_image(namespace, name));
             let change = CatalogChange::Put(Item::Tag(name.clone(), digest));
             self.push_catalog(cause, namespace, change, format!("image {name}: {digest}"));
         }
-        Ok(replaces)
+        Ok(replaced)
     }
 
-    fn collect(&mut self, cause: &mut Cause, namespace: &Label, older_than: Option<i64>) {
+    fn collect(&mut self, cause: &mut Cause, namespace: &Label, among: Among) {
         let state = self.state();
         let (mut builds, mut others, mut blobs) = (Vec::new(), Vec::new(), BTreeSet::<BlobDigest>::new());
-        let garbage = state.garbage(namespace, &OnceCell::new(), self.next_time(), older_than);
+        let garbage = match among {
+            Among::Images(images) => state.unused_images(namespace, &images, self.next_time()),
+            Among::All { older_than } => state.garbage(namespace, self.next_time(), older_than),
+        };
         for item in garbage {
             match item {
                 _ if builds.len() + others.len() + blobs.len() >= COLLECTED_AT_ONCE => break,

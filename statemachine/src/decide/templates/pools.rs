@@ -85,7 +85,8 @@ impl Draft {
             let (ready, starting) = state.pool_size(template);
             ready + starting != template.target(now) || state.lacks_golden_instance(template)
         };
-        let due = state.templates().filter(is_off_target).map(|template| template.name.clone()).collect();
+        let due = state.active_templates().into_iter().filter(is_off_target);
+        let due = due.map(|template| template.name.clone()).collect();
         for name in self.in_turn(due) {
             let Some(template) = self.state().template(&name).cloned() else { continue };
             self.shrink(&template, &budget);
@@ -121,7 +122,7 @@ impl Draft {
                 self.evict(&victims);
             }
             // Each terminating sandbox may free capacity for one more queued sandbox.
-            while self.state().queue_length(&shape) as u64 > self.state().count_in(Phase::Terminating)
+            while self.state().queued_alike(&shape) as u64 > self.state().count_in(Phase::Terminating)
                 && !budget.is_spent(self)
                 && checks > 0
                 && let Some(victims) = instances_to_evict(self.state(), &shape, false)

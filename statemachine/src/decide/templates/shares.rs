@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::draft::Draft;
 use crate::ids::Label;
 use crate::limits::{MAX_TEMPLATES, MAX_TEMPLATES_OF_NAMESPACE};
-use crate::named_template::TemplateSpec;
+use crate::named_template::{TemplateName, TemplateSpec};
 use crate::rejection::Rejection;
 
 /// The specifications of one namespace's templates: 256 of the largest, or the most templates with 32 KiB each.
@@ -24,27 +24,35 @@ impl Draft {
             return Ok(());
         }
         let state = self.state();
-        let own = state.templates().filter(|template| template.name.namespace == *namespace);
-        let mut sizes: BTreeMap<_, _> =
-            own.map(|template| (&template.name.name, template.spec.text_bytes())).collect();
-        let others = state.templates().len() - sizes.len();
-        for build in state.builds(namespace) {
+        let (stored, stored_bytes) = state.templates_in(namespace);
+        let mut sizes = BTreeMap::new();
+        // Returns how many templates and bytes these names add to those seen so far.
+        let mut add = |names: &[Label], spec: &TemplateSpec| {
+            names.iter().fold((0, 0), |(new, more), name| {
+                let size: &mut Option<u64> = sizes.entry(name.clone()).or_insert_with(|| {
+                    let name = TemplateName { namespace: namespace.clone(), name: name.clone() };
+                    state.template(&name).map(|template| template.spec.text_bytes())
+                });
+                let (old, bytes) = (*size, spec.text_bytes());
+                *size = old.max(Some(bytes));
+                (new + usize::from(old.is_none()), more + bytes.saturating_sub(old.unwrap_or(0)))
+            })
+        };
+        let (mut count, mut bytes) = (stored, stored_bytes);
+        let builds = state.build_sandboxes().filter_map(|sandbox| state.build_in(&sandbox.id));
+        for (_, build) in builds.filter(|(owner, _)| owner == namespace) {
             let Some(spec) = build.input().and_then(|input| input.template.as_ref()) else { continue };
-            for name in &build.templates {
-                let size = sizes.entry(name).or_default();
-                *size = spec.text_bytes().max(*size);
-            }
+            let (new, more) = add(&build.templates, spec);
+            (count, bytes) = (count + new, bytes + more);
         }
-        let new = names.iter().filter(|name| !sizes.contains_key(name)).count();
-        let growth = |name: &Label| spec.text_bytes().saturating_sub(sizes.get(name).copied().unwrap_or(0));
-        let more: u64 = names.iter().map(growth).sum();
-        let share = if new > 0 && sizes.len() + new > MAX_TEMPLATES_OF_NAMESPACE {
+        let (new, more) = add(names, spec);
+        let share = if new > 0 && count + new > MAX_TEMPLATES_OF_NAMESPACE {
             format!("{MAX_TEMPLATES_OF_NAMESPACE} templates")
-        } else if more > 0 && sizes.values().sum::<u64>() + more > NAMESPACE_BYTES {
+        } else if more > 0 && bytes + more > NAMESPACE_BYTES {
             format!("{NAMESPACE_BYTES} bytes of templates")
         } else if new > 0 {
-            let total = (others + sizes.len() + new) as u64;
-            return self.check_share("templates", total, MAX_TEMPLATES as u64, |_| sizes.len() as u64);
+            let total = (state.templates().len() - stored + count + new) as u64;
+            return self.check_share("templates", total, MAX_TEMPLATES as u64, |_| count as u64);
         } else {
             return Ok(());
         };

@@ -138,6 +138,10 @@ fn check_sandboxes(state: &State) {
             .map(|phase| state.count_in(phase))
             .sum();
     assert_eq!(counted, state.sandbox_count() as u64);
+    for namespace in state.namespaces() {
+        let own = state.sandboxes().filter(|sandbox| sandbox.spec.name.namespace == namespace);
+        assert!(own.map(|sandbox| &sandbox.id).eq(state.sandbox_ids_in(&namespace)));
+    }
 }
 
 /// The shapes that were queued behind a refused sandbox when they were last offered an agent that they fit on.

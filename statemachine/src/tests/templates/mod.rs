@@ -134,7 +134,7 @@ impl World {
     }
 
     /// The agents report this of every sandbox in a phase. Returns how many there were.
-    fn report_all(&mut self, phase: Phase, state: &ReportedState) -> usize {
+    pub(super) fn report_all(&mut self, phase: Phase, state: &ReportedState) -> usize {
         let sandboxes = self.in_phase(phase);
         for sandbox in &sandboxes {
             self.must(report(sandbox, state.clone()));
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    fn named(&self, text: &str) -> Sandbox {
+    pub(super) fn named(&self, text: &str) -> Sandbox {
         self.state.sandbox_named(&name(text)).unwrap().clone()
     }
 

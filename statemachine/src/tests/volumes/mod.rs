@@ -9,6 +9,7 @@ mod life_cycle;
 mod machines;
 mod memory_snapshots;
 mod properties;
+mod queues;
 mod repairs;
 
 use uuid::Uuid;

@@ -163,11 +163,15 @@ impl ImageQuery {
         let (first, after) = self.paging.after.clone().unwrap_or_default();
         let shared = state.shared_images().filter(|image| first.is_none() && image.name > Some(&after));
         let namespaces = state.catalog_namespaces().filter(|namespace| self.paging.includes(namespace));
+        let tags = self.repository.as_ref().map(ImageName::all_tags);
+        let (start, end) = tags.map_or_else(Default::default, |tags| (tags.start, Some(tags.end)));
+        let end = end.as_ref();
         let own = namespaces.filter(|namespace| Some(*namespace) >= first.as_ref()).flat_map(|namespace| {
-            state.images_after(
-                namespace,
-                if Some(namespace) == first.as_ref() { after.clone() } else { ImageName::default() },
-            )
+            let after: &ImageName =
+                if Some(namespace) == first.as_ref() { (&after).max(&start) } else { &start };
+            state
+                .images_after(namespace, after.clone())
+                .take_while(move |image| end.is_none() || image.name < end)
         });
         let wanted = self.repository.as_ref().map(ImageName::repository);
         let found = shared

@@ -22,7 +22,7 @@ pub(crate) fn page_size(wire: &v1::ListSandboxesRequest) -> usize {
 /// Selects the sandboxes that match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
-    namespace: Option<Label>,
+    pub(crate) namespace: Option<Label>,
     labels: BTreeMap<String, String>,
     selector: Selector,
     phases: Vec<v1::Phase>,

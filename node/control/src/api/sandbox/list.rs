@@ -8,7 +8,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message;
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{SandboxId, State};
+use sandkeeper_statemachine::{Sandbox, SandboxId, State};
 use tokio::runtime::Handle;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
@@ -25,6 +25,8 @@ use crate::raft::page_service::PageReader;
 pub(in crate::api) const MAX_PAGE_BYTES: usize = 3 * 1024 * 1024;
 /// How many records are scanned before yielding to other requests: a fraction of a millisecond.
 const SCAN_STEP: usize = 2_048;
+/// The most ids that are sorted for one page: about a millisecond.
+const MAX_SORTED: u64 = 8_192;
 /// How long the other nodes may take for a page. After that, the caller starts the list again.
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -37,30 +39,39 @@ async fn page(
 ) -> (Vec<v1::Sandbox>, Option<SandboxId>) {
     let mut found = Vec::new();
     let mut bytes = 0;
-    let (mut after, mut last) = (after, None);
-    loop {
-        let mut seen = None;
-        let mut count = 0;
-        for sandbox in state.sandboxes_after(after.as_ref()).take(SCAN_STEP) {
-            count += 1;
-            seen = Some(&sandbox.id);
-            if !filter.matches(sandbox) {
-                continue;
-            }
-            if found.len() >= size || bytes >= MAX_PAGE_BYTES {
-                return (found, last);
-            }
-            let wire = convert::sandbox(sandbox, state);
-            bytes += wire.encoded_len();
-            found.push(wire);
-            last = Some(sandbox.id.clone());
+    let mut last = None;
+    for (index, sandbox) in candidates(state, filter, after.as_ref()).enumerate() {
+        if index % SCAN_STEP == SCAN_STEP - 1 {
+            yield_now().await;
         }
-        if count < SCAN_STEP {
-            return (found, None);
+        if !filter.matches(sandbox) {
+            continue;
         }
-        after = seen.cloned();
-        yield_now().await;
+        if found.len() >= size || bytes >= MAX_PAGE_BYTES {
+            return (found, last);
+        }
+        let wire = convert::sandbox(sandbox, state);
+        bytes += wire.encoded_len();
+        found.push(wire);
+        last = Some(sandbox.id.clone());
     }
+    (found, None)
+}
+
+/// The sandboxes after an id that may match, by id. A small namespace is looked up, because a scan would mostly miss.
+fn candidates<'a>(
+    state: &'a State,
+    filter: &Filter,
+    after: Option<&'a SandboxId>,
+) -> Box<dyn Iterator<Item = &'a Sandbox> + Send + 'a> {
+    let small = MAX_SORTED.min(state.sandbox_count() as u64 / 4);
+    let Some(namespace) =
+        filter.namespace.as_ref().filter(|namespace| state.usage(namespace).sandboxes <= small)
+    else {
+        return Box::new(state.sandboxes_after(after));
+    };
+    let ids = state.sandbox_ids_in(namespace).into_iter().filter(move |id| Some(*id) > after);
+    Box::new(ids.filter_map(|id| state.sandbox(id)))
 }
 
 impl Api {

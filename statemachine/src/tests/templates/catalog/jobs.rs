@@ -138,6 +138,7 @@ fn cases_fit_under_a_ceiling_and_share_one_queue_despite_a_default_disk() {
 fn version_15_matches_its_golden_file() {
     assert!(World::of_version(14).rejection(submit(of_image("job", "gcc"), 0)).contains("version 15"));
     let (state, namespace) = (replay(VERSION_15).1, label("default"));
-    let blobs: Vec<_> = state.jobs_in(&namespace).flat_map(Job::blobs).map(|digest| digest.0[0]).collect();
+    let jobs: Vec<_> = state.jobs_in(&namespace).collect();
+    let blobs: Vec<_> = jobs.into_iter().rev().flat_map(Job::blobs).map(|digest| digest.0[0]).collect();
     assert_eq!(blobs, [3, 2, 1, 2]);
 }

@@ -209,9 +209,37 @@ proptest! {
             for digest in state.referenced_blobs(&default) {
                 prop_assert_eq!(state.blob(&default, digest).map(|blob| blob.state), Some(BlobState::Live));
             }
+            for (_, blob) in state.blobs() {
+                let is_used = state.referenced_blobs(&default).contains(&blob.digest);
+                prop_assert_eq!(state.uses_blob(&default, blob.digest), is_used);
+            }
             let unfinished = state.builds(&default).filter(|build| build.input().is_some());
             prop_assert_eq!(unfinished.count(), state.build_sandboxes().count());
         }
         prop_assert!(reloaded(&world.state) == world.state);
+    }
+}
+
+/// Scans that check the reference counts.
+impl State {
+    /// The images of all sandboxes and templates.
+    fn images_in_use(&self) -> std::collections::BTreeSet<&ClusterImage> {
+        let of_templates = self.templates().map(|template| &template.spec.instance.template);
+        let specs = self.sandboxes().map(|sandbox| &sandbox.spec.template).chain(of_templates);
+        specs.filter_map(|spec| spec.cluster_image.as_deref()).collect()
+    }
+
+    /// The blobs that a namespace's images, builds and jobs refer to.
+    fn referenced_blobs(&self, namespace: &Label) -> std::collections::BTreeSet<BlobDigest> {
+        let mut blobs: std::collections::BTreeSet<_> =
+            self.jobs_in(namespace).flat_map(Job::blobs).copied().collect();
+        for record in self.catalog_from(namespace, std::ops::Bound::Unbounded) {
+            match &record.item {
+                Item::Image(image) => blobs.extend(&image.blobs),
+                Item::Build(build) => blobs.extend(build.blobs()),
+                _ => {}
+            }
+        }
+        blobs
     }
 }
