@@ -1,6 +1,7 @@
 //! Sandboxes with volumes that wait for capacity.
 
 use super::*;
+use crate::limits::MAX_WAITING_SHAPES;
 
 fn waiting(create: CreateSandbox) -> Command {
     make(CreateSandbox { wait: Some(60 * SECOND), ..create })
