@@ -15,7 +15,7 @@ struct Rule {
     pattern: Pattern,
     /// The line starts with `!`.
     is_exception: bool,
-    /// The patterns of its names, up to the first `**`.
+    /// The patterns of an exception's names, up to the first `**` or escaped `/`.
     names: Vec<Pattern>,
     has_any_depth: bool,
 }
@@ -57,12 +57,14 @@ impl Rule {
         let path = line.strip_prefix('!').unwrap_or(line).trim();
         // A path outside the context matches nothing.
         let names = if path.starts_with("../") { Vec::new() } else { clean_names(path) };
-        let fixed = names.iter().take_while(|name| !name.contains("**"));
+        let is_exception = line.starts_with('!');
+        let fixed =
+            names.iter().take_while(|name| is_exception && !name.contains("**") && !name.ends_with('\\'));
         Ok(Self {
             pattern: Pattern::path(&names.join("/"))?,
-            is_exception: line.starts_with('!'),
+            is_exception,
             names: fixed.map(|name| Pattern::name(name)).collect::<io::Result<_>>()?,
-            has_any_depth: line.contains("**"),
+            has_any_depth: line.contains("**") || line.contains("\\/"),
         })
     }
 }
@@ -113,7 +115,12 @@ mod tests {
 
     #[test]
     fn fuzz_ignore_files() {
-        let samples = ["*\n!a/b*/c.log", "# x\r\n/a/\n!**/*.log", "a**/c.l?g\n[^b-d]\n!./a/../[a\\]]/**"];
+        let samples = [
+            "a\n!a\\/c.log",
+            "*\n!a/b*/c.log",
+            "# x\r\n/a/\n!**/*.log",
+            "a**/c.l?g\n[^b-d]\n!./a/../[a\\]]/**",
+        ];
         test_fuzz::fuzz_text!("ignore files", samples, |text: &str| {
             let Ok(rules) = Rules::parse(text) else { return false };
             for path in ["a/b/c.log", "a/c.log", "é/a/b"].map(Path::new) {

@@ -331,7 +331,7 @@ mod tests {
     #[test]
     fn fuzz_template_steps() {
         let samples = [
-            "ENV|A|$HOME/${B:-x}\n;WORKDIR|~/$A",
+            "ENV|A|$HOME/${B:-x}|C|\n;WORKDIR|~/$A",
             "USER|app:1;RUN|echo \"a\"|root",
             "COPY|a/*.jar|b.jar|app|u+x",
         ];
