@@ -117,7 +117,7 @@ fn advice(error: &ClientError) -> Option<&'static str> {
             Code::NotFound => Some(match refusal.reason.as_deref() {
                 Some("MEMBER_NOT_FOUND") => "List the control nodes with `sandkeeper cluster members`.",
                 Some("TEMPLATE_NOT_FOUND") => "List the templates with `sandkeeper template list -A`.",
-                Some("IMAGE_NOT_FOUND") => "List the images with `sandkeeper image list -A`.",
+                Some("IMAGE_NOT_FOUND") => "Add -A to list those of all namespaces.",
                 Some("BUILD_NOT_FOUND") => "List the builds with `sandkeeper image builds list -A`.",
                 Some("BLOB_NOT_FOUND") => "An unused upload may have been pruned. Run the command again.",
                 Some("SECRET_NOT_FOUND") => "List the secrets with `sandkeeper secret list`.",

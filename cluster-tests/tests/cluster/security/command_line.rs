@@ -45,7 +45,7 @@ async fn an_admin_manages_tokens_quotas_and_the_cluster() {
     assert_eq!(with_env(&cluster, &variables, "token create root --role admin").await.code, Some(0));
     assert_eq!(with_env(&cluster, &variables, "token create half --role admin -n team").await.code, Some(2));
     let join = cluster.try_cli("token join --role agent --name workers --uses 2").await;
-    assert_contains(&join.stderr, &["sandkeeper agent", &cluster.nodes[2].api]);
+    assert_contains(&join.stderr, &["sandkeeper agent", &cluster.nodes[2].api, "/var/lib/sandkeeper/agent "]);
     assert!(!join.stderr.contains(join.stdout.trim()));
     assert_eq!(cli("token revoke ci").await, "revoked token ci\n");
     cluster.try_cli("token revoke ci").await.failed_saying(&["token list"]);

@@ -50,6 +50,32 @@ fn the_demo_passes() {
 }
 
 #[test]
+#[ignore = "needs root and crun"]
+fn a_template_without_an_image_does_not_count_as_installed() {
+    let (dir, ports) = (tempfile::tempdir().expect("a temporary directory"), Ports::consecutive(10));
+    let start = |flags: &[&str]| {
+        let base = ports.socket(0).port().to_string();
+        let mut dev = command(&["dev", "--nodes=1", "--agents=1", "--base-port", &base]);
+        dev.arg("--data-dir").arg(dir.path()).args(flags).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut dev = Dev(dev.spawn().expect("the binary can be run"));
+        let output = BufReader::new(dev.0.stdout.as_mut().expect("its output is piped"));
+        let is_ready = output.lines().map_while(Result::ok).any(|line| line.starts_with("Ctrl-C"));
+        (dev, is_ready)
+    };
+    let (mut dev, _) = start(&[]);
+    let server = ports.socket(0).to_string();
+    let mut create = command(&["--servers", &server, "template", "create", "base", "--", ":pause"]);
+    succeed(&create.output().expect("the binary can be run"));
+    kill(Pid::from_raw(dev.0.id().cast_signed()), Signal::SIGINT).expect("it can be signalled");
+    assert!(dev.0.wait().expect("it ends").success());
+
+    let (mut dev, is_ready) = start(&["--install=base"]);
+    assert!(!is_ready, "E2B's SDKs would run their commands on the host");
+    let error = std::io::read_to_string(dev.0.stderr.take().expect("it is piped")).expect("it is text");
+    assert!(error.contains("a template of that name without an image"), "{error}");
+}
+
+#[test]
 fn a_secured_cluster_works_through_client_env_and_on_a_kept_directory() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let root = dir.path().join("it's; a cluster");

@@ -8,7 +8,7 @@ use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesPars
 use sandkeeper_client::{Client, ClientError, v1};
 use sandkeeper_gateway::builtin;
 
-use super::build::{exists, find};
+use super::build::find;
 use crate::cmd::image::build::flags::BuildFlags;
 use crate::cmd::image::build::session;
 use crate::cmd::image::import::import;
@@ -28,7 +28,7 @@ pub fn names() -> PossibleValuesParser {
         .into()
 }
 
-#[derive(Args, Debug, Default, PartialEq)]
+#[derive(Args, Clone, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Build")]
 pub struct InstallFlags {
     /// Debian-based image to build on. A path that starts with / or . is an archive, which is imported as template-base
@@ -69,7 +69,14 @@ impl InstallFlags {
     /// Installs those of the templates that the default namespace lacks.
     pub async fn install_missing(&self, names: &[String], client: &Client) -> Result<(), CliError> {
         for name in names {
-            if exists(client, "default", name).await? {
+            if let Some(template) = find(client, "default", name).await? {
+                if template.spec.is_none_or(|spec| spec.image.is_empty()) {
+                    return Err(CliError::Usage(format!(
+                        "cannot install {name}: the cluster has a template of that name without an image, whose \
+                         sandboxes are not isolated; use another --data-dir, or start without --install and run \
+                         `sandkeeper template install {name}`"
+                    )));
+                }
                 note(format!(
                     "Template {name} is already installed. `sandkeeper template install {name}` rebuilds it."
                 ));

@@ -81,13 +81,15 @@ fn command(joiner: Joiner, id: &str, members: &[v1::Member]) -> String {
     let named = |flag: &str| if id.is_empty() { String::new() } else { format!(" --{flag} {id}") };
     let servers = list(|member| &member.api_address);
     let start = match joiner {
-        Joiner::Agent => format!("agent{} --servers {servers}", named("agent-id")),
+        Joiner::Agent => {
+            format!("agent{} --servers {servers} --data-dir /var/lib/sandkeeper/agent", named("agent-id"))
+        }
         Joiner::Node => format!(
             "server{} --listen-api 0.0.0.0:7600 --listen-peer 0.0.0.0:7601 --servers {servers} --join {} --tls-dir \
-             /etc/sandkeeper/tls",
+             /var/lib/sandkeeper/tls --data-dir /var/lib/sandkeeper/server",
             named("name"),
             list(|member| &member.peer_address)
         ),
     };
-    format!("sandkeeper {start} --data-dir /var/lib/sandkeeper --join-token-file FILE")
+    format!("sandkeeper {start} --join-token-file FILE")
 }
