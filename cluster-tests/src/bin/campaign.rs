@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use clap::Parser;
 use cluster_tests::chaos::violation::Invariant;
 use cluster_tests::chaos::{self, Options};
@@ -52,14 +52,29 @@ struct Args {
     /// Secure the cluster: nodes and agents use mutual TLS, and the workload uses TLS and a token
     #[arg(long)]
     secure: bool,
+    /// Run containers, builds, jobs, egress rules and volumes on a secured cluster, and check that resource usage levels
+    /// off. Needs root, and a --duration of about 1h
+    #[arg(long, conflicts_with = "without_root")]
+    soak: bool,
     /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<ExitCode> {
+fn main() -> anyhow::Result<ExitCode> {
     let args = Args::parse();
+    if !args.soak {
+        return tokio::runtime::Runtime::new()?.block_on(run(args));
+    }
+    ensure!(nix::unistd::geteuid().is_root(), "--soak needs root, to create networks and mount volumes");
+    // Building the binary may need the host's network.
+    cluster_tests::binary();
+    let (sender, result) = std::sync::mpsc::sync_channel(1);
+    test_networks::alone(async move || drop(sender.send(Box::pin(run(args)).await)));
+    result.recv()?
+}
+
+async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let options = Options {
         seed: args.seed,
         duration: args.duration,
@@ -69,7 +84,8 @@ async fn main() -> anyhow::Result<ExitCode> {
         keep_going: args.keep_going,
         stop_at: args.stop_at,
         without_root: args.without_root,
-        secure: args.secure,
+        secure: args.secure || args.soak,
+        soak: args.soak,
         within: args.within,
         quiet: args.json,
     };

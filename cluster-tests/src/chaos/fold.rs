@@ -170,6 +170,8 @@ impl Fold {
                 Ok(())
             }
             _ if event.r#type() == EventType::SandboxCreated => self.create(event),
+            // A job outlives its sandbox.
+            _ if matches!(event.r#type(), EventType::JobFinished | EventType::JobDeleted) => Ok(()),
             _ if !event.sandbox_id.is_empty() => self.change(event),
             _ => Ok(()),
         };

@@ -2,7 +2,7 @@
 //!
 //! [`run`] runs one campaign. [`faults`] disrupt the cluster, and [`workload`] loads it and observes every replica. The
 //! [`oracle`] folds the history into an independent model, and checks every response against that model and the
-//! [`invariants`].
+//! [`invariants`]. A [`soak`] replaces the workload with real containers, and looks for leaks.
 
 pub mod audit;
 pub mod checks;
@@ -15,6 +15,7 @@ pub mod record;
 pub mod report;
 pub mod rig;
 pub mod schedule;
+pub mod soak;
 pub mod store_checks;
 pub mod timeline;
 pub mod usage_checks;
@@ -34,11 +35,14 @@ use tokio::time::{Instant, sleep};
 
 use audit::Audit;
 use checks::{Lives, all_is_well};
+use faults::Kind;
 use oracle::Oracle;
 use progress::Progress;
 use report::{Activity, Calm, Failover, Report};
 use rig::{Environment, REAL_AGENTS, Rig, RigOptions};
 use schedule::{Drawn, Schedule, choose};
+use soak::Soak;
+use soak::levels::{ROUNDS, STEADY_ROUNDS};
 use timeline::Timeline;
 use violation::{Breach, Invariant, Violation};
 use workload::{Target, Workload};
@@ -71,6 +75,8 @@ pub struct Options {
     pub without_root: bool,
     /// Whether the cluster is secured, and the workload uses a token.
     pub secure: bool,
+    /// Whether to run a [`soak`]. That needs root, `secure`, and a private network namespace.
+    pub soak: bool,
     /// The time limit for recovery after a fault.
     pub within: Duration,
     /// Whether to hide progress.
@@ -90,6 +96,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         seed: options.seed,
         environment,
         secure: options.secure,
+        containers: options.soak,
         within: options.within,
     };
     let oracle = |folder: &Path| Ok(Oracle::new(Timeline::new(folder)?));
@@ -103,9 +110,11 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         real_agents: rig.cluster.agents[..REAL_AGENTS].iter().map(|agent| agent.name.clone()).collect(),
         seed: options.seed,
     };
-    let mut workload = Workload::start(&target, &rig.oracle);
+    let mut soak = if options.soak { Some(Box::pin(Soak::start(&mut rig.cluster)).await?) } else { None };
+    let start = if options.soak { Workload::observers } else { Workload::start };
+    let mut workload = start(&target, &rig.oracle);
     let mut audit = None;
-    if let Some(write_logs) = target.write_logs {
+    if let Some(write_logs) = target.write_logs.filter(|_| !options.soak) {
         let (oracle, client) = (Arc::clone(&rig.oracle), rig.ask_all(options.within));
         let new = Audit::new(oracle, client, rig.cluster.store_dir(), write_logs).await?;
         workload.observe(Audit::run(Arc::clone(audit.insert(Arc::new(Mutex::new(new))))));
@@ -124,7 +133,10 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         steps: 0,
         calm: Calm::default(),
     };
-    let result = campaign.go(&mut rig, options).await;
+    let result = match &mut soak {
+        Some(soak) => Box::pin(campaign.soak(&mut rig, options, soak, &kinds)).await,
+        None => campaign.go(&mut rig, options).await,
+    };
     campaign.progress.end();
     if let Err(error) = &result {
         // A failure to heal is blamed on the cluster.
@@ -135,9 +147,10 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         Some(audit) => Some(audit.lock().await.activity()),
         None => None,
     };
-    let kept =
-        if rig.oracle.violations().is_empty() { None } else { Some(Campaign::keep(&mut rig, options)?) };
-    Ok(campaign.report(&rig, options, &skipped, volumes, kept))
+    let soak = soak.map(|soak| soak.levels);
+    let passed = rig.oracle.violations().is_empty() && soak.iter().all(|soak| soak.failures().is_empty());
+    let kept = if passed { None } else { Some(Campaign::keep(&mut rig, options)?) };
+    Ok(Report { soak, ..campaign.report(&rig, options, &skipped, volumes, kept) })
 }
 
 /// Waits for a violation of one of these invariants, or of any if the list is empty.
@@ -179,25 +192,54 @@ struct Campaign {
 impl Campaign {
     async fn go(&mut self, rig: &mut Rig, options: &Options) -> anyhow::Result<()> {
         let end = Instant::now() + options.duration;
+        if self.disrupt(rig, options, end).await? { self.finish(rig).await } else { Ok(()) }
+    }
+
+    async fn soak(
+        &mut self,
+        rig: &mut Rig,
+        options: &Options,
+        soak: &mut Soak,
+        kinds: &[Kind],
+    ) -> anyhow::Result<()> {
+        let steady: Vec<_> = kinds.iter().filter(|kind| !kind.restarts).copied().collect();
+        self.schedule = Schedule::new(options.seed, &steady);
+        let length = options.duration / ROUNDS as u32;
+        let (mut end, rest) = (Instant::now(), length / 10);
+        for round in 0..ROUNDS {
+            if round == STEADY_ROUNDS {
+                self.schedule = Schedule::new(options.seed, kinds);
+            }
+            // A late round shortens the next one, by half at most.
+            end = (end + length).max(Instant::now() + length / 2);
+            soak.load(rig, end - rest);
+            if !self.disrupt(rig, options, end - rest).await? {
+                return Ok(());
+            }
+            self.progress.now("measuring");
+            soak.measure(rig, round, rest).await?;
+        }
+        self.finish(rig).await
+    }
+
+    /// Injects faults until `end`, and heals them. Returns false if a violation has stopped the campaign.
+    async fn disrupt(&mut self, rig: &mut Rig, options: &Options, end: Instant) -> anyhow::Result<bool> {
         let (oracle, mut violated) = (Arc::clone(&rig.oracle), rig.oracle.violated());
-        let mut stopped = false;
         sleep(WARM_UP).await;
         while Instant::now() < end {
             tokio::select! {
-                () = enough(&mut violated, &oracle, &options.stop_at), if !options.keep_going => {
-                    stopped = true;
-                    break;
-                }
+                () = enough(&mut violated, &oracle, &options.stop_at), if !options.keep_going => return Ok(false),
                 done = self.step(rig) => done?,
             }
-        }
-        if stopped {
-            return Ok(());
         }
         if let Some(ongoing) = self.agents.take() {
             self.heal(rig, ongoing.drawn).await?;
         }
         rig.oracle.remark("all faults are healed");
+        Ok(true)
+    }
+
+    async fn finish(&mut self, rig: &mut Rig) -> anyhow::Result<()> {
         self.progress.now("final checks");
         self.workload.finish(&rig.oracle).await;
         rig.sweep();
@@ -303,6 +345,9 @@ impl Campaign {
     ) -> Report {
         let violations = rig.oracle.violations();
         let counts = rig.oracle.counts();
+        let mut invariants = report::checks(&rig.oracle.checks(), &violations, rig.environment.root);
+        // The oracle does not see the calls of a soak's workloads, so it cannot check every invariant.
+        invariants.retain(|invariant| !options.soak || invariant.checks > 0);
         Report {
             seed: options.seed,
             nodes: options.nodes,
@@ -316,7 +361,8 @@ impl Campaign {
             faults_without_proof: self.in_vain.clone(),
             skipped: skipped.iter().map(|name| (*name).to_owned()).collect(),
             volumes,
-            invariants: report::checks(&rig.oracle.checks(), &violations, volumes.is_some()),
+            soak: None,
+            invariants,
             failover: Failover::of(rig.failovers.clone()),
             calm: self.calm,
             violations,

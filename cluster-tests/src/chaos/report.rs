@@ -7,6 +7,7 @@ use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
+use super::soak::levels::Levels;
 use super::violation::{Invariant, Violation};
 use crate::quantile;
 
@@ -40,6 +41,9 @@ pub struct Report {
     pub skipped: Vec<String>,
     /// What the volumes did. `None` if the campaign had no volumes.
     pub volumes: Option<Activity>,
+    /// The results of a soak.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub soak: Option<Levels>,
     /// Each invariant, in the order of their numbers.
     pub invariants: Vec<Checks>,
     /// From the kill of a leader to the next acknowledged create.
@@ -155,9 +159,12 @@ pub fn checks(counts: &BTreeMap<Invariant, u64>, violations: &[Violation], has_v
 }
 
 impl Report {
-    /// Whether every invariant was checked and held, and the volumes were in use.
+    /// Whether every invariant was checked and held, the volumes were in use, and a soak has passed.
     pub fn is_proof(&self) -> bool {
-        self.violations.is_empty() && self.unchecked().next().is_none() && self.idle().next().is_none()
+        self.violations.is_empty()
+            && self.unchecked().next().is_none()
+            && self.idle().next().is_none()
+            && self.soak.iter().all(|soak| soak.failures().is_empty())
     }
 
     fn idle(&self) -> impl Iterator<Item = &'static str> {
@@ -183,7 +190,9 @@ impl Report {
         for skipped in &self.skipped {
             parts.push(format!("SKIPPED: {skipped} (not root, or a tool is missing)"));
         }
-        if self.volumes.is_none() {
+        if let Some(soak) = &self.soak {
+            parts.extend(soak.tables().iter().map(Table::to_string).chain(soak.failures()));
+        } else if self.volumes.is_none() {
             parts.push("SKIPPED: volumes, images, drains, I10 to I13 and I15 to I17 (not root)".to_owned());
         }
         for what in self.idle() {

@@ -25,7 +25,7 @@ use super::workload::{LIAR, QUIET, REAL, ROOMY, TIGHT};
 use crate::cluster::log_of_agent;
 use crate::{AgentOptions, Api, Cluster, ClusterOptions, Links, Process, Security, VolumeOptions, faketime};
 
-/// Agents that run processes.
+/// Agents that run processes or containers.
 pub const REAL_AGENTS: usize = 3;
 /// The size of a node's disk, which is a sparse file.
 const DISK_BYTES: u64 = 2 << 30;
@@ -91,6 +91,8 @@ pub struct RigOptions {
     pub environment: Environment,
     /// Whether the cluster is secured.
     pub secure: bool,
+    /// Whether agents run containers with egress, and nodes retain little, as a soak needs.
+    pub containers: bool,
     /// The time limit for recovery after a fault.
     pub within: Duration,
 }
@@ -122,8 +124,8 @@ impl Rig {
             nodes: options.nodes,
             agents: 0,
             election_ms: None,
-            server_flags: server_flags(&mut rng),
-            fleet: fleet(options.seed),
+            server_flags: server_flags(&mut rng, options.containers),
+            fleet: fleet(options.seed, options.containers),
             links: true,
             security: if options.secure { Security::Secured } else { Security::Open },
             clocks: options.environment.faketime,
@@ -402,16 +404,19 @@ pub fn empty_directory(folder: &Path) -> anyhow::Result<()> {
 
 /// Low, seed-dependent entry and snapshot limits make purges and compactions frequent. Election timers keep their
 /// defaults.
-fn server_flags(rng: &mut StdRng) -> Vec<String> {
+fn server_flags(rng: &mut StdRng, retain_little: bool) -> Vec<String> {
     let retained = [2_000, 5_000, 1_000_000][rng.random_range(0..3)];
     let catch_up = [200, 1_000, 5_000][rng.random_range(0..3)];
-    let words = format!(
-        "--lost-after 2s --history-retain-entries {retained} --catch-up-entries {catch_up} --snapshot-log-bytes 256KiB"
-    );
+    let retention = if retain_little {
+        "--history-retain-entries 2000 --catch-up-entries 1000 --request-retention 2m --orphan-grace 5s"
+    } else {
+        &format!("--history-retain-entries {retained} --catch-up-entries {catch_up}")
+    };
+    let words = format!("--lost-after 2s --snapshot-log-bytes 256KiB {retention}");
     words.split(' ').map(str::to_owned).collect()
 }
 
-fn fleet(seed: u64) -> Vec<AgentOptions> {
+fn fleet(seed: u64, containers: bool) -> Vec<AgentOptions> {
     let agent = |name: &str, pool: &str, flags: String| AgentOptions {
         name: name.to_owned(),
         flags: format!("--pool {pool} --memory 64GiB --terminate-grace 500ms {flags}")
@@ -426,10 +431,21 @@ fn fleet(seed: u64) -> Vec<AgentOptions> {
             .trim_end()
             .to_owned()
     };
+    let quiet = agent("quiet", QUIET, simulated(2, 100, 64, ""));
+    if containers {
+        let flags =
+            "--runtime oci --slots 16 --cpu 8 --disk 160MiB --network-nat --network-dns 198.51.100.53";
+        // Control groups are named after their agent, and the process id tells these from others on the host.
+        let real = (0..REAL_AGENTS).map(|index| {
+            let name = format!("soak{}-{index}", std::process::id());
+            agent(&name, "default", format!("{flags} --network-subnet 10.213.{index}.0/24"))
+        });
+        return real.chain([quiet]).collect();
+    }
     let others = [
         agent("roomy", ROOMY, simulated(6, 60, 64, "--start-time 5ms --failure-rate 0.01")),
         agent("tight", TIGHT, simulated(3, 5, 3, "--start-time 40ms --failure-rate 0.05")),
-        agent("quiet", QUIET, simulated(2, 100, 64, "")),
+        quiet,
     ];
     real.chain(others).collect()
 }

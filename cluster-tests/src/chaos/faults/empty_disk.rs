@@ -10,9 +10,9 @@ use sandkeeper_client::v1;
 use super::Fault;
 use crate::chaos::rig::Rig;
 
-/// A member is removed within this time.
+/// A member is removed within this time, or `--within` if that is longer.
 const REMOVED: Duration = Duration::from_secs(15);
-/// A new node has all data within this time.
+/// A new node has all data within this time, or `--within` if that is longer.
 const JOINED: Duration = Duration::from_secs(30);
 
 /// A node is killed, removed, and rejoins without data.
@@ -26,7 +26,7 @@ pub(super) struct EmptyDisk {
 /// Removes a member. Returns whether that succeeded in time.
 pub(super) async fn remove(rig: &mut Rig, name: &str) -> bool {
     let name = name.to_owned();
-    rig.wait(REMOVED, async |rig: &mut Rig| {
+    rig.wait(REMOVED.max(rig.within), async |rig: &mut Rig| {
         // A removal with an unknown outcome may have succeeded.
         let asked = rig.ask_all(Duration::from_secs(5)).remove_member(&name).await.is_ok();
         let gone = rig.members().await.is_ok_and(|members| members.iter().all(|member| member.name != name));
@@ -40,8 +40,10 @@ pub(super) async fn votes(rig: &mut Rig, name: &str, but_not: &str) -> bool {
     let voter = |member: &v1::Member| {
         member.name == name && member.node_id != but_not && member.role() == v1::MemberRole::Voter
     };
-    rig.wait(JOINED, async |rig: &mut Rig| rig.members().await.is_ok_and(|members| members.iter().any(voter)))
-        .await
+    rig.wait(JOINED.max(rig.within), async |rig: &mut Rig| {
+        rig.members().await.is_ok_and(|members| members.iter().any(voter))
+    })
+    .await
 }
 
 impl Fault for EmptyDisk {
@@ -74,7 +76,11 @@ impl Fault for EmptyDisk {
             };
             let name = rig.cluster.nodes[node].name.clone();
             let voted = votes(rig, &name, &self.old).await;
-            ensure!(voted, "{name} did not become a voter with an empty disk within {JOINED:?}");
+            ensure!(
+                voted,
+                "{name} did not become a voter with an empty disk within {:?}",
+                JOINED.max(rig.within)
+            );
             Ok(self.wiped)
         }
         .boxed_local()

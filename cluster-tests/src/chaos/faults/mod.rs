@@ -88,22 +88,36 @@ pub struct Kind {
     pub part: Part,
     /// What it needs.
     pub needs: Needs,
+    /// Whether it can restart a permanent node or an agent.
+    pub restarts: bool,
     /// The constructor.
     pub make: fn() -> Box<dyn Fault>,
 }
 
 macro_rules! kind {
     ($name:literal, $part:ident, $needs:ident, $fault:expr) => {
-        Kind { name: $name, part: Part::$part, needs: Needs::$needs, make: || Box::new($fault) }
+        Kind {
+            name: $name,
+            part: Part::$part,
+            needs: Needs::$needs,
+            restarts: false,
+            make: || Box::new($fault),
+        }
     };
+}
+
+impl Kind {
+    const fn restarting(self) -> Self {
+        Self { restarts: true, ..self }
+    }
 }
 
 /// All kinds.
 pub const KINDS: &[Kind] = &[
-    kind!("kill-leader", Nodes, Nothing, kill::Kill::of(kill::Target::Leader)),
-    kind!("kill-follower", Nodes, Nothing, kill::Kill::of(kill::Target::Follower)),
-    kind!("kill-all", Nodes, Nothing, kill::Kill::of(kill::Target::All)),
-    kind!("kill-all-slow", Nodes, Root, kill::Kill::all_with_slow_disks()),
+    kind!("kill-leader", Nodes, Nothing, kill::Kill::of(kill::Target::Leader)).restarting(),
+    kind!("kill-follower", Nodes, Nothing, kill::Kill::of(kill::Target::Follower)).restarting(),
+    kind!("kill-all", Nodes, Nothing, kill::Kill::of(kill::Target::All)).restarting(),
+    kind!("kill-all-slow", Nodes, Root, kill::Kill::all_with_slow_disks()).restarting(),
     kind!("pause-leader", Nodes, Nothing, pause::Pause::of(pause::Target::Leader)),
     kind!("pause-node", Nodes, Nothing, pause::Pause::of(pause::Target::AnyNode)),
     kind!("partition-leader", Nodes, Nothing, partition::Partition::of(partition::Shape::LeaderAlone)),
@@ -116,31 +130,31 @@ pub const KINDS: &[Kind] = &[
     kind!("clock-forward", Nodes, Faketime, clock::Jump::of(1)),
     kind!("clock-back", Nodes, Faketime, clock::Jump::of(-1)),
     kind!("slow-fsync", Nodes, Root, fsync::Slow::default()),
-    kind!("failing-fsync", Nodes, Root, fsync::Failing::default()),
-    kind!("full-disk", Nodes, Root, disk::Full::default()),
+    kind!("failing-fsync", Nodes, Root, fsync::Failing::default()).restarting(),
+    kind!("full-disk", Nodes, Root, disk::Full::default()).restarting(),
     kind!("hung-disk", Nodes, Root, disk::Hung::default()),
-    kind!("power-cut", Nodes, Root, disk::PowerCut::default()),
-    kind!("empty-disk", Nodes, Nothing, empty_disk::EmptyDisk::default()),
+    kind!("power-cut", Nodes, Root, disk::PowerCut::default()).restarting(),
+    kind!("empty-disk", Nodes, Nothing, empty_disk::EmptyDisk::default()).restarting(),
     kind!("membership", Nodes, Nothing, membership::Membership::default()),
     kind!("transfer", Nodes, Nothing, leadership::Transfer::default()),
     kind!("late-leader", Nodes, Nothing, late_leader::LateLeader::default()),
-    kind!("snapshot", Nodes, Nothing, snapshot::SnapshotAndKill::default()),
-    kind!("rolling-restart", Nodes, Nothing, rolling::Rolling::default()),
+    kind!("snapshot", Nodes, Nothing, snapshot::SnapshotAndKill::default()).restarting(),
+    kind!("rolling-restart", Nodes, Nothing, rolling::Rolling::default()).restarting(),
     kind!("store-outage", Nodes, Root, store::Outage::default()),
-    kind!("kill-collector", Nodes, Root, store::KillCollector::default()),
+    kind!("kill-collector", Nodes, Root, store::KillCollector::default()).restarting(),
     kind!("store-loses-object", Nodes, Root, DamageObject::by(Damage::Loss)),
     kind!("store-corrupts-object", Nodes, Root, DamageObject::by(Damage::Corruption)),
-    kind!("kill-agent", Agents, Nothing, agents::Kill::default()),
+    kind!("kill-agent", Agents, Nothing, agents::Kill::default()).restarting(),
     kind!("pause-agent", Agents, Nothing, agents::Pause::default()),
     kind!("cut-agent", Agents, Nothing, agents::Cut::of(agents::Way::Both)),
     kind!("unheard-agent", Agents, Nothing, agents::Cut::of(agents::Way::FromAgent)),
     kind!("deaf-agent", Agents, Nothing, agents::Cut::of(agents::Way::ToAgent)),
     kind!("late-agent", Agents, Nothing, agents::Late::default()),
     kind!("agent-storm", Agents, Nothing, agents::Storm),
-    kind!("kill-attaching", Agents, Root, AimedKill::at(Moment::Attach)),
-    kind!("kill-freezing", Agents, Root, AimedKill::at(Moment::Freeze)),
-    kind!("kill-uploading", Agents, Root, AimedKill::at(Moment::Upload)),
-    kind!("agent-rollback", Agents, Root, rollback::RollBack::default()),
+    kind!("kill-attaching", Agents, Root, AimedKill::at(Moment::Attach)).restarting(),
+    kind!("kill-freezing", Agents, Root, AimedKill::at(Moment::Freeze)).restarting(),
+    kind!("kill-uploading", Agents, Root, AimedKill::at(Moment::Upload)).restarting(),
+    kind!("agent-rollback", Agents, Root, rollback::RollBack::default()).restarting(),
     kind!("agent-full-disk", Agents, Root, agent_disk::Full::default()),
 ];
 

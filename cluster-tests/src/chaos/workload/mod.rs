@@ -82,10 +82,21 @@ pub struct Target {
 }
 
 impl Workload {
+    /// Starts only the tasks that read the history and compare the replicas.
+    pub fn observers(target: &Target, oracle: &Arc<Oracle>) -> Self {
+        let mut observers = JoinSet::new();
+        for (node, api) in target.apis.iter().enumerate() {
+            observers.spawn(tails::tail(node, api.clone(), Arc::clone(oracle)));
+            observers.spawn(polls::poll(node, api.clone(), Arc::clone(oracle)));
+        }
+        observers.spawn(polls::verify(target.apis.clone(), Arc::clone(oracle)));
+        Self { stage: watch::Sender::new(Stage::Work), workers: JoinSet::new(), observers }
+    }
+
     /// Starts all tasks.
     pub fn start(target: &Target, oracle: &Arc<Oracle>) -> Self {
-        let (stage, listener) = watch::channel(Stage::Work);
-        let mut workers = JoinSet::new();
+        let Self { stage, mut workers, mut observers } = Self::observers(target, oracle);
+        let listener = stage.subscribe();
         let caller = |name: String, number: u64| {
             let seed = target.seed.wrapping_mul(1_000).wrapping_add(number);
             Caller::new(name, seed, &target.apis, Arc::clone(oracle), listener.clone())
@@ -123,7 +134,6 @@ impl Workload {
             ));
         }
         workers.spawn(workers::work(caller("w-lies".to_owned(), 300), "lies".to_owned(), LIES));
-        let mut observers = JoinSet::new();
         if target.write_logs.is_some() {
             observers.spawn(missing_copies::work(caller("unpinner".to_owned(), 501), target.apis.clone()));
         }
@@ -133,11 +143,6 @@ impl Workload {
             Arc::clone(oracle),
             listener.clone(),
         ));
-        for (node, api) in target.apis.iter().enumerate() {
-            observers.spawn(tails::tail(node, api.clone(), Arc::clone(oracle)));
-            observers.spawn(polls::poll(node, api.clone(), Arc::clone(oracle)));
-        }
-        observers.spawn(polls::verify(target.apis.clone(), Arc::clone(oracle)));
         let namespaces = [None, None, Some("ns0".to_owned()), Some("ns6".to_owned())];
         for (index, namespace) in namespaces.into_iter().enumerate() {
             let seed = target.seed.wrapping_mul(1_000).wrapping_add(200 + index as u64);

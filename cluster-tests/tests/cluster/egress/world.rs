@@ -73,21 +73,8 @@ pub struct World {
 impl World {
     /// Call this inside `alone`. Needs iproute2, openssl, git and Node.js.
     pub async fn start() -> Self {
-        let script = format!(
-            "ip netns add internet
-             ip link add internet type veth peer name eth0 netns internet
-             ip address add {HOST}/24 dev internet
-             ip link set internet up
-             for last in 2 3 8 53; do ip -n internet address add 198.51.100.$last/24 dev eth0; done
-             ip -n internet address add {PRIVATE}/32 dev eth0
-             ip -n internet link set eth0 up
-             ip -n internet link set lo up
-             ip route add {PRIVATE} via {SERVER}"
-        );
-        run(Command::new("sh").args(["-ec", &script]));
-        let (dir, mut node) = (tempfile::tempdir().unwrap(), Command::new("nsenter"));
+        let (dir, mut node) = (tempfile::tempdir().unwrap(), Command::new(format!("{SCRIPTS}/serve.sh")));
         let log = dir.path().join("log");
-        node.args(["--net=/run/netns/internet", "node", &format!("{SCRIPTS}/world.mjs")]);
         node.arg(dir.path().join("records")).current_dir(content());
         node.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
         let world = Self { _servers: Process::start(node, &log), dir };
