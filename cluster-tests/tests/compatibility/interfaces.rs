@@ -1,24 +1,28 @@
-//! Every interface of release 0.1.0 still exists. `released/0.1.0.txt` lists them, one a line.
+//! Every interface of the earlier releases still exists. `released/*.txt` list them, one a line.
 //!
 //! The checks use exit codes and error messages. They do not depend on help text.
 
 use std::collections::BTreeSet;
 use std::fs;
 
-use cluster_tests::{Cluster, ClusterOptions, Ended, eventually, http_get, run_to_end};
+use cluster_tests::{Cluster, ClusterOptions, Ended, Process, eventually, http_get, run_to_end};
 use futures::{StreamExt, stream};
+use serde_json::Value;
+use test_ports::Ports;
 
-use crate::cli::text;
+use crate::cli::{json, text};
 
 const COMMAND_LINE: &[&str] = &["command", "alias", "internal", "switch", "option", "value", "variable"];
 const SETTINGS: &[&str] = &["setting"];
 const PROTOCOL: &[&str] = &["rpc", "message", "field", "enum"];
-const RUNNING: &[&str] = &["route", "metric", "label", "sandbox-variable"];
+const RUNNING: &[&str] = &["route", "metric", "label", "sandbox-variable", "agent", "gateway", "operation"];
 
-/// The lines of the list whose first word is one of `kinds`.
+/// The lines of the lists whose first word is one of `kinds`.
 fn released(kinds: &[&str]) -> Vec<String> {
-    let list = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compatibility/released/0.1.0.txt");
-    let list = fs::read_to_string(list).unwrap();
+    let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compatibility/released");
+    let list = ["0.1.0", "6800da9c"]
+        .map(|name| fs::read_to_string(format!("{directory}/{name}.txt")).unwrap())
+        .concat();
     let mut lines = Vec::new();
     for line in list.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let kind = line.split(' ').next().unwrap();
@@ -37,10 +41,7 @@ fn compare(kinds: &[&str], found: &BTreeSet<String>) -> Result<(), String> {
     if missing.is_empty() {
         return Ok(());
     }
-    Err(format!(
-        "these interfaces of release 0.1.0 are missing or changed; restore them:\n{}",
-        missing.join("\n")
-    ))
+    Err(format!("these released interfaces are missing or changed; restore them:\n{}", missing.join("\n")))
 }
 
 #[track_caller]
@@ -89,9 +90,11 @@ async fn accepts(line: &str) -> bool {
             error.contains("a value is required")
                 && stream::iter(short).all(async |short| with(short).await.stderr == error).await
         }
-        ("variable", [name]) => {
+        ("variable", names @ [_, ..]) => {
             let help: String = help(command).await.stdout.split_whitespace().collect();
-            help.contains(&format!("[env:{name}]")) || help.contains(&format!("[env:{name}="))
+            names.iter().all(|name| {
+                help.contains(&format!("[env:{name}]")) || help.contains(&format!("[env:{name}="))
+            })
         }
         _ => panic!("malformed line: {line}"),
     }
@@ -166,21 +169,38 @@ fn rpcs_fields_and_enum_values_exist() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routes_metrics_and_sandbox_variables_exist() {
-    let cluster =
-        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
-    let address = &cluster.nodes[0].http;
+    let mut cluster =
+        Cluster::prepare(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+    let ports = Ports::take(3);
+    let [agent, gateway, rest] = [0, 1, 2].map(|index| ports.addresses()[index].clone());
+    cluster.agents[0].flags.push(format!("--listen-http={agent}"));
+    cluster.start_all().await;
+    let token = json(&cluster, "token create gateway --role gateway").await;
+    let mut command =
+        cluster.command(&format!("gateway --listen {rest} --listen-metrics {gateway} --dns-listen off"));
+    command.env("SANDKEEPER_TOKEN", token["token"].as_str().unwrap());
+    let _gateway = Process::start(command, &cluster.folder().join("gateway.log"));
     // Some metrics have no samples until a sandbox has run and exited.
     let environment = cluster.cli("run job -- env").await;
     let names = environment.lines().filter_map(|line| Some(line.split_once('=')?.0));
     let variables: BTreeSet<_> = names.map(|name| format!("sandbox-variable {name}")).collect();
     eventually("all released routes, metrics and variables are found", || async {
         let mut found = variables.clone();
-        for route in released(&["route"]) {
-            if http_get(address, route.trim_start_matches("route GET ")).await?.0 == 200 {
-                found.insert(route);
-            }
+        let document: Value = serde_json::from_str(&http_get(&rest, "/openapi.json").await?.1).unwrap();
+        for (path, methods) in document["paths"].as_object().unwrap() {
+            found.extend(
+                methods.as_object().unwrap().keys().map(|method| format!("operation {method} {path}")),
+            );
         }
-        found.extend(http_get(address, "/metrics").await?.1.lines().flat_map(metric_lines));
+        for (prefix, address) in [("", &cluster.nodes[0].http), ("agent ", &agent), ("gateway ", &gateway)] {
+            for route in released(&["route"]) {
+                if http_get(address, route.trim_start_matches("route GET ")).await?.0 == 200 {
+                    found.insert(format!("{prefix}{route}"));
+                }
+            }
+            let metrics = http_get(address, "/metrics").await?.1;
+            found.extend(metrics.lines().flat_map(metric_lines).map(|line| format!("{prefix}{line}")));
+        }
         compare(RUNNING, &found)
     })
     .await;
