@@ -1,12 +1,15 @@
-//! A continuous load of process sandboxes that records every acknowledged operation.
+//! A continuous load of processes and containers that records every acknowledged operation.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use cluster_tests::{Cluster, LONG, by_id, eventually, shell};
+use cluster_tests::{Cluster, LONG, by_id, eventually_for, shell};
 use sandkeeper_client::{Client, v1};
+use test_containerd::BUSYBOX;
 use tokio::task::JoinHandle;
+
+use crate::workloads::CONTAINERS;
 
 const WORKERS: usize = 4;
 
@@ -41,7 +44,7 @@ impl Load {
     pub async fn wait_progress(&self) {
         let rounds = || self.shared.rounds.load(Ordering::Relaxed);
         let target = rounds() + 20;
-        eventually("the load makes progress", || async {
+        eventually_for(5 * LONG, "the load makes progress", || async {
             assert!(!self.workers.iter().any(JoinHandle::is_finished), "an operation of the load failed");
             if rounds() >= target { Ok(()) } else { Err(format!("{} of {target} rounds", rounds())) }
         })
@@ -61,8 +64,11 @@ async fn work(client: Client, worker: usize, shared: Arc<Shared>) -> Vec<Acknowl
         let [create, update, terminate] =
             ["create", "update", "terminate"].map(|verb| format!("{verb}-{name}"));
 
-        let request =
+        let mut request =
             v1::CreateSandboxRequest { request_id: create.clone(), ..shell(&name, "exec sleep 3600") };
+        if worker == 0 {
+            (request.pool_ref, request.image) = (CONTAINERS.into(), BUSYBOX.into());
+        }
         let sandbox_id = client.create(request).await.unwrap().sandbox.unwrap().sandbox_id;
         let started = client.wait(by_id(&sandbox_id), [v1::Phase::Running, v1::Phase::Failed]).await.unwrap();
         assert_eq!(started.sandbox.as_ref().unwrap().phase(), v1::Phase::Running, "{started:?}");

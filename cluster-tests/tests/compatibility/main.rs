@@ -1,5 +1,5 @@
-//! Compatibility with release 0.1.0: its stored data opens, its interfaces keep working, and its clusters upgrade.
-//! The volumes of commit 6800da9c, the first release that has them, open too.
+//! Compatibility with release 0.1.0 and commit 6800da9c: their stored data opens, their interfaces keep working, and
+//! their clusters upgrade.
 //!
 //! The files in `released/` were taken from the releases. Never edit or regenerate them.
 
@@ -20,3 +20,4 @@ mod volume_data;
 mod volume_fixture;
 mod volume_fixture_writer;
 mod volumes;
+mod workloads;

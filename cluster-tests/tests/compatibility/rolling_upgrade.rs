@@ -1,66 +1,90 @@
 //! Upgrades a loaded cluster of each earlier release to the binary under test, one process at a time.
 #![allow(clippy::print_stderr, reason = "the test reports its progress")]
 
-use std::collections::BTreeMap;
-use std::fs;
+use std::time::Duration;
 
-use cluster_tests::{AgentOptions, Cluster, ClusterOptions, binary, children_of, eventually};
-use sandkeeper_client::v1;
+use cluster_tests::{AgentOptions, Cluster, ClusterOptions, VolumeOptions, binary, eventually};
+use test_containerd::Containerd;
+use test_networks::alone;
 
-use crate::cli::{flags, json};
+use crate::cli::flags;
 use crate::cluster_version::{wait_logged, wait_newest};
 use crate::load::{self, Load};
 use crate::release::{self, Release};
+use crate::workloads::{AGENTS, CONTAINERS, Workload, runs_containers};
 use crate::{history, retries, volumes};
 
-/// The process agents `a0` to `a2` are started on the release. The reference agent follows them.
-const AGENTS: usize = 3;
+/// One agent of each runtime is upgraded before the nodes.
+const EARLY_AGENTS: usize = 2;
 /// The index of the agent for [`retries`]. It is upgraded last, because simulated sandboxes end with their agent.
 const SIMULATED: usize = AGENTS;
 
-/// The process id and start time of each long-running workload, by sandbox id.
-type Workloads = BTreeMap<String, (i32, String)>;
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long form: builds the release from git history"]
-async fn manual_rolling_upgrade_from_the_first_release() {
-    Box::pin(upgrade(release::FIRST)).await;
+#[test]
+#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
+fn manual_rolling_upgrade_from_the_first_release() {
+    upgrade_from(release::FIRST);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "long form: builds the release from git history"]
-async fn manual_rolling_upgrade_from_the_second_release() {
-    Box::pin(upgrade(release::SECOND)).await;
+#[test]
+#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
+fn manual_rolling_upgrade_from_the_second_release() {
+    upgrade_from(release::SECOND);
 }
 
-async fn upgrade(from: Release) {
+fn upgrade_from(release: Release) {
+    // The builds may need the network.
+    release.binary();
+    binary();
+    alone(async move || {
+        let mut daemons = [Containerd::busybox(), Containerd::busybox()];
+        let mut cluster = Cluster::prepare(options(release)).await;
+        for (agent, containerd) in (0..AGENTS).filter(|agent| runs_containers(*agent)).zip(&mut daemons) {
+            let (agent, address) = (&mut cluster.agents[agent], containerd.address());
+            containerd.share(&agent.data_dir);
+            let own = format!(
+                "--runtime containerd --pool {CONTAINERS} --containerd-address {}",
+                address.display()
+            );
+            agent.flags.extend(flags(&own));
+        }
+        cluster.set_binary(&release.binary());
+        cluster.start_all().await;
+        Box::pin(upgrade(cluster, release)).await;
+    });
+}
+
+async fn upgrade(mut cluster: Cluster, from: Release) {
     let (released, lacks_volumes) = (from.binary(), from == release::FIRST);
-    let mut cluster = Cluster::prepare(options()).await;
-    cluster.set_binary(&released);
-    for node in 0..3 {
-        cluster.start_node(node);
-    }
-    for agent in (0..AGENTS).chain([SIMULATED]) {
-        cluster.start_agent(agent);
-    }
-    cluster.wait_ready().await;
     assert_eq!(wait_newest(&cluster).await, from.cluster_version);
-    let workloads = start_workloads(&cluster).await;
+    let (mut residents, mut movers) = (Vec::new(), Vec::new());
+    for agent in 0..AGENTS {
+        residents.extend(Workload::residents(&cluster, agent, !lacks_volumes).await);
+        if agent < EARLY_AGENTS && !lacks_volumes {
+            movers.push(Workload::mover(&cluster, agent).await);
+        }
+    }
     let first = retries::send(&cluster, "retries").await;
     let load = Load::start(&cluster);
-    let check = async |cluster: &Cluster, step: &str| {
+    let mut check = async |cluster: &Cluster, step: &str| {
         cluster.wait_ready().await;
         load.wait_progress().await;
         let revision = assert_equal_digests(cluster).await;
-        assert_workloads(cluster, &workloads).await;
+        for workload in residents.iter_mut().chain(&mut movers) {
+            workload.check(cluster).await;
+        }
+        for mover in &mut movers {
+            mover.relocate(cluster).await;
+        }
         retries::assert_duplicates(cluster, "retries", &first).await;
         eprintln!("{step}: equal digests at revision {revision}");
     };
     check(&cluster, "all on the release").await;
 
     cluster.set_binary(binary());
-    restart_agent(&mut cluster, 0);
-    check(&cluster, "a0 upgraded before the nodes").await;
+    for agent in 0..EARLY_AGENTS {
+        restart_agent(&mut cluster, agent);
+    }
+    check(&cluster, "a0 and a1 upgraded before the nodes").await;
 
     restart_from_snapshot(&mut cluster, &load, 0).await;
     check(&cluster, "n0 upgraded, with a snapshot from the release").await;
@@ -101,11 +125,23 @@ async fn upgrade(from: Release) {
         volumes::assert_not_placed(&cluster, "simulated").await;
     }
 
-    for agent in 1..AGENTS {
+    for agent in EARLY_AGENTS..AGENTS {
         restart_agent(&mut cluster, agent);
         check(&cluster, &format!("a{agent} upgraded")).await;
     }
 
+    assert!(version > from.cluster_version, "the cluster version did not rise");
+    if !lacks_volumes {
+        for workload in &mut residents {
+            workload.assert_checkpoint(&cluster).await;
+            workload.relocate(&cluster).await;
+        }
+    }
+    finish(cluster, load).await;
+}
+
+/// Checks the history of the load, and upgrades the last agent.
+async fn finish(mut cluster: Cluster, load: Load) {
     let acknowledged = load.stop().await;
     cluster.wait_identical().await;
     for node in 0..3 {
@@ -131,11 +167,12 @@ async fn upgrade(from: Release) {
     })
     .await;
     volumes::assert_usable(&cluster, "simulated").await;
-
-    assert!(version > from.cluster_version, "the cluster version did not rise");
 }
 
-fn options() -> ClusterOptions {
+fn options(from: Release) -> ClusterOptions {
+    let volumes = (from != release::FIRST)
+        .then(|| VolumeOptions { checkpoint_interval: Duration::from_secs(30), ..VolumeOptions::default() });
+    let disk = if volumes.is_some() { "--disk 1GiB" } else { "" };
     let agent = |name: String, own: &str| AgentOptions {
         flags: flags(&format!(
             "--slots 32 --cpu 8 --memory 8GiB --terminate-grace 0s --label name={name} {own}"
@@ -145,7 +182,8 @@ fn options() -> ClusterOptions {
     let simulated = agent("simulated".into(), "--runtime simulated --pool simulated --label zone=a");
     ClusterOptions {
         agents: 0,
-        fleet: (0..AGENTS).map(|index| agent(format!("a{index}"), "")).chain([simulated]).collect(),
+        volumes,
+        fleet: (0..AGENTS).map(|index| agent(format!("a{index}"), disk)).chain([simulated]).collect(),
         // A node that misses more than ten entries before a snapshot is sent the snapshot.
         server_flags: flags("--catch-up-entries 10 --request-retention 1d --lost-after 1m"),
         ..ClusterOptions::default()
@@ -197,41 +235,4 @@ async fn assert_equal_digests(cluster: &Cluster) -> u64 {
     .await;
     assert!(verified.identical && verified.nodes.len() == 3, "{verified:#?}");
     verified.revision
-}
-
-/// Starts two workloads on each agent. The one with AUTO_RECREATE depends on its lease being renewed.
-async fn start_workloads(cluster: &Cluster) -> Workloads {
-    let mut workloads = Workloads::new();
-    for agent in 0..AGENTS {
-        for policy in ["manual", "auto-recreate"] {
-            let create = format!(
-                "create a{agent}-{policy} --agent-label name=a{agent} --failure-policy {policy} --mode strong \
-                 -- echo $SANDKEEPER_SANDBOX_ID | tee id; exec sleep 3600"
-            );
-            let id = json(cluster, &create).await["sandbox"]["sandbox_id"].as_str().unwrap().to_owned();
-            let process = eventually("the workload starts", || async {
-                workload_of(&id).ok_or_else(|| format!("{:?}", children_of(&id)))
-            })
-            .await;
-            workloads.insert(id, process);
-        }
-    }
-    workloads
-}
-
-fn workload_of(sandbox_id: &str) -> Option<(i32, String)> {
-    let (pid, _) = children_of(sandbox_id).into_iter().find(|(_, command)| command == "sleep 3600")?;
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The start time is field 22. The fields after the command's name begin with field 3.
-    Some((pid, stat.rsplit_once(')')?.1.split_whitespace().nth(22 - 3)?.to_owned()))
-}
-
-async fn assert_workloads(cluster: &Cluster, workloads: &Workloads) {
-    for (id, process) in workloads {
-        let sandbox = cluster.wait_phase(id, v1::Phase::Running).await;
-        assert_eq!((sandbox.generation, workload_of(id).as_ref()), (1, Some(process)), "{}", sandbox.name);
-        for command in [format!("exec {} -- cat id", sandbox.name), format!("logs {}", sandbox.name)] {
-            assert_eq!(cluster.cli(&command).await, format!("{id}\n"), "{command}");
-        }
-    }
 }
