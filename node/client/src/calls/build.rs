@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sandkeeper_proto::v1;
 
-use super::{not_older, with_request_id};
+use super::with_request_id;
 use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
 
@@ -51,15 +51,13 @@ impl Client {
         &self,
         request: v1::ListBuildsRequest,
     ) -> Result<v1::ListBuildsResponse, ClientError> {
-        let mut all = self.list_builds_page(request.clone()).await?;
-        while !all.next_page_token.is_empty() {
-            let read = Some(not_older(request.read, all.header.as_ref()));
-            let next = v1::ListBuildsRequest { page_token: all.next_page_token, read, ..request.clone() };
-            let page = self.list_builds_page(next).await?;
-            all.builds.extend(page.builds);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
+        self.require_images().await?;
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.builds, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Returns a build with the next part of its log.

@@ -2,30 +2,20 @@
 
 use sandkeeper_proto::v1;
 
-use super::{change, not_older};
+use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 
 impl Client {
     /// Lists all agents, reading every page. The header is the first page's. The deadline applies to each page.
     pub async fn list_agents(&self, read: v1::ReadOptions) -> Result<v1::ListAgentsResponse, ClientError> {
-        let mut all = self.page_of_agents(read, String::new()).await?;
-        while !all.next_page_token.is_empty() {
-            let read = not_older(Some(read), all.header.as_ref());
-            let page = self.page_of_agents(read, std::mem::take(&mut all.next_page_token)).await?;
-            all.agents.extend(page.agents);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
-    }
-
-    async fn page_of_agents(
-        &self,
-        read: v1::ReadOptions,
-        page_token: String,
-    ) -> Result<v1::ListAgentsResponse, ClientError> {
-        let request = v1::ListAgentsRequest { read: Some(read), page_token, page_size: 0 };
-        self.unary(Kind::SHORT, &request).await
+        let request = v1::ListAgentsRequest { read: Some(read), ..Default::default() };
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.agents, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Returns one agent.

@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 
-use super::{change, not_older};
+use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 use crate::versions::IMAGES;
@@ -51,15 +51,13 @@ impl Client {
         &self,
         request: v1::ListImagesRequest,
     ) -> Result<v1::ListImagesResponse, ClientError> {
-        let mut all = self.list_images_page(request.clone()).await?;
-        while !all.next_page_token.is_empty() {
-            let read = Some(not_older(request.read, all.header.as_ref()));
-            let next = v1::ListImagesRequest { page_token: all.next_page_token, read, ..request.clone() };
-            let page = self.list_images_page(next).await?;
-            all.images.extend(page.images);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
+        self.require_images().await?;
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.images, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Deletes a name. The content stays while another name, a sandbox, a disk or a template uses it.

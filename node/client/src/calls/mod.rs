@@ -10,6 +10,7 @@ mod fleet;
 mod image;
 mod job;
 mod namespace;
+mod pages;
 mod process;
 mod sandbox;
 mod ssh_key;
@@ -19,14 +20,7 @@ mod volume;
 
 pub use build::BuildFollower;
 pub(crate) use job::job_feature;
-use sandkeeper_proto::v1;
 use uuid::Uuid;
-
-/// The options for the page after the one with `header`. A lagging node must not serve it from an older revision, or
-/// a watch from the first page's revision would miss changes.
-fn not_older(read: Option<v1::ReadOptions>, header: Option<&v1::ResponseHeader>) -> v1::ReadOptions {
-    v1::ReadOptions { min_revision: header.map_or(0, |header| header.revision), ..read.unwrap_or_default() }
-}
 
 /// Generates a request ID if the caller set none. It is generated before the first attempt, so all attempts share it.
 fn with_request_id(request_id: &mut String) -> String {

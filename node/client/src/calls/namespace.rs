@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 
-use super::not_older;
+use super::pages::not_older;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 use crate::versions::TEAMS;
@@ -29,17 +29,15 @@ impl Client {
     /// Lists the namespaces in use, reading every page. The header is the first page's.
     pub async fn list_namespaces(
         &self,
-        mut request: v1::ListNamespacesRequest,
+        request: v1::ListNamespacesRequest,
     ) -> Result<v1::ListNamespacesResponse, ClientError> {
-        let mut all = self.list_namespaces_page(request.clone()).await?;
-        request.read = Some(not_older(request.read, all.header.as_ref()));
-        while !all.next_page_token.is_empty() {
-            request.page_token = all.next_page_token;
-            let page = self.unary(Kind::SHORT, &request).await?;
-            all.namespaces.extend(page.namespaces);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
+        self.require_version(TEAMS, "listing namespaces").await?;
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.namespaces, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Returns what namespaces have held over time, reading every page. The header is the first page's.

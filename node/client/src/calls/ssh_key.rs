@@ -3,7 +3,7 @@
 use sandkeeper_proto::v1;
 
 use super::access::IDEMPOTENT;
-use super::{change, not_older};
+use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 
@@ -21,15 +21,12 @@ impl Client {
         &self,
         request: v1::ListSshKeysRequest,
     ) -> Result<v1::ListSshKeysResponse, ClientError> {
-        let mut all = self.unary(Kind::SHORT, &request).await?;
-        while !all.next_page_token.is_empty() {
-            let read = Some(not_older(request.read, all.header.as_ref()));
-            let next = v1::ListSshKeysRequest { page_token: all.next_page_token, read, ..request.clone() };
-            let page = self.unary(Kind::SHORT, &next).await?;
-            all.keys.extend(page.keys);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.keys, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Removes an SSH key. Its boxes stay.

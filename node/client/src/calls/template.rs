@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 
-use super::{change, not_older};
+use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 use crate::versions::{IMAGES, TEAMS};
@@ -35,15 +35,12 @@ impl Client {
         if !request.labels.is_empty() {
             self.require_version(IMAGES, "selecting templates by label").await?;
         }
-        let mut all = self.unary(Kind::SHORT, &request).await?;
-        while !all.next_page_token.is_empty() {
-            let read = Some(not_older(request.read, all.header.as_ref()));
-            let next = v1::ListTemplatesRequest { page_token: all.next_page_token, read, ..request.clone() };
-            let page = self.unary(Kind::SHORT, &next).await?;
-            all.templates.extend(page.templates);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.templates, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Updates the fields that the request's mask names. A new specification replaces the warm instances.

@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1;
 
-use super::{change, not_older};
+use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 use crate::volume_results::VolumeResultStream;
@@ -31,15 +31,12 @@ impl Client {
         &self,
         request: v1::ListVolumesRequest,
     ) -> Result<v1::ListVolumesResponse, ClientError> {
-        let mut all = self.unary(Kind::SHORT, &request).await?;
-        while !all.next_page_token.is_empty() {
-            let read = Some(not_older(request.read, all.header.as_ref()));
-            let next = v1::ListVolumesRequest { page_token: all.next_page_token, read, ..request.clone() };
-            let page = self.unary(Kind::SHORT, &next).await?;
-            all.volumes.extend(page.volumes);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.volumes, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Deletes a named volume that no sandbox holds.
@@ -91,16 +88,12 @@ impl Client {
         &self,
         request: v1::ListVolumeSnapshotsRequest,
     ) -> Result<v1::ListVolumeSnapshotsResponse, ClientError> {
-        let mut all = self.unary(Kind::SHORT, &request).await?;
-        while !all.next_page_token.is_empty() {
-            let read = Some(not_older(request.read, all.header.as_ref()));
-            let next =
-                v1::ListVolumeSnapshotsRequest { page_token: all.next_page_token, read, ..request.clone() };
-            let page = self.unary(Kind::SHORT, &next).await?;
-            all.snapshots.extend(page.snapshots);
-            all.next_page_token = page.next_page_token;
-        }
-        Ok(all)
+        self.all_pages(
+            request,
+            |request| (&mut request.page_token, &mut request.read),
+            |page| (page.header.as_ref(), &mut page.snapshots, &mut page.next_page_token),
+        )
+        .await
     }
 
     /// Deletes a snapshot from which no existing volume was created.
