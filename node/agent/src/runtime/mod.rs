@@ -170,6 +170,9 @@ pub trait Runtime: Send + Sync + 'static {
     /// Rejects a spec that this runtime can never run. Looks only at the spec.
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String>;
 
+    /// The helper processes that enforce deadlines while the agent is down. `None`: this runtime starts none.
+    fn guards(&self) -> Option<&shim_client::Guards>;
+
     /// The features that depend on what the runtime has found on this host.
     fn features(&self) -> Vec<String> {
         Vec::new()
@@ -294,22 +297,37 @@ pub trait Runtime: Send + Sync + 'static {
 
     /// The recovered sandboxes that were frozen, or being frozen, when the previous agent ended.
     fn frozen(&self) -> impl Future<Output = Vec<String>> + Send {
-        async { Vec::new() }
+        async {
+            let Some(guards) = self.guards() else { return Vec::new() };
+            guards.frozen().await
+        }
     }
 
     /// The open and recently closed TCP connections to a sandbox's published ports.
     fn connections(
         &self,
-        _sandbox: &SandboxSpec,
+        sandbox: &SandboxSpec,
     ) -> impl Future<Output = std::io::Result<BTreeSet<Connection>>> + Send {
-        async { Ok(BTreeSet::new()) }
+        async move {
+            let Some(networks) = self.networks() else { return Ok(BTreeSet::new()) };
+            networks.connections(sandbox).await
+        }
     }
 
     /// Records a new expiry and lease. The last call wins, and `deliver` passes it to the sandbox's guard.
-    fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>);
+    fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
+        if let Some(guards) = self.guards() {
+            guards.instruct(sandbox_id, expires_at, lease);
+        }
+    }
 
     /// Delivers the newest instructions. After `Ok`, they hold even if the agent dies.
-    fn deliver(&self, sandbox_id: &str) -> impl Future<Output = Result<(), RuntimeFault>> + Send;
+    fn deliver(&self, sandbox_id: &str) -> impl Future<Output = Result<(), RuntimeFault>> + Send {
+        async move {
+            let Some(guards) = self.guards() else { return Ok(()) };
+            guards.deliver(sandbox_id).await
+        }
+    }
 
     /// Labels an unmanaged sandbox as belonging to a cluster. After `Ok`, the label is stored.
     fn adopt(
@@ -324,14 +342,16 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     /// Where acknowledged heartbeats are recorded. `None`: this runtime enforces no leases.
-    fn lease(&self) -> Option<Arc<LeaseFlusher>>;
+    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
+        Some(Arc::clone(&self.guards()?.lease))
+    }
 
     /// The volumes of its sandboxes.
     fn volumes(&self) -> &SandboxVolumes;
 
     /// The networks of its sandboxes. `None`: this runtime creates none.
     fn networks(&self) -> Option<&Networks> {
-        None
+        Some(&self.guards()?.networks)
     }
 
     /// The image store. `None`: this runtime has no images.

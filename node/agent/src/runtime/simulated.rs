@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
@@ -11,13 +10,12 @@ use rand::{RngExt, SeedableRng};
 use tokio::sync::mpsc;
 
 use super::exec::ExecError;
+use super::shim_client::Guards;
 use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
-use crate::boottime::BootTime;
 use crate::config::{SimulatedConfig, VolumesConfig};
 use crate::ended::Ended;
-use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::spec::SandboxSpec;
 use crate::table::Order;
 
@@ -101,6 +99,10 @@ impl Runtime for Simulated {
         self.volumes.waits_for(sandbox_id)
     }
 
+    fn guards(&self) -> Option<&Guards> {
+        None
+    }
+
     fn volumes(&self) -> &SandboxVolumes {
         &self.volumes
     }
@@ -135,20 +137,9 @@ impl Runtime for Simulated {
         Ok(())
     }
 
-    fn instruct(&self, _sandbox_id: &str, _expires_at: Option<BootTime>, _lease: Option<LeaseTerms>) {}
-
-    async fn deliver(&self, _sandbox_id: &str) -> Result<(), RuntimeFault> {
-        Ok(())
-    }
-
     /// No simulated sandbox predates its runtime.
     async fn adopt(&self, _sandbox_id: &str, _cluster_id: &str) -> Result<(), RuntimeFault> {
         Ok(())
-    }
-
-    /// Simulated sandboxes need no guard.
-    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
-        None
     }
 
     fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {

@@ -24,7 +24,7 @@ mod remove;
 mod stats;
 mod supervisor;
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,8 +58,6 @@ use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images};
-use crate::lease::{LeaseFlusher, LeaseTerms};
-use crate::network::Connection;
 use crate::shim::cgroup::Hierarchy;
 use crate::spec::SandboxSpec;
 use crate::table::Order;
@@ -306,8 +304,8 @@ impl Runtime for ContainerdRuntime {
         images::waits_for(volumes, waiting, store, sandbox_id)
     }
 
-    fn networks(&self) -> Option<&crate::network::Networks> {
-        Some(&self.shared.guards.networks)
+    fn guards(&self) -> Option<&Guards> {
+        Some(&self.shared.guards)
     }
 
     fn volumes(&self) -> &SandboxVolumes {
@@ -331,18 +329,6 @@ impl Runtime for ContainerdRuntime {
     async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
         let change = freeze::set_frozen(&self.shared, sandbox_id, frozen);
         self.shared.guards.set_frozen(sandbox_id, frozen, change).await
-    }
-
-    async fn frozen(&self) -> Vec<String> {
-        self.shared.guards.frozen().await
-    }
-
-    async fn connections(&self, sandbox: &SandboxSpec) -> io::Result<BTreeSet<Connection>> {
-        self.shared.guards.networks.connections(sandbox).await
-    }
-
-    fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
-        self.shared.guards.instruct(sandbox_id, expires_at, lease);
     }
 
     async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
@@ -371,10 +357,6 @@ impl Runtime for ContainerdRuntime {
 
     fn images(&self) -> Option<Images> {
         Some(self.shared.images.clone())
-    }
-
-    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
-        Some(Arc::clone(&self.shared.guards.lease))
     }
 
     fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {

@@ -7,7 +7,6 @@ mod freeze;
 mod process;
 mod stats;
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -20,17 +19,14 @@ use tokio::sync::mpsc;
 use super::child_workload::{self, Shims};
 use super::exec::ExecError;
 use super::oci::{self, Containers};
-use super::shim_client::{self, Swept};
+use super::shim_client::{self, Guards, Swept};
 use super::stats::{Counters, Meter};
 use super::supervisor::Channel;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
 use crate::blocking::blocking;
-use crate::boottime::BootTime;
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
 use crate::images::Images;
-use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
-use crate::network::Connection;
 use crate::spec::{NetworkMode, SandboxSpec};
 use crate::table::Order;
 
@@ -180,8 +176,8 @@ impl Runtime for NativeRuntime {
         self.containers.as_ref().map(|containers| containers.images.clone())
     }
 
-    fn networks(&self) -> Option<&crate::network::Networks> {
-        Some(&self.shims.guards.networks)
+    fn guards(&self) -> Option<&Guards> {
+        Some(&self.shims.guards)
     }
 
     fn volumes(&self) -> &SandboxVolumes {
@@ -205,22 +201,6 @@ impl Runtime for NativeRuntime {
         self.shims.guards.set_frozen(sandbox_id, frozen, change).await
     }
 
-    async fn frozen(&self) -> Vec<String> {
-        self.shims.guards.frozen().await
-    }
-
-    async fn connections(&self, sandbox: &SandboxSpec) -> io::Result<BTreeSet<Connection>> {
-        self.shims.guards.networks.connections(sandbox).await
-    }
-
-    fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
-        self.shims.guards.instruct(sandbox_id, expires_at, lease);
-    }
-
-    async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        self.shims.guards.deliver(sandbox_id).await
-    }
-
     async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
         child_workload::label(&self.shims, sandbox_id, cluster_id).await
     }
@@ -231,10 +211,6 @@ impl Runtime for NativeRuntime {
             containers.sweep().await?;
         }
         Ok(swept)
-    }
-
-    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
-        Some(Arc::clone(&self.shims.guards.lease))
     }
 
     fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {

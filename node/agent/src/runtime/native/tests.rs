@@ -21,7 +21,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::*;
 use crate::blocking::blocking;
+use crate::boottime::BootTime;
 use crate::ended::Ended;
+use crate::lease::LeaseTerms;
 use crate::ledger::Ledger;
 use crate::shim;
 use crate::shim::cgroup::Hierarchy;

@@ -14,7 +14,6 @@ mod guest;
 mod host;
 mod machine_files;
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
@@ -31,19 +30,16 @@ pub use self::host::missing_for_qemu;
 use super::child_workload::{self, Shims};
 use super::container::RUNTIME_CLASS;
 use super::exec::ExecError;
-use super::shim_client::{self, Swept};
+use super::shim_client::{self, Guards, Swept};
 use super::supervisor::{Channel, OomKills, cannot_reach};
 use super::{
     CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats,
 };
 use crate::blocking::blocking;
-use crate::boottime::BootTime;
 use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
 use crate::files::{self, FileFault};
 use crate::images::{Images, RootImages};
-use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::logs::Clock;
-use crate::network::Connection;
 use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
 use crate::table::Order;
 use crate::userns::IdMap;
@@ -286,22 +282,6 @@ impl Runtime for QemuRuntime {
         runner(&self.shims, sandbox_id).save().await.map(drop).map_err(|error| fault(sandbox_id, &error))
     }
 
-    async fn frozen(&self) -> Vec<String> {
-        self.shims.guards.frozen().await
-    }
-
-    async fn connections(&self, sandbox: &SandboxSpec) -> io::Result<BTreeSet<Connection>> {
-        self.shims.guards.networks.connections(sandbox).await
-    }
-
-    fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
-        self.shims.guards.instruct(sandbox_id, expires_at, lease);
-    }
-
-    async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        self.shims.guards.deliver(sandbox_id).await
-    }
-
     async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
         child_workload::label(&self.shims, sandbox_id, cluster_id).await
     }
@@ -312,12 +292,8 @@ impl Runtime for QemuRuntime {
         Ok(swept)
     }
 
-    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
-        Some(Arc::clone(&self.shims.guards.lease))
-    }
-
-    fn networks(&self) -> Option<&crate::network::Networks> {
-        Some(&self.shims.guards.networks)
+    fn guards(&self) -> Option<&Guards> {
+        Some(&self.shims.guards)
     }
 
     fn volumes(&self) -> &SandboxVolumes {

@@ -56,7 +56,7 @@ const LEASE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The guards of one agent's sandboxes.
 #[derive(Debug)]
-pub(super) struct Guards {
+pub(crate) struct Guards {
     /// An absolute path, because guards and workloads have other working directories.
     pub(super) data_dir: PathBuf,
     /// The id of the host's current boot.

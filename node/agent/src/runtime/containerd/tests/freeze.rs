@@ -1,6 +1,7 @@
 //! Frozen containers.
 
 use super::*;
+use crate::lease::LeaseTerms;
 use crate::shim::freezer::Freezer;
 use crate::shim::{Outcome, ShimProcess};
 
