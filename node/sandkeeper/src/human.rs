@@ -149,6 +149,11 @@ pub fn short(digest: &str) -> String {
     or_none(&digest.chars().take(16).collect::<String>())
 }
 
+/// `1 agent` or `2 agents`.
+pub fn count(number: usize, thing: &str) -> String {
+    if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::phase as phase_of;

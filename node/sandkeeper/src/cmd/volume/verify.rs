@@ -122,8 +122,11 @@ fn count(found: &v1::VolumeResults, health: CheckpointHealth) -> usize {
 
 fn amount(found: &v1::VolumeResults) -> String {
     let snapshots = found.results.iter().filter(|result| result.is_snapshot).count();
-    let plural = |count: usize, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
-    format!("{} and {}", plural(found.results.len() - snapshots, "volume"), plural(snapshots, "snapshot"))
+    format!(
+        "{} and {}",
+        human::count(found.results.len() - snapshots, "volume"),
+        human::count(snapshots, "snapshot")
+    )
 }
 
 fn require_whole(found: &v1::VolumeResults, advice: &str) -> Result<(), CliError> {

@@ -47,16 +47,16 @@ fn dns_address(layout: &Layout) -> SocketAddr {
 /// `None`: SSH is off.
 fn ssh_address(layout: &Layout) -> Option<SocketAddr> {
     let default = (Ipv4Addr::LOCALHOST, layout.nodes[0].api.port() + SSH_OFFSET).into();
-    layout.ssh.ssh_template.as_ref().map(|_| layout.ssh.ssh_listen.unwrap_or(default))
+    layout.args.ssh.ssh_template.as_ref().map(|_| layout.args.ssh.ssh_listen.unwrap_or(default))
 }
 
 /// Browsers and curl resolve every name below `localhost` to loopback.
 fn domain(layout: &Layout) -> String {
-    format!("{}:{}", if layout.https { https::DOMAIN } else { "localhost" }, address(layout).port())
+    format!("{}:{}", if layout.args.https { https::DOMAIN } else { "localhost" }, address(layout).port())
 }
 
 fn url(layout: &Layout) -> String {
-    format!("{}://{}", if layout.https { "https" } else { "http" }, address(layout))
+    format!("{}://{}", if layout.args.https { "https" } else { "http" }, address(layout))
 }
 
 fn dir(layout: &Layout) -> PathBuf {
@@ -74,13 +74,13 @@ pub fn program(layout: &Layout) -> Program {
     }
     program.arg("--listen", address(layout)).arg("--domain", domain(layout));
     program.arg("--dns-listen", dns_address(layout)).flag("--allow-public-traffic");
-    if layout.https {
+    if layout.args.https {
         program.arg("--https-cert-file", dir(layout).join(files::CERTIFICATE).display());
         program.arg("--https-key-file", dir(layout).join(files::KEY).display());
     }
-    let mut ssh = layout.ssh.clone();
+    let mut ssh = layout.args.ssh.clone();
     ssh.ssh_listen = ssh_address(layout);
-    for (key, value) in ssh.settings().chain(layout.judge0.settings()) {
+    for (key, value) in ssh.settings().chain(layout.args.judge0.settings()) {
         program.flag(&format!("--{}={value}", key.replace('_', "-")));
     }
     layout.with_logs_and_traces(program)
@@ -97,7 +97,7 @@ pub async fn prepare(layout: &Layout, admin: &Client) -> Result<String, CliError
     }
     token(layout, admin, OWN_TOKEN, "dev-gateway", v1::Role::Gateway).await?;
     let api_key = token(layout, admin, API_KEY, "dev-api-key", v1::Role::Operator).await?;
-    if layout.https {
+    if layout.args.https {
         https::prepare(&dir(layout)).map_err(Error::new)?;
         if !matches!(timeout(PROBE_TIMEOUT, lookup_host(format!("api.{}", domain(layout)))).await, Ok(Ok(_)))
         {
@@ -149,7 +149,7 @@ fn exports(layout: &Layout, api_key: &str, indent: &str) -> String {
         ("E2B_VOLUME_API_URL", url(layout)),
         ("E2B_DOMAIN", domain(layout)),
     ];
-    let trust = layout.https.then(|| https::variables(&dir(layout))).into_iter().flatten();
+    let trust = layout.args.https.then(|| https::variables(&dir(layout))).into_iter().flatten();
     let line = |(name, value): (&str, String)| [indent, "export ", name, "=", &quoted(&value), "\n"].concat();
     variables.into_iter().chain(trust).map(line).collect()
 }
@@ -176,16 +176,16 @@ pub fn banner(layout: &Layout, api_key: &str, program: &str, has_templates: bool
 
 fn ssh_banner(layout: &Layout, program: &str, image: &str) -> Option<String> {
     let (v1::TemplateRef { namespace, name }, address) =
-        (layout.ssh.ssh_template.as_ref()?, ssh_address(layout)?);
+        (layout.args.ssh.ssh_template.as_ref()?, ssh_address(layout)?);
     let namespace = if namespace == "default" { String::new() } else { format!(" -n {namespace}") };
     // Agents that run images have volumes. A virtual machine needs one to be saved.
     let home = if image.is_empty() { "" } else { " --home" };
-    let add_key = if layout.ssh.has_open_signup() {
+    let add_key = if layout.args.ssh.has_open_signup() {
         String::new()
     } else {
         format!("  {program} ssh-key add ~/.ssh/id_ed25519.pub\n")
     };
-    let is_public = layout.ssh.has_open_signup() && !address.ip().to_canonical().is_loopback();
+    let is_public = layout.args.ssh.has_open_signup() && !address.ip().to_canonical().is_loopback();
     let warning = if is_public { format!("Warning: {OPEN_SIGNUP_WARNING}.\n") } else { String::new() };
     let host = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
     Some(format!(

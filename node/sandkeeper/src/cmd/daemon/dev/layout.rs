@@ -1,4 +1,6 @@
-//! The directories, ports and process arguments of a `dev` cluster.
+//! The directories and ports of a `dev` cluster.
+
+mod programs;
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::Write as _;
@@ -15,16 +17,14 @@ use tempfile::TempDir;
 
 use super::DevArgs;
 use super::isolation::{self, Isolation};
-use super::launcher::{EXIT_WITH_PARENT, Program};
 use super::ports::{DEFAULT_BASE_PORT, PORTS_A_NODE, Ports, find_ports};
 use super::security::SecurityFiles;
-use super::volumes::{self, VolumeSettings};
-use crate::cmd::daemon::agent::{QemuArgs, Runtime};
-use crate::cmd::daemon::gateway::{Judge0Args, SshArgs};
+use super::volumes;
+use crate::cmd::daemon::agent::Runtime;
 use crate::cmd::daemon::settings::Origins;
 use crate::cmd::daemon::traces::Traces;
 use crate::error::CliError;
-use crate::machine;
+use crate::human::count;
 
 /// The largest network of one agent: a thousand addresses, more than a bridge has ports.
 const AGENTS_PREFIX: u8 = 22;
@@ -49,33 +49,19 @@ pub struct NodeLayout {
 /// The layout of the whole cluster.
 #[derive(Debug)]
 pub struct Layout {
+    /// The flags of `dev`.
+    pub args: Box<DevArgs>,
     /// The control nodes.
     pub nodes: Vec<NodeLayout>,
     /// The names of the agents' processes.
     pub agents: Vec<String>,
     /// The number of agents per process. Simulated agents share one.
     played: u16,
-    /// The number of slots per agent.
-    pub slots: u64,
     isolation: Isolation,
-    runtime_classes: Vec<(String, String)>,
-    containerd_address: Option<PathBuf>,
-    userns: bool,
-    virtual_machines: QemuArgs,
     /// Each agent's sandbox subnet; empty without NAT.
     networks: Vec<Ipv4Net>,
-    network_dns: Vec<Ipv4Addr>,
-    network_allow: Vec<Ipv4Net>,
-    network_proxy: Option<String>,
     /// The volume store.
     pub store: StoreUrl,
-    volumes: VolumeSettings,
-    /// The gateway's SSH settings.
-    pub ssh: SshArgs,
-    /// The gateway's settings for Judge0's API.
-    pub judge0: Judge0Args,
-    /// Whether the gateway serves HTTPS.
-    pub https: bool,
     /// The keys, certificates and client settings.
     pub security: SecurityFiles,
     root: PathBuf,
@@ -87,8 +73,6 @@ pub struct Layout {
     moved_to: Option<u16>,
     /// Keeps other `dev` clusters away from these ports.
     _guard: TcpListener,
-    /// The log filter of every process.
-    log_level: String,
     /// The trace settings of every process.
     traces: Traces,
 }
@@ -110,20 +94,14 @@ struct SavedLayout {
 impl Layout {
     /// Chooses directories and ports, and creates the directories.
     pub fn new(args: &DevArgs) -> Result<Self, CliError> {
-        let temporary = match args.data_dir {
-            Some(_) => None,
-            None => Some(
-                tempfile::Builder::new()
-                    .prefix("sandkeeper-dev-")
-                    .permissions(Permissions::from_mode(0o700))
-                    .tempdir()?,
-            ),
+        let (root, temporary) = if let Some(root) = &args.data_dir {
+            (root.clone(), None)
+        } else {
+            let private = Permissions::from_mode(0o700);
+            let dir = tempfile::Builder::new().prefix("sandkeeper-dev-").permissions(private).tempdir()?;
+            (dir.path().to_owned(), Some(dir))
         };
-        let root = match (&args.data_dir, &temporary) {
-            (Some(root), _) => root.clone(),
-            (None, Some(dir)) => dir.path().to_owned(),
-            (None, None) => unreachable!("a temporary directory exists unless --data-dir is set"),
-        };
+
         root.parent()
             .map_or(Ok(()), fs::create_dir_all)
             .and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(root.join("logs")))
@@ -168,31 +146,19 @@ impl Layout {
         let (processes, played) = if simulated { (1, args.agents) } else { (args.agents, 1) };
         let name = |number| if played > 1 { "agent".to_owned() } else { format!("agent-{number}") };
         Ok(Self {
+            args: Box::new(args.clone()),
             nodes,
             agents: (1..=processes).map(name).collect(),
             played,
-            slots: args.slots,
             isolation: Isolation::new(args.runtime),
-            runtime_classes: args.runtime_classes.clone(),
-            containerd_address: args.containerd_address.clone(),
             networks: if args.network_nat { shares(args.network_subnet, processes)? } else { Vec::new() },
-            userns: args.userns,
-            virtual_machines: args.virtual_machines.clone(),
-            network_dns: args.network_dns.clone(),
-            network_allow: args.network_allow.clone(),
-            network_proxy: args.network_proxy.clone(),
             store,
-            volumes: args.volumes.clone(),
-            ssh: args.ssh.clone(),
-            judge0: args.judge0.clone(),
-            https: args.https,
             security: SecurityFiles::new(&root, args.secure),
             root,
             temporary,
             is_kept: false,
             moved_to: moved.then_some(base_port),
             _guard: guard,
-            log_level: args.log_level.clone(),
             traces: args.traces.resolve(&Origins::default())?,
         })
     }
@@ -213,13 +179,13 @@ impl Layout {
     pub fn prepare_containers(&mut self, required: bool) -> Result<(), CliError> {
         self.isolation.check(
             &self.root,
-            &self.runtime_classes,
-            required || self.userns || !self.runtime_classes.is_empty(),
+            &self.args.runtime_classes,
+            required || self.args.userns || !self.args.runtime_classes.is_empty(),
         )?;
         let has_store = self.root.join(images::DIRECTORY).exists();
         let is_new = || !self.agents.iter().any(|agent| self.root.join(agent).exists());
         let has_containerd =
-            || self.containerd_address.is_some() || Path::new(images::DEFAULT_SOCKET).exists();
+            || self.args.containerd_address.is_some() || Path::new(images::DEFAULT_SOCKET).exists();
         let runtime = self.isolation.runtime();
         if runtime == Runtime::Oci
             || (runtime == Runtime::Qemu && is_new() && (has_store || !has_containerd()))
@@ -276,7 +242,7 @@ impl Layout {
 
     /// The total slots of all agents.
     pub fn total_slots(&self) -> u64 {
-        self.slots * self.agent_count() as u64
+        self.args.slots * self.agent_count() as u64
     }
 
     /// A description of what is about to start.
@@ -292,7 +258,11 @@ impl Layout {
 
     /// `2 agents with 4 slots each`.
     pub fn agents(&self) -> String {
-        format!("{} with {} each", count(self.agent_count(), "agent"), count(self.slots as usize, "slot"))
+        format!(
+            "{} with {} each",
+            count(self.agent_count(), "agent"),
+            count(self.args.slots as usize, "slot")
+        )
     }
 
     /// A line with an example container, if the other examples are processes.
@@ -307,108 +277,6 @@ impl Layout {
     /// The extra arguments that an example create needs.
     pub fn example_image(&self) -> &'static str {
         if self.has_images() && !self.isolation.is_mixed() { " --image busybox" } else { "" }
-    }
-
-    /// The process of a control node.
-    pub fn server_program(&self, node: &NodeLayout) -> Program {
-        let peers: Vec<_> = self.nodes.iter().map(|node| node.peer.to_string()).collect();
-        let mut program = Program::new(&node.name, "server");
-        program.arg("--name", &node.name).arg("--data-dir", node.data_dir.display());
-        program.arg("--listen-api", node.api).arg("--listen-peer", node.peer).arg("--listen-http", node.http);
-        program.arg("--join", peers.join(",")).arg("--bootstrap-expect", self.nodes.len());
-        program.arg("--secrets-key-file", self.security.secrets_key().display());
-        self.volumes.configure_server(program.arg("--volume-store", &self.store));
-        self.common(program)
-    }
-
-    /// The process of a node or an agent, by its name.
-    pub fn program(&self, name: &str) -> Program {
-        match self.nodes.iter().find(|node| node.name == name) {
-            Some(node) => self.server_program(node),
-            None => self.agent_program(name),
-        }
-    }
-
-    /// The process of an agent. The machine's CPU and memory are divided among the agents.
-    pub fn agent_program(&self, agent_id: &str) -> Program {
-        let agents = self.agent_count() as u64;
-        let runtime = match self.isolation.runtime() {
-            Runtime::Oci => "oci",
-            Runtime::Process => "process",
-            Runtime::Containerd => "containerd",
-            Runtime::Qemu => "qemu",
-            Runtime::Simulated => "simulated",
-        };
-        let mut program = Program::new(agent_id, "agent");
-        program.arg("--agent-id", agent_id).arg("--data-dir", self.root.join(agent_id).display());
-        program
-            .arg("--servers", self.servers().join(","))
-            .arg("--runtime", runtime)
-            .arg("--slots", self.slots);
-        if let Some(address) = &self.containerd_address {
-            program.arg("--containerd-address", address.display());
-        }
-        let QemuArgs { qemu, vm_kernel, vm_cpu_level } = &self.virtual_machines;
-        if let Some(level) = vm_cpu_level {
-            program.arg("--vm-cpu-level", level);
-        }
-        for (flag, path) in [("--qemu", qemu), ("--vm-kernel", vm_kernel)] {
-            if let Some(path) = path {
-                program.arg(flag, path.display());
-            }
-        }
-        if self.isolation.is_mixed() {
-            program.flag("--host-programs");
-        }
-        for (class, runtime) in &self.runtime_classes {
-            program.arg("--runtime-class", format!("{class}={runtime}"));
-        }
-        if self.userns {
-            program.flag("--userns");
-        }
-        let number = self.agents.iter().position(|agent| agent == agent_id);
-        if let Some(network) = number.and_then(|number| self.networks.get(number)) {
-            program.flag("--network-nat");
-            program.arg("--network-subnet", network);
-            for server in &self.network_dns {
-                program.arg("--network-dns", server);
-            }
-            for network in &self.network_allow {
-                program.arg("--network-allow", network);
-            }
-            match &self.network_proxy {
-                Some(url) if url.contains('@') => {
-                    program.secret("--network-proxy", "SANDKEEPER_NETWORK_PROXY", url)
-                }
-                Some(url) => _ = program.arg("--network-proxy", url),
-                None => {}
-            }
-        }
-        self.volumes.configure_agent(&mut program);
-        if self.played > 1 {
-            program.arg("--count", self.played);
-        }
-        program.arg("--cpu", format!("{}m", machine::cpu_millis() / agents));
-        if let Some(memory) = machine::memory_bytes() {
-            program.arg("--memory", memory / agents);
-        }
-        self.common(program)
-    }
-
-    fn common(&self, mut program: Program) -> Program {
-        if let Some(dir) = self.security.tls_dir(&program.name) {
-            program.arg("--tls-dir", dir.display());
-        }
-        self.with_logs_and_traces(program)
-    }
-
-    /// Adds the last flags of every process.
-    pub fn with_logs_and_traces(&self, mut program: Program) -> Program {
-        for flag in self.traces.flags() {
-            program.flag(&flag);
-        }
-        program.arg("--log-level", &self.log_level).arg(EXIT_WITH_PARENT, std::process::id());
-        program
     }
 }
 
@@ -444,10 +312,6 @@ fn saved_layout(root: &Path) -> Result<Option<SavedLayout>, CliError> {
             Err(CliError::Failed(anyhow!(error).context(format!("cannot read {}", path.display()))))
         }
     }
-}
-
-fn count(number: usize, thing: &str) -> String {
-    if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
 }
 
 /// Divides a subnet among the agents, so that the host can route each sandbox address to one bridge.

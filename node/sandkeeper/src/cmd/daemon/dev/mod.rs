@@ -55,7 +55,7 @@ use crate::parse::Confidential;
 /// while a majority of the control nodes is up. Ctrl-C terminates the sandboxes and stops all processes. With
 /// --data-dir, sandboxes that have volumes are stopped instead, so that they can be started in the next run.
 /// Suspended virtual machines keep their saved memory.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
     sandkeeper dev --network-nat --install base\n  sandkeeper dev --runtime oci --runtime-class gvisor=runsc\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
