@@ -28,6 +28,10 @@ async fn default_clients_work_under_low_ceilings() {
 
     let submission = json!({"language_id": 46, "source_code": "echo hi"});
     assert_eq!(http.post("/judge0/submissions?wait=true", &submission).await.json(201)["stdout"], "hi\n");
+    let submission = json!({"language_id": 46, "source_code": "echo hi", "memory_limit": 102_401});
+    let refused = http.post("/judge0/submissions", &submission).await.json(422);
+    assert_eq!(refused, json!({"memory_limit": ["must be less than or equal to 102400"]}));
+    assert_eq!(http.get("/judge0/config_info").await.json(200)["max_memory_limit"], 102_400);
     let job = json!({"template": "base", "command": "cat", "cases": [{"stdin": "a"}]});
     assert_eq!(http.post("/sandbox/reserve?wait=true", &job).await.json(200)["cases"][0]["stdout"], "a");
 }

@@ -38,9 +38,10 @@ impl Limit {
         Self { name, min, default, max }
     }
 
-    /// Lowers the default of a limit in KiB to the namespace's maximum memory.
-    pub(super) fn with_default_memory(self, ceilings: Ceilings) -> Self {
-        Self { default: (ceilings.memory(self.default as u64 * 1024) / 1024) as f64, ..self }
+    /// Lowers the default and the maximum of a limit in KiB to the namespace's maximum memory.
+    pub(super) fn within_memory(self, ceilings: Ceilings) -> Self {
+        let lower = |kib: f64| (ceilings.memory(kib as u64 * 1024) / 1024) as f64;
+        Self { default: lower(self.default), max: lower(self.max), ..self }
     }
 }
 

@@ -83,7 +83,8 @@ pub(super) async fn config(call: Call) -> Json<Value> {
         "submission_cache_duration": 0,
         "use_docs_as_homepage": false,
     });
-    for limit in [CPU_TIME, EXTRA_TIME, WALL_TIME, MEMORY, STACK, PROCESSES, FILE_SIZE, RUNS] {
+    let memory = MEMORY.within_memory(call.gateway.ceilings(call.caller.namespace()).await);
+    for limit in [CPU_TIME, EXTRA_TIME, WALL_TIME, memory, STACK, PROCESSES, FILE_SIZE, RUNS] {
         info[limit.name] = json!(limit.default as u64);
         info[format!("max_{}", limit.name)] = json!(limit.max as u64);
     }

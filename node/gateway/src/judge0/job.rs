@@ -42,7 +42,7 @@ pub(super) fn translate(
         check_program(program, &attachment, &options, &mut attributes);
     }
     let mut task = read_task(&attachment, &mut attributes);
-    let memory = attributes.bytes(MEMORY.with_default_memory(ceilings));
+    let memory = attributes.bytes(MEMORY.within_memory(ceilings));
     let has_network = attributes.flag("enable_network");
     if has_network && !config.allow_network {
         attributes.reject("enable_network", "is not allowed; set `judge0_allow_network` on the gateway");
