@@ -161,6 +161,12 @@ impl Client {
         Ok(Self { metadata: self.metadata.with_acting_token(token_id)?, ..self.clone() })
     }
 
+    /// Returns a client whose reads outlast the overlap of a rotation of its token, as an open call does. `gateway` must have
+    /// the role `gateway`, and vouches that the reads continue a request that began in time.
+    pub fn continued_by(&self, gateway: &Self) -> Self {
+        Self { metadata: self.metadata.continued_by(&gateway.metadata), ..self.clone() }
+    }
+
     /// Returns a clone that tells the audit log which interface its calls come through, such as `rest`, and the address
     /// of the client that it forwards them for. An unknown interface is logged as `grpc`.
     #[must_use]

@@ -60,6 +60,8 @@ pub(crate) struct Metadata {
     grants: Option<AsciiMetadataValue>,
     /// The ID of the token that a gateway's calls end with.
     acting_token: Option<AsciiMetadataValue>,
+    /// The credentials of a gateway that continues a request which it admitted earlier.
+    continued_by: Option<Arc<RwLock<AsciiMetadataValue>>>,
     /// The interface and the address that the audit log records.
     interface: Option<AsciiMetadataValue>,
     forwarded_for: Option<AsciiMetadataValue>,
@@ -124,6 +126,11 @@ impl Metadata {
         })
     }
 
+    pub(crate) fn continued_by(&self, gateway: &Self) -> Self {
+        let certificate = || Arc::new(AsciiMetadataValue::from_static("certificate").into());
+        Self { continued_by: Some(gateway.authorization.clone().unwrap_or_else(certificate)), ..self.clone() }
+    }
+
     pub(crate) fn with_interface(&self, interface: &str, address: Option<SocketAddr>) -> Self {
         let forwarded_for = address.and_then(|address| address.to_string().parse().ok());
         Self { interface: interface.parse().ok(), forwarded_for, ..self.clone() }
@@ -153,6 +160,9 @@ impl Interceptor for Metadata {
         }
         if let Some(id) = &self.acting_token {
             metadata.insert("sandkeeper-acting-token", id.clone());
+        }
+        if let Some(gateway) = &self.continued_by {
+            metadata.insert("sandkeeper-continued-by", gateway.read().clone());
         }
         if let Some(interface) = &self.interface {
             metadata.insert("sandkeeper-interface", interface.clone());

@@ -37,6 +37,11 @@ impl Caller {
         Ok(Self { client, identity })
     }
 
+    /// The client for a stream or a wait. That takes several calls, which must outlast a rotation's overlap as one would.
+    pub(crate) fn lasting_client(&self, gateway: &Gateway) -> Client {
+        self.client.continued_by(gateway.own_client())
+    }
+
     /// The namespace for a request that names none: the token's, or else `default`.
     pub(crate) fn namespace(&self) -> &str {
         if self.identity.namespace.is_empty() { "default" } else { &self.identity.namespace }

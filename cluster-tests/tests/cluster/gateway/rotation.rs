@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use cluster_tests::{Cluster, ClusterOptions, LONG, Security, eventually};
-use reqwest::{RequestBuilder, Upgraded};
+use reqwest::{RequestBuilder, Response, Upgraded};
 use sandkeeper_client::{Code, v1};
 use serde_json::json;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{sleep, timeout};
 
-use super::harness::Gateways;
+use super::harness::{Gateways, Reply};
 use super::revocation::{Targets, Use};
 use crate::mcp::session::Session;
 
@@ -143,5 +143,61 @@ async fn open_connections_and_issued_credentials_outlive_the_overlap() {
     for mut socket in sockets {
         assert!(timeout(LONG, socket.read_u8()).await.expect("a revocation ends the WebSocket").is_err());
     }
+    cluster.terminate_all().await;
+}
+
+async fn read_until(response: &mut Response, wanted: &str) {
+    let mut text = String::new();
+    while !text.contains(wanted) {
+        let Ok(Some(chunk)) = response.chunk().await else {
+            panic!("the stream ended before {wanted}: {text}")
+        };
+        text += &String::from_utf8_lossy(&chunk);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_and_job_waits_resume_after_the_overlap() {
+    let mut cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    let gateways = Gateways::start(&cluster, 1).await;
+    let (http, signal) = (gateways.http(0), cluster.folder().join("signal"));
+    let script = format!("echo before; until [ -e {} ]; do sleep 0.1; done; echo after", signal.display());
+    cluster.cli(&format!("create web --mode strong -- {script}; exec sleep 600")).await;
+    let open = |path: &str| http.request("GET", path).timeout(4 * LONG).send();
+    let mut logs = open("/v1/sandboxes/web/logs?follow=true").await.unwrap();
+    let mut events = open("/v1/events").await.unwrap();
+    read_until(&mut logs, "before").await;
+    let job = json!({"command": script, "time_limit": 600, "network": "host"});
+    let job = tokio::spawn(Reply::to(
+        http.json_request("POST", "/sandbox/reserve?wait=true", &job).timeout(4 * LONG),
+    ));
+    eventually("the job runs", || async {
+        let counts = http.get("/sandbox/status").await.json(200);
+        if counts["processing_count"] == 1 { Ok(()) } else { Err(counts.to_string()) }
+    })
+    .await;
+
+    let new = rotate(&cluster, "tester", BRIEF).await;
+    until_refused(&cluster, &gateways.token).await;
+    cluster.kill_node(0);
+    cluster.start_node(0);
+    cluster.wait_ready().await;
+    std::fs::write(&signal, "").unwrap();
+    cluster.cli("create latecomer -- exec sleep 600").await;
+    read_until(&mut logs, "after").await;
+    read_until(&mut events, "latecomer").await;
+    assert_eq!(job.await.unwrap().json(200)["stdout"], "before\nafter\n");
+
+    // Only a gateway can continue a request, only with reads, and not after a rotation without overlap.
+    let by = |voucher: &str| {
+        cluster.client_with_token(&gateways.token).continued_by(&cluster.client_with_token(voucher))
+    };
+    let (continued, refused) = (by(&gateways.own_token), Some(Code::Unauthenticated));
+    continued.who_am_i().await.unwrap();
+    assert_eq!(by(&new).who_am_i().await.unwrap_err().code(), refused);
+    assert_eq!(continued.delete_job(v1::DeleteJobRequest::default()).await.unwrap_err().code(), refused);
+    rotate(&cluster, "tester", Duration::ZERO).await;
+    assert_eq!(continued.who_am_i().await.unwrap_err().code(), refused);
+    read_until(&mut events, "UNAUTHENTICATED").await;
     cluster.terminate_all().await;
 }

@@ -42,7 +42,12 @@ fn identify(
 ) -> Result<Caller, Rejection> {
     let caller = match (&presented.token, &presented.certificate) {
         (Some(proof), _) => {
-            let find = if presented.is_open { State::reauthenticate } else { State::authenticate };
+            let is_gateway = |voucher: &Presented| {
+                let voucher = identify(voucher, state, secured, now);
+                matches!(voucher, Ok(Caller::Client(principal)) if principal.role == Role::Gateway)
+            };
+            let is_open = presented.is_open || presented.continued_by.as_deref().is_some_and(is_gateway);
+            let find = if is_open { State::reauthenticate } else { State::authenticate };
             return acting(find(state, proof, now)?.principal(*proof), presented);
         }
         (None, Some(certificate)) => return certified(certificate, presented, state, now),

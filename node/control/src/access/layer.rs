@@ -21,7 +21,7 @@ use tower::{Layer, Service};
 use super::audit::Audit;
 use super::caller::Caller;
 use super::gate::{Denial, Gate};
-use super::policy::Rule;
+use super::policy::{Rule, may_be_continued};
 use super::presented::Presented;
 
 /// How often the credentials of an open call are checked.
@@ -130,7 +130,8 @@ impl OpenCall {
             if rule.is_public() {
                 return Ok((Presented::default(), Caller::Anonymous));
             }
-            let presented = Presented::read(headers, connection).map_err(Denial::Rejected)?;
+            let mut presented = Presented::read(headers, connection).map_err(Denial::Rejected)?;
+            presented.continued_by.take_if(|_| !may_be_continued(path));
             let caller = layer.gate.admit(&presented, rule).await?;
             (audit.caller, audit.issuer) = (caller.clone(), layer.gate.issuer(&presented));
             rule.check(&caller, path).map_err(Denial::Rejected)?;

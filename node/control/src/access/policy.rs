@@ -30,6 +30,12 @@ fn groups(role: Role, has_namespace: bool) -> &'static [Callers] {
     }
 }
 
+/// Whether a gateway needs the RPC to resume a stream or to wait for a job. None of these changes anything.
+pub(super) fn may_be_continued(path: &str) -> bool {
+    let method = path.rsplit('/').next().unwrap_or_default();
+    ["StreamLogs", "WatchEvents", "GetJob", "DownloadBlob", "GetStatus", "WhoAmI"].contains(&method)
+}
+
 impl Rule {
     /// The rule for the path of a request, and that path. None: nobody may call it.
     pub(super) fn of(path: &str) -> Option<(&'static str, Self)> {

@@ -19,6 +19,8 @@ pub const ACTING_NAMESPACE_KEY: &str = "sandkeeper-acting-namespace";
 const ACTING_GRANTS_KEY: &str = "sandkeeper-acting-grants";
 /// The metadata key with which a gateway names the token that its call ends with.
 const ACTING_TOKEN_KEY: &str = "sandkeeper-acting-token";
+/// The metadata key with which a gateway vouches that a call continues a request that it admitted earlier.
+const CONTINUED_BY_KEY: &str = "sandkeeper-continued-by";
 /// The metadata key that marks a call from another node.
 pub(crate) const FORWARDED_KEY: &str = "sandkeeper-forwarded";
 
@@ -39,6 +41,8 @@ pub(super) struct Presented {
     pub acting_grants: Option<Grants>,
     pub acting_token: Option<TokenId>,
     pub actor: Option<String>,
+    /// The credentials of whoever claims that the call continues an earlier request.
+    pub continued_by: Option<Box<Presented>>,
 }
 
 impl Presented {
@@ -56,10 +60,19 @@ impl Presented {
             let id = value.to_str().ok().and_then(|text| text.parse().ok());
             id.ok_or_else(|| Rejection::invalid(ACTING_TOKEN_KEY, "must be the token_id that WhoAmI returns"))
         });
+        let certificate = connection.and_then(|connection| connection.certificate.clone());
+        let continued_by = headers.get(CONTINUED_BY_KEY).map(|value| {
+            Box::new(Self {
+                token: bearer(value.as_bytes()),
+                certificate: certificate.clone(),
+                ..Self::default()
+            })
+        });
         Ok(Self {
             is_open: false,
+            continued_by,
             tls: connection.is_some_and(|connection| connection.tls),
-            certificate: connection.and_then(|connection| connection.certificate.clone()),
+            certificate,
             token: headers.get_all(AUTHORIZATION).iter().find_map(|value| bearer(value.as_bytes())),
             acting_namespace: acting_namespace.transpose()?,
             acting_grants: acting_grants.transpose()?,

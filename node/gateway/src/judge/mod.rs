@@ -15,7 +15,7 @@ use std::time::Duration;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use sandkeeper_client::v1;
+use sandkeeper_client::{Client, v1};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -123,11 +123,12 @@ async fn reserve(
     })?;
     admission.release_memory();
     let mut job = submitted.job.unwrap_or_default();
+    let client = caller.lasting_client(&gateway);
     if query.wait {
-        job = wait::until_finished(&gateway, &caller.client, job).await?;
+        job = wait::until_finished(&gateway, &client, job).await?;
     }
     let id = job.job_id.clone();
-    respond(&caller, admission, job, query.brief).await.map_err(|error| {
+    respond(&client, admission, job, query.brief).await.map_err(|error| {
         let message =
             format!("the job has run; read its result with GET /sandbox/jobs/{id}: {}", error.message);
         ApiError { message, final_attempt: key.is_empty(), ..error }
@@ -165,10 +166,11 @@ async fn get(
         let message = format!("job {} was not found in namespace {namespace}", job.job_id);
         return Err(ApiError::new(StatusCode::NOT_FOUND, "JOB_NOT_FOUND", message));
     }
+    let client = caller.lasting_client(&gateway);
     if query.wait {
-        job = wait::until_finished(&gateway, &caller.client, job).await?;
+        job = wait::until_finished(&gateway, &client, job).await?;
     }
-    respond(&caller, admission, job, query.brief).await
+    respond(&client, admission, job, query.brief).await
 }
 
 /// Delete a job
@@ -220,7 +222,7 @@ fn selected_namespace(caller: &Caller, given: Option<&str>) -> String {
 }
 
 async fn respond(
-    caller: &Caller,
+    client: &Client,
     admission: Admission,
     job: v1::Job,
     brief: bool,
@@ -228,7 +230,7 @@ async fn respond(
     if brief {
         return Ok(Json(Job::from(job)).into_response());
     }
-    body::full_job(&caller.client, admission, job).await
+    body::full_job(client, admission, job).await
 }
 
 async fn find(caller: &Caller, job_id: String) -> Result<v1::Job, ApiError> {

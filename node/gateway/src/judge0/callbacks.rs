@@ -149,7 +149,7 @@ impl Callback {
 
     /// The body, if the job finishes within one call. From then on, the callback counts like a request of its caller.
     async fn poll(&self, job_id: &str) -> Result<Option<Bytes>, Error> {
-        let client = self.caller.client.with_deadline(CALL_DEADLINE);
+        let client = self.caller.lasting_client(&self.gateway).with_deadline(CALL_DEADLINE);
         let claim = claim_of(&self.caller.identity);
         let long_poll = self.shared.long_polls.take(&claim);
         let found = client

@@ -34,7 +34,7 @@ pub(super) async fn one(
 ) -> Result<Response, Error> {
     let view = call.flag("wait").then(|| call.view()).transpose()?;
     let job = submit(&call, &callbacks, &or_random(key?), 0, body::read(request).await?).await?;
-    let (client, token) = (&call.caller.client, job.job_id.clone());
+    let (client, token) = (&call.caller.lasting_client(&call.gateway), job.job_id.clone());
     let Some(view) = view else {
         return Ok(call.scratch.respond(StatusCode::CREATED, json!({ "token": token }).to_string()));
     };

@@ -153,7 +153,7 @@ async fn watch_events(
         })?,
         None => ("", from_revision),
     };
-    let mut watch = call.caller.client.watch(from, filter).in_cluster(cluster_id);
+    let mut watch = call.caller.lasting_client(&gateway).watch(from, filter).in_cluster(cluster_id);
     // Until the first response, an error can still have its own status.
     let first = watch.next().await?;
     Ok(respond(&gateway, messages(watch, first.events)))

@@ -138,7 +138,7 @@ async fn get_logs(
     let (r#ref, since) = (Some(call.sandbox(sandbox)), since.map(Into::into));
     let request =
         v1::StreamLogsRequest { r#ref, follow, tail_lines, since, timestamps, position: Vec::new() };
-    let mut logs = call.agent_client().logs(request).await?;
+    let mut logs = call.agent_client().continued_by(gateway.own_client()).logs(request).await?;
     // An agent that cannot read the log reports that in its first message, and that error should have its own status.
     let wait = if follow { FIRST_CHUNK_WAIT } else { Duration::MAX };
     let first = timeout(wait, next_chunk(&mut logs)).await.unwrap_or(Ok(Some(Vec::new())))?;
