@@ -1,29 +1,6 @@
 //! A control node: Raft log, state, gRPC API, decider, applier.
 //!
-//! Modules form layers. Each depends only on those above it in this table.
-//!
-//! | module | job |
-//! | --- | --- |
-//! | `config`, `raft_types`, `wall_clock`, `wire`, `api_runtime` | settings, shared types and conversions, the API's threads |
-//! | `secrets` | the keys that encrypt secret environment variables |
-//! | `ingress` | bounds on unfinished requests and on connections, for every port |
-//! | `replica`, `waiters` | the applied state, and waiting for one sandbox to change |
-//! | `storage` | the log, snapshots, identity and free space of the data directory |
-//! | `history` | the log read back as events, and its index |
-//! | `security` | this node's certificates, and which connections it accepts and makes |
-//! | `raft` | consensus, membership and the peer protocol |
-//! | `metrics` | every metric |
-//! | `clock`, `disk`, `verification` | surveys of the peers: time, disk space, digests |
-//! | `decider` | turns commands into log entries, on the leader |
-//! | `commands`, `versions` | routes commands to the leader; raises the cluster version |
-//! | `volume_store` | records the volume store and collects its garbage, on the leader |
-//! | `sessions` | the registry of connected agents, and their tunnels |
-//! | `applier` | reconciles agents with the state, on the leader |
-//! | `limits` | rate and concurrency limits for each principal |
-//! | `agents`, `api`, `http` | the services for agents, clients and monitoring |
-//! | `scheduled_backups` | uploads backups to an object store, on the leader |
-//! | `backup`, `inspect`, `recover` | offline tools for backups and data directories |
-//! | `server` | starts and stops a whole node |
+//! Modules form layers, which `docs/develop/architecture.md` lists.
 
 mod access;
 pub mod agents;

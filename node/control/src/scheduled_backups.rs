@@ -21,7 +21,7 @@ use crate::clock::{Clocks, LeaderClock};
 use crate::config::BackupSchedule;
 use crate::metrics::Metrics;
 use crate::raft::snapshots::SnapshotHeader;
-use crate::raft::{LeaderTerm, RaftNode};
+use crate::raft::{RaftNode, while_leading};
 use crate::storage::describe;
 
 /// How long the linearizable read before a backup may take.
@@ -47,21 +47,8 @@ impl ScheduledBackups {
     /// Runs until `stop`. The end of a term cancels a backup in progress.
     pub(crate) async fn run(self, stop: CancellationToken) {
         self.metrics.backups.interval.set(self.schedule.interval.as_secs_f64());
-        let (store, mut leads) = (OnceCell::new(), self.raft.leadership());
-        loop {
-            let leadership = *leads.borrow_and_update();
-            let lead = Box::pin(async {
-                if let Some(LeaderTerm { term }) = leadership {
-                    self.lead(term, &store).await;
-                }
-                std::future::pending::<()>().await;
-            });
-            tokio::select! {
-                () = stop.cancelled() => return,
-                changed = leads.changed() => if changed.is_err() { return },
-                () = lead => {}
-            }
-        }
+        let store = OnceCell::new();
+        while_leading(self.raft.leadership(), &stop, |term| self.lead(term, &store)).await;
     }
 
     async fn lead(&self, term: Term, store: &OnceCell<BackupStore>) {

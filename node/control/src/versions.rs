@@ -11,8 +11,8 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::commands::Commands;
-use crate::raft::RaftNode;
 use crate::raft::readable_version;
+use crate::raft::{RaftNode, while_leading};
 
 /// The interval between surveys while the version can still be raised. It is not urgent.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -21,43 +21,35 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 /// While this node leads, raises the cluster version as soon as all members support a newer one. Runs until `stop`.
 pub async fn keep(raft: RaftNode, commands: Commands, stop: CancellationToken) {
-    let mut leads = raft.leadership();
+    while_leading(raft.leadership(), &stop, |term| raise_when_possible(&raft, &commands, term)).await;
+}
+
+async fn raise_when_possible(raft: &RaftNode, commands: &Commands, term: u64) {
+    let mut held_back = String::new();
     loop {
-        let leadership = *leads.borrow_and_update();
-        let surveys = async {
-            let Some(leadership) = leadership else { return std::future::pending().await };
-            let mut held_back = String::new();
-            loop {
-                sleep(INTERVAL).await;
-                let surveyed = raft.replica().membership();
-                match survey(&raft).await {
-                    Survey::Nothing => {}
-                    Survey::HeldBack(why) if why == held_back => {}
-                    Survey::HeldBack(why) => {
-                        tracing::info!(%why, "cannot raise the cluster version yet");
-                        held_back = why;
-                    }
-                    Survey::Raise(version) => {
-                        // A node that joins between the survey and the upgrade might not support the version.
-                        let _frozen = raft.freeze_membership().await;
-                        if raft.replica().membership() != surveyed {
-                            continue;
-                        }
-                        let command = Command::UpgradeCluster { version };
-                        let request = Request { actor: Actor::Leader, id: None, command };
-                        let deadline = Instant::now() + DEADLINE;
-                        // If this fails, the next survey retries it.
-                        if commands.submit_in_term(leadership.term, request, deadline).await.is_ok() {
-                            tracing::info!(version, "raising the cluster version, which all members support");
-                        }
-                    }
+        sleep(INTERVAL).await;
+        let surveyed = raft.replica().membership();
+        match survey(raft).await {
+            Survey::Nothing => {}
+            Survey::HeldBack(why) if why == held_back => {}
+            Survey::HeldBack(why) => {
+                tracing::info!(%why, "cannot raise the cluster version yet");
+                held_back = why;
+            }
+            Survey::Raise(version) => {
+                // A node that joins between the survey and the upgrade might not support the version.
+                let _frozen = raft.freeze_membership().await;
+                if raft.replica().membership() != surveyed {
+                    continue;
+                }
+                let command = Command::UpgradeCluster { version };
+                let request = Request { actor: Actor::Leader, id: None, command };
+                let deadline = Instant::now() + DEADLINE;
+                // If this fails, the next survey retries it.
+                if commands.submit_in_term(term, request, deadline).await.is_ok() {
+                    tracing::info!(version, "raising the cluster version, which all members support");
                 }
             }
-        };
-        tokio::select! {
-            () = stop.cancelled() => return,
-            changed = leads.changed() => if changed.is_err() { return },
-            () = surveys => {}
         }
     }
 }

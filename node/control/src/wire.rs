@@ -6,8 +6,8 @@ use prost_types::Duration as WireDuration;
 use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
 use sandkeeper_statemachine::{
     Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, EgressRules,
-    ExpiryPolicy, IdleAction, InvalidName, Label, NetworkMode, Probe, Request, Resources, SandboxOptions,
-    SharedSpec, StoredBlob, VolumeKind,
+    ExpiryPolicy, IdleAction, Incarnation, InvalidName, Label, NetworkMode, Probe, Request, Resources,
+    SandboxOptions, SharedSpec, StoredBlob, VolumeKind,
 };
 use sandkeeper_store::{BlobRef, CheckpointRef};
 use smol_str::SmolStr;
@@ -161,4 +161,8 @@ pub(crate) fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
 /// Prefixes the error of a parsed name with its field.
 pub(crate) fn named<T>(field: &str, parsed: Result<T, InvalidName>) -> Result<T, String> {
     parsed.map_err(|error| format!("{field}: {error}"))
+}
+
+pub(crate) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
+    v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
 }

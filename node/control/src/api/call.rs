@@ -51,7 +51,7 @@ impl Call {
                 .to_str()
                 .ok()
                 .and_then(parse_timeout)
-                .ok_or_else(|| rejected(&invalid("grpc-timeout", "is not a valid gRPC timeout")))?,
+                .ok_or_else(|| rejected(invalid("grpc-timeout", "is not a valid gRPC timeout")))?,
             None => default,
         };
         let timeout = timeout.min(MAX_DEADLINE);
@@ -74,7 +74,7 @@ fn actor(metadata: &MetadataMap, peer: Option<&str>) -> Result<Actor, tonic::Sta
     let Some(value) = metadata.get(ACTOR_KEY) else {
         return Ok(Actor::Client(peer.unwrap_or("unknown").into()));
     };
-    Ok(Actor::Client(actor_name(value.as_bytes()).map_err(|rejection| rejected(&rejection))?.into()))
+    Ok(Actor::Client(actor_name(value.as_bytes()).map_err(rejected)?.into()))
 }
 
 /// The gRPC specification allows at most eight digits and a unit.

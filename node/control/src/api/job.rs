@@ -11,11 +11,9 @@ use tonic::{Request, Response, Status};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::{Fields, job as convert};
-use super::status::{fault, rejected};
+use super::status::{Answer, fault, rejected};
 use crate::access::audit;
 use crate::replica::View;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 /// A wait ends this long before the deadline, so that the caller gets the unfinished job instead of an error.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
@@ -33,7 +31,7 @@ fn find<'a>(state: &'a State, id: &SandboxId, call: &Call) -> Result<&'a Job, St
         });
         !is_hidden
     };
-    state.job(id).filter(is_visible).ok_or_else(|| rejected(&Rejection::JobNotFound(id.to_string())))
+    state.job(id).filter(is_visible).ok_or_else(|| rejected(Rejection::JobNotFound(id.to_string())))
 }
 
 #[sandkeeper_macros::service]
@@ -43,10 +41,7 @@ impl JobService for Api {
         audit::note(|subject| subject.namespace(&wire.namespace));
         self.seal_job(&mut wire)?;
         let command = convert::submit(wire, call.actor.clone(), &self.parts().retention);
-        let (id, revision, duplicate) = match self
-            .submit(command.map_err(|rejection| rejected(&rejection))?, call.deadline)
-            .await?
-        {
+        let (id, revision, duplicate) = match self.submit(command.map_err(rejected)?, call.deadline).await? {
             Outcome::Sandbox { sandbox, revision, duplicate } => (sandbox.id.clone(), revision, duplicate),
             Outcome::Gone { id, revision, duplicate, .. } => (id, revision, duplicate),
             _ => return Err(fault("unexpected outcome for a job")),
@@ -68,7 +63,7 @@ impl JobService for Api {
             if request.get_ref().wait { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE },
         )?;
         let wire = request.into_inner();
-        let id = convert::job_id(&wire.job_id).map_err(|rejection| rejected(&rejection))?;
+        let id = convert::job_id(&wire.job_id).map_err(rejected)?;
         let mut read = self.read(wire.read, call.deadline).await?;
         if wire.wait && find(&read.state, &id, &call)?.input().is_some() {
             // Holding a state forces copy-on-write.
@@ -91,7 +86,7 @@ impl JobService for Api {
         let mut fields = Fields::default();
         let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
         fields.require(wire.limit <= MAX_LISTED, "limit", format!("must be at most {MAX_LISTED}"));
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (header, state) = (Some(self.header(&read)), read.state);
         let list = tokio::task::spawn_blocking(move || {
@@ -129,7 +124,7 @@ impl JobService for Api {
         let mut fields = Fields::default();
         let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
         let pool = fields.label_or_default("pool", &wire.pool);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let queue = read.state.job_queue(namespace.as_ref(), &pool);
         Ok(Response::new(v1::GetJobQueueResponse {

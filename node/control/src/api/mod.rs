@@ -180,7 +180,7 @@ impl Api {
 
     /// Returns a state that satisfies the read options.
     async fn read(&self, options: Option<v1::ReadOptions>, deadline: Instant) -> Result<Read, Status> {
-        let wanted = freshness(options).map_err(|rejection| status::rejected(&rejection))?;
+        let wanted = freshness(options).map_err(status::rejected)?;
         let raft = &self.parts().raft;
         let mut view = if wanted.linearizable && !planted(Bug::ReadWithoutReadIndex) {
             let leader_deadline = deadline.min(Instant::now() + WITHOUT_LEADER);

@@ -6,11 +6,9 @@ use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::namespace as convert;
-use super::status::{fault, rejected};
+use super::status::{Answer, fault, rejected};
 use super::{Api, Read};
 use crate::wall_clock::wall;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 impl Read {
     /// Runs work that scans tables on a thread that may block.
@@ -20,7 +18,7 @@ impl Read {
     ) -> Result<T, Status> {
         let state = self.state.clone();
         let done = tokio::task::spawn_blocking(move || work(&state)).await;
-        done.map_err(|_| fault("reading the state failed"))?.map_err(|rejection| rejected(&rejection))
+        done.map_err(|_| fault("reading the state failed"))?.map_err(rejected)
     }
 }
 
@@ -48,7 +46,7 @@ impl NamespaceService for Api {
             let why = format!(
                 "usage is recorded from cluster version {TEAMS_SINCE} on; upgrade every control node"
             );
-            return Err(rejected(&Rejection::FailedPrecondition(why)));
+            return Err(rejected(Rejection::FailedPrecondition(why)));
         }
         let page = read.scan(move |state| convert::usage(state, &wire, now)).await?;
         Ok(Response::new(v1::GetUsageResponse { header: Some(self.header(&read)), ..page }))

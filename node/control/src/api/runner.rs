@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 use crate::api::Api;
 use crate::api::call::DEFAULT_DEADLINE;
 use crate::api::convert::job as convert;
-use crate::raft::LeaderTerm;
+use crate::raft::while_leading;
 use crate::sessions::Relayed;
 use crate::wire::catalog_request;
 
@@ -37,21 +37,8 @@ const REST_FACTOR: u32 = 20;
 impl Api {
     /// Runs jobs and builds in each term in which this node leads, until it stops.
     pub(in crate::api) async fn run_jobs(self) {
-        let mut leads = self.parts().raft.leadership();
-        loop {
-            let leadership = *leads.borrow_and_update();
-            let lead = async {
-                if let Some(LeaderTerm { term }) = leadership {
-                    self.reconcile_jobs(term).await;
-                }
-                std::future::pending().await
-            };
-            tokio::select! {
-                changed = leads.changed() => if changed.is_err() { return },
-                () = self.parts().stop.cancelled() => return,
-                () = lead => {}
-            }
-        }
+        let parts = self.parts();
+        while_leading(parts.raft.leadership(), &parts.stop, |term| self.reconcile_jobs(term)).await;
     }
 
     /// Keeps one attempt going for each unfinished job or build whose sandbox runs.

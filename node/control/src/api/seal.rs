@@ -62,7 +62,7 @@ impl Api {
             sealed_bytes += create.secret_envs.values().map(String::len).sum::<usize>();
             if sealed_bytes > MAX_REQUEST_BYTES {
                 let rule = format!("must have at most {MAX_REQUEST_BYTES} bytes with its secrets encrypted");
-                return Err(rejected(&invalid("request", rule)));
+                return Err(rejected(invalid("request", rule)));
             }
         }
         Ok(())
@@ -90,7 +90,7 @@ impl Api {
         if wire.secret_envs.is_empty() {
             return Ok(());
         }
-        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(rejected)?;
         let namespace = match &wanted {
             SandboxRef::Name(name) => name.namespace.clone(),
             // The namespace beside an id need not be the sandbox's, but a secret opens only in the sandbox's.
@@ -117,7 +117,7 @@ impl Api {
         for violation in check_program(&[], secrets, "").err().into_iter().flatten() {
             fields.refuse(field, violation.description);
         }
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let keys = self.secret_keys()?;
         let default = Label::default_name();
         let namespace = if namespace.is_empty() { default.as_str() } else { namespace };

@@ -3,6 +3,7 @@
 //! Every refusal carries an `ErrorInfo` (domain "sandkeeper", a stable reason). Invalid fields add a
 //! `BadRequest`, and transient errors add a `RetryInfo`.
 
+use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
@@ -141,9 +142,13 @@ fn code_of(rejection: &Rejection) -> Code {
 }
 
 /// The status for a rejection by the core.
-pub(crate) fn rejected(rejection: &Rejection) -> Status {
+pub(crate) fn rejected(rejection: impl Borrow<Rejection>) -> Status {
+    let rejection = rejection.borrow();
     describe(Problem::new(code_of(rejection), rejection.code(), rejection.to_string()), rejection).status()
 }
+
+/// The result of an RPC.
+pub(super) type Answer<T> = Result<tonic::Response<T>, Status>;
 
 /// The status for a call that the authorization layer denies.
 pub(super) fn denied(denial: &Denial) -> Status {
@@ -494,7 +499,7 @@ mod tests {
     #[test]
     fn details_fit_into_headers_whatever_the_caller_sent() {
         let violations = (0..5000).map(|_| Violation::new("labels", "ü".repeat(5000))).collect();
-        let status = rejected(&Rejection::Invalid(violations));
+        let status = rejected(Rejection::Invalid(violations));
         assert!(status.message().len() <= text::MAX_ERROR_BYTES);
         assert!(status.details().len() < 6 * 1024, "{}", status.details().len());
         assert_eq!(status.get_error_details().bad_request().unwrap().field_violations.len(), MAX_VIOLATIONS);

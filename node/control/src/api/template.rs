@@ -10,10 +10,8 @@ use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::template::{self as convert, TemplateQuery};
 use super::scope::Namespaced;
-use super::status::{Problem, fault, rejected};
+use super::status::{Answer, Problem, fault, rejected};
 use crate::wall_clock::wall;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     /// Submits a create or an update. Returns the header and the template of its response.
@@ -22,7 +20,7 @@ impl Api {
         request: Result<CoreRequest, Rejection>,
         deadline: Instant,
     ) -> Result<(Option<v1::ResponseHeader>, Option<v1::Template>), Status> {
-        match self.submit(request.map_err(|rejection| rejected(&rejection))?, deadline).await? {
+        match self.submit(request.map_err(rejected)?, deadline).await? {
             Outcome::Template { template, pool } => {
                 Ok((Some(self.header_written(template.revision)), Some(convert::template(&template, *pool))))
             }
@@ -59,7 +57,7 @@ impl TemplateService for Api {
         if !found.as_ref().is_ok_and(|found| found.shared.is_some()) {
             confined?;
         }
-        let found = found.map_err(|rejection| rejected(&rejection))?;
+        let found = found.map_err(rejected)?;
         let mut template = Some(convert::template(found, read.state.pool_status(found, wall())));
         call.scope().redact_templates(&mut template);
         Ok(Response::new(v1::GetTemplateResponse { header: Some(self.header(&read)), template }))
@@ -70,7 +68,7 @@ impl TemplateService for Api {
         request: Request<v1::ListTemplatesRequest>,
     ) -> Answer<v1::ListTemplatesResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let query = TemplateQuery::decode(&wire).map_err(|rejection| rejected(&rejection))?;
+        let query = TemplateQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (mut templates, next_page_token) = query.page(&read.state, wall());
         call.scope().redact_templates(&mut templates);

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
-    Adoptable, Generation, Incarnation, Label, Lifecycle, Mode, Network, Origin, RequestId, Resources,
-    Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
+    Adoptable, Generation, Label, Lifecycle, Mode, Network, Origin, RequestId, Resources, Sandbox, SandboxId,
+    SandboxName, SandboxSpec, SharedSpec, State,
 };
 use uuid::Uuid;
 
@@ -16,10 +16,6 @@ use crate::secrets::memory_keys;
 use crate::wire::{
     allocated, allow_list, cluster_image, duration, mode_of, named, resources, wire_options, wire_probe,
 };
-
-pub(super) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
-    v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
-}
 
 /// The command that creates a generation of a sandbox. `remaining` is its time to live in nanoseconds, if it expires.
 pub(super) fn create_command(

@@ -13,8 +13,8 @@ use tracing::{debug, warn};
 
 use super::Clocks;
 use crate::metrics::Metrics;
-use crate::raft::LeaderTerm;
 use crate::raft::node::RaftNode;
+use crate::raft::while_leading;
 use crate::raft_types::{NodeId, StoredMembership, name_of};
 use crate::wall_clock::{nanos, wall};
 
@@ -38,29 +38,10 @@ struct Reading {
 
 /// Agrees on the time in each term in which this node leads, and keeps correcting it until `stop`.
 pub(crate) async fn keep(raft: RaftNode, clocks: Clocks, metrics: Arc<Metrics>, stop: CancellationToken) {
-    let mut leads = raft.leadership();
-    loop {
-        let leadership = *leads.borrow_and_update();
-        let surveys = async {
-            match leadership {
-                Some(leadership) => survey_again_and_again(&raft, &clocks, &metrics, leadership).await,
-                None => std::future::pending().await,
-            }
-        };
-        tokio::select! {
-            () = stop.cancelled() => return,
-            changed = leads.changed() => if changed.is_err() { return },
-            () = surveys => {}
-        }
-    }
+    while_leading(raft.leadership(), &stop, |term| survey_periodically(&raft, &clocks, &metrics, term)).await;
 }
 
-async fn survey_again_and_again(
-    raft: &RaftNode,
-    clocks: &Clocks,
-    metrics: &Metrics,
-    LeaderTerm { term }: LeaderTerm,
-) {
+async fn survey_periodically(raft: &RaftNode, clocks: &Clocks, metrics: &Metrics, term: u64) {
     loop {
         let clock = clocks.of(term, raft.replica().look(|view| view.state.last_time()));
         let membership = raft.replica().membership();

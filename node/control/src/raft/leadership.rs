@@ -90,6 +90,29 @@ pub(super) async fn follow(
     }
 }
 
+/// Runs `work` once in each term in which this node leads, and drops it when that term ends. Returns at `stop`, or when
+/// Raft stops.
+pub(crate) async fn while_leading<F: Future>(
+    mut leads: watch::Receiver<Option<LeaderTerm>>,
+    stop: &CancellationToken,
+    work: impl Fn(u64) -> F,
+) {
+    loop {
+        let leadership = *leads.borrow_and_update();
+        let lead = async {
+            if let Some(LeaderTerm { term }) = leadership {
+                Box::pin(work(term)).await;
+            }
+            std::future::pending().await
+        };
+        tokio::select! {
+            () = stop.cancelled() => return,
+            changed = leads.changed() => if changed.is_err() { return },
+            () = lead => {}
+        }
+    }
+}
+
 /// The term of the last entry that a state contains.
 pub(super) fn term_of(view: &Arc<View>) -> Option<u64> {
     view.applied.map(|log_id| log_id.committed_leader_id().term)

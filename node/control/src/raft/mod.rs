@@ -42,6 +42,7 @@ mod transfer;
 mod tests;
 
 pub use leadership::LeaderTerm;
+pub(crate) use leadership::while_leading;
 pub(crate) use local_node::readable_version;
 pub use local_node::{LocalNode, OtherCluster};
 pub use node::RaftNode;

@@ -26,7 +26,7 @@ use crate::commands::Commands;
 use crate::config::Config;
 use crate::decider::LeaderKnowledge;
 use crate::metrics::Metrics;
-use crate::raft::{LeaderTerm, RaftNode};
+use crate::raft::{RaftNode, while_leading};
 use crate::wire::stored;
 
 /// How long a linearizable read may take.
@@ -50,8 +50,8 @@ pub(crate) struct StoreTasks {
 impl StoreTasks {
     /// Checks this node's store once, and runs the leader's tasks in each term in which the node leads, until `stop`.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        stop.run_until_cancelled(Box::pin(async { tokio::join!(self.check(), self.follow_leadership()) }))
-            .await;
+        let leading = while_leading(self.raft.leadership(), &stop, |term| self.lead(term));
+        tokio::join!(stop.run_until_cancelled(Box::pin(self.check())), leading);
     }
 
     /// Logs whether this node's store works, once the node has caught up with its cluster. The node runs either way.
@@ -80,30 +80,17 @@ impl StoreTasks {
         }
     }
 
-    async fn follow_leadership(&self) {
-        let mut leads = self.raft.leadership();
-        loop {
-            let leadership = *leads.borrow_and_update();
-            let lead = async {
-                if let Some(LeaderTerm { term }) = leadership {
-                    tokio::join!(
-                        self.record(term),
-                        self.keep_marked(),
-                        self.collect_periodically(term),
-                        Box::pin(self.scrub_periodically()),
-                        Box::pin(self.collect_catalogs(term)),
-                        Box::pin(self.adopt_blobs(term)),
-                        Box::pin(self.search_after_restore(term)),
-                        self.check_for_drains()
-                    );
-                }
-                std::future::pending().await
-            };
-            tokio::select! {
-                changed = leads.changed() => if changed.is_err() { return },
-                () = lead => {}
-            }
-        }
+    async fn lead(&self, term: u64) {
+        tokio::join!(
+            self.record(term),
+            self.keep_marked(),
+            self.collect_periodically(term),
+            Box::pin(self.scrub_periodically()),
+            Box::pin(self.collect_catalogs(term)),
+            Box::pin(self.adopt_blobs(term)),
+            Box::pin(self.search_after_restore(term)),
+            self.check_for_drains()
+        );
     }
 }
 

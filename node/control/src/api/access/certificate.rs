@@ -18,13 +18,11 @@ use crate::access::Caller;
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::invalid;
-use crate::api::status::{fault, rejected};
+use crate::api::status::{Answer, fault, rejected};
 use crate::config::Config;
 
 /// The most calls that read the issuer's files at once. Anybody may call `GetTrust`.
 const CONCURRENT_READS: usize = 4;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 /// A node's settings for issuing certificates.
 #[derive(Debug)]
@@ -193,11 +191,11 @@ fn join_profile(cluster: &str, kind: Kind, id: &str, hosts: Vec<String>) -> Resu
     // Only a control node sends hosts, and it always does. So a token of the wrong role is noticed before it is used.
     if hosts.is_empty() == (kind == Kind::Node) {
         let (is, other) = if kind == Kind::Node { ("control nodes", "agent") } else { ("agents", "node") };
-        return Err(rejected(&Rejection::PermissionDenied(format!(
+        return Err(rejected(Rejection::PermissionDenied(format!(
             "this join token is for {is}; create one with `sandkeeper token join --role {other}`"
         ))));
     }
-    let bad = |field, why: &dyn std::fmt::Display| rejected(&invalid(field, why.to_string()));
+    let bad = |field, why: &dyn std::fmt::Display| rejected(invalid(field, why.to_string()));
     if kind == Kind::Agent {
         // An identity may end in a wildcard, but an agent ID may not.
         id.parse::<AgentId>().map_err(|error| bad("id", &error))?;
@@ -213,13 +211,13 @@ fn join_profile(cluster: &str, kind: Kind, id: &str, hosts: Vec<String>) -> Resu
 fn request_digest(request: &str) -> Result<Digest, Status> {
     request_key_digest(request)
         .map(Digest)
-        .map_err(|error| rejected(&invalid("certificate_request", error.to_string())))
+        .map_err(|error| rejected(invalid("certificate_request", error.to_string())))
 }
 
 fn unauthenticated(why: &str) -> Status {
-    rejected(&Rejection::Unauthenticated(why.to_owned()))
+    rejected(Rejection::Unauthenticated(why.to_owned()))
 }
 
 fn precondition(why: String) -> Status {
-    rejected(&Rejection::FailedPrecondition(why))
+    rejected(Rejection::FailedPrecondition(why))
 }

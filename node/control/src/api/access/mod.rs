@@ -16,12 +16,10 @@ use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::{Fields, access, invalid, quota};
-use super::status::{fault, rejected};
+use super::status::{Answer, fault, rejected};
 use super::{Api, Read};
 use crate::access::Caller;
 use crate::wall_clock::wall;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     /// Submits a command, and returns its outcome with a state that includes it.
@@ -62,7 +60,7 @@ impl Api {
         if responses.iter().flatten().count() > voters.len() / 2 {
             return Ok(());
         }
-        Err(rejected(&Rejection::FailedPrecondition(format!(
+        Err(rejected(Rejection::FailedPrecondition(format!(
             "revoking node {name} would leave the cluster without a quorum; restore the other nodes, or remove it first \
              with `sandkeeper cluster remove {name}`"
         ))))
@@ -86,13 +84,13 @@ impl AccessService for Api {
         request: Request<v1::CreateTokenRequest>,
     ) -> Answer<v1::CreateTokenResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let new = access::new_token(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
+        let new = access::new_token(request.get_ref()).map_err(rejected)?;
         let token = match (new.is_join_token, self.parts().raft.security().credentials()) {
             (false, _) => new.secret,
             (true, Some(credentials)) => format!("{}.{}", new.secret, credentials.ca_fingerprint()),
             (true, None) => {
                 let why = format!("joining needs TLS; restart node {} with --tls-dir", self.node_name());
-                return Err(rejected(&Rejection::FailedPrecondition(why)));
+                return Err(rejected(Rejection::FailedPrecondition(why)));
             }
         };
         let (header, info) = self.change_token(&call, new.command).await?;
@@ -104,7 +102,7 @@ impl AccessService for Api {
         request: Request<v1::RotateTokenRequest>,
     ) -> Answer<v1::RotateTokenResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let new = access::rotated_token(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
+        let new = access::rotated_token(request.get_ref()).map_err(rejected)?;
         let (header, info) = self.change_token(&call, new.command).await?;
         Ok(Response::new(v1::RotateTokenResponse { header, token: new.secret, info }))
     }
@@ -152,9 +150,9 @@ impl AccessService for Api {
     ) -> Answer<v1::RevokeTokenResponse> {
         let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
         let wire = request.get_ref();
-        let name = access::token_name(&wire.name).map_err(|rejection| rejected(&rejection))?;
+        let name = access::token_name(&wire.name).map_err(rejected)?;
         let id = self.parts().retention.caller_id(&mut fields, &wire.request_id);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let (_, read) = self.change_access(&call, Some(id), AccessCommand::RevokeToken(name)).await?;
         Ok(Response::new(v1::RevokeTokenResponse { header: Some(self.header(&read)) }))
     }
@@ -165,7 +163,7 @@ impl AccessService for Api {
     ) -> Answer<v1::RevokeCertificatesResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let identity = Identity::from_path("cluster", &request.get_ref().identity)
-            .map_err(|error| rejected(&invalid("identity", error.to_string())))?;
+            .map_err(|error| rejected(invalid("identity", error.to_string())))?;
         if identity.kind == Kind::Node {
             self.check_quorum_without(&identity.id).await?;
         }
@@ -194,7 +192,7 @@ impl AccessService for Api {
         let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
         let keep =
             request.get_ref().keep_tokens.iter().map(|name| fields.label("keep_tokens", name)).collect();
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         self.check_ready_to_secure(&request, &call).await?;
         let (Outcome::TokensRevoked(revoked), read) =
             self.change_access(&call, None, AccessCommand::Secure { keep }).await?
@@ -207,8 +205,7 @@ impl AccessService for Api {
 
     async fn set_quota(&self, request: Request<v1::SetQuotaRequest>) -> Answer<v1::SetQuotaResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let (namespace, command) =
-            quota::change(request.get_ref()).map_err(|rejection| rejected(&rejection))?;
+        let (namespace, command) = quota::change(request.get_ref()).map_err(rejected)?;
         let (_, read) = self.change_access(&call, None, command).await?;
         let quota = Some(quota::quota(&read.state, namespace.as_ref()));
         let namespace_unused =
@@ -221,7 +218,7 @@ impl AccessService for Api {
         let mut wire = request.into_inner();
         call.scope().claim(&mut wire.namespace)?;
         let namespace: Option<Label> = fields.optional("namespace", &wire.namespace);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let quotas = match &namespace {
             Some(namespace) => vec![quota::quota(&read.state, Some(namespace))],

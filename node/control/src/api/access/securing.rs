@@ -26,7 +26,7 @@ impl Api {
         call: &Call,
     ) -> Result<(), Status> {
         let not_ready =
-            |why: &str| rejected(&Rejection::FailedPrecondition(format!("cannot secure the cluster: {why}")));
+            |why: &str| rejected(Rejection::FailedPrecondition(format!("cannot secure the cluster: {why}")));
         let raft = &self.parts().raft;
         if self.read(None, call.deadline).await?.state.is_secured() {
             return Ok(());

@@ -19,14 +19,14 @@ impl Api {
         offered: &[u8],
     ) -> Result<v1::KeepSigningKeyResponse, Status> {
         if offered.len() != KEY_BYTES {
-            return Err(rejected(&invalid("key", format!("must have {KEY_BYTES} bytes"))));
+            return Err(rejected(invalid("key", format!("must have {KEY_BYTES} bytes"))));
         }
-        let (secrets, failed) = (&self.parts().secrets, |why| rejected(&Rejection::FailedPrecondition(why)));
+        let (secrets, failed) = (&self.parts().secrets, |why| rejected(Rejection::FailedPrecondition(why)));
         let Some(Credential::Token(proof)) = call.actor.principal().map(|caller| &caller.credential) else {
             return Err(failed("a signing key is kept with a token, and the call has none".to_owned()));
         };
         let stored = |read: &Read| {
-            let token = read.state.authenticate(proof, wall()).map_err(|rejection| rejected(&rejection));
+            let token = read.state.authenticate(proof, wall()).map_err(rejected);
             token.map(|token| token.signing_key.clone())
         };
         let mut read = self.read(None, call.deadline).await?;

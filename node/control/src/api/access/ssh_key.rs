@@ -12,12 +12,10 @@ use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::Fields;
 use crate::api::convert::ssh_key as convert;
 use crate::api::convert::ssh_key::KeyQuery;
-use crate::api::status::{rejected, unavailable};
+use crate::api::status::{Answer, rejected, unavailable};
 use crate::api::{Api, Read};
 use crate::ssh_key::{SIGNATURE_DOMAIN, is_signed};
 use crate::wall_clock::wall;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     /// Submits a command, and returns a state that includes it.
@@ -35,15 +33,12 @@ async fn check_signature(key: SshPublicKey, namespace: Label, signature: String)
         "must be the output of `printf %s NAMESPACE | ssh-keygen -Y sign -n {SIGNATURE_DOMAIN} -f KEY` for this \
          namespace and key"
     );
-    Err(rejected(&Rejection::invalid("signature", rule)))
+    Err(rejected(Rejection::invalid("signature", rule)))
 }
 
 /// The registration of a key that may log in.
 fn resolve(read: &Read, digest: &Digest) -> Result<v1::SshKey, Status> {
-    read.state
-        .authenticate_ssh_key(digest, wall())
-        .map(convert::key)
-        .map_err(|rejection| rejected(&rejection))
+    read.state.authenticate_ssh_key(digest, wall()).map(convert::key).map_err(rejected)
 }
 
 #[sandkeeper_macros::service]
@@ -53,7 +48,7 @@ impl SshKeyService for Api {
         let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         let key = fields.done().and_then(|()| convert::public_key(&wire.public_key));
-        let key = key.map_err(|rejection| rejected(&rejection))?;
+        let key = key.map_err(rejected)?;
         let digest = key.digest;
         let is_signed = !wire.signature.is_empty();
         if is_signed {
@@ -78,7 +73,7 @@ impl SshKeyService for Api {
         request: Request<v1::ListSshKeysRequest>,
     ) -> Answer<v1::ListSshKeysResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let query = KeyQuery::decode(&wire).map_err(|rejection| rejected(&rejection))?;
+        let query = KeyQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (keys, next_page_token) = query.page(&read.state, wall());
         Ok(Response::new(v1::ListSshKeysResponse { header: Some(self.header(&read)), keys, next_page_token }))
@@ -92,7 +87,7 @@ impl SshKeyService for Api {
         let namespace = fields.optional("namespace", &wire.namespace);
         let id = fields.parsed("id", &wire.id).unwrap_or_default();
         let request_id = self.parts().retention.caller_id(&mut fields, &wire.request_id);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let command = AccessCommand::Ssh(SshCommand::Remove { namespace, id });
         let (_, read) = self.change_access(&call, Some(request_id), command).await?;
         Ok(Response::new(v1::RemoveSshKeyResponse { header: Some(self.header(&read)) }))
@@ -103,7 +98,7 @@ impl SshKeyService for Api {
         request: Request<v1::ResolveSshKeyRequest>,
     ) -> Answer<v1::ResolveSshKeyResponse> {
         let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.get_ref());
-        let key = convert::public_key(&wire.public_key).map_err(|rejection| rejected(&rejection))?;
+        let key = convert::public_key(&wire.public_key).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let key = Some(resolve(&read, &key.digest)?);
         Ok(Response::new(v1::ResolveSshKeyResponse { header: Some(self.header(&read)), key }))
@@ -114,7 +109,7 @@ impl SshKeyService for Api {
         request: Request<v1::SignUpSshKeyRequest>,
     ) -> Answer<v1::SignUpSshKeyResponse> {
         let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.get_ref());
-        let key = convert::public_key(&wire.public_key).map_err(|rejection| rejected(&rejection))?;
+        let key = convert::public_key(&wire.public_key).map_err(rejected)?;
         let digest = key.digest;
         let read =
             self.change_ssh(&call, SshCommand::SignUp { key, quota: convert::quota(wire.limits) }).await?;
@@ -140,7 +135,7 @@ impl SshKeyService for Api {
         let may_read = call.actor.principal().is_some() || !read.state.is_secured();
         let key = read.state.ssh_host_key().filter(|_| may_read);
         let key = key.ok_or_else(|| unavailable("the cluster was secured at the same time; try again"))?;
-        let seed = secrets.open_host_key(key).map_err(|why| rejected(&Rejection::FailedPrecondition(why)))?;
+        let seed = secrets.open_host_key(key).map_err(|why| rejected(Rejection::FailedPrecondition(why)))?;
         Ok(Response::new(v1::GetSshHostKeyResponse { header: Some(self.header(&read)), seed: seed.to_vec() }))
     }
 }

@@ -12,13 +12,13 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answer, IDLE_TIMEOUT, take_turn, valid};
+use super::{IDLE_TIMEOUT, take_turn};
 use crate::access::{Caller, audit};
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::{image as convert, invalid};
 use crate::api::scope::Namespaced;
-use crate::api::status::{shutting_down, unavailable};
+use crate::api::status::{Answer, rejected, shutting_down, unavailable};
 
 /// The data in one message of a download. The allocator is slow to reclaim larger buffers that cross threads.
 const MESSAGE_BYTES: usize = 63 * 1024;
@@ -50,7 +50,7 @@ impl Api {
             .cloned();
         let denied =
             || Rejection::PermissionDenied(format!("{caller} runs no build or job in namespace {namespace}"));
-        valid(agent.map(Actor::Agent).ok_or_else(denied))
+        agent.map(Actor::Agent).ok_or_else(denied).map_err(rejected)
     }
 }
 
@@ -66,9 +66,9 @@ impl BlobService for Api {
         let mut inbound = request.into_inner();
         let first = self.first_message(&mut inbound).await?.unwrap_or_default();
         let mut start =
-            valid(first.start.ok_or_else(|| invalid("start", "must be set in the first message")))?;
+            first.start.ok_or_else(|| rejected(invalid("start", "must be set in the first message")))?;
         start.confine(&call.scope())?;
-        let new = valid(convert::new_blob(&start))?;
+        let new = convert::new_blob(&start).map_err(rejected)?;
         let namespace = new.namespace.clone();
         audit::note(|subject| subject.namespace(namespace.as_str()));
         let actor = self.builder_or_user(&caller, &call, &new.namespace).await?;
@@ -87,7 +87,7 @@ impl BlobService for Api {
     ) -> Answer<Self::DownloadBlobStream> {
         let caller = Caller::of(&request);
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, digest) = valid(convert::blob_name(&wire))?;
+        let (namespace, digest) = convert::blob_name(&wire).map_err(rejected)?;
         audit::note(|subject| subject.object(&namespace, digest));
         let permit = take_turn(&self.inner.transfers.downloads, &namespace).await?;
         let state = self.read(None, call.deadline).await?.state;
@@ -95,13 +95,14 @@ impl BlobService for Api {
             let mut own = state.agents().filter(|agent| speaks_for(certificate, &agent.spec.agent_id));
             if !own.any(|agent| state.agent_needs_blob(&agent.spec, &namespace, digest)) {
                 let why = format!("{caller} has no sandbox, template or build that needs this blob");
-                return valid(Err(Rejection::PermissionDenied(why)));
+                return Err(rejected(Rejection::PermissionDenied(why)));
             }
         }
-        let (owner, blob) =
-            valid(state.readable_blob(&namespace, digest).ok_or(Rejection::BlobNotFound(digest)))?;
+        let (owner, blob) = state
+            .readable_blob(&namespace, digest)
+            .ok_or_else(|| rejected(Rejection::BlobNotFound(digest)))?;
         if wire.offset > blob.size_bytes {
-            return valid(Err(invalid(
+            return Err(rejected(invalid(
                 "offset",
                 format!("must be at most the blob's size, {}", blob.size_bytes),
             )));
@@ -123,7 +124,7 @@ impl BlobService for Api {
     async fn keep_blobs(&self, request: Request<v1::KeepBlobsRequest>) -> Answer<v1::KeepBlobsResponse> {
         let caller = Caller::of(&request);
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, names) = valid(convert::kept_blobs(&wire))?;
+        let (namespace, names) = convert::kept_blobs(&wire).map_err(rejected)?;
         let actor = self.builder_or_user(&caller, &call, &namespace).await?;
         self.change_catalog(&actor, &namespace, CatalogAction::Blob(BlobAction::Keep(names))).await?;
         let read = self.read(None, call.deadline).await?;
@@ -142,8 +143,10 @@ type Inbound = Option<Streaming<v1::UploadBlobRequest>>;
 async fn next_data(inbound: Inbound) -> Result<Option<(Bytes, Inbound)>, Status> {
     let Some(mut inbound) = inbound else { return Ok(None) };
     // tonic also reports a cancelled call as the end of the stream.
-    let message =
-        valid(inbound.message().await?.ok_or_else(|| invalid("last", "must be set in the last message")))?;
+    let message = inbound
+        .message()
+        .await?
+        .ok_or_else(|| rejected(invalid("last", "must be set in the last message")))?;
     Ok(Some((message.data, (!message.last).then_some(inbound))))
 }
 

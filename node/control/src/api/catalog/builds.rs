@@ -17,14 +17,13 @@ use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Response, Status};
 use uuid::Uuid;
 
-use super::{Answer, valid};
 use crate::access::audit;
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::build::{self as convert, BuildQuery};
 use crate::api::convert::image::NewBlob;
 use crate::api::convert::{MAX_REQUEST_BYTES, invalid};
-use crate::api::status::{fault, shutting_down};
+use crate::api::status::{Answer, fault, rejected, shutting_down};
 use crate::replica::View;
 
 /// The name under which a build's secrets are encrypted.
@@ -36,7 +35,7 @@ const MAX_LOG_BYTES: u64 = 9 << 20;
 const LOG_PAGE_BYTES: usize = 512 * 1024;
 
 fn find(state: &State, namespace: &Label, id: Uuid) -> Result<Arc<Build>, Status> {
-    valid(state.build(namespace, id).cloned().ok_or(Rejection::BuildNotFound(id)))
+    state.build(namespace, id).cloned().ok_or_else(|| rejected(Rejection::BuildNotFound(id)))
 }
 
 #[sandkeeper_macros::service]
@@ -44,7 +43,7 @@ impl BuildService for Api {
     async fn start_build(&self, request: Request<v1::StartBuildRequest>) -> Answer<v1::StartBuildResponse> {
         let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         self.seal_build(&mut wire)?;
-        let (namespace, mut new) = valid(convert::start(&wire))?;
+        let (namespace, mut new) = convert::start(&wire).map_err(rejected)?;
         let id = new.id;
         audit::note(|subject| subject.object(&namespace, id));
         if let Some(secrets) = wire.secrets.take().filter(|secrets| secrets.encoded_len() > 0) {
@@ -63,7 +62,7 @@ impl BuildService for Api {
 
     async fn get_build(&self, request: Request<v1::GetBuildRequest>) -> Answer<v1::GetBuildResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, id) = valid(convert::build_ref(wire.r#ref))?;
+        let (namespace, id) = convert::build_ref(wire.r#ref).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let mut build = Some(convert::build(&read.state, &namespace, &*find(&read.state, &namespace, id)?));
         call.scope().redact_builds(&mut build);
@@ -72,7 +71,7 @@ impl BuildService for Api {
 
     async fn list_builds(&self, request: Request<v1::ListBuildsRequest>) -> Answer<v1::ListBuildsResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let query = valid(BuildQuery::decode(&wire))?;
+        let query = BuildQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (mut builds, next_page_token) = query.page(&read.state);
         call.scope().redact_builds(&mut builds);
@@ -88,7 +87,7 @@ impl BuildService for Api {
         request: Request<v1::ReadBuildLogRequest>,
     ) -> Answer<v1::ReadBuildLogResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, id) = valid(convert::build_ref(wire.r#ref))?;
+        let (namespace, id) = convert::build_ref(wire.r#ref).map_err(rejected)?;
         let mut read = self.read(None, call.deadline).await?;
         let mut build = find(&read.state, &namespace, id)?;
         let (mut entries, mut end) = (Vec::new(), false);
@@ -112,7 +111,7 @@ impl BuildService for Api {
         request: Request<v1::CancelBuildRequest>,
     ) -> Answer<v1::CancelBuildResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, id) = valid(convert::build_ref(wire.r#ref))?;
+        let (namespace, id) = convert::build_ref(wire.r#ref).map_err(rejected)?;
         // The log ends with the build's sandbox. An agent or a store that fails must not prevent the cancel.
         let limit = LOG_WAIT.min(call.deadline.saturating_duration_since(Instant::now()) / 3);
         let log = timeout(limit, Box::pin(self.save_live_log(&call, &namespace, id))).await.ok().flatten();
@@ -267,7 +266,7 @@ impl Api {
             if let Some(failure) = result.failure {
                 return Ok(Err(convert::failure(failure)));
             }
-            let digest = valid(result.digest.parse().map_err(|rule: &str| invalid("digest", rule)))?;
+            let digest = result.digest.parse().map_err(|rule: &str| rejected(invalid("digest", rule)))?;
             let state = self.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state;
             self.image_content(&state, namespace, digest).await.map(Ok)
         };

@@ -9,9 +9,9 @@ use sandkeeper_statemachine::{
 use sandkeeper_store::{BLOB_PART_BYTES, BlobRef, Store};
 use tonic::{Code, Status};
 
-use super::{store_unavailable, valid};
+use super::store_unavailable;
 use crate::api::Api;
-use crate::api::status::Problem;
+use crate::api::status::{Problem, rejected};
 use crate::wire::blob_ref;
 
 /// The parts that one download reads at a time.
@@ -48,9 +48,9 @@ impl Api {
         digest: BlobDigest,
         limit: u64,
     ) -> Result<Vec<u8>, Status> {
-        let blob = valid(state.blob(namespace, digest).ok_or(Rejection::BlobNotFound(digest)))?;
+        let blob = state.blob(namespace, digest).ok_or_else(|| rejected(Rejection::BlobNotFound(digest)))?;
         if blob.size_bytes > limit {
-            return valid(Err(Rejection::invalid(
+            return Err(rejected(Rejection::invalid(
                 "digest",
                 format!("{digest} must have at most {limit} bytes"),
             )));

@@ -8,19 +8,20 @@ use sandkeeper_statemachine::{CatalogAction, Rejection};
 use tokio::time::Instant;
 use tonic::{Request, Response};
 
-use super::{Answer, valid};
 use crate::access::{Caller, audit};
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use crate::api::convert::image::{self as convert, ImageQuery, NameChange};
+use crate::api::status::{Answer, rejected};
 
 #[sandkeeper_macros::service]
 impl ImageService for Api {
     async fn put_image(&self, request: Request<v1::PutImageRequest>) -> Answer<v1::PutImageResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
-        let change =
-            valid(NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), &self.parts().retention))?;
-        let digest = valid(wire.digest.parse().map_err(|rule: &str| Rejection::invalid("digest", rule)))?;
+        let change = NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), &self.parts().retention)
+            .map_err(rejected)?;
+        let digest =
+            wire.digest.parse().map_err(|rule: &str| rejected(Rejection::invalid("digest", rule)))?;
         let state = self.read(None, call.deadline).await?.state;
         audit::note(|subject| subject.object(&change.namespace, &change.name));
         let content = self.image_content(&state, &change.namespace, digest).await?;
@@ -47,11 +48,11 @@ impl ImageService for Api {
         let caller = Caller::of(&request);
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let wanted = wire.r#ref.unwrap_or_default();
-        let namespace = valid(convert::lookup(&wanted))?;
+        let namespace = convert::lookup(&wanted).map_err(rejected)?;
         self.builder_or_user(&caller, &call, &namespace).await?;
         let read = self.read(wire.read, call.deadline).await?;
         let missing = || Rejection::ImageNotFound(format!("{} in namespace {namespace}", wanted.name));
-        let found = valid(read.state.find_image(&namespace, &wanted.name).ok_or_else(missing))?;
+        let found = read.state.find_image(&namespace, &wanted.name).ok_or_else(missing).map_err(rejected)?;
         let mut image = convert::image(&read.state, found);
         if found.name.is_none() {
             image.name = wanted.name;
@@ -61,7 +62,7 @@ impl ImageService for Api {
 
     async fn list_images(&self, request: Request<v1::ListImagesRequest>) -> Answer<v1::ListImagesResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let query = valid(ImageQuery::decode(&wire))?;
+        let query = ImageQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (images, next_page_token) = query.page(&read.state);
         Ok(Response::new(v1::ListImagesResponse {
@@ -84,8 +85,8 @@ impl ImageService for Api {
 
     async fn share_image(&self, request: Request<v1::ShareImageRequest>) -> Answer<v1::ShareImageResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let change =
-            valid(NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), &self.parts().retention))?;
+        let change = NameChange::decode(&wire.request_id, wire.r#ref.as_ref(), &self.parts().retention)
+            .map_err(rejected)?;
         let action = if wire.stop { CatalogAction::Unshare } else { CatalogAction::Share };
         self.submit(change.request(call.actor, action), call.deadline).await?;
         Ok(Response::new(v1::ShareImageResponse {
@@ -98,7 +99,7 @@ impl ImageService for Api {
         request: Request<v1::PruneImagesRequest>,
     ) -> Answer<v1::PruneImagesResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
-        let (namespace, older_than) = valid(convert::prune(&wire))?;
+        let (namespace, older_than) = convert::prune(&wire).map_err(rejected)?;
         let (mut items, bytes) = self.read(None, call.deadline).await?.state.catalog_size(&namespace);
         loop {
             self.change_catalog(

@@ -8,7 +8,6 @@ use serde::Deserialize;
 use tokio::task::spawn_blocking;
 use tonic::Status;
 
-use super::valid;
 use crate::api::Api;
 use crate::api::status::{rejected, shutting_down};
 
@@ -52,7 +51,7 @@ impl Document {
 }
 
 fn unusable(why: impl Into<String>) -> Status {
-    rejected(&Rejection::invalid("digest", why))
+    rejected(Rejection::invalid("digest", why))
 }
 
 impl Api {
@@ -120,7 +119,7 @@ impl Api {
                 media_type: media_type.into(),
                 blobs: Vec::from_iter(blobs),
             })),
-            (None, Some(blob)) => valid(Err(Rejection::BlobNotFound(blob))),
+            (None, Some(blob)) => Err(rejected(Rejection::BlobNotFound(blob))),
             (None, None) => Err(unusable("is an index without any manifest")),
         }
     }

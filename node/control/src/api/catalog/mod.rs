@@ -16,14 +16,12 @@ use sandkeeper_statemachine::{Actor, CatalogAction, Label, Rejection, State};
 use sandkeeper_store::Store;
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep};
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::status::{Problem, rejected};
 use crate::wire::catalog_request;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 /// The transfers of one node in each direction, of which one namespace gets 56. Each holds up to 10 MiB.
 const MAX_TRANSFERS: usize = 128;
@@ -68,7 +66,7 @@ impl Api {
     /// The recorded store. Without the marker, this node may see another directory than the leader does.
     async fn blob_store(&self, state: &State) -> Result<Store, Status> {
         let (url, cluster) =
-            state.volume_store().zip(state.cluster()).ok_or_else(|| rejected(&Rejection::NoVolumeStore))?;
+            state.volume_store().zip(state.cluster()).ok_or_else(|| rejected(Rejection::NoVolumeStore))?;
         if let Some((_, store)) = self.inner.transfers.store.lock().as_ref().filter(|(known, _)| known == url)
         {
             return Ok(store.clone());
@@ -89,11 +87,6 @@ impl Api {
 
 fn store_unavailable(error: impl std::fmt::Display) -> Status {
     Problem::new(Code::Unavailable, "STORE_UNAVAILABLE", format!("{error}")).status()
-}
-
-/// Converts a rejection of a request into its status.
-fn valid<T>(decoded: Result<T, Rejection>) -> Result<T, Status> {
-    decoded.map_err(|rejection| rejected(&rejection))
 }
 
 async fn take_turn(pool: &Pool, namespace: &Label) -> Result<Permit, Status> {

@@ -17,7 +17,7 @@ use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::{cluster as convert, invalid};
 use super::scope::Scope;
-use super::status::{Problem, membership, rejected, unavailable};
+use super::status::{Answer, Problem, membership, rejected, unavailable};
 use super::volume::verify::inherited;
 use crate::history::Digests;
 use crate::raft::digests::NoDigests;
@@ -40,8 +40,6 @@ const QUORUM_SILENCE: Duration = Duration::from_secs(1);
 const COMPARISONS: usize = 8;
 /// The most agents without a certificate that a status names.
 const NAMED_AGENTS: usize = 10;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     /// Whether the cluster is secured. A new node with certificates refuses plain text even if it has joined an open
@@ -228,7 +226,7 @@ impl ClusterService for Api {
         let call = Call::of(&request, ADMIN_DEADLINE)?;
         let address = request.into_inner().peer_address;
         if let Err(error) = address.parse::<Address>() {
-            return Err(rejected(&invalid("peer_address", format!("must be host:port, but {error}"))));
+            return Err(rejected(invalid("peer_address", format!("must be host:port, but {error}"))));
         }
         let added = self.unless_stopped(self.parts().raft.add_member(&address, call.deadline)).await?;
         added.map_err(|error| membership(&error))?;
@@ -243,7 +241,7 @@ impl ClusterService for Api {
         let call = Call::of(&request, ADMIN_DEADLINE)?;
         let member = request.into_inner().member;
         if member.is_empty() {
-            return Err(rejected(&invalid("member", "must be the name or the node id of a member")));
+            return Err(rejected(invalid("member", "must be the name or the node id of a member")));
         }
         let removed = self.unless_stopped(self.parts().raft.remove_member(&member, call.deadline)).await?;
         removed.map_err(|error| membership(&error))?;

@@ -3,13 +3,14 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_TEXT_BYTES;
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentId, AgentStatus, CallerId, Capacity, Command, DiskCapacity, Drain, Incarnation, Phase,
-    Rejection, Request, State,
+    Actor, Agent, AgentId, AgentStatus, CallerId, Capacity, Command, DiskCapacity, Drain, Phase, Rejection,
+    Request, State,
 };
 
 use super::create::duration;
 use super::target::agent_id;
 use super::{Fields, Retention, invalid, network};
+use crate::wire::incarnation;
 
 /// Decodes a cordon.
 ///
@@ -128,10 +129,6 @@ pub(crate) fn only_agent_id(text: &str) -> Result<AgentId, Rejection> {
 pub(crate) fn capacity(capacity: Capacity, disk_bytes: u64) -> v1::Capacity {
     let Capacity { slots, cpu_millis, memory_bytes } = capacity;
     v1::Capacity { slots, cpu_millis, memory_bytes, disk_bytes }
-}
-
-fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
-    v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
 }
 
 /// Encodes agents of this state. `connection_id` returns the id of an agent's session with this node, if any.

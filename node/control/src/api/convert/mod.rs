@@ -27,6 +27,7 @@ mod options;
 mod paging;
 pub(crate) mod quota;
 pub(crate) mod sandbox;
+pub(crate) mod sandbox_request;
 pub(crate) mod ssh_key;
 pub(crate) mod target;
 pub(crate) mod template;

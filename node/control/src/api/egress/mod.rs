@@ -14,11 +14,9 @@ use tonic::{Request, Response, Status};
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::target::only_sandbox_ref;
 use super::convert::{Fields, egress as convert};
-use super::status::rejected;
+use super::status::{Answer, rejected};
 use super::{Api, Read};
 use crate::wire::egress_rules;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 impl Api {
     /// Submits a command, and returns a state that includes it.
@@ -38,12 +36,12 @@ impl SecretService for Api {
         let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
         let mut new = convert::new_secret(&mut fields, &wire);
         let caller = self.parts().retention.caller_id(&mut fields, &wire.request_id);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let (namespace, name) = (new.namespace.clone(), new.name.clone());
         new.sealed = self.secret_keys()?.seal_named(&namespace, &caller.id.to_string(), &name, &wire.value);
         let read = self.change_egress(&call, Some(caller), EgressCommand::SetSecret(new)).await?;
         let Some(secret) = read.state.secret(&namespace, &name).map(convert::secret) else {
-            return Err(rejected(&Rejection::SecretNotFound { namespace, name }));
+            return Err(rejected(Rejection::SecretNotFound { namespace, name }));
         };
         let header = Some(self.header(&read));
         let warning = self.confirm_dependents(read.state, &namespace, Some(&name), call.deadline).await;
@@ -56,7 +54,7 @@ impl SecretService for Api {
     ) -> Answer<v1::ListSecretsResponse> {
         let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
         let namespace = fields.label_or_default("namespace", &wire.namespace);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let secrets = read.state.secrets_in(&namespace).map(convert::secret).collect();
         Ok(Response::new(v1::ListSecretsResponse { header: Some(self.header(&read)), secrets }))
@@ -70,7 +68,7 @@ impl SecretService for Api {
         let namespace = fields.label_or_default("namespace", &wire.namespace);
         let name = convert::secret_name(&mut fields, &wire.name);
         let caller = self.parts().retention.caller_id(&mut fields, &wire.request_id);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let command = EgressCommand::DeleteSecret { namespace: namespace.clone(), name: name.clone() };
         let read = self.change_egress(&call, Some(caller), command).await?;
         let header = Some(self.header(&read));
@@ -86,7 +84,7 @@ impl EgressService for Api {
         request: Request<v1::SetEgressPolicyRequest>,
     ) -> Answer<v1::SetEgressPolicyResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, rules) = convert::policy(&wire).map_err(|rejection| rejected(&rejection))?;
+        let (namespace, rules) = convert::policy(&wire).map_err(rejected)?;
         let command = EgressCommand::SetPolicy { namespace: namespace.clone(), rules };
         let read = self.change_egress(&call, None, command).await?;
         let header = Some(self.header(&read));
@@ -100,7 +98,7 @@ impl EgressService for Api {
     ) -> Answer<v1::ListEgressPoliciesResponse> {
         let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
         let wanted: Option<Label> = fields.optional("namespace", &wire.namespace);
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let encode = |(namespace, rules): (&Label, &EgressRules)| v1::EgressPolicy {
             namespace: namespace.to_string(),
@@ -123,9 +121,9 @@ impl EgressService for Api {
         request: Request<v1::GetEgressLogRequest>,
     ) -> Answer<v1::GetEgressLogResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(rejected)?;
         let state = self.read(None, call.deadline).await?.state;
-        let sandbox = call.scope().find(&state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        let sandbox = call.scope().find(&state, &wanted).map_err(rejected)?;
         let agent = sandbox.status.agent.as_ref().and_then(|agent| state.agent(agent));
         if agent.is_some_and(|agent| {
             !agent.spec.effective_capabilities().features.contains(Capabilities::EGRESS_NAMES)

@@ -30,7 +30,7 @@ impl EventService for Api {
         let marks_gaps = scope.namespace().is_some()
             && request.filter.as_ref().is_none_or(|filter| *filter == v1::EventFilter::default());
         request.confine(&scope)?;
-        let filter = filter(request.filter.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let filter = filter(request.filter.as_ref()).map_err(rejected)?;
         self.check_cluster(&request.cluster_id)?;
         self.watch(request.from_revision, filter, scope, marks_gaps).await.map(Response::new)
     }
@@ -40,8 +40,8 @@ impl EventService for Api {
         request: Request<v1::ListEventsRequest>,
     ) -> Result<Response<v1::ListEventsResponse>, Status> {
         let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let filter = Filter::of_list(request.filter.as_ref()).map_err(|rejection| rejected(&rejection))?;
-        let limit = list_limit(request.limit).map_err(|rejection| rejected(&rejection))?;
+        let filter = Filter::of_list(request.filter.as_ref()).map_err(rejected)?;
+        let limit = list_limit(request.limit).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
         if filter.volume.is_some() && read.state.cluster_version() < VOLUMES_SINCE {
             // There are no such events yet, and an older peer would ignore this part of the filter.

@@ -226,8 +226,8 @@ impl Searcher {
 
     /// Searches only the local history, for a peer.
     async fn for_peer(&self, request: FindEventsRequest) -> Result<FindEventsResponse, Status> {
-        let filter = Filter::of_list(request.filter.as_ref()).map_err(|rejection| rejected(&rejection))?;
-        let limit = list_limit(request.limit).map_err(|rejection| rejected(&rejection))?;
+        let filter = Filter::of_list(request.filter.as_ref()).map_err(rejected)?;
+        let limit = list_limit(request.limit).map_err(rejected)?;
         let mut collected = Collected::new(&filter, limit);
         let newest = request.before_revision.saturating_sub(1);
         if self.history.newest_revision() < newest {

@@ -13,9 +13,7 @@ use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::{fleet as convert, invalid};
 use super::sandbox::list::MAX_PAGE_BYTES;
-use super::status::{self, fault, rejected};
-
-type Answer<T> = Result<Response<T>, Status>;
+use super::status::{self, Answer, fault, rejected};
 
 impl Api {
     /// Encodes agents of this state, with their sessions with this node.
@@ -36,13 +34,21 @@ impl Api {
         Ok(self.describe_agents(&view.state, [agent]).next())
     }
 
-    async fn change_agent(&self, request: CoreRequest, deadline: Instant) -> Result<Agent, Status> {
+    /// Submits a command about an agent. Returns the header and the agent of its response.
+    async fn change_agent(
+        &self,
+        request: CoreRequest,
+        deadline: Instant,
+    ) -> Result<(Option<v1::ResponseHeader>, Option<v1::Agent>), Status> {
         match self.submit(request, deadline).await? {
-            Outcome::Agent(agent) => Ok(*agent),
+            Outcome::Agent(agent) => Ok((
+                Some(self.header_written(agent.revision)),
+                self.describe_changed(&agent, deadline).await?,
+            )),
             // The request was carried out once, and the agent was removed since.
             Outcome::AgentRemoved { .. } => {
                 let text = "the request was already applied, and its agent has since been removed";
-                Err(rejected(&Rejection::FailedPrecondition(text.to_owned())))
+                Err(rejected(Rejection::FailedPrecondition(text.to_owned())))
             }
             _ => Err(fault("unexpected outcome for an agent command")),
         }
@@ -70,7 +76,7 @@ impl FleetService for Api {
         let v1::ListAgentsRequest { read, page_size, page_token } = request.into_inner();
         let after = (!page_token.is_empty()).then(|| page_token.parse()).transpose();
         let after: Option<AgentId> =
-            after.map_err(|_| rejected(&invalid("page_token", "is not a token returned by a list call")))?;
+            after.map_err(|_| rejected(invalid("page_token", "is not a token returned by a list call")))?;
         let size = if page_size == 0 { usize::MAX } else { page_size as usize };
         let read = self.read(read, call.deadline).await?;
         let (agents, next_page_token) =
@@ -85,9 +91,9 @@ impl FleetService for Api {
     async fn get_agent(&self, request: Request<v1::GetAgentRequest>) -> Answer<v1::GetAgentResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let request = request.into_inner();
-        let id = convert::only_agent_id(&request.agent_id).map_err(|rejection| rejected(&rejection))?;
+        let id = convert::only_agent_id(&request.agent_id).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
-        let Some(agent) = read.state.agent(&id) else { return Err(rejected(&Rejection::AgentNotFound(id))) };
+        let Some(agent) = read.state.agent(&id) else { return Err(rejected(Rejection::AgentNotFound(id))) };
         let agent = self.describe_agents(&read.state, [agent]).next();
         Ok(Response::new(v1::GetAgentResponse { header: Some(self.header(&read)), agent }))
     }
@@ -113,10 +119,7 @@ impl FleetService for Api {
     ) -> Answer<v1::CordonAgentResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let command = convert::cordon(request.into_inner(), call.actor, &self.parts().retention);
-        let command = command.map_err(|rejection| rejected(&rejection))?;
-        let changed = self.change_agent(command, call.deadline).await?;
-        let header = Some(self.header_written(changed.revision));
-        let agent = self.describe_changed(&changed, call.deadline).await?;
+        let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::CordonAgentResponse { header, agent }))
     }
 
@@ -126,20 +129,14 @@ impl FleetService for Api {
     ) -> Answer<v1::UncordonAgentResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let command = convert::uncordon(&request.into_inner(), call.actor, &self.parts().retention);
-        let command = command.map_err(|rejection| rejected(&rejection))?;
-        let changed = self.change_agent(command, call.deadline).await?;
-        let header = Some(self.header_written(changed.revision));
-        let agent = self.describe_changed(&changed, call.deadline).await?;
+        let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::UncordonAgentResponse { header, agent }))
     }
 
     async fn drain_agent(&self, request: Request<v1::DrainAgentRequest>) -> Answer<v1::DrainAgentResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let command = convert::drain(request.into_inner(), call.actor, &self.parts().retention);
-        let command = command.map_err(|rejection| rejected(&rejection))?;
-        let changed = self.change_agent(command, call.deadline).await?;
-        let header = Some(self.header_written(changed.revision));
-        let agent = self.describe_changed(&changed, call.deadline).await?;
+        let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::DrainAgentResponse { header, agent }))
     }
 
@@ -149,10 +146,7 @@ impl FleetService for Api {
     ) -> Answer<v1::RecoverAgentResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let command = convert::recover(&request.into_inner(), call.actor, &self.parts().retention);
-        let command = command.map_err(|rejection| rejected(&rejection))?;
-        let changed = self.change_agent(command, call.deadline).await?;
-        let header = Some(self.header_written(changed.revision));
-        let agent = self.describe_changed(&changed, call.deadline).await?;
+        let (header, agent) = self.change_agent(command.map_err(rejected)?, call.deadline).await?;
         Ok(Response::new(v1::RecoverAgentResponse { header, agent }))
     }
 
@@ -162,7 +156,7 @@ impl FleetService for Api {
     ) -> Answer<v1::RemoveAgentResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let command = convert::remove(&request.into_inner(), call.actor, &self.parts().retention);
-        let command = command.map_err(|rejection| rejected(&rejection))?;
+        let command = command.map_err(rejected)?;
         let released = loop {
             match self.submit(command.clone(), call.deadline).await? {
                 Outcome::AgentRemoved { released } => break released,

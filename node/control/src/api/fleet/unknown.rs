@@ -27,7 +27,7 @@ impl Api {
     ) -> Result<v1::ListUnknownResponse, Status> {
         let agent = match request.agent_id.as_str() {
             "" => None,
-            id => Some(fleet::only_agent_id(id).map_err(|rejection| rejected(&rejection))?),
+            id => Some(fleet::only_agent_id(id).map_err(rejected)?),
         };
         let command = Command::ListUnknown { agent };
         let Outcome::Unknown { sandboxes, more, unheard } = self.order(command, &call).await? else {
@@ -49,7 +49,7 @@ impl Api {
         request: v1::AdoptSandboxesRequest,
         call: Call,
     ) -> Result<v1::AdoptSandboxesResponse, Status> {
-        let command = adopt_command(&request).map_err(|rejection| rejected(&rejection))?;
+        let command = adopt_command(&request).map_err(rejected)?;
         let Outcome::Adopted(adoptions) = self.order(command, &call).await? else {
             return Err(fault("unexpected outcome for an adoption"));
         };
@@ -72,7 +72,7 @@ impl Api {
             "" => None,
             id => fields.parsed("from_cluster_id", id),
         };
-        fields.done().map_err(|rejection| rejected(&rejection))?;
+        fields.done().map_err(rejected)?;
         self.order(Command::RehomeAgents { from }, &call).await?;
         let read = self.read(None, call.deadline).await?;
         let predecessor = read.state.cluster().and_then(|cluster| cluster.predecessor);

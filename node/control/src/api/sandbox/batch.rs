@@ -18,8 +18,7 @@ impl Api {
         call: Call,
     ) -> Result<v1::BatchCreateSandboxesResponse, Status> {
         self.seal_batch(&mut wire)?;
-        let request = many::batch(wire, call.actor, &self.parts().retention)
-            .map_err(|rejection| rejected(&rejection))?;
+        let request = many::batch(wire, call.actor, &self.parts().retention).map_err(rejected)?;
         let namespace = request.command.namespace().ok_or_else(|| fault("the batch has no namespace"))?;
         let id = request.id.as_ref().map(|caller| caller.id.clone());
         let Outcome::Batch { sandboxes, revision, at, duplicate } =

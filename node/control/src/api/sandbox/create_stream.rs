@@ -115,7 +115,7 @@ async fn serve(
             return Err(misuse("the first message of a stream must be `open`"));
         };
         open.confine(&Scope::of(&actor))?;
-        let opening = opening(&open).map_err(|rejection| rejected(&rejection))?;
+        let opening = opening(&open).map_err(rejected)?;
         open_stream(&api, opening, &actor, deadline).await
     };
     let opened = timeout_at(deadline, opened).await;
@@ -250,8 +250,7 @@ impl Server {
             create.confine(&Scope::of(&self.actor))?;
             self.api.seal_in_stream(create, &self.key, wire.sequence)?;
         }
-        in_stream(wire, &self.key, self.position, self.actor.clone())
-            .map_err(|rejection| rejected(&rejection))
+        in_stream(wire, &self.key, self.position, self.actor.clone()).map_err(rejected)
     }
 
     fn done(&mut self, done: Done) -> Result<(), Status> {
@@ -322,5 +321,5 @@ fn is_end(status: &Status) -> bool {
 
 /// The status for a client's protocol violation.
 fn misuse(text: &str) -> Status {
-    rejected(&invalid("message", text))
+    rejected(invalid("message", text))
 }

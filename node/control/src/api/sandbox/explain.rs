@@ -22,7 +22,7 @@ impl Api {
         request: v1::ExplainSandboxRequest,
         call: &Call,
     ) -> Result<v1::ExplainSandboxResponse, Status> {
-        let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let outcome = self.order(Command::ExplainSandbox(wanted.clone()), call).await;
         let read = self.read(None, call.deadline).await?;
         match outcome {

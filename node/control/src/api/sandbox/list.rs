@@ -81,7 +81,7 @@ impl Api {
         wire: v1::ListSandboxesRequest,
         deadline: Instant,
     ) -> Result<v1::ListSandboxesResponse, Status> {
-        let filter = Filter::read(&wire).map_err(|rejection| rejected(&rejection))?;
+        let filter = Filter::read(&wire).map_err(rejected)?;
         if wire.page_token.is_empty() {
             let read = self.read(wire.read, deadline).await?;
             return Ok(self.page_of(&read, &wire, &filter, None).await);
@@ -100,8 +100,7 @@ impl Api {
         wire: &v1::ListSandboxesRequest,
         filter: &Filter,
     ) -> Result<v1::ListSandboxesResponse, Status> {
-        let token =
-            PageToken::decode(&wire.page_token, checksum(wire)).map_err(|rejection| rejected(&rejection))?;
+        let token = PageToken::decode(&wire.page_token, checksum(wire)).map_err(rejected)?;
         let current =
             Some(self.parts().raft.replica().state()).filter(|state| state.revision() == token.revision);
         let state =
@@ -164,7 +163,7 @@ impl PageReader for PeerPages {
     ) -> BoxFuture<'static, Result<v1::ListSandboxesResponse, Status>> {
         let api = self.api.clone();
         let page = self.threads.spawn(async move {
-            let filter = Filter::read(&wire).map_err(|rejection| rejected(&rejection))?;
+            let filter = Filter::read(&wire).map_err(rejected)?;
             api.later_page(&wire, &filter).await
         });
         Box::pin(async move { page.await.map_err(|_| shutting_down())? })

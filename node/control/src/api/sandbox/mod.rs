@@ -23,13 +23,11 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::target::only_sandbox_ref;
-use super::convert::{Retention, create, sandbox as convert};
+use super::convert::{Retention, create, sandbox as convert, sandbox_request};
 use super::scope::Namespaced;
-use super::status::{fault, rejected};
+use super::status::{Answer, fault, rejected};
 use super::{Api, Read};
 use crate::limits::CreateRate;
-
-type Answer<T> = Result<Response<T>, Status>;
 
 /// A sandbox after a command.
 struct Written {
@@ -102,7 +100,7 @@ impl Api {
     ) -> Result<(CoreRequest, Instant), Status> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let request = convert(&wire, call.actor, &self.parts().retention);
-        Ok((request.map_err(|rejection| rejected(&rejection))?, call.deadline))
+        Ok((request.map_err(rejected)?, call.deadline))
     }
 
     async fn create(&self, request: Request<v1::CreateSandboxRequest>) -> Answer<v1::CreateSandboxResponse> {
@@ -110,8 +108,7 @@ impl Api {
         let (call, mut wire) =
             Call::confined(request, if strong { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE })?;
         self.seal_create(&mut wire)?;
-        let request = create::create(wire, call.actor, &self.parts().retention)
-            .map_err(|rejection| rejected(&rejection))?;
+        let request = create::create(wire, call.actor, &self.parts().retention).map_err(rejected)?;
         self.make(&Arc::new(request), call.deadline).await.map(Response::new)
     }
 
@@ -206,10 +203,10 @@ impl SandboxService for Api {
 
     async fn get_sandbox(&self, request: Request<v1::GetSandboxRequest>) -> Answer<v1::GetSandboxResponse> {
         let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let read: Read = self.read(request.read, call.deadline).await?;
         let scope = call.scope();
-        let found = scope.find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        let found = scope.find(&read.state, &wanted).map_err(rejected)?;
         let mut sandbox = Some(convert::sandbox(found, &read.state));
         scope.redact(&mut sandbox);
         let has_grants =
@@ -235,8 +232,7 @@ impl SandboxService for Api {
         let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         self.seal_update(&mut wire, &call).await?;
         let Call { actor, deadline, .. } = call;
-        let command = convert::update(wire, actor, &self.parts().retention)
-            .map_err(|rejection| rejected(&rejection))?;
+        let command = sandbox_request::update(wire, actor, &self.parts().retention).map_err(rejected)?;
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
             if update.expire_time.is_some() || update.on_expiry.is_some()
                 || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
@@ -259,7 +255,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::ResetSandboxRequest>,
     ) -> Answer<v1::ResetSandboxResponse> {
-        let (command, deadline) = self.command(request, convert::reset)?;
+        let (command, deadline) = self.command(request, sandbox_request::reset)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResetSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -269,7 +265,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::StopSandboxRequest>,
     ) -> Answer<v1::StopSandboxResponse> {
-        let (command, deadline) = self.command(request, convert::stop)?;
+        let (command, deadline) = self.command(request, sandbox_request::stop)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StopSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -279,7 +275,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::StartSandboxRequest>,
     ) -> Answer<v1::StartSandboxResponse> {
-        let (command, deadline) = self.command(request, convert::start)?;
+        let (command, deadline) = self.command(request, sandbox_request::start)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StartSandboxResponse { header, sandbox: Some(sandbox) }))
@@ -289,7 +285,7 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::SuspendSandboxRequest>,
     ) -> Answer<v1::SuspendSandboxResponse> {
-        let (command, deadline) = self.command(request, convert::suspend)?;
+        let (command, deadline) = self.command(request, sandbox_request::suspend)?;
         let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::SuspendSandboxResponse { header, sandbox: Some(sandbox), warning }))
@@ -302,7 +298,7 @@ impl SandboxService for Api {
         // An older cluster has no saved memory, so no resume needs capacity.
         let version = self.parts().raft.replica().look(|view| view.state.cluster_version());
         request.get_mut().wait_for_capacity &= version >= BOXES_SINCE;
-        let (command, deadline) = self.command(request, convert::resume)?;
+        let (command, deadline) = self.command(request, sandbox_request::resume)?;
         let (Written { sandbox, at, .. }, warning) = self.change_terms(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::ResumeSandboxResponse { header, sandbox: Some(sandbox), warning }))
@@ -313,8 +309,8 @@ impl SandboxService for Api {
         request: Request<v1::ForkSandboxRequest>,
     ) -> Answer<v1::ForkSandboxResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
-        let command = convert::fork(&wire, call.actor.clone(), &self.parts().retention);
-        let command = command.map_err(|rejection| rejected(&rejection))?;
+        let command = sandbox_request::fork(&wire, call.actor.clone(), &self.parts().retention);
+        let command = command.map_err(rejected)?;
         let deadline = call.deadline;
         let outcome = self.fork(command, wire.from_last_checkpoint, call).await?;
         let Written { sandbox, at, .. } = self.written(outcome, deadline).await?;
@@ -332,7 +328,7 @@ impl SandboxService for Api {
             let version = self.read(None, deadline).await?.state.cluster_version();
             request.get_mut().only_without_volumes = version >= VOLUMES_SINCE;
         }
-        let (command, deadline) = self.command(request, convert::terminate)?;
+        let (command, deadline) = self.command(request, sandbox_request::terminate)?;
         let Written { sandbox, at, .. } = self.change(command, deadline).await?;
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::TerminateSandboxResponse { header, sandbox: Some(sandbox) }))

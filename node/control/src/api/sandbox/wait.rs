@@ -12,7 +12,7 @@ use tonic::{Code, Status};
 
 use crate::api::Api;
 use crate::api::call::Call;
-use crate::api::convert::sandbox as convert;
+use crate::api::convert::{sandbox as convert, sandbox_request};
 use crate::api::status::{Problem, rejected};
 use crate::commands::how_to_repeat;
 use crate::replica::View;
@@ -82,7 +82,7 @@ impl Api {
                 };
                 Ok((sandbox, view.revision()))
             }
-            Progress::RolledBack(reason) => Err(rejected(&Rejection::RolledBack { reason })),
+            Progress::RolledBack(reason) => Err(rejected(Rejection::RolledBack { reason })),
             Progress::Stopped => {
                 let text =
                     format!("sandbox {id} was stopped before it was seen running; it can be started again");
@@ -113,7 +113,7 @@ impl Api {
         wire: &v1::WaitSandboxRequest,
         call: &Call,
     ) -> Result<v1::WaitSandboxResponse, Status> {
-        let (wanted, phases) = convert::wait(wire).map_err(|rejection| rejected(&rejection))?;
+        let (wanted, phases) = sandbox_request::wait(wire).map_err(rejected)?;
         let read = self.read(None, call.deadline).await?;
         let found = match call.scope().find(&read.state, &wanted) {
             Ok(found) => Some(found.clone()),
@@ -248,7 +248,9 @@ mod tests {
     #[test]
     fn a_wait_names_phases_and_a_sandbox() {
         let wire = v1::WaitSandboxRequest { r#ref: None, phases: vec![] };
-        let Err(Rejection::Invalid(violations)) = convert::wait(&wire) else { panic!("it must be refused") };
+        let Err(Rejection::Invalid(violations)) = sandbox_request::wait(&wire) else {
+            panic!("it must be refused")
+        };
         let fields: Vec<&str> = violations.iter().map(|violation| violation.field.as_str()).collect();
         assert_eq!(fields, ["ref", "phases"]);
     }

@@ -25,9 +25,9 @@ impl Api {
     ) -> Result<BoxStream<'static, Result<v1::ExecSandboxResponse, Status>>, Status> {
         let first = self.first_message(&mut inbound).await?;
         let Some(Message::Start(start)) = first.and_then(|first| first.message) else {
-            return Err(rejected(&invalid("start", "must be the first message")));
+            return Err(rejected(invalid("start", "must be the first message")));
         };
-        let task = start.task.and_then(|task| task.task).ok_or_else(|| rejected(&no_task()))?;
+        let task = start.task.and_then(|task| task.task).ok_or_else(|| rejected(no_task()))?;
         // The end of a request stream may be a cancellation, which must neither commit a file nor close the input of a
         // process that lives on. A node that forwards a call closes the input explicitly.
         let end_closes_stdin = !call.forwarded

@@ -51,7 +51,7 @@ impl FileService for Api {
         let mut inbound = request.into_inner();
         let first = self.first_message(&mut inbound).await?;
         let Some(Message::Open(open)) = first.and_then(|first| first.message) else {
-            return Err(rejected(&invalid("open", "must be the first message")));
+            return Err(rejected(invalid("open", "must be the first message")));
         };
         let v1::OpenWrite { file, mode, parents, append, attributes } = open;
         let (sandbox, task) = file_task(
@@ -69,8 +69,8 @@ impl FileService for Api {
                 is_committed = true;
                 Ok(Some(Input::EndOfStdin(v1::EndOfInput {})))
             }
-            Some(_) => Err(rejected(&invalid("message", "must be data or commit after the first message"))),
-            None => Err(rejected(&invalid("commit", "must be the last message"))),
+            Some(_) => Err(rejected(invalid("message", "must be data or commit after the first message"))),
+            None => Err(rejected(invalid("commit", "must be the last message"))),
         });
         Ok(Response::new(v1::WriteFileResponse { file: Some(only_file(task.finish().await?)?) }))
     }
@@ -238,7 +238,7 @@ fn file_task(
     let v1::FileRef { sandbox, path, user, privileged } = file.unwrap_or_default();
     let task = v1::FileOperation { path, user, operation: Some(operation), privileged };
     checked(|fields| check_file_operation(fields, &format!("{prefix}file."), prefix, &task))
-        .map_err(|rejection| rejected(&rejection))?;
+        .map_err(rejected)?;
     Ok((sandbox, Task::File(task)))
 }
 

@@ -27,13 +27,13 @@ impl Api {
         let first = self.first_message(&mut inbound).await?;
         let Some(Message::Open(v1::OpenForward { r#ref, port })) = first.and_then(|first| first.message)
         else {
-            return Err(rejected(&invalid("open", "must be the first message")));
+            return Err(rejected(invalid("open", "must be the first message")));
         };
-        checked(|fields| _ = fields.port("open.port", port)).map_err(|rejection| rejected(&rejection))?;
+        checked(|fields| _ = fields.port("open.port", port)).map_err(rejected)?;
         let task = self.start_task(call, r#ref, Task::Connect(v1::ConnectTask { port })).await?;
         self.feed(inbound, task.input, |request| match request.map(|request| request.message) {
             Some(Some(Message::Data(data))) => Ok(Some(Input::Stdin(data))),
-            Some(Some(Message::Open(_))) => Err(rejected(&invalid("open", "must be only the first message"))),
+            Some(Some(Message::Open(_))) => Err(rejected(invalid("open", "must be only the first message"))),
             Some(None) => Ok(None),
             None => Ok(Some(Input::EndOfStdin(v1::EndOfInput {}))),
         });

@@ -40,7 +40,7 @@ impl Position {
             Ok(position) if !position.sandbox_id.is_empty() && !position.in_log.is_empty() => {
                 Ok(Some(position))
             }
-            _ => Err(rejected(&invalid("position", "is not a position returned by a log stream"))),
+            _ => Err(rejected(invalid("position", "is not a position returned by a log stream"))),
         }
     }
 }
@@ -57,9 +57,9 @@ impl Api {
             // Another sandbox may have taken the name since the first request.
             wire.r#ref = Some(v1::SandboxRef { sandbox_id: from.sandbox_id.clone(), ..Default::default() });
         }
-        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(rejected)?;
         let read = self.read(None, call.deadline).await?;
-        let sandbox = call.scope().find(&read.state, &wanted).map_err(|rejection| rejected(&rejection))?;
+        let sandbox = call.scope().find(&read.state, &wanted).map_err(rejected)?;
         let generation = sandbox.status.generation;
         if from.as_ref().is_some_and(|from| from.generation != generation) {
             let text = format!(
@@ -82,7 +82,7 @@ impl Api {
             return Err(Problem::new(Code::FailedPrecondition, "NOT_ALLOCATED", text).status());
         };
         let since = wire.since.map(Duration::try_from).transpose();
-        let since = since.map_err(|_| rejected(&invalid("since", "must not be negative")))?;
+        let since = since.map_err(|_| rejected(invalid("since", "must not be negative")))?;
         let kind = Kind::Logs(v1::LogsRequest {
             follow: wire.follow,
             tail_lines: wire.tail_lines,

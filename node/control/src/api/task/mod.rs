@@ -66,8 +66,8 @@ impl Api {
         // The agent serves these itself.
         let enters = !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_));
         let outlasts_exit = matches!(task, Task::EgressLog(_));
-        let task = exec_task(Some(v1::ExecTask::from(task))).map_err(|rejection| rejected(&rejection))?;
-        let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let task = exec_task(Some(v1::ExecTask::from(task))).map_err(rejected)?;
+        let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(rejected)?;
         let is_command = matches!(task.task, Some(Task::Command(_) | Task::Start(_) | Task::Attach(_)));
         let mut repeats = 0;
         let (mut running, sandbox) = loop {
@@ -79,7 +79,7 @@ impl Api {
             if enters {
                 let allowed =
                     call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, &sandbox));
-                allowed.and_then(|()| check_not_warm(&sandbox)).map_err(|rejection| rejected(&rejection))?;
+                allowed.and_then(|()| check_not_warm(&sandbox)).map_err(rejected)?;
             }
             // Its name is visible before its create returns. After a detour, the other node asks the agent.
             if enters && state.is_claim_with_egress(&sandbox) && self.parts().sessions.get(agent).is_some() {

@@ -26,7 +26,7 @@ impl ProcessService for Api {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let v1::StartProcessRequest { r#ref, start } = request.into_inner();
         let start = v1::StartTask { detach: true, ..start.unwrap_or_default() };
-        checked(|fields| check_start(fields, "start.", &start)).map_err(|rejection| rejected(&rejection))?;
+        checked(|fields| check_start(fields, "start.", &start)).map_err(rejected)?;
         let task = self.start_task(&call, r#ref, Task::Start(start)).await?;
         let process = task.started.process.ok_or_else(|| broken(NO_PROCESS))?;
         Ok(Response::new(v1::StartProcessResponse { process: Some(process) }))
@@ -52,16 +52,15 @@ impl ProcessService for Api {
         let mut inbound = request.into_inner();
         let first = self.first_message(&mut inbound).await?;
         let Some(Message::Open(open)) = first.and_then(|first| first.message) else {
-            return Err(rejected(&invalid("open", "must be the first message")));
+            return Err(rejected(invalid("open", "must be the first message")));
         };
         let attach = open.attach.unwrap_or_default();
-        checked(|fields| check_process(fields, "open.attach.", attach.process.as_ref()))
-            .map_err(|rejection| rejected(&rejection))?;
+        checked(|fields| check_process(fields, "open.attach.", attach.process.as_ref())).map_err(rejected)?;
         let RunningTask { started, input, outputs } =
             self.start_task(&call, open.r#ref, Task::Attach(attach)).await?;
         self.feed(inbound, input, |request| match request.and_then(|request| request.message) {
             Some(Message::Input(input)) => Ok(input.input),
-            Some(Message::Open(_)) => Err(rejected(&invalid("open", "must be only the first message"))),
+            Some(Message::Open(_)) => Err(rejected(invalid("open", "must be only the first message"))),
             None => Ok(None),
         });
         Ok(Response::new(responses(started, outputs, |output| v1::AttachProcessResponse { output })))
@@ -74,8 +73,7 @@ impl ProcessService for Api {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let v1::SignalProcessRequest { r#ref, signal } = request.into_inner();
         let signal = signal.unwrap_or_default();
-        checked(|fields| check_signal(fields, "signal.", &signal))
-            .map_err(|rejection| rejected(&rejection))?;
+        checked(|fields| check_signal(fields, "signal.", &signal)).map_err(rejected)?;
         let process = self.run_task(&call, r#ref, Task::Signal(signal)).await?.processes.pop();
         Ok(Response::new(v1::SignalProcessResponse {
             process: Some(process.ok_or_else(|| broken(NO_PROCESS))?),

@@ -15,7 +15,7 @@ use super::TaskOutputs;
 use super::failure::failure_of;
 use crate::api::Api;
 use crate::api::call::Call;
-use crate::api::convert::sandbox as convert;
+use crate::api::convert::sandbox_request;
 use crate::api::status::rejected;
 use crate::replica::View;
 
@@ -36,8 +36,7 @@ impl Api {
         enters: bool,
     ) -> Result<(State, Sandbox), Status> {
         let mut state = self.read(None, call.deadline).await?.state;
-        let mut sandbox =
-            call.scope().find(&state, wanted).map_err(|rejection| rejected(&rejection))?.clone();
+        let mut sandbox = call.scope().find(&state, wanted).map_err(rejected)?.clone();
         loop {
             let wakes = enters && !call.forwarded && sandbox.wakes_on_use();
             let is_resuming = enters && sandbox.status.suspension == Some(Suspension::Resuming);
@@ -45,7 +44,7 @@ impl Api {
                 return Ok((state, sandbox));
             }
             if let Some(principal) = call.actor.principal().filter(|_| wakes) {
-                state.may_enter(principal, &sandbox).map_err(|rejection| rejected(&rejection))?;
+                state.may_enter(principal, &sandbox).map_err(rejected)?;
             }
             // Holding a state forces copy-on-write.
             drop(state);
@@ -55,7 +54,7 @@ impl Api {
             let changed =
                 self.unless_cut_off(self.changed(&sandbox, call.deadline - RESPONSE_MARGIN)).await?;
             state = self.parts().raft.replica().state();
-            let gone = || rejected(&Rejection::SandboxNotFound(sandbox.spec.name.to_string()));
+            let gone = || rejected(Rejection::SandboxNotFound(sandbox.spec.name.to_string()));
             sandbox = state.sandbox(&sandbox.id).ok_or_else(gone)?.clone();
             if !changed {
                 return Ok((state, sandbox));
@@ -129,12 +128,12 @@ impl Api {
         let (expected_revision, retention) = (sandbox.status.revision, &self.parts().retention);
         let request = if sandbox.status.is_suspended() || sandbox.status.is_saved() {
             let resume = v1::ResumeSandboxRequest { r#ref, expected_revision, ..Default::default() };
-            convert::resume(&resume, actor.clone(), retention)
+            sandbox_request::resume(&resume, actor.clone(), retention)
         } else {
             let start = v1::StartSandboxRequest { r#ref, expected_revision, ..Default::default() };
-            convert::start(&start, actor.clone(), retention)
+            sandbox_request::start(&start, actor.clone(), retention)
         };
-        match self.submit(request.map_err(|rejection| rejected(&rejection))?, deadline).await {
+        match self.submit(request.map_err(rejected)?, deadline).await {
             Err(status) if status.code() != Code::Aborted => Err(status),
             _ => Ok(()),
         }

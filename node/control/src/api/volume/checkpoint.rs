@@ -89,7 +89,7 @@ impl Api {
             let found = parts.volume_waiters.until(&requested.id, parts.raft.replica(), until, look).await;
             match found.map(|(_, ended)| ended) {
                 Some(Ended::Recorded) => return Ok(()),
-                Some(Ended::Deleted) => return Err(rejected(&Rejection::VolumeNotFound(name.clone()))),
+                Some(Ended::Deleted) => return Err(rejected(Rejection::VolumeNotFound(name.clone()))),
                 Some(Ended::PinBroken) => {
                     let why = format!(
                         "it was unpinned from agent {agent} and lacks the latest writes; see `sandkeeper history \

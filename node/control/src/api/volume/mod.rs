@@ -15,10 +15,9 @@ use super::Api;
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE};
 use super::convert::volume_list::{SnapshotQuery, VolumeQuery};
 use super::convert::volume_request as convert;
-use super::status::{self, Problem, fault, rejected};
+use super::status::{self, Answer, Problem, fault, rejected};
 use verify::ResultStream;
 
-type Answer<T> = Result<Response<T>, Status>;
 /// The header and the volume of a response.
 type Changed = (Option<v1::ResponseHeader>, Option<v1::Volume>);
 
@@ -69,11 +68,10 @@ impl VolumeService for Api {
 
     async fn get_volume(&self, request: Request<v1::GetVolumeRequest>) -> Answer<v1::GetVolumeResponse> {
         let (call, request) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let name =
-            convert::only_volume_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let name = convert::only_volume_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let read = self.read(request.read, call.deadline).await?;
         let volume =
-            read.state.volume_named(&name).ok_or_else(|| rejected(&Rejection::VolumeNotFound(name)))?;
+            read.state.volume_named(&name).ok_or_else(|| rejected(Rejection::VolumeNotFound(name)))?;
         let volume = Some(self.describe_volume(volume, &read.state));
         Ok(Response::new(v1::GetVolumeResponse { header: Some(self.header(&read)), volume }))
     }
@@ -83,7 +81,7 @@ impl VolumeService for Api {
         request: Request<v1::ListVolumesRequest>,
     ) -> Answer<v1::ListVolumesResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let query = VolumeQuery::decode(&wire).map_err(|rejection| rejected(&rejection))?;
+        let query = VolumeQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (page, next_page_token) = query.page(&read.state);
         let volumes = page.into_iter().map(|volume| self.describe_volume(volume, &read.state)).collect();
@@ -115,8 +113,7 @@ impl VolumeService for Api {
         request: Request<v1::CheckpointVolumeRequest>,
     ) -> Answer<v1::CheckpointVolumeResponse> {
         let (call, request) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
-        let name =
-            convert::only_volume_ref(request.r#ref.as_ref()).map_err(|rejection| rejected(&rejection))?;
+        let name = convert::only_volume_ref(request.r#ref.as_ref()).map_err(rejected)?;
         let requested = self.request_checkpoint(name, &call).await?;
         if !request.no_wait {
             self.until_recorded(&requested, call.deadline).await?;
@@ -138,8 +135,7 @@ impl VolumeService for Api {
         request: Request<v1::CreateVolumeSnapshotRequest>,
     ) -> Answer<v1::CreateVolumeSnapshotResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
-        let command =
-            convert::create_snapshot(&wire, call.actor.clone()).map_err(|rejection| rejected(&rejection))?;
+        let command = convert::create_snapshot(&wire, call.actor.clone()).map_err(rejected)?;
         let outcome = self.submit_copy(command, wire.from_last_checkpoint, &call).await?;
         let Outcome::VolumeSnapshot { snapshot, existed } = outcome else {
             return Err(fault("unexpected outcome for a volume snapshot"));
@@ -154,7 +150,7 @@ impl VolumeService for Api {
         request: Request<v1::ListVolumeSnapshotsRequest>,
     ) -> Answer<v1::ListVolumeSnapshotsResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let query = SnapshotQuery::decode(&wire).map_err(|rejection| rejected(&rejection))?;
+        let query = SnapshotQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (page, next_page_token) = query.page(&read.state);
         let snapshots = page.into_iter().map(|snapshot| self.describe_snapshot(snapshot)).collect();

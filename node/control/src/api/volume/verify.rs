@@ -59,10 +59,10 @@ fn store_problem(error: &Failure) -> Status {
 
 /// Fails unless the cluster has a store and, if the call `records` anything, the version for that.
 fn require_support(state: &State, records: bool) -> Result<(), Status> {
-    state.volume_store().ok_or_else(|| rejected(&Rejection::NoVolumeStore))?;
+    state.volume_store().ok_or_else(|| rejected(Rejection::NoVolumeStore))?;
     if records && state.cluster_version() < REPAIRS_SINCE {
         let text = format!("this needs cluster version {REPAIRS_SINCE}; upgrade all control nodes");
-        return Err(rejected(&Rejection::FailedPrecondition(text)));
+        return Err(rejected(Rejection::FailedPrecondition(text)));
     }
     Ok(())
 }
@@ -74,7 +74,7 @@ impl Api {
         call: Call,
     ) -> Result<ResultStream, Status> {
         let state = self.read(None, call.deadline).await?.state;
-        let ids = to_verify(&wire, &state).map_err(|rejection| rejected(&rejection))?;
+        let ids = to_verify(&wire, &state).map_err(rejected)?;
         require_support(&state, wire.repair)?;
         self.stream_results(ids.len(), move |api, report| {
             async move { api.verify_all(&wire, wire.repair.then_some(call.actor), &state, ids, report).await }

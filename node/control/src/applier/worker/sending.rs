@@ -150,7 +150,7 @@ impl Worker {
         let message = v1::ServerMessage {
             term: self.term,
             sequence: self.sequence + 1,
-            incarnation: Some(wire::incarnation(self.session.spec.incarnation)),
+            incarnation: Some(crate::wire::incarnation(self.session.spec.incarnation)),
             body: Some(body),
         };
         self.session.outbox.try_send(Ok(message)).ok()?;

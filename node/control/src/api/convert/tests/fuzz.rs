@@ -9,7 +9,7 @@ use test_fuzz::{fuzz, fuzz_text};
 use super::{actor, cpu, good, one, templates};
 use crate::api::convert::volume_list::{SnapshotQuery, VolumeQuery};
 use crate::api::convert::{
-    build, create, event, exec, fleet, job, list, many, sandbox, template, volume_request,
+    build, create, event, exec, fleet, job, list, many, sandbox_request, template, volume_request,
 };
 use crate::api::testing::{RETENTION, World};
 
@@ -120,12 +120,12 @@ fn fuzz_change_requests() {
     ];
     let world = world();
     fuzz!("requests that change something", samples, |bytes: &[u8]| {
-        decides(&world, bytes, |wire| sandbox::update(wire, actor(), &RETENTION))
-            | decides(&world, bytes, |wire| sandbox::reset(&wire, actor(), &RETENTION))
-            | decides(&world, bytes, |wire| sandbox::terminate(&wire, actor(), &RETENTION))
-            | decides(&world, bytes, |wire| sandbox::stop(&wire, actor(), &RETENTION))
-            | decides(&world, bytes, |wire| sandbox::start(&wire, actor(), &RETENTION))
-            | decides(&world, bytes, |wire| sandbox::fork(&wire, actor(), &RETENTION))
+        decides(&world, bytes, |wire| sandbox_request::update(wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox_request::reset(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox_request::terminate(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox_request::stop(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox_request::start(&wire, actor(), &RETENTION))
+            | decides(&world, bytes, |wire| sandbox_request::fork(&wire, actor(), &RETENTION))
             | decides(&world, bytes, |wire| fleet::cordon(wire, actor(), &RETENTION))
             | decides(&world, bytes, |wire| fleet::drain(wire, actor(), &RETENTION))
             | decides(&world, bytes, |wire| fleet::uncordon(&wire, actor(), &RETENTION))
@@ -192,7 +192,7 @@ fn fuzz_read_requests() {
             | converts(bytes, |wire| VolumeQuery::decode(&wire).map(|query| query.page(&state)))
             | converts(bytes, |wire| SnapshotQuery::decode(&wire).map(|query| query.page(&state)))
             | converts(bytes, |wire| event::Filter::of_list(Some(&wire)))
-            | converts(bytes, |wire| sandbox::wait(&wire))
+            | converts(bytes, |wire| sandbox_request::wait(&wire))
             | converts(bytes, |wire| exec::exec_task(Some(wire)))
     });
 }

@@ -11,7 +11,7 @@ use sandkeeper_statemachine::{Command, Expiry, Mode, Rejection, Request, Sandbox
 
 use super::{actor, cpu, good, one};
 use crate::api::convert::create::{DEFAULT_CAPACITY_TIMEOUT_NANOS, create};
-use crate::api::convert::{fleet, freshness, sandbox};
+use crate::api::convert::{fleet, freshness, sandbox_request};
 use crate::api::testing::{RETENTION, World, agent};
 
 fn fields(refused: Result<Request, Rejection>) -> Vec<String> {
@@ -227,29 +227,29 @@ fn an_update_changes_what_its_mask_names() {
         expire_time: 0,
         ..Default::default()
     };
-    let request = sandbox::update(wire(&["labels", "expire_time"]), actor(), &RETENTION).unwrap();
+    let request = sandbox_request::update(wire(&["labels", "expire_time"]), actor(), &RETENTION).unwrap();
     let Command::UpdateSandbox { update, target } = request.command else { panic!("an update") };
     assert_eq!(update.labels, Some(one("a", "b").into()));
     assert_eq!(update.expire_time, Some(None), "0: never");
     assert_eq!((update.failure_policy, update.recovery_timeout_seconds), (None, None));
     assert_eq!(target.expected_revision, None);
-    let twice = sandbox::update(wire(&["labels", "labels"]), actor(), &RETENTION).unwrap();
+    let twice = sandbox_request::update(wire(&["labels", "labels"]), actor(), &RETENTION).unwrap();
     let Command::UpdateSandbox { update, .. } = twice.command else { panic!("an update") };
     assert_eq!(update.labels, Some(one("a", "b").into()));
 
-    assert_eq!(fields(sandbox::update(wire(&[]), actor(), &RETENTION)), ["update_mask"]);
-    assert_eq!(fields(sandbox::update(wire(&["image"]), actor(), &RETENTION)), ["update_mask"]);
+    assert_eq!(fields(sandbox_request::update(wire(&[]), actor(), &RETENTION)), ["update_mask"]);
+    assert_eq!(fields(sandbox_request::update(wire(&["image"]), actor(), &RETENTION)), ["update_mask"]);
     let past = v1::UpdateSandboxRequest { expire_time: -1, ..wire(&["expire_time"]) };
-    assert_eq!(fields(sandbox::update(past, actor(), &RETENTION)), ["expire_time"]);
+    assert_eq!(fields(sandbox_request::update(past, actor(), &RETENTION)), ["expire_time"]);
     let labels = v1::UpdateSandboxRequest { labels: many(65), ..wire(&["labels"]) };
-    assert_eq!(fields(sandbox::update(labels, actor(), &RETENTION)), ["labels"]);
+    assert_eq!(fields(sandbox_request::update(labels, actor(), &RETENTION)), ["labels"]);
 }
 
 #[test]
 fn a_reference_names_one_sandbox_in_one_way() {
     let refused = |r#ref: Option<v1::SandboxRef>| {
         let wire = v1::TerminateSandboxRequest { r#ref, ..Default::default() };
-        fields(sandbox::terminate(&wire, actor(), &RETENTION))
+        fields(sandbox_request::terminate(&wire, actor(), &RETENTION))
     };
     let wire = |id: &str, namespace: &str, name: &str| {
         Some(v1::SandboxRef { sandbox_id: id.into(), namespace: namespace.into(), name: name.into() })
@@ -261,7 +261,7 @@ fn a_reference_names_one_sandbox_in_one_way() {
     assert_eq!(refused(wire("", "NO", "NO")), ["ref.namespace", "ref.name"]);
     let wire =
         v1::TerminateSandboxRequest { r#ref: Some(by_name()), expected_revision: 7, ..Default::default() };
-    let request = sandbox::terminate(&wire, actor(), &RETENTION).unwrap();
+    let request = sandbox_request::terminate(&wire, actor(), &RETENTION).unwrap();
     let Command::TerminateSandbox { target, .. } = request.command else { panic!("a terminate") };
     assert_eq!(target.expected_revision, Some(7));
     assert!(matches!(target.sandbox, SandboxRef::Name(name) if name.namespace.as_str() == "default"));
