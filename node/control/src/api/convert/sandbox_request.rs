@@ -114,7 +114,6 @@ pub(crate) fn terminate(
     let caller = retention.caller_id(&mut fields, &wire.request_id);
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let grace = grace(&mut fields, wire.termination_grace);
-    fields.done()?;
     let terminate = |target| {
         if wire.only_without_volumes {
             Command::TerminateWithoutVolumes { target, grace }
@@ -122,7 +121,7 @@ pub(crate) fn terminate(
             Command::TerminateSandbox { target, grace }
         }
     };
-    command(actor, caller, target.map(terminate))
+    finish(fields, actor, caller, target.map(terminate))
 }
 
 fn grace(fields: &mut Fields, wire: Option<prost_types::Duration>) -> Option<i64> {
