@@ -77,6 +77,8 @@ pub struct Rig {
     pub within: Duration,
     /// Whether an agent fault is active.
     pub has_agent_fault: bool,
+    /// Whether agents run containers. Their names are then unique on this host.
+    pub containers: bool,
     secure: bool,
 }
 
@@ -164,6 +166,7 @@ impl Rig {
             failovers: Vec::new(),
             within: options.within,
             has_agent_fault: false,
+            containers: options.containers,
             secure: options.secure,
         })
     }

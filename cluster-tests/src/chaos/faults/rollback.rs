@@ -61,6 +61,9 @@ impl Snapshot {
         block_in_place(|| rig.cluster.power_off_agent(self.agent));
         let is_released = async |_: &mut Rig| Leftovers::under(&data_dir).is_empty();
         ensure!(rig.wait(RELEASE_TIMEOUT, is_released).await, "{:?} remains", Leftovers::under(&data_dir));
+        if rig.containers {
+            block_in_place(|| remove_control_groups(&agent))?;
+        }
         let powered_off_at = liveness_log::now();
         block_in_place(|| {
             // The names of the agent's control groups depend on the inode of the directory, so that stays.
@@ -75,6 +78,14 @@ impl Snapshot {
         rig.cluster.start_agent(self.agent);
         Ok(undone)
     }
+}
+
+/// Does what a reboot does. The restored agent has no record of its newer sandboxes, and would leave their groups.
+fn remove_control_groups(agent: &str) -> anyhow::Result<()> {
+    let mut find = Command::new("find");
+    find.args(["/sys/fs/cgroup", "-type", "d", "-path", &format!("*/sandkeeper/{agent}-*/*"), "-delete"]);
+    // It also fails when another group disappears during the search.
+    find.output().map(drop).context("cannot run find")
 }
 
 /// Does what a service manager does. Each start increases the counter, until the cluster accepts it.
