@@ -22,8 +22,9 @@ du -skD "$@" | sum $(($# * 20480)) 'nodes: directories (KiB)'
 du -sk --exclude=images.xfs soak*/data | sum 4096 'agents: directories (KiB)'
 # A complete entry of the step cache stays until the agent's next sweep.
 find soak*/data -regex '.*/builds/[^/]*' -exec test -e {}/record.json \; -prune -o -print | count 12 'agents: files'
-du -sk store | sum 1024 'store: size (KiB)'
-find store -type f | count 12 'store: files'
+# An upload whose node was killed keeps unused blobs from a prune for 5 minutes.
+du -sk store | sum 2048 'store: size (KiB)'
+find store -type f | count 24 'store: files'
 
 { grep "$HOME" /proc/self/mounts && ls /run/netns; } | count 0 'host: mounts'
 losetup --list | grep "$HOME" | count 0 'host: loop devices'
