@@ -109,7 +109,7 @@ impl Rig {
     pub async fn follow_logs(&self) -> Result<()> {
         let request =
             v1::StreamLogsRequest { r#ref: Some(self.target().await?), follow: true, ..Default::default() };
-        let mut logs = self.user.to_builder().build()?.logs(request).await?;
+        let mut logs = self.user.logs(request).await?;
         self.streams.borrow_mut().spawn(async move { while let Ok(Some(_)) = logs.next().await {} });
         Ok(())
     }
@@ -117,7 +117,7 @@ impl Rig {
     /// Watches a namespace in which nothing happens.
     pub async fn watch(&self) -> Result<()> {
         let filter = v1::EventFilter { namespace: self.name(), ..Default::default() };
-        let mut watch = self.admin.to_builder().build()?.watch(0, filter);
+        let mut watch = self.admin.watch(0, filter);
         watch.next().await?;
         self.streams.borrow_mut().spawn(async move { while watch.next().await.is_ok() {} });
         Ok(())
