@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use oci_spec::image::ImageConfiguration;
 use serde_json::json;
 
-use super::manifest::{Document, chain_ids};
+use super::manifest::{Document, chain_ids, digest};
 use super::name::ImageName;
 use super::platform::{Machine, Search};
 use super::progress::Progress;
@@ -42,18 +42,24 @@ fn fuzz_image_documents() {
 
 #[test]
 fn fuzz_image_archives() {
-    let file = tempfile::NamedTempFile::new().unwrap();
-    let sample =
-        std::fs::read(test_containerd::Archive::scratch().with_file("a", b"text").write(file.path()))
-            .unwrap();
-    test_fuzz::fuzz!("image archives", [sample], |bytes: &[u8]| {
+    let config = json!({ "os": "linux", "architecture": "amd64", "rootfs": { "type": "layers", "diff_ids": [digest(b"layer")] } });
+    let list = json!([{ "Config": "c.json", "RepoTags": ["a:1"], "Layers": ["l/layer.tar"] }]);
+    let mut sample = tar::Builder::new(Vec::new());
+    for (path, content) in
+        [("manifest.json", list.to_string()), ("c.json", config.to_string()), ("l/layer.tar", "layer".into())]
+    {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        sample.append_data(&mut header, path, content.as_bytes()).unwrap();
+    }
+    test_fuzz::fuzz!("image archives", [sample.into_inner().unwrap()], |bytes: &[u8]| {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, test_fuzz::with_tar_checksums(bytes)).unwrap();
         let Ok(saved) = SavedImages::read(file.path(), None, &Progress::default()) else { return false };
-        for (digest, blob) in saved.blobs {
+        for (stated, blob) in saved.blobs {
             let mut content = vec![0; blob.size as usize];
             blob.file.read_exact_at(&mut content, blob.offset).unwrap();
-            assert_eq!(super::manifest::digest(&content), digest);
+            assert_eq!(digest(&content), stated);
         }
         true
     });
