@@ -87,7 +87,11 @@ impl Store {
         let add = |name: &str, size| objects.extend(ObjectId::parse(name).map(|(_, id)| (id, size)));
         self.backend.list(&volumes_prefix(cluster), add).await?;
         let (listed, listed_bytes) = (objects.len() as u64, objects.values().sum::<u64>());
-        let walk = move |root: &Path| directory::temporary_files(root, &volumes_prefix(cluster));
+        let walk = move |root: &Path| {
+            let mut files = directory::temporary_files(root, &volumes_prefix(cluster))?;
+            files.extend(directory::temporary_files(root, &garbage_prefix(cluster))?);
+            Ok(files)
+        };
         let temporary = self.backend.in_directory("list temporary files", listed, walk).await?;
 
         let mut roots = roots().await.map_err(|error| Error::Roots(error.to_string()))?;
@@ -96,11 +100,12 @@ impl Store {
         objects.retain(|object, _| !roots.is_open(object));
 
         let mut result = Collection { listed, ..Collection::default() };
+        let is_expired =
+            |list: ListId| u128::from(list.date) + retention.as_millis() <= u128::from(unix_millis(now));
         // If overlapping runs marked an object twice, the newer mark counts.
         lists.sort_unstable();
         for list in lists.into_iter().rev() {
-            let expired = u128::from(list.date) + retention.as_millis() <= u128::from(unix_millis(now));
-            let deleted = self.sweep(cluster, list, expired, &mut objects).await?;
+            let deleted = self.sweep(cluster, list, is_expired(list), &mut objects).await?;
             result.deleted += deleted.len() as u64;
             result.deleted_bytes += deleted.values().sum::<u64>();
         }
@@ -111,9 +116,10 @@ impl Store {
             self.write_list(cluster, date, objects.to_vec()).await?;
         }
 
-        let abandoned = temporary
-            .into_iter()
-            .filter(|(_, name)| ObjectId::parse(name).is_some_and(|(_, object)| !roots.is_open(&object)));
+        let abandoned = temporary.into_iter().filter(|(_, name)| {
+            ObjectId::parse(name).is_some_and(|(_, object)| !roots.is_open(&object))
+                || ListId::parse(cluster, name).is_some_and(is_expired)
+        });
         for (file, _) in abandoned.collect::<Vec<_>>() {
             self.backend
                 .in_directory("delete a file", 0, move |_| directory::remove_temporary(&file))

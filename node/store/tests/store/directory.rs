@@ -78,6 +78,19 @@ async fn collection_removes_the_temporary_files_of_killed_uploads() {
 }
 
 #[tokio::test]
+async fn collection_removes_the_temporary_files_of_expired_garbage_lists() {
+    let f = Fixture::directory().await;
+    let lists = f.store.url().as_directory().unwrap().join(format!("clusters/{}/garbage", f.target.cluster));
+    fs::create_dir_all(&lists).unwrap();
+    let files = [1, u64::MAX].map(|date| lists.join(format!("{date}-00000000000000ff#1")));
+    for file in &files {
+        fs::write(file, "partial").unwrap();
+    }
+    f.collect(8, Roots::default()).await.unwrap();
+    assert_eq!(files.map(|file| file.exists()), [false, true]);
+}
+
+#[tokio::test]
 async fn a_download_outlasts_a_short_outage() {
     let mut f = Fixture::directory().await;
     let checkpoint = f.change(0..MIB, None).await;
