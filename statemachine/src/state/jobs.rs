@@ -142,8 +142,20 @@ impl State {
         self.jobs.records.len() > self.jobs.ends.len()
     }
 
-    /// The sandboxes of the starting and running jobs of one namespace, or of all.
+    /// The sandboxes of the unfinished jobs of one namespace, or of all. Reads every job.
     pub fn job_sandboxes<'a>(&'a self, namespace: Option<&'a Label>) -> impl Iterator<Item = &'a Sandbox> {
+        let unfinished = self.jobs.records.iter().filter(|(_, job)| job.input().is_some());
+        let sandboxes = unfinished.filter_map(|(id, _)| self.sandbox(id));
+        sandboxes.filter(move |sandbox| {
+            namespace.is_none_or(|namespace| sandbox.spec.name.namespace == *namespace)
+        })
+    }
+
+    /// The sandboxes of the starting and running jobs of one namespace, or of all.
+    pub fn placed_job_sandboxes<'a>(
+        &'a self,
+        namespace: Option<&'a Label>,
+    ) -> impl Iterator<Item = &'a Sandbox> {
         let first = namespace.map(|namespace| (namespace.clone(), SandboxId::MIN));
         let start = first.map_or(Bound::Unbounded, Bound::Included);
         let all = self.placed_jobs.range((start, Bound::Unbounded));
@@ -156,7 +168,7 @@ impl State {
     pub fn job_queue(&self, namespace: Option<&Label>, pool: &Label) -> JobQueue {
         let all = (self.jobs.records.len() - self.jobs.ends.len()) as u64;
         let unfinished = namespace.map_or(all, |namespace| self.jobs.unfinished.get(namespace));
-        let running = self.job_sandboxes(namespace).count() as u64;
+        let running = self.placed_job_sandboxes(namespace).count() as u64;
         let mut queue = JobQueue { waiting: unfinished - running, running, ..JobQueue::default() };
         for agent in self.agents().filter(|agent| agent.spec.pool == *pool && agent.schedulable()) {
             if agent.spec.effective_capabilities().features.contains(Capabilities::JOBS) {

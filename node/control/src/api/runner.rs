@@ -69,7 +69,7 @@ impl Api {
                 state.job(id).is_some_and(|job| job.input().is_some()) || state.build_in(id).is_some()
             });
             let mut ready: Vec<_> = state
-                .job_sandboxes(None)
+                .placed_job_sandboxes(None)
                 .chain(state.build_sandboxes())
                 .filter(|sandbox| {
                     sandbox.status.phase == Phase::Running && !started.contains_key(&sandbox.id)

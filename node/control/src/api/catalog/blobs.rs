@@ -41,8 +41,9 @@ impl Api {
         let Caller::Agent(certificate) = caller else { return Ok(call.actor.clone()) };
         let state = self.read(None, call.deadline).await?.state;
         let builds = state.build_sandboxes().filter(|sandbox| sandbox.spec.name.namespace == *namespace);
-        let jobs =
-            state.job_sandboxes(Some(namespace)).filter(|sandbox| sandbox.spec.template.job_needs.is_some());
+        let jobs = state
+            .placed_job_sandboxes(Some(namespace))
+            .filter(|sandbox| sandbox.spec.template.job_needs.is_some());
         let agent = builds
             .chain(jobs)
             .filter_map(Sandbox::holder)
