@@ -87,6 +87,7 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                 wake_all(&wakes.sessions);
                 wakes.waiters.wake_all();
                 wakes.volume_waiters.wake_all();
+                history.topics.wake_all();
                 revision
             }
         };

@@ -80,6 +80,14 @@ impl Topics {
         }
     }
 
+    /// Wakes all watchers, because entries were published that will not be announced.
+    pub(crate) fn wake_all(&self) {
+        let Awaited { revision, topics } = &mut *self.0.lock();
+        for (_, sender) in topics.drain() {
+            sender.send_replace(Some(*revision));
+        }
+    }
+
     /// Waits until an event after `seen` may concern the topic, or until `deadline`. Returns a revision, at least `seen`,
     /// up to which none does.
     pub(crate) async fn skip_others(&self, topic: &Topic, seen: Revision, deadline: Instant) -> Revision {
