@@ -18,12 +18,12 @@ fn name_of(node: &Running) -> String {
     node.node.local().member.name.clone()
 }
 
-/// Its log waits for the disk while the flag is set.
+/// Its log waits for the disk while the flag is set. A failed test drops the flag, which ends the wait.
 fn hangs_on_demand(site: &mut Site) -> Arc<AtomicBool> {
     let hangs = Arc::new(AtomicBool::new(false));
-    let flag = Arc::clone(&hangs);
+    let flag = Arc::downgrade(&hangs);
     site.log.hooks.sync_data = Some(Arc::new(move |file| {
-        while flag.load(Ordering::SeqCst) {
+        while flag.upgrade().is_some_and(|flag| flag.load(Ordering::SeqCst)) {
             thread::sleep(Duration::from_millis(5));
         }
         file.sync_data()
