@@ -1,7 +1,7 @@
 //! Caches the identities of tokens.
 //!
-//! The cluster checks a token again in every call, so this cache decides nothing that the cluster would deny. It supplies a
-//! token's namespace, and lets the gateway reject an unknown token before it reads a body.
+//! The cluster checks a token again in every call. This cache supplies a token's namespace, and lets the gateway
+//! reject an unknown token before it reads a body.
 
 use std::sync::Arc;
 use std::time::Duration;
