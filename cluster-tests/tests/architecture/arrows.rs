@@ -80,7 +80,7 @@ const ARROWS: [(&str, &[&str]); 25] = [
             "transport",
         ],
     ),
-    ("egress", &["proto"]),
+    ("egress", &["proto", "transport"]),
     ("enrolment", &["pki", "proto", "transport"]),
     ("failpoints", &[]),
     ("gateway", &["client", "egress", "proto", "telemetry", "transport"]),

@@ -15,8 +15,9 @@ use sandkeeper_pki::{Error, certificates_from_pem};
 
 const ALPN: &[u8] = b"h2";
 
+/// The cryptography of TLS connections.
 #[expect(deprecated, reason = "the post-quantum provider needs cmake and takes minutes to build")]
-pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
+pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     use rustls::crypto::ring::{default_provider, kx_group};
     // The default prefers P-384, which is by far the slowest of the three.
     let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];

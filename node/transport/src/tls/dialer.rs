@@ -233,7 +233,8 @@ async fn tcp(uri: &Uri, limit: Duration) -> Result<TcpStream, BoxError> {
     Ok(connector.oneshot(uri.clone()).await?.into_inner())
 }
 
-fn system_roots() -> Arc<RootCertStore> {
+/// The certificate authorities that the host trusts. Blocks while it reads them.
+pub fn system_roots() -> Arc<RootCertStore> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     Arc::new(roots)

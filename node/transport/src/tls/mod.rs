@@ -19,8 +19,9 @@ mod tests;
 mod verify;
 
 pub use acceptor::Acceptor;
+pub use config::PROVIDER;
 pub use connection::{Connection, ConnectionInfo, Policy};
 pub use credentials::Credentials;
-pub use dialer::Dialer;
+pub use dialer::{Dialer, system_roots};
 pub use failure::TlsFailure;
 pub use https::HttpsCertificate;

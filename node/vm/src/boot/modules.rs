@@ -86,7 +86,7 @@ fn module_name(path: &Path) -> Option<String> {
 fn decompress(path: &Path) -> io::Result<Vec<u8>> {
     let (mut file, mut bytes) = (BufReader::new(File::open(path)?), Vec::new());
     match path.extension().and_then(|extension| extension.to_str()) {
-        Some("xz") => lzma_rs::xz_decompress(&mut file, &mut bytes).map_err(io::Error::other)?,
+        Some("xz") => lzma_rust2::XzReader::new(file, true).read_to_end(&mut bytes).map(drop)?,
         Some("zst") => zstd::stream::copy_decode(file, &mut bytes)?,
         Some("gz") => flate2::bufread::GzDecoder::new(file).read_to_end(&mut bytes).map(drop)?,
         _ => file.read_to_end(&mut bytes).map(drop)?,
@@ -102,13 +102,18 @@ mod tests {
     fn modules_are_decompressed_and_follow_their_dependencies() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, bytes: &[u8]| fs::write(dir.path().join(name), bytes).unwrap();
-        let (mut xz, mut gzip) = (Vec::new(), Vec::new());
-        lzma_rs::xz_compress(&mut &b"\0depends=b-c,built_in,d\0"[..], &mut xz).unwrap();
+        // The output of `xz --check=crc32 --lzma2=dict=1MiB`, as the kernel's build runs it.
+        let xz = b"\xfd\x37\x7a\x58\x5a\x00\x00\x01\x69\x22\xde\x36\x02\x00\
+            \x21\x01\x10\x00\x00\x00\xa8\x70\x8e\x86\x01\x00\x17\
+            \0depends=b-c,built_in,d\0\
+            \x00\xae\x96\xdd\x96\x00\x01\x2c\x18\xd3\x46\xdb\x0a\x90\
+            \x42\x99\x0d\x01\x00\x00\x00\x00\x01\x59\x5a";
+        let mut gzip = Vec::new();
         let level = flate2::Compression::fast();
         flate2::read::GzEncoder::new(&b"\0depends=\0"[..], level).read_to_end(&mut gzip).unwrap();
         fs::create_dir(dir.path().join("kernel")).unwrap();
         write("modules.builtin", b"kernel/built-in.ko\n");
-        write("kernel/a.ko.xz", &xz);
+        write("kernel/a.ko.xz", xz);
         write("kernel/b-c.ko.zst", &zstd::encode_all(&b"\0depends=d\0"[..], 1).unwrap());
         write("kernel/d.ko.gz", &gzip);
         write("kernel/e.ko", b"\0depends=gone\0");
