@@ -80,7 +80,7 @@ pub async fn supervise(
         let ends = stop.child_token();
         let deposed = depose(leads.clone(), leadership, ends.clone());
         let consensus: Arc<dyn Consensus> = Arc::new(raft.clone());
-        let decider = run(term, state, &mut queue, consensus, around.clone(), ends);
+        let decider = Box::pin(run(term, state, &mut queue, consensus, around.clone(), ends));
         tokio::select! {
             () = decider => {}
             () = deposed => {}
