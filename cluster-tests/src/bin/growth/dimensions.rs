@@ -21,7 +21,12 @@ pub struct Dimension {
 /// Turns a call into an [`Operation`].
 macro_rules! op {
     ($rig:ident => $call:expr) => {
-        |$rig| Box::pin(async move { Ok(Box::pin($call).await.map(drop)?) })
+        |$rig| {
+            Box::pin(async move {
+                Box::pin($call).await.map(drop)?;
+                Ok(())
+            })
+        }
     };
 }
 

@@ -41,7 +41,7 @@ impl Api {
         // The task releases the reserved quota even if the caller disconnects.
         let task = self.inner.tasks.spawn(async move {
             upload.reserve(upload.new.size.unwrap_or(0), false).await?;
-            let stored = upload.api.unless_stopped(upload.store(content)).await?;
+            let stored = upload.api.unless_stopped(Box::pin(upload.store(content))).await?;
             drop(permit);
             if stored.is_err() {
                 // Otherwise the upload expires.
