@@ -1,12 +1,17 @@
 //! Leadership transfer, at an operator's request or because the leader is stopping.
 
+use std::time::Duration;
+
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RaftNode;
 use super::membership::{Attempted, MAX_LAG, MembershipError};
 use crate::raft::leadership::metrics;
 use crate::raft_types::NodeId;
+
+/// How long a transfer waits for its target to apply what the leader has applied. Writes continue meanwhile.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RaftNode {
     pub(in crate::raft) async fn transfer_as_leader(&self, target: &str, deadline: Instant) -> Attempted {
@@ -35,6 +40,12 @@ impl RaftNode {
         let lag = self.lag_of(id);
         if lag > MAX_LAG {
             let text = format!("{member} is {lag} entries behind; try again when it has caught up");
+            return Err(MembershipError::Refused(text).into());
+        }
+        // A node that has just joined stores the log sooner than it applies it. It responds once it has reached the revision.
+        let applied = self.digests_of(id, &member.peer_address, self.replica().revision(), deadline);
+        if timeout(CATCH_UP_TIMEOUT, applied).await.is_err() || Instant::now() >= deadline {
+            let text = format!("{member} has not applied the log yet; try again when it has caught up");
             return Err(MembershipError::Refused(text).into());
         }
         let leader = self.hand_over_to(id, deadline).await.map_err(MembershipError::Unavailable)?;

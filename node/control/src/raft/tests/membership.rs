@@ -139,6 +139,32 @@ async fn leadership_is_transferred_to_the_target() {
     write(&nodes, 5).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_transfer_waits_until_its_target_has_applied_the_log() {
+    let mut hangs = Vec::new();
+    let (_sites, nodes) = cluster_with(3, |site| {
+        site.config.election = Duration::from_secs(20);
+        hangs.push(hangs_on_demand(site));
+    })
+    .await;
+    all_equal(&nodes, write(&nodes, 1).await).await;
+    let at = leader(&nodes).await;
+    let (leading, target) = (&nodes[at], &nodes[(at + 1) % 3]);
+    let (hangs, name) = (hangs.swap_remove((at + 1) % 3), name_of(target));
+    hangs.store(true, Ordering::SeqCst);
+    // This fills the replication window, and stays below `MAX_LAG`.
+    for _ in 0..300 {
+        leading.write(1).await.unwrap();
+    }
+    let refused = leading.node.transfer_leader(Some(&name), soon()).await.unwrap_err();
+    assert!(refused.to_string().contains("has not applied the log"), "{refused}");
+    leading.write(1).await.unwrap();
+
+    drop(hangs);
+    leading.node.transfer_leader(Some(&name), soon()).await.unwrap();
+    assert_eq!(target.revision(), leading.revision());
+}
+
 /// A follower may vote for the new leader while it probes the old one. It must not then campaign against the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_follower_campaigns_against_the_transfer_target() {
