@@ -23,6 +23,8 @@ use tonic::codegen::{Bytes, Service, http};
 
 const MIB: usize = 1024 * 1024;
 const UPLOADS: usize = 600;
+/// A busy machine needs this long to send enough for an eviction.
+const UPLOAD_TIMEOUT: &str = "20s";
 const CREATE: &str = "/sandkeeper.v1.SandboxService/CreateSandbox";
 
 /// A cluster, and the node whose memory is watched.
@@ -144,15 +146,14 @@ async fn a_burst_of_connections_waits_for_a_paused_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_on_a_connection_each_to_an_open_node() {
-    // A busy machine needs this long to send enough for an eviction.
-    let target = Target::start(1, Security::Open, "20s").await;
+    let target = Target::start(1, Security::Open, UPLOAD_TIMEOUT).await;
     let connections = connect(UPLOADS, || target.cluster.raw(0));
     target.outlasts(stall(&connections, UPLOADS, CREATE, &unfinished_message())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_of_a_user_to_a_secured_node() {
-    let target = Target::start(1, Security::Secured, "5s").await;
+    let target = Target::start(1, Security::Secured, UPLOAD_TIMEOUT).await;
     let token = target.cluster.create_token("ci", v1::Role::User, "ci").await;
     let connections = connect(20, || target.cluster.api_with_token(0, &token).raw());
     target.outlasts(stall(&connections, UPLOADS, CREATE, &unfinished_message())).await;
@@ -160,7 +161,7 @@ async fn uploads_of_a_user_to_a_secured_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn uploads_to_the_peer_port_of_the_leader() {
-    let target = Target::start(3, Security::Open, "3s").await;
+    let target = Target::start(3, Security::Open, UPLOAD_TIMEOUT).await;
     let connections = connect(20, || Raw::new(&target.cluster.nodes[target.node].peer));
     let describe = "/sandkeeper.internal.v1.PeerService/Describe";
     target.outlasts(stall(&connections, UPLOADS, describe, &unfinished_message())).await;
