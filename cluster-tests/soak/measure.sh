@@ -11,7 +11,9 @@ sum() { echo "$(awk '{ sum += $1 } END { print sum }') $*"; }
 for role in nodes agents gateway; do
     processes=($(grep -oP "$role:\K\d+" <<<"$1" | sed 's|^|/proc/|'))
     each=${#processes[@]}
-    awk '/^RssAnon:/ { print $2 }' "${processes[@]/%//status}" | sum $((each * 4096)) "$role: memory (KiB)"
+    # A node may have one more log database open for a reader.
+    [[ $role == nodes ]] && kib=24576 || kib=4096
+    awk '/^RssAnon:/ { print $2 }' "${processes[@]/%//status}" | sum $((each * kib)) "$role: memory (KiB)"
     find "${processes[@]/%//fd}" -mindepth 1 | count $((each * 4)) "$role: file descriptors"
     awk '/^Threads:/ { print $2 }' "${processes[@]/%//status}" | sum $((each * 3)) "$role: threads"
 done

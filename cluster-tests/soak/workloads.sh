@@ -1,5 +1,5 @@
 #!/bin/bash
-# workloads.sh FUNCTION: one step of a soak, run as a user of the namespace `default`. Faults may fail a workload.
+# workloads.sh FUNCTION [ARGUMENT]...: one step of a soak, run as a user of the namespace `default`. Faults may fail a workload.
 # HOME is the cluster's directory, BINARY is sandkeeper, and GATEWAY is a gateway's address.
 set -euo pipefail
 cd
@@ -14,6 +14,7 @@ inside() { sk exec "$name" -- sh -ec "$1"; }
 post() { curl -sS --fail-with-body -H "Authorization: Bearer $SANDKEEPER_TOKEN" "$GATEWAY$1" --data-binary "$2"; }
 submit() { post '/sandbox/reserve?wait=true' "{\"image\": \"$base\", \"retention\": 5, $1}"; }
 names() { sk "$@" | awk 'NR > 1 { print $1 }'; }
+newest_database() { printf '%s\n' "$1"/log/log-* | tail -n 1; }
 
 # Fails unless the standard input contains $1.
 expect() {
@@ -30,9 +31,20 @@ prepare() {
     printf 'FROM %s\nCOPY data /\nRUN curl -fsS https://api.test >/page\n' $base >app/Dockerfile
     VALUE=secret sk secret set KEY --from-env VALUE
     seq 100000 >numbers
-    # The workloads would need hours to fill the nodes' caches of log entries and events, which would look like a leak.
-    printf '{"name": "fill-%s", "command": ["%s"], "pool": "quiet", "ttl": "2s", "wait_for_capacity": true}\n' \
-        $(head -c 8M /dev/urandom | base64 -w 1600 | nl) | sk create --stream -
+}
+
+# Writes until the node in each of these directories has started a new log database. The newest database stays in memory, and the
+# workloads alone would need an hour to fill it, which would look like a leak. This also fills the caches of entries and events.
+rotate_logs() {
+    local directory
+    local -A before
+    for directory; do before[$directory]=$(newest_database "$directory"); done
+    for directory; do
+        while [[ $(newest_database "$directory") == "${before[$directory]}" ]]; do
+            printf '{"name": "fill-'$SRANDOM'-%s", "command": ["%s"], "pool": "quiet", "ttl": "1s", "wait_for_capacity": true}\n' \
+                $(head -c 300000 /dev/urandom | base64 -w 20000 | nl) | sk create --stream -
+        done
+    done
 }
 
 containers() {
@@ -128,4 +140,4 @@ clean() {
     done
 }
 
-"$1"
+"$@"

@@ -116,6 +116,9 @@ impl Soak {
         while let Some((workload, runs)) = self.workloads.join_next().await.transpose()? {
             self.levels.count(round, workload, &runs);
         }
+        let nodes: Vec<_> =
+            rig.cluster.nodes[..rig.nodes].iter().filter_map(|node| node.data_dir.to_str()).collect();
+        self.scripts.run("workloads.sh", &[&["rotate_logs"], &nodes[..]].concat()).await?;
         self.scripts.run("workloads.sh", &["clean"]).await?;
         ensure!(!self.gateway.has_ended(), "the gateway has exited");
         let (first, processes) = (&self.first_processes, processes(&rig.cluster, &self.gateway));
@@ -123,8 +126,7 @@ impl Soak {
             round >= STEADY_ROUNDS || processes == *first,
             "a process restarted: {first}, then {processes}"
         );
-        let nodes = rig.cluster.nodes[..rig.nodes].iter().filter_map(|node| node.data_dir.to_str());
-        let arguments: Vec<_> = [processes.as_str()].into_iter().chain(nodes).collect();
+        let arguments = [&[processes.as_str()], &nodes[..]].concat();
         for _ in 0..MEASUREMENTS {
             sleep(rest / MEASUREMENTS).await;
             self.levels.record(round, &self.scripts.run("measure.sh", &arguments).await?)?;
