@@ -4,6 +4,7 @@
 //! machine's types (`api/convert/`).
 
 mod codec;
+pub mod image_name;
 pub mod rpc;
 pub mod text;
 

@@ -1,14 +1,53 @@
 //! Image names. `busybox`, `docker.io/library/busybox` and `docker.io/library/busybox:latest` are equivalent.
 
 use std::fmt;
+use std::sync::LazyLock;
 
-use oci_spec::distribution::Reference;
+use oci_spec::distribution::{ParseError, Reference};
+use regex::Regex;
+use sandkeeper_proto::image_name::{self, DEFAULT_TAG, Parts};
 
 use super::ImageError;
 use super::scope::Scope;
 
 /// The host in the store's names of cluster images, `cluster.invalid/NAMESPACE@DIGEST`. It never resolves (RFC 2606).
 const CLUSTER: &str = "cluster.invalid";
+
+const MAX_REPOSITORY_BYTES: usize = 255;
+const MAX_TAG_CHARS: usize = 128;
+
+static GRAMMAR: LazyLock<Regex> = LazyLock::new(|| {
+    let label = "[[:alnum:]]+(?:-+[[:alnum:]]+)*";
+    let word = "[a-z0-9]+(?:(?:[._]|__|-+)[a-z0-9]+)*";
+    let name = format!(r"(?:{label}(?:\.{label})*(?::[0-9]+)?/)?{word}(?:/{word})*");
+    Regex::new(&format!(r"^{name}(?::\w[\w.-]*)?(?:@[[:alnum:]]+:[[:xdigit:]]+)?$"))
+        .expect("the pattern is valid")
+});
+
+/// Accepts the same names as the parser of [`Reference`]. That one counts the tag's length in its regular expression, which
+/// therefore takes 8 MiB, and 6 MiB more for each of up to nine threads that use it.
+fn parse_reference(text: &str) -> Result<Reference, ParseError> {
+    let Parts { registry, repository, tag, digest, .. } = image_name::split(text);
+    if !GRAMMAR.is_match(text) || tag.is_some_and(|tag| tag.chars().count() > MAX_TAG_CHARS) {
+        return Err(if text.is_empty() { ParseError::NameEmpty } else { ParseError::ReferenceInvalidFormat });
+    }
+    if repository.len() > MAX_REPOSITORY_BYTES {
+        return Err(ParseError::NameTooLong);
+    }
+    match digest.and_then(|digest| digest.split_once(':')).map(|(algorithm, hex)| (algorithm, hex.len())) {
+        None | Some(("sha256", 64) | ("sha384", 96) | ("sha512", 128)) => {}
+        Some(("sha256" | "sha384" | "sha512", _)) => return Err(ParseError::DigestInvalidLength),
+        Some(_) => return Err(ParseError::DigestUnsupported),
+    }
+    let (registry, repository) = (registry.to_owned(), repository.into_owned());
+    Ok(match (tag, digest) {
+        (_, None) => Reference::with_tag(registry, repository, tag.unwrap_or(DEFAULT_TAG).into()),
+        (None, Some(digest)) => Reference::with_digest(registry, repository, digest.into()),
+        (Some(tag), Some(digest)) => {
+            Reference::with_tag_and_digest(registry, repository, tag.into(), digest.into())
+        }
+    })
+}
 
 /// A fully qualified name, as containerd and its tools write it: registry, repository, and tag or digest.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -20,7 +59,7 @@ impl ImageName {
     /// # Errors
     /// If it is not a valid image reference.
     pub fn parse(text: &str) -> Result<Self, ImageError> {
-        let parsed = text.trim().parse();
+        let parsed = parse_reference(text.trim());
         parsed.map(Self).map_err(|source| ImageError::Name { name: text.to_owned(), source })
     }
 
@@ -77,7 +116,25 @@ impl fmt::Display for ImageName {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
+
     use super::*;
+
+    proptest! {
+        #![proptest_config(ProptestConfig { cases: 1_000, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        #[test]
+        fn names_are_parsed_as_oci_spec_parses_them(
+            host in r"((localhost|(index\.)?docker\.io|[aB1][aB1._-]{0,3})(:[0-9]{0,3})?/)?",
+            path in "[a-c1]([./_-]{0,3}[a-c1]){0,2}|a{246,256}|[aB:@/ ]{0,4}",
+            tag in "(:([aB1ü_.:-]{0,3}|[aü]{127,129}))?",
+            digest in "(@(sha256:[0aF]{63,64}|sha384:a{96,97}|sha512:a{128}|md5:a{32}|sha256:g{64}))?",
+        ) {
+            let text = [host, path, tag, digest].concat();
+            prop_assert_eq!(parse_reference(&text).ok(), text.parse().ok());
+        }
+    }
 
     #[test]
     fn users_cannot_spell_the_name_of_a_cluster_image() {

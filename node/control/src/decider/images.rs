@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::OrdMap;
-use oci_spec::distribution::Reference;
+use sandkeeper_proto::image_name::{self, DEFAULT_TAG, Parts};
 use sandkeeper_statemachine::AgentId;
 
 use super::reporter::ReporterId;
@@ -65,18 +65,18 @@ impl Images {
         if self.agents.is_empty() || image.is_empty() {
             return None;
         }
-        let agents = self.agents.get(image).or_else(|| self.agents.get(&full_name(image)?));
+        let agents = self.agents.get(image).or_else(|| self.agents.get(&full_name(image)));
         agents.map(|agents| agents.as_slice())
     }
 }
 
 /// The name in the form that agents report. A digest takes precedence over a tag.
-fn full_name(image: &str) -> Option<String> {
-    let name: Reference = image.parse().ok()?;
-    Some(
-        name.digest()
-            .map_or_else(|| name.whole(), |digest| name.clone_with_digest(digest.to_owned()).whole()),
-    )
+fn full_name(image: &str) -> String {
+    let Parts { registry, repository, tag, digest, .. } = image_name::split(image);
+    match digest {
+        Some(digest) => format!("{registry}/{repository}@{digest}"),
+        None => format!("{registry}/{repository}:{}", tag.unwrap_or(DEFAULT_TAG)),
+    }
 }
 
 #[cfg(test)]
