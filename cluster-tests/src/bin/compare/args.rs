@@ -9,7 +9,7 @@ pub struct Args {
     /// Number of rounds; results are medians over the rounds
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     pub rounds: u16,
-    /// Duration of each workload in a round, after a warm-up of half as long [default: 2s in `comparison`, otherwise 1s]
+    /// Duration of each workload in a round, after a warm-up of half as long [default: 6s in `comparison`, otherwise 1s]
     #[arg(long, value_parser = humantime::parse_duration)]
     pub duration: Option<Duration>,
     /// Number of sandboxes and etcd records in the parts `comparison` and `million`

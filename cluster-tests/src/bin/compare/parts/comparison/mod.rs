@@ -21,8 +21,8 @@ use crate::progress::Progress;
 use crate::section::Section;
 
 const CALLERS: u16 = 256;
-/// The default duration of a workload.
-const DURATION: Duration = Duration::from_secs(2);
+/// The default duration of a workload. On a slow machine, Nomad needs a warm-up of more than 1 s to reach its read rate.
+const DURATION: Duration = Duration::from_secs(6);
 /// The most restarts of each idle system.
 const RESTARTS: u16 = 3;
 /// The time for background work, such as snapshots, before those restarts.
