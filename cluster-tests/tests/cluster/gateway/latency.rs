@@ -4,12 +4,17 @@
 
 use std::time::Instant;
 
-use cluster_tests::{ClusterOptions, by_id, quantile};
+use cluster_tests::{Cluster, ClusterOptions, by_id, quantile};
 use sandkeeper_client::{ExecEvent, ExecTask, v1};
 use serde_json::{Value, json};
+use test_networks::alone;
 
 use super::commands::Envd;
-use super::harness::{Containers, IMAGE, Scripts};
+use super::harness::{Containers, Gateways, IMAGE, Scripts};
+use super::interpreter::harness::{Packages, TEMPLATE};
+use crate::builds::harness::start;
+use crate::builds::mirror::Mirror;
+use crate::conformance::network::World;
 
 const WARMUP: usize = 20;
 const ROUNDS: usize = 500;
@@ -44,14 +49,40 @@ async fn manual_gateway_latency() {
     .await;
 }
 
+#[test]
+#[ignore = "measurement: needs root, crun, debootstrap and Python with the pinned packages"]
+fn manual_first_cell_latency() {
+    let packages = Packages::download();
+    alone(move || async move {
+        let world = World::start();
+        let cluster = start(Mirror::options(1, 1)).await;
+        packages.install(&cluster, &world).await;
+        let gateways = Gateways::start(&cluster, 1).await;
+        for (name, size) in [("Without a pool", "0"), ("With one warm instance", "1")] {
+            cluster.cli(&format!("template update {TEMPLATE} --warm-min {size} --warm-max {size}")).await;
+            let scripts = Scripts::new(&cluster, &gateways)
+                .env("SANDKEEPER_CA_FILE", cluster.ca_file())
+                .env("SANDKEEPER_TOKEN", &gateways.token)
+                .env("SANDKEEPER_TEST_POOL_SIZE", size);
+            let (times, kib): (_, Vec<_>) =
+                samples_of(&cluster, scripts, "test_first_cell").await.into_iter().unzip();
+            report(name, times);
+            println!("{name}: at most {:.0} MiB", kib.into_iter().fold(0.0, f64::max) / 1024.0);
+        }
+        cluster.cli(&format!("template delete {TEMPLATE}")).await;
+    });
+}
+
+/// Runs a test of `manual_latency.py`.
+async fn samples_of(cluster: &Cluster, scripts: Scripts, test: &str) -> Vec<(f64, f64)> {
+    let file = cluster.folder().join("samples.json");
+    scripts.env("SANDKEEPER_TEST_SAMPLES", &file).pytest(&[&format!("manual_latency.py::{test}")]).await;
+    serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()
+}
+
 async fn create_and_run(Containers { cluster, gateways, .. }: &Containers) {
     cluster.cli(&format!("template create warm --image {IMAGE} --warm-min 2 -- exec sleep 86400")).await;
-    let file = cluster.folder().join("samples.json");
-    Scripts::new(cluster, gateways)
-        .env("SANDKEEPER_TEST_SAMPLES", &file)
-        .pytest(&["manual_latency.py"])
-        .await;
-    let samples: Vec<(f64, f64)> = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
+    let samples = samples_of(cluster, Scripts::new(cluster, gateways), "test_create_and_run").await;
     report("Python SDK, warm create", samples.iter().map(|(create, _)| *create).collect());
     report("Python SDK, first command", samples.iter().map(|(_, run)| *run).collect());
     report("Python SDK, both", samples.iter().map(|(create, run)| create + run).collect());
