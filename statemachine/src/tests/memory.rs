@@ -6,12 +6,17 @@ use super::world::*;
 use crate::limits::{MAX_SLOTS, STREAM_WINDOW};
 use crate::*;
 
-/// The resident memory of this process, in bytes.
+/// A node's allocator. With glibc's, each measurement would fill the gaps that the previous one has left.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// The anonymous resident memory of this process, in bytes.
 fn resident() -> u64 {
     #[expect(clippy::disallowed_methods, reason = "a test reads")]
     let text = std::fs::read("/proc/self/statm").unwrap();
-    let pages = String::from_utf8(text).unwrap().split(' ').nth(1).unwrap().parse::<u64>().unwrap();
-    pages * 4096
+    let text = String::from_utf8(text).unwrap();
+    let [resident, shared] = [1, 2].map(|field| text.split(' ').nth(field).unwrap().parse::<u64>().unwrap());
+    (resident - shared) * 4096
 }
 
 /// A follower: it decodes what it applies, so that nothing is shared by chance.
@@ -90,7 +95,7 @@ fn memory(number: u64, acknowledged_below: u64) -> RequestMemory {
 #[ignore = "prints how much memory records take; some seconds and some hundred megabytes"]
 fn manual_memory_per_record() {
     #[expect(clippy::disallowed_methods, reason = "how many is asked for")]
-    let count: u64 = std::env::var("SANDKEEPER_RECORDS").map_or(100_000, |text| text.parse().unwrap());
+    let count: u64 = std::env::var("SANDKEEPER_RECORDS").map_or(20_000, |text| text.parse().unwrap());
     let uuid = |number: u64| RequestId::Uuid(Uuid::from_u128(u128::from(number) << 64 | 7));
     // Keep all states, so that none reuses memory that another has freed.
     let mut states = Vec::new();
