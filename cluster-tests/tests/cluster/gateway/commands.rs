@@ -1,6 +1,6 @@
 //! The process service of E2B's SDKs, where the SDKs cannot provoke or observe the case.
 
-use cluster_tests::{Cluster, ClusterOptions, eventually};
+use cluster_tests::{Cluster, ClusterOptions, LONG, eventually};
 use reqwest::{RequestBuilder, Response};
 use serde_json::{Value, json};
 
@@ -24,7 +24,9 @@ impl Envd {
 
     fn request(&self, method: &str, content_type: &str) -> RequestBuilder {
         let request = self.http.request("POST", &format!("/process.Process/{method}"));
-        let request = request.header("content-type", content_type).header("keepalive-ping-interval", "1");
+        // The SDKs ask for 50 s. Only streams of Connect are checked for keepalives.
+        let seconds = if method == "Connect" { "1" } else { "50" };
+        let request = request.header("content-type", content_type).header("keepalive-ping-interval", seconds);
         request.header("e2b-sandbox-id", &self.sandbox_id).header("x-access-token", &self.token)
     }
 
@@ -37,7 +39,9 @@ impl Envd {
         for text in messages.iter().map(Value::to_string) {
             body.extend([&[0][..], &(text.len() as u32).to_be_bytes(), text.as_bytes()].concat());
         }
-        let response = self.request(method, "application/connect+json").body(body).send().await.unwrap();
+        // The timeout covers the whole stream, which may stay open while a thousand others start.
+        let request = self.request(method, "application/connect+json").timeout(10 * LONG);
+        let response = request.body(body).send().await.unwrap();
         assert_eq!(response.status(), 200);
         Messages { response, buffer: Vec::new() }
     }

@@ -7,6 +7,7 @@ use sandkeeper_client::v1;
 use serde_json::json;
 use test_ports::Ports;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::unix::pipe;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
@@ -42,7 +43,8 @@ async fn one_sandbox_holds_1000_commands_and_1000_previews_while_another_namespa
     cluster.cli(&format!("template create busy --port {port} --grace 0s -- exec sleep 600")).await;
     let gateways = Gateways::start(&cluster, 1).await;
     let (http, sandbox) = (gateways.http(0), Envd::create(gateways.http(0), "busy").await);
-    sandbox.start("mkfifo gate").await.1.error().await;
+    let gate = cluster.folder().join("gate");
+    sandbox.start(&format!("mkfifo '{}'", gate.display())).await.1.error().await;
 
     let host = format!("{port}-{}.{}", sandbox.sandbox_id, gateways.domain(0));
     let requests = stream::iter(0..COUNT).map(async |_| {
@@ -56,7 +58,8 @@ async fn one_sandbox_holds_1000_commands_and_1000_previews_while_another_namespa
         stream::iter(0..COUNT).then(|_| begin_response(&listener)).collect()
     );
     // Each blocks until the FIFO has a writer.
-    let starts = stream::iter(0..COUNT).map(async |_| sandbox.start("exec < gate").await.1);
+    let script = format!("exec < '{}'", gate.display());
+    let starts = stream::iter(0..COUNT).map(async |_| sandbox.start(&script).await.1);
     let commands: Vec<_> = starts.buffer_unordered(OPENING).collect().await;
 
     let token = cluster.create_token("other", v1::Role::User, "other").await;
@@ -73,7 +76,7 @@ async fn one_sandbox_holds_1000_commands_and_1000_previews_while_another_namespa
     for preview in previews {
         assert_eq!(preview.text().await.unwrap(), "done");
     }
-    let _writer = sandbox.start("exec sleep 600 > gate").await;
+    let _writer = pipe::OpenOptions::new().open_sender(&gate).unwrap();
     for mut command in commands {
         assert_eq!(command.event().await["end"]["exited"], true);
     }
