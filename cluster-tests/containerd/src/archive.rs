@@ -5,8 +5,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use ring::digest::SHA256;
 use serde_json::{Value, json};
-use sha2::{Digest, Sha256};
 use tar::{Builder, EntryType, Header};
 
 /// The static multi-call binary that images are built from.
@@ -181,7 +181,7 @@ fn architecture() -> &'static str {
 
 fn digest(content: &[u8]) -> String {
     let mut text = "sha256:".to_owned();
-    for byte in Sha256::digest(content) {
+    for byte in ring::digest::digest(&SHA256, content).as_ref() {
         write!(text, "{byte:02x}").expect("text can be written");
     }
     text

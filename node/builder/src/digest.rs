@@ -3,25 +3,25 @@
 use std::fmt::Write as _;
 use std::io::{self, Write};
 
+use ring::digest::{Context, SHA256};
 use serde::Serialize;
-use sha2::{Digest as _, Sha256};
 
 use crate::host::Descriptor;
 
 /// A writer that hashes and counts what passes through it.
 pub(crate) struct Digesting<W> {
     pub(crate) inner: W,
-    hash: Sha256,
+    hash: Context,
     size: u64,
 }
 
 impl<W> Digesting<W> {
     pub(crate) fn new(inner: W) -> Self {
-        Self { inner, hash: Sha256::new(), size: 0 }
+        Self { inner, hash: Context::new(&SHA256), size: 0 }
     }
 
     pub(crate) fn digest(&self) -> String {
-        self.hash.clone().finalize().iter().fold("sha256:".to_owned(), |mut text, byte| {
+        self.hash.clone().finish().as_ref().iter().fold("sha256:".to_owned(), |mut text, byte| {
             let _ = write!(text, "{byte:02x}");
             text
         })

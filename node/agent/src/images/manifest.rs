@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use std::io::{self, Read};
 
 use oci_spec::image::{Descriptor, ImageConfiguration, ImageIndex, ImageManifest, MediaType};
+use ring::digest::{Context, SHA256, SHA384, SHA512};
 use serde::Deserialize;
-use sha2::{Digest as _, Sha256, Sha384, Sha512};
 
 /// The largest index, manifest or configuration that is read, in bytes. Most registries accept at most 4 MiB.
 pub(super) const MAX_DOCUMENT: usize = 8 * 1024 * 1024;
@@ -120,13 +120,13 @@ pub(super) fn chain_ids(config: &ImageConfiguration) -> Vec<String> {
 }
 
 /// `sha256:` and the hash.
-pub(super) fn digest(bytes: &[u8]) -> String {
-    digest_of(Sha256::new_with_prefix(bytes))
+pub(crate) fn digest(bytes: &[u8]) -> String {
+    format_digest("sha256", ring::digest::digest(&SHA256, bytes).as_ref())
 }
 
-/// The digest of everything that `hash` was given.
-pub(crate) fn digest_of(hash: Sha256) -> String {
-    format_digest("sha256", &hash.finalize())
+/// The digest of everything that the SHA-256 context `hash` was given.
+pub(crate) fn digest_of(hash: Context) -> String {
+    format_digest("sha256", hash.finish().as_ref())
 }
 
 /// The digest of `bytes` by the algorithm of the digest `other`. The default is SHA-256.
@@ -140,21 +140,21 @@ pub(super) fn digest_like(other: &str, bytes: &[u8]) -> String {
 pub(super) struct Digesting<R> {
     inner: R,
     algorithm: &'static str,
-    hash: Box<dyn sha2::digest::DynDigest>,
+    hash: Context,
 }
 
 impl<R> Digesting<R> {
     /// Uses the algorithm of the digest `other`. The default is SHA-256.
     pub(super) fn like(other: &str, inner: R) -> Self {
         match other.split_once(':') {
-            Some(("sha384", _)) => Self { inner, algorithm: "sha384", hash: Box::new(Sha384::new()) },
-            Some(("sha512", _)) => Self { inner, algorithm: "sha512", hash: Box::new(Sha512::new()) },
-            _ => Self { inner, algorithm: "sha256", hash: Box::new(Sha256::new()) },
+            Some(("sha384", _)) => Self { inner, algorithm: "sha384", hash: Context::new(&SHA384) },
+            Some(("sha512", _)) => Self { inner, algorithm: "sha512", hash: Context::new(&SHA512) },
+            _ => Self { inner, algorithm: "sha256", hash: Context::new(&SHA256) },
         }
     }
 
     pub(super) fn finish(self) -> String {
-        format_digest(self.algorithm, &self.hash.finalize())
+        format_digest(self.algorithm, self.hash.finish().as_ref())
     }
 }
 

@@ -70,7 +70,7 @@ pub use error::{ContainerdFault, ImageError};
 pub(crate) use free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS};
 pub use heartbeat_list::ImageList;
 pub use listed::ListedImage;
-pub(crate) use manifest::digest_of;
+pub(crate) use manifest::{digest, digest_of};
 pub use name::ImageName;
 pub use progress::{Progress, Stage};
 pub use registry::{InvalidMirror, Mirror, RegistryConfig, docker_login};

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt as _, TryStreamExt as _};
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
+use ring::digest::{Context, SHA256};
 use rustix::fs::{Mode, OFlags, openat};
 use sandkeeper_volumes::Reserve;
-use sha2::{Digest as _, Sha256};
 use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
@@ -96,7 +96,8 @@ impl Cache {
         digest: &str,
     ) -> io::Result<(TempPath, u64)> {
         let cache = Arc::clone(self);
-        let (mut file, mut hash, mut size) = (blocking(move || cache.temporary(0)).await?, Sha256::new(), 0);
+        let (mut file, mut hash, mut size) =
+            (blocking(move || cache.temporary(0)).await?, Context::new(&SHA256), 0);
         let messages =
             cluster.download(namespace, digest, 0).map_err(|status| io::Error::other(status.message()));
         let mut batches = messages.chunks(BATCH);

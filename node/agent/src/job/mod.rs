@@ -22,7 +22,6 @@ use std::time::Duration;
 
 use prost::Message as _;
 use sandkeeper_proto::v1::{self, JobStatus};
-use sha2::{Digest as _, Sha256};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -35,7 +34,7 @@ use self::record::Record;
 use crate::blocking::blocking;
 use crate::cluster_client::ClusterClient;
 use crate::config::AgentConfig;
-use crate::images::digest_of;
+use crate::images::digest;
 use crate::runtime::Runtime;
 use crate::runtime::oci::Runners;
 use crate::spec::SandboxSpec;
@@ -158,7 +157,7 @@ impl Jobs {
         let written = blocking(move || {
             let encoded = result.encode_to_vec();
             let mut file = cache.temporary(encoded.len() as u64)?;
-            file.write_all(&encoded).map(|()| (file, digest_of(Sha256::new_with_prefix(&encoded))))
+            file.write_all(&encoded).map(|()| (file, digest(&encoded)))
         });
         let (file, digest) = written.await?;
         let uploaded =

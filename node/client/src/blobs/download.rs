@@ -1,10 +1,12 @@
 //! Downloading a blob.
 
+use std::fmt;
+
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use ring::digest::{Context, SHA256};
 use sandkeeper_proto::v1;
-use sha2::{Digest, Sha256};
 use tokio::time::timeout;
 use tonic::{Response, Status, Streaming};
 
@@ -18,7 +20,6 @@ use crate::stubs;
 const MAX_RESUMES: usize = 5;
 
 /// A blob, read in chunks. If a node is lost, the download resumes on another.
-#[derive(Debug)]
 pub struct BlobDownload {
     client: Client,
     /// Its offset is that of the next byte.
@@ -27,7 +28,16 @@ pub struct BlobDownload {
     server: usize,
     stream: Streaming<v1::DownloadBlobResponse>,
     /// `None` if the download skips the beginning.
-    hasher: Option<Sha256>,
+    hasher: Option<Context>,
+}
+
+impl fmt::Debug for BlobDownload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BlobDownload")
+            .field("request", &self.request)
+            .field("size", &self.size)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Client {
@@ -35,7 +45,7 @@ impl Client {
     pub async fn download_blob(&self, request: v1::DownloadBlobRequest) -> Result<BlobDownload, ClientError> {
         self.require_images().await?;
         let (server, (size, stream)) = self.open_blob(request.clone()).await?;
-        let hasher = (request.offset == 0).then(Sha256::new);
+        let hasher = (request.offset == 0).then(|| Context::new(&SHA256));
         Ok(BlobDownload { client: self.clone(), request, size, server, stream, hasher })
     }
 
@@ -71,7 +81,7 @@ impl BlobDownload {
         if let Some(hasher) = &mut self.hasher {
             hasher.update(data);
             if self.request.offset >= self.size
-                && format_digest(&hasher.clone().finalize()) != self.request.digest
+                && format_digest(hasher.clone().finish()) != self.request.digest
             {
                 let message =
                     format!("blob {} is corrupt: its content has another digest", self.request.digest);

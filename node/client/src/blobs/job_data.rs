@@ -5,8 +5,8 @@ use std::mem;
 use bytes::{Bytes, BytesMut};
 use futures::stream;
 use prost::Message;
+use ring::digest::{Context, SHA256};
 use sandkeeper_proto::v1;
-use sha2::{Digest, Sha256};
 use tonic::Status;
 
 use super::{UploadError, format_digest};
@@ -87,7 +87,13 @@ impl Client {
     /// Uploads the parts as one blob, unless the namespace has it. Returns its digest.
     async fn store_pack(&self, namespace: &str, parts: Vec<Bytes>) -> Result<String, ClientError> {
         let hashed = parts.clone();
-        let hash = move || format_digest(&hashed.iter().fold(Sha256::new(), Sha256::chain_update).finalize());
+        let hash = move || {
+            let mut hash = Context::new(&SHA256);
+            for part in hashed {
+                hash.update(&part);
+            }
+            format_digest(hash.finish())
+        };
         let digest = tokio::task::spawn_blocking(hash).await;
         let digest = digest.map_err(|error| self.own_error(&Status::cancelled(error.to_string())))?;
         let keep = v1::KeepBlobsRequest { namespace: namespace.to_owned(), names: vec![digest.clone()] };

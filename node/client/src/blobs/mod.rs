@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 pub use download::BlobDownload;
-use sha2::{Digest, Sha256};
+use ring::digest::{Digest, SHA256, digest};
 pub use upload::UploadError;
 
 /// An attempt fails if no data moves for this long.
@@ -16,11 +16,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the digest that addresses `data` as a blob: `sha256:` and 64 hexadecimal digits.
 pub fn blob_digest(data: &[u8]) -> String {
-    format_digest(&Sha256::digest(data))
+    format_digest(digest(&SHA256, data))
 }
 
-fn format_digest(hash: &[u8]) -> String {
-    hash.iter().fold("sha256:".to_owned(), |mut text, byte| {
+fn format_digest(hash: Digest) -> String {
+    hash.as_ref().iter().fold("sha256:".to_owned(), |mut text, byte| {
         let _ = write!(text, "{byte:02x}");
         text
     })

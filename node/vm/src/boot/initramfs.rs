@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use cpio::NewcBuilder;
+use ring::digest::SHA256;
 use sandkeeper_supervisor::program::{LOADER, PROGRAM};
-use sha2::{Digest, Sha256};
 
 use super::kernel::Kernel;
 use super::modules::{self, Module};
@@ -24,8 +24,10 @@ pub fn initramfs(kernel: &Kernel, cache_dir: &Path) -> io::Result<PathBuf> {
     let busybox = tools::busybox()?;
     let busybox = fs::read(&busybox).cannot(format_args!("read {}", busybox.display()))?;
     let archive = archive(&busybox, &modules::load(kernel)?)?;
-    let digest = Sha256::new().chain_update(cache::boot_id()?).chain_update(&archive).finalize();
-    let key = digest[..8].iter().fold(0_u64, |key, byte| key << 8 | u64::from(*byte));
+    let mut hash = ring::digest::Context::new(&SHA256);
+    hash.update(cache::boot_id()?.as_ref());
+    hash.update(&archive);
+    let key = hash.finish().as_ref()[..8].iter().fold(0_u64, |key, byte| key << 8 | u64::from(*byte));
     cache::get(cache_dir, "initramfs", &format!("{key:016x}"), |path| fs::write(path, archive))
 }
 

@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::{env, fs, io};
 
+use ring::digest::{Context, SHA256};
 use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
 
 pub(crate) use self::arguments::{Arguments, MIB};
 pub use self::cpu::CpuLevel;
@@ -146,13 +146,14 @@ impl Qemu {
             return Err(Error::TooOld(version));
         }
         let directories = output(&resolved, &["-L", "help"]).map_err(&unusable)?;
-        let mut digest = Sha256::new();
+        let mut digest = Context::new(&SHA256);
         for name in FIRMWARE {
             let mut paths = directories.lines().map(|directory| Path::new(directory).join(name));
             let path = paths.find(|path| path.is_file()).ok_or(Error::Firmware(name))?;
-            digest.update(fs::read(&path).map_err(Error::file(&path))?);
+            digest.update(&fs::read(&path).map_err(Error::file(&path))?);
         }
-        let digest = digest.finalize().iter().take(8).fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
+        let digest =
+            digest.finish().as_ref().iter().take(8).fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
         Ok(Self { program: resolved, version, firmware_digest: format!("{digest:016x}") })
     }
 

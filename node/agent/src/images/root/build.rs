@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 use tokio_util::sync::CancellationToken;
 
 use super::cache::Workspace;
@@ -111,7 +111,7 @@ fn run(workspace: &Workspace, check: impl Fn() -> io::Result<()>) -> io::Result<
 
 fn digest(workspace: &Workspace, check: impl Fn() -> io::Result<()>) -> io::Result<String> {
     let mut image = BufReader::with_capacity(1 << 20, File::open(workspace.image())?);
-    let mut hash = Sha256::new();
+    let mut hash = Context::new(&SHA256);
     loop {
         check()?;
         let bytes = image.fill_buf()?;

@@ -5,7 +5,6 @@ use super::{containerd, local};
 use crate::images::error::ImageError;
 
 /// A partial blob. Flushed data survives a drop, and the next writer resumes it.
-#[derive(Debug)]
 pub(in crate::images) enum Writer {
     Containerd(Box<containerd::Writer>),
     Local(local::Writer),

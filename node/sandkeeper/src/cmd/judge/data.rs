@@ -10,9 +10,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use ring::digest::SHA256;
 use sandkeeper_agent::images::SavedBlob;
 use sandkeeper_client::v1;
-use sha2::{Digest as _, Sha256};
 
 use super::layout::Test;
 use super::text;
@@ -87,10 +87,10 @@ fn read(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
 }
 
 fn digest(file: &File, range: Range<u64>) -> Result<String> {
-    let (mut hash, mut digest) = (Sha256::new(), "sha256:".to_owned());
+    let (mut hash, mut digest) = (ring::digest::Context::new(&SHA256), "sha256:".to_owned());
     for start in range.clone().step_by(READ_BYTES as usize) {
-        hash.update(read(file, start..range.end.min(start + READ_BYTES))?);
+        hash.update(&read(file, start..range.end.min(start + READ_BYTES))?);
     }
-    hash.finalize().iter().try_for_each(|byte| write!(digest, "{byte:02x}"))?;
+    hash.finish().as_ref().iter().try_for_each(|byte| write!(digest, "{byte:02x}"))?;
     Ok(digest)
 }

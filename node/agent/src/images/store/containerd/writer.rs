@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use containerd_api::services::content::v1::{WriteAction, WriteContentRequest, WriteContentResponse};
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
@@ -16,14 +16,13 @@ use crate::images::store::types::{Committed, Expected, Opened};
 const PIECE: usize = 1024 * 1024;
 
 /// A partial blob. Written data survives a drop, and the next writer resumes it.
-#[derive(Debug)]
 pub(in crate::images) struct Writer {
     store: Store,
     requests: mpsc::Sender<WriteContentRequest>,
     responses: Streaming<WriteContentResponse>,
     expected: Expected,
     /// Hashes the data if containerd is not told the digest. It does not return that of an existing blob.
-    hash: Option<Sha256>,
+    hash: Option<Context>,
     offset: u64,
     gathered: BytesMut,
 }
@@ -66,7 +65,7 @@ impl Writer {
         match responded.await {
             Ok((responses, state)) => {
                 // Without a digest, existing data may belong to another blob.
-                let hash = (!tells_digest).then(Sha256::new);
+                let hash = (!tells_digest).then(|| Context::new(&SHA256));
                 let offset = if hash.is_some() { 0 } else { state.offset.unsigned_abs() };
                 let gathered = BytesMut::new();
                 Ok(Opened::Writer(Box::new(Self {
@@ -99,7 +98,7 @@ impl Writer {
         // A write at offset 0 makes containerd truncate the blob.
         self.offset = 0;
         self.gathered.clear();
-        self.hash = self.hash.take().map(|_| Sha256::new());
+        self.hash = self.hash.take().map(|_| Context::new(&SHA256));
     }
 
     /// Adds bytes.

@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
+use ring::digest::{Context, SHA256};
 use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, RootFs};
 use sandkeeper_proto::v1;
-use sha2::{Digest as _, Sha256};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -143,7 +143,7 @@ impl Host for BuildHost<'_> {
     fn fetch_blob(&self, digest: &str, to: &Path) -> io::Result<()> {
         let failed =
             |why: &str| io::Error::other(format!("cannot download {digest} from the cluster: {why}"));
-        let (mut file, mut hash) = (File::create(to)?, Sha256::new());
+        let (mut file, mut hash) = (File::create(to)?, Context::new(&SHA256));
         let mut pieces = self.store.cluster.download(&self.sandbox.namespace, digest, 0);
         while let Some(piece) =
             self.wait(self.deadline, pieces.try_next())?.map_err(|status| failed(status.message()))?
