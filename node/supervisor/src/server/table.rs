@@ -1,5 +1,6 @@
 //! The table of processes that were started through the API.
 
+use std::collections::VecDeque;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 
@@ -13,7 +14,7 @@ use crate::tree::{self, Tree};
 
 /// How many detached processes can run at once.
 const MAX_DETACHED: usize = 1280;
-/// How many exited detached processes are remembered.
+/// How many exited detached processes are listed. Each may hold a descriptor for its output.
 const MAX_EXITED: usize = 64;
 /// How much output of exited processes is kept in all.
 const MAX_SAVED_BYTES: u64 = 4 * 1024 * 1024;
@@ -44,6 +45,9 @@ pub(super) enum State {
 #[derive(Default)]
 pub(super) struct Table {
     entries: Vec<Entry>,
+    /// The last [`MAX_DETACHED`] processes that left `entries`, without command and output. A caller that reconnects
+    /// by id gets its exit code from here, even if all processes exited at once.
+    unlisted: VecDeque<Entry>,
     last_id: u64,
 }
 
@@ -148,11 +152,14 @@ impl Table {
             let State::Finished { output, .. } = &mut self.entries[index].state else { continue };
             count += 1;
             saved_bytes += output.as_ref().and_then(|file| file.metadata().ok()).map_or(0, |file| file.len());
-            if saved_bytes > MAX_SAVED_BYTES {
+            if saved_bytes > MAX_SAVED_BYTES || count > MAX_EXITED {
                 *output = None;
             }
             if count > MAX_EXITED {
-                self.entries.remove(index);
+                let mut entry = self.entries.remove(index);
+                entry.process.command = Vec::new();
+                self.unlisted.push_front(entry);
+                self.unlisted.truncate(MAX_DETACHED);
             }
         }
     }
@@ -179,7 +186,8 @@ impl Table {
             Key::Name(name) => !name.is_empty() && process.name == *name,
             Key::Pid(pid) => process.pid == *pid,
         });
-        matches.max_by_key(|entry| entry.process.process_id).ok_or_else(|| {
+        let unlisted = || self.unlisted.iter().find(|entry| *key == Key::ProcessId(entry.process.process_id));
+        matches.max_by_key(|entry| entry.process.process_id).or_else(unlisted).ok_or_else(|| {
             let reason = match key {
                 Key::ProcessId(id) => format!("process {id} was not found"),
                 Key::Name(name) => format!("process {name:?} was not found"),

@@ -1,7 +1,8 @@
 //! Processes that outlive their callers.
 
 use sandkeeper_proto::v1::exec_task::Task;
-use sandkeeper_proto::v1::{ExecCommand, StartTask, TunnelFailureKind as Kind};
+use sandkeeper_proto::v1::process_ref::Process;
+use sandkeeper_proto::v1::{AttachTask, ExecCommand, ProcessRef, StartTask, TunnelFailureKind as Kind};
 
 use super::exec::ESCAPE;
 use super::harness::{Supervisor, detached, exists, shell, wait_until};
@@ -95,6 +96,17 @@ fn exited_processes_and_their_output_are_bounded() {
     assert!(processes[0].command[2].len() < 1100 && processes[0].command[2].ends_with('…'));
     let kept = |name| supervisor.attach(name, Some(0)).finish().stdout.len();
     assert_eq!((kept("p65"), kept("p66")), (0, 900_000));
+}
+
+#[test]
+fn an_exit_code_is_found_by_id_after_the_process_has_left_the_list() {
+    let supervisor = Supervisor::start();
+    for code in 1..=70 {
+        assert_eq!(supervisor.call(detached("", shell(&format!("exit {code}")))).finish().code(), code);
+    }
+    assert!(supervisor.list().iter().all(|process| process.process_id != 3));
+    let process = Some(ProcessRef { process: Some(Process::ProcessId(3)) });
+    assert_eq!(supervisor.call(Task::Attach(AttachTask { process, offset: Some(0) })).finish().code(), 3);
 }
 
 #[test]
