@@ -6,8 +6,20 @@
 
 use std::io;
 use std::thread::available_parallelism;
+use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
+
+/// How long a thread of the blocking pool waits for work before it exits. Idle threads take turns, so with tokio's
+/// default of 10 s, two calls a second keep 20 threads of a past burst alive, each with its own allocator heap.
+const BLOCKING_KEEP_ALIVE: Duration = Duration::from_millis(500);
+
+/// A builder for the multi-threaded runtime of a long-running process. Its blocking pool shrinks after a burst.
+pub fn runtime_builder() -> Builder {
+    let mut builder = Builder::new_multi_thread();
+    builder.thread_keep_alive(BLOCKING_KEEP_ALIVE).enable_all();
+    builder
+}
 
 /// The number of worker threads for each of a control node's two runtimes: one per CPU in total. More threads would mostly wake
 /// each other, which is expensive on a virtual machine.
@@ -28,11 +40,7 @@ impl ApiRuntime {
     /// # Errors
     /// If threads cannot be started.
     pub(crate) fn start() -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread()
-            .worker_threads(worker_threads())
-            .thread_name("front")
-            .enable_all()
-            .build()?;
+        let runtime = runtime_builder().worker_threads(worker_threads()).thread_name("front").build()?;
         let handle = runtime.handle().clone();
         Ok(Self { runtime: Some(runtime), handle })
     }

@@ -40,7 +40,7 @@ mod waiters;
 mod wall_clock;
 mod wire;
 
-pub use api_runtime::worker_threads;
+pub use api_runtime::{runtime_builder, worker_threads};
 
 /// The program's allocator, so that tests measure the same one.
 #[cfg(test)]

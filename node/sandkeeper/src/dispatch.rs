@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
+use sandkeeper_control::runtime_builder;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
@@ -60,7 +61,7 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         Command::Man(args) => crate::cmd::man::run(&args, cli::command()),
         Command::Server(args) => {
             let threads = sandkeeper_control::worker_threads();
-            let runtime = Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+            let runtime = runtime_builder().worker_threads(threads).build()?;
             let ended = runtime.block_on(server::run(args, &globals));
             // Do not wait for blocking tasks: a call on a hung disk never returns.
             runtime.shutdown_background();
@@ -192,5 +193,5 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
 }
 
 fn threaded() -> Result<Runtime, CliError> {
-    Ok(Builder::new_multi_thread().enable_all().build()?)
+    Ok(runtime_builder().build()?)
 }
