@@ -148,6 +148,7 @@ def test_events_and_life_cycle(page, admin):
     expect(phase).to_have_text("Stopped")
     click(page, "Start")
     expect(phase).to_have_text("Running")
+    expect(region(page, "Logs")).to_contain_text("Following")
     click(page, "Terminate")
     click(dialog, "Terminate")
     expect(phase).to_have_text("Gone")
@@ -163,6 +164,7 @@ def test_a_command_wakes_an_idle_sandbox(page, admin):
     command.fill("exit 3")
     command.press("Enter")
     expect(region(page, "Run a command")).to_contain_text("Exit code 3")
+    page.close()  # Its request for the log would get a 404.
     cli("terminate idle --wait")
 
 
