@@ -1,4 +1,4 @@
-//! Names and headers under the other runtimes. The rest of the suite uses `oci` with crun.
+//! Names, headers and updates under the other runtimes. The rest of the suite uses `oci` with crun.
 
 use std::fs;
 
@@ -7,6 +7,7 @@ use test_containerd::Containerd;
 use test_networks::alone;
 
 use super::rig::{HEADER, KEY, NO_NAME, REACHED, Rig, TLS_DENIED, create, curl, key_sent, set_secret};
+use super::updates::{assert_stopped_by, now, start_download};
 use super::world::{OTHER, World};
 use crate::oci::rootless::Dev;
 use crate::vms::harness::qemu_flags;
@@ -37,6 +38,13 @@ async fn check(mut rig: Rig, agent_flags: impl IntoIterator<Item: Into<String>>,
     own.extend(agent_flags.into_iter().map(Into::into));
     rig.cluster.start_all().await;
     names_and_headers_work(&rig, &rig.world, flags).await;
+
+    // Ending a forbidden download depends on the runtime's TCP stack.
+    create(&rig, "open", flags).await;
+    start_download(&rig, "open", "api").await;
+    rig.cli("update open --no-egress").await;
+    assert_stopped_by(&rig, "open", "api", now()).await;
+    rig.terminate_all().await;
 }
 
 #[test]

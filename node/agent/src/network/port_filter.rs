@@ -8,6 +8,7 @@
 
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::LazyLock;
 
 use nix::sched::{CloneFlags, unshare};
 use sandkeeper_egress::{DNS_PORT, NetworkRules, Policy, TCP_PORT};
@@ -19,6 +20,14 @@ use super::plan;
 const TABLE: &str = "ip sandkeeper_egress";
 /// The most new connections and DNS queries a second that the proxy gets from one sandbox.
 const RATE: u32 = 1_000;
+
+/// Moves an incoming TCP segment out of the receive window. The sandbox then discards its data, and sends an
+/// acknowledgement. `None`: the kernel forbids rewriting packets, as some do in a user namespace.
+static INVALIDATE: LazyLock<Option<&str>> = LazyLock::new(|| {
+    let rule = "oifname \"bridge\" tcp flags & rst == 0 tcp sequence set 0";
+    let probe = format!("table ip probe {{ chain probe {{ {rule}; }}; }}\ndelete table ip probe\n");
+    nft(&probe).is_ok().then_some(rule)
+});
 
 /// Lets the sandbox at `address` send only from its own addresses, and only what `policy` allows. `name_servers` is
 /// empty if the agent has no proxy.
@@ -114,12 +123,16 @@ fn rules(link: &str, address: Ipv4Addr, policy: &Policy) -> String {
             }
         }
     }
-    // A reset ends a connection at once. An ICMP message does not, if it arrives while the sender holds its socket.
-    let refusals = ["meta l4proto tcp reject with tcp reset", "reject with icmp type admin-prohibited"];
-    // Incoming TCP passes, so that the sandbox's acknowledgement earns it the reset.
+    let refusals = INVALIDATE.into_iter().chain([
+        // Dropping incoming TCP would leave the reader waiting. Its acknowledgement is answered with the reset.
+        "oifname \"bridge\" meta l4proto tcp accept",
+        // A reset ends a connection at once. An ICMP message does not, if it arrives while the sender holds its socket.
+        "meta l4proto tcp reject with tcp reset",
+        "reject with icmp type admin-prohibited",
+    ]);
     let dispatch = [
         "iifname \"bridge\" ip saddr vmap @sandboxes",
-        "oifname \"bridge\" meta l4proto udp ip daddr vmap @sandboxes",
+        "oifname \"bridge\" meta l4proto { tcp, udp } ip daddr vmap @sandboxes",
     ];
     [
         chain("refuse", "", refusals.map(str::to_owned)),

@@ -118,6 +118,31 @@ fn egress_rules_narrow_the_agents_policy_and_outlive_the_agent() {
 
 #[test]
 #[ignore = "needs root and nft"]
+fn an_idle_connection_delivers_nothing_once_it_is_forbidden() {
+    alone(async || {
+        let world = make_world(HOST, WORLD).await;
+        let dir = tempfile::tempdir().unwrap();
+        let agent = with_nat(dir.path(), "10.9.0.0/24").await;
+        agent.sandbox("a", &[]).await;
+        let listener = in_namespace(world, || TcpListener::bind((WORLD, 81))).await.unwrap();
+        let connect = || TcpStream::connect_timeout(&(WORLD, 81).into(), TIMEOUT);
+        let mut client = in_namespace(namespace(&agent, "a"), connect).await.unwrap();
+        client.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let (mut server, _) = listener.accept().unwrap();
+
+        for (allowed, expected) in [(WORLD, Ok(1)), (ALLOWED, Err(io::ErrorKind::ConnectionReset))] {
+            let plan = crate::spec::EgressPlan::of_networks(&[Ipv4Net::from(allowed).into()]);
+            agent.networks.set_egress("a", 0, &plan).await.unwrap();
+            server.write_all(b"x").unwrap();
+            assert_eq!(client.read(&mut [0]).map_err(|error| error.kind()), expected);
+        }
+        agent.networks.detach("a").await.unwrap();
+        agent.networks.release().await;
+    });
+}
+
+#[test]
+#[ignore = "needs root and nft"]
 fn both_ends_send_segments_that_fit_the_hosts_mtu() {
     alone(async || {
         let world = make_world(HOST, WORLD).await;
