@@ -12,7 +12,7 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use super::invariants::checkpoints::{self, Loss};
-use super::invariants::{newest_checkpoint, one_writer, store_damage, volume_data};
+use super::invariants::{newest_checkpoint, one_writer, store_damage, torn_records, volume_data};
 use super::oracle::Oracle;
 use super::report::Activity;
 use super::violation::{Breach, Invariant};
@@ -58,6 +58,8 @@ pub struct Audit {
     sampled_at: Duration,
     /// The last record of each restored checkpoint.
     contents: HashMap<String, Position>,
+    /// The length of the torn record in each checkpoint that ends with one.
+    torn: HashMap<String, usize>,
     /// The error of each checkpoint that needs an object that a fault has damaged.
     damaged: HashMap<String, String>,
     runs: Runs,
@@ -89,6 +91,7 @@ impl Audit {
             known: 0,
             sampled_at: Duration::ZERO,
             contents: HashMap::new(),
+            torn: HashMap::new(),
             damaged: HashMap::new(),
             runs: Runs::default(),
             reported: HashMap::new(),
@@ -179,11 +182,17 @@ impl Audit {
     }
 
     fn inspect(&mut self, name: &str, is_blank: bool) {
-        let content =
-            if is_blank { Ok(Position::default()) } else { block_in_place(|| image::inspect(&self.scratch)) };
+        let content = if is_blank {
+            Ok((Position::default(), 0))
+        } else {
+            block_in_place(|| image::inspect(&self.scratch))
+        };
         self.activity.restores += 1;
         let result = match content {
-            Ok(content) => {
+            Ok((content, torn_bytes)) => {
+                if torn_bytes > 0 {
+                    self.torn.insert(name.to_owned(), torn_bytes);
+                }
                 self.contents.insert(name.to_owned(), content);
                 Ok(())
             }
@@ -242,7 +251,10 @@ impl Audit {
         if last {
             writers.extend(one_writer::unattached(&model, &self.runs));
         }
+        // A writer may log its failure after the checkpoint that holds the torn record.
+        let torn = if last { torn_records::explained(&evidence, &self.torn) } else { Vec::new() };
         for (invariant, checks) in [
+            (Invariant::Images, torn),
             (Invariant::VolumeData, data),
             (Invariant::OneWriter, writers),
             (Invariant::NewestCheckpoint, newest_checkpoint::histories(&evidence)),

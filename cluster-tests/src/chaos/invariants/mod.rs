@@ -17,6 +17,7 @@ pub mod single_life;
 pub mod store_damage;
 #[cfg(test)]
 pub(crate) mod testing;
+pub mod torn_records;
 pub mod usage;
 pub mod volume_data;
 pub mod watches;

@@ -33,11 +33,15 @@ impl Evidence<'_> {
         })
     }
 
-    /// The runs of an attachment that saw the volume's data, oldest first. A run that failed on a full disk before its
-    /// first record may have been unable to read.
+    /// A run that failed on a full disk before its first record may have been unable to read.
+    pub fn could_read(&self, run: &Run) -> bool {
+        !(run.wrote.is_empty() && self.failed_on_full_disk(run))
+    }
+
+    /// The runs of an attachment that saw the volume's data, oldest first.
     pub fn readers(&self, writer: &str) -> Vec<&Run> {
         let mut runs = self.runs.of(writer);
-        runs.retain(|run| !(run.wrote.is_empty() && self.failed_on_full_disk(run)));
+        runs.retain(|run| self.could_read(run));
         runs
     }
 }

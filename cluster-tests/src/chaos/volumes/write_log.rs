@@ -10,6 +10,9 @@ pub const RECORDS: &str = "records";
 /// For each `KIND:PATH` in `VOLUMES`, logs the last record that it finds. Then it appends, syncs and logs a record
 /// ten times a second, and rewrites other files without syncing them. The ballast never changes, so checkpoints share
 /// packs. The script ignores SIGTERM, so it writes until it is killed.
+///
+/// Like a database, it cuts off a torn last record before it appends. `mapfile` ends a line at a NUL byte, so such a
+/// record lacks its newline.
 const SCRIPT: &str = r#"
 trap '' TERM
 exec {silence}<> <(:)
@@ -19,9 +22,18 @@ fail() { log "error $1"; exit 1; }
 for volume in $VOLUMES; do
     path=${volume#*:}
     runs[$path]=$SANDKEEPER_SANDBOX_ID.$SANDKEEPER_SANDBOX_GENERATION.${volume%%:*}.$RANDOM
-    last='0 -'
-    if [[ -s $path/records ]]; then mapfile -t lines < "$path/records"; last=${lines[-1]}; fi
+    lines=($'0 -\n') torn=
+    [[ -s $path/records ]] && mapfile -O 1 lines < "$path/records"
+    [[ ${lines[-1]} == *$'\n' ]] || { unset 'lines[-1]'; torn=1; }
+    last=${lines[-1]%$'\n'}
     log "found $last"
+    if [[ $torn ]]; then
+        printf -v intact %s "${lines[@]:1}"
+        size=$(stat -c %s "$path/records") || exit 1
+        log "torn $((size - ${#intact}))"
+        truncate -s ${#intact} "$path/records"
+        case $? in 0) ;; 1) fail "cannot cut off a torn record" ;; *) exit 1 ;; esac
+    fi
     numbers[$path]=${last%% *}
     [[ -s $path/ballast ]] || head -c 600000 /dev/urandom > "$path/ballast"
 done
@@ -76,6 +88,8 @@ pub struct Run {
     pub started: u64,
     /// What it found there.
     pub found: Position,
+    /// The length of a torn record after that, or 0.
+    pub torn_bytes: usize,
     /// The time and number of each synced record.
     pub wrote: Vec<(u64, u64)>,
     /// When and why it could not read or write the volume.
@@ -96,6 +110,7 @@ impl Run {
                     Some(found) => run.found = found,
                     None => run.error = Some((time, format!("the last record is {record:?}"))),
                 },
+                ("torn", bytes) => run.torn_bytes = bytes.parse().ok()?,
                 ("wrote", number) => run.wrote.push((time, number.parse().ok()?)),
                 (_, error) => run.error = Some((time, error.to_owned())),
             }
@@ -111,6 +126,14 @@ impl Run {
     /// The time of its last line.
     pub fn ended(&self) -> u64 {
         self.wrote.last().map_or(self.started, |(time, _)| *time)
+    }
+
+    /// The length of the record after `last`, if this run failed to append or sync that record.
+    pub fn failed_record_bytes(&self, last: &Position) -> Option<usize> {
+        let (own, number) = (self.position_before(u64::MAX), last.number + 1);
+        let follows = own == *last || (own.number == 0 && last.number == 0);
+        let failed = self.error.as_ref()?.1.ends_with(&format!(" record {number}"));
+        (follows && failed).then(|| format!("{number} {}\n", self.name).len())
     }
 
     /// The last record that it had found or synced before `time`.
@@ -184,28 +207,41 @@ mod tests {
         assert!(Run::parse("s.1.home.7", "1.00 found \0\0\n").unwrap().error.is_some());
     }
 
+    /// Runs a writer until it has synced a record, and returns all runs.
+    async fn write(volume: &Path, logs: &Path, generation: &str) -> Runs {
+        let mut writer = Command::new("bash");
+        writer.args(&command()[1..]).env("WRITE_LOGS", logs);
+        writer.env("VOLUMES", format!("home:{}", volume.display()));
+        writer.env("SANDKEEPER_SANDBOX_ID", "s").env("SANDKEEPER_SANDBOX_GENERATION", generation);
+        let _writer = Process::start(writer, &volume.join("output"));
+        eventually("the writer has synced a record", || async {
+            let mut runs = Runs::default();
+            runs.refresh(logs);
+            let wrote = runs.of(&format!("s.{generation}.home")).iter().any(|run| !run.wrote.is_empty());
+            if wrote { Ok(runs) } else { Err(format!("{runs:?}")) }
+        })
+        .await
+    }
+
+    #[tokio::test]
+    async fn a_writer_reports_a_torn_record_and_replaces_it() {
+        for (intact, torn) in [("1 a\n", "2 a"), ("1 a\n", "2 \0\0"), ("1 a\n", "\0\0a\n"), ("", "\0\0\0")] {
+            let (volume, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+            let (records, count) = (volume.path().join(RECORDS), intact.lines().count() as u64);
+            fs::write(&records, [intact, torn].concat()).unwrap();
+            let runs = write(volume.path(), logs.path(), "1").await;
+            let run = runs.of("s.1.home")[0];
+            assert_eq!((run.found.number, run.torn_bytes), (count, torn.len()), "{torn:?}");
+            let expected = format!("{intact}{} {}\n", count + 1, run.name);
+            assert!(fs::read_to_string(records).unwrap().starts_with(&expected), "{torn:?}");
+        }
+    }
+
     #[tokio::test]
     async fn a_writer_continues_after_the_records_of_the_previous_one() {
         let (volume, logs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let read = || {
-            let mut runs = Runs::default();
-            runs.refresh(logs.path());
-            runs
-        };
-        for generation in ["1", "2"] {
-            let mut writer = Command::new("bash");
-            writer.args(&command()[1..]).env("WRITE_LOGS", logs.path());
-            writer.env("VOLUMES", format!("home:{}", volume.path().display()));
-            writer.env("SANDKEEPER_SANDBOX_ID", "s").env("SANDKEEPER_SANDBOX_GENERATION", generation);
-            let _writer = Process::start(writer, &volume.path().join("output"));
-            eventually("the writer has synced a record", || async {
-                let wrote =
-                    read().of(&format!("s.{generation}.home")).iter().any(|run| !run.wrote.is_empty());
-                if wrote { Ok(()) } else { Err(format!("{:?}", read())) }
-            })
-            .await;
-        }
-        let runs = read();
+        write(volume.path(), logs.path(), "1").await;
+        let runs = write(volume.path(), logs.path(), "2").await;
         let [first, second] =
             ["s.1.home", "s.2.home"].map(|writer| runs.of(writer)[0].position_before(u64::MAX));
         assert_eq!(runs.includes(&second, &first), Some(true));
