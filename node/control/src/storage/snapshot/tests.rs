@@ -61,15 +61,6 @@ fn the_golden_snapshot_of_version_1_can_be_read() {
 }
 
 #[test]
-#[ignore = "writes the golden file; only for a new format version"]
-fn manual_write_golden() {
-    let (_dir, store) = store();
-    let file = make(&store, 42, GOLDEN_HEADER, &golden_body());
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/golden/snapshot-v1.sk");
-    fs::copy(file.path(), path).unwrap();
-}
-
-#[test]
 fn bodies_of_every_length_round_trip() {
     let (_dir, store) = store();
     let lengths = [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 3 * CHUNK_BYTES + 17];

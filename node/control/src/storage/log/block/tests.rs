@@ -89,13 +89,6 @@ fn the_golden_block_of_version_2_can_be_read() {
 }
 
 #[test]
-#[ignore = "writes the golden file; only for a new format version"]
-fn manual_write_golden() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/storage/golden/block-v2.bin");
-    std::fs::write(path, build(&compressible(), None)[0].packed()).unwrap();
-}
-
-#[test]
 fn repetitive_entries_compress_and_round_trip() {
     let blocks = build(&compressible(), None);
     assert_eq!(blocks.len(), 1);
