@@ -1,18 +1,14 @@
 //! A client of QMP, QEMU's control protocol.
 //!
-//! The commands come from `qapi`. Its transport is not used: it cannot pass descriptors, and it buffers without a bound,
-//! whereas a guest may have taken over its QEMU.
+//! It passes descriptors, and bounds what it reads, because a guest may have taken over its QEMU.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::Duration;
 
-use qapi::qmp::{self, MigrateSetParameters, MigrationStatus, RunState};
-use qapi::{Command, Execute};
 use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sendmsg};
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Interest};
 use tokio::net::UnixStream;
 use tokio::time::{sleep, timeout};
@@ -21,23 +17,6 @@ const MAX_LINE_BYTES: u64 = 64 * 1024;
 /// `stop` flushes the disks, which may take a while.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-
-/// `query-migrate` without the statistics, whose fields differ between QEMU's versions.
-#[derive(Serialize)]
-struct QueryMigration {}
-
-#[derive(Deserialize)]
-struct Migration {
-    status: Option<MigrationStatus>,
-    #[serde(rename = "error-desc")]
-    error: Option<String>,
-}
-
-impl Command for QueryMigration {
-    type Ok = Migration;
-    const NAME: &'static str = qmp::query_migrate::NAME;
-    const ALLOW_OOB: bool = false;
-}
 
 /// A connection to QEMU. The response to a cancelled call is skipped by the next one.
 pub(crate) struct Qmp {
@@ -51,22 +30,22 @@ impl Qmp {
     pub(crate) async fn connect(socket: UnixStream) -> io::Result<Self> {
         let mut qmp = Self { socket: BufReader::new(socket), line: Vec::new(), last_id: 0 };
         qmp.receive().await?;
-        qmp.execute(qmp::qmp_capabilities { enable: None }).await?;
+        qmp.execute("qmp_capabilities").await?;
         Ok(qmp)
     }
 
     /// Stops the virtual CPUs, and completes and flushes all disk I/O.
     pub(crate) async fn stop(&mut self) -> io::Result<()> {
-        self.execute(qmp::stop {}).await.map(drop)
+        self.execute("stop").await.map(drop)
     }
 
     pub(crate) async fn resume(&mut self) -> io::Result<()> {
-        self.execute(qmp::cont {}).await.map(drop)
+        self.execute("cont").await.map(drop)
     }
 
     /// Waits until the incoming migration stream is loaded. QEMU exits if it cannot load it.
     pub(crate) async fn loaded(&mut self) -> io::Result<()> {
-        while self.execute(qmp::query_status {}).await?.status == RunState::inmigrate {
+        while self.execute("query-status").await?["status"] == "inmigrate" {
             sleep(POLL_INTERVAL).await;
         }
         Ok(())
@@ -75,25 +54,25 @@ impl Qmp {
     /// Starts to write the state of a stopped VM to `stream`.
     pub(crate) async fn migrate(&mut self, stream: OwnedFd) -> io::Result<()> {
         // QEMU refuses to migrate twice unless the VM has run in between.
-        if self.execute(qmp::query_status {}).await?.status == RunState::postmigrate {
+        if self.execute("query-status").await?["status"] == "postmigrate" {
             self.resume().await?;
             self.stop().await?;
         }
-        let unlimited = MigrateSetParameters { max_bandwidth: Some(1 << 40), ..Default::default() };
-        self.execute(qmp::migrate_set_parameters(unlimited)).await?;
-        self.execute_with(qmp::getfd { fdname: "memory".to_owned() }, &[stream.as_fd()]).await?;
-        let uri = Some("fd:memory".to_owned());
-        self.execute(qmp::migrate { uri, channels: None, detach: None, resume: None }).await.map(drop)
+        self.execute_with("migrate-set-parameters", json!({"max-bandwidth": 1_u64 << 40}), &[]).await?;
+        self.execute_with("getfd", json!({"fdname": "memory"}), &[stream.as_fd()]).await?;
+        self.execute_with("migrate", json!({"uri": "fd:memory"}), &[]).await.map(drop)
     }
 
     /// Waits for the end of the outgoing migration.
     pub(crate) async fn migrated(&mut self) -> io::Result<()> {
         loop {
-            let Migration { status, error } = self.execute(QueryMigration {}).await?;
-            match status {
-                Some(MigrationStatus::completed) => return Ok(()),
-                None | Some(MigrationStatus::failed | MigrationStatus::cancelled) => {
-                    return Err(io::Error::other(error.unwrap_or_else(|| "the migration failed".to_owned())));
+            let migration = self.execute("query-migrate").await?;
+            match migration["status"].as_str() {
+                Some("completed") => return Ok(()),
+                None | Some("failed" | "cancelled") => {
+                    return Err(io::Error::other(
+                        migration["error-desc"].as_str().unwrap_or("the migration failed"),
+                    ));
                 }
                 Some(_) => sleep(POLL_INTERVAL).await,
             }
@@ -101,17 +80,22 @@ impl Qmp {
     }
 
     pub(crate) async fn cancel_migration(&mut self) -> io::Result<()> {
-        self.execute(qmp::migrate_cancel {}).await.map(drop)
+        self.execute("migrate_cancel").await.map(drop)
     }
 
-    async fn execute<C: Command>(&mut self, command: C) -> io::Result<C::Ok> {
-        self.execute_with(command, &[]).await
+    async fn execute(&mut self, command: &str) -> io::Result<Value> {
+        self.execute_with(command, json!({}), &[]).await
     }
 
-    async fn execute_with<C: Command>(&mut self, command: C, files: &[BorrowedFd<'_>]) -> io::Result<C::Ok> {
+    async fn execute_with(
+        &mut self,
+        command: &str,
+        arguments: Value,
+        files: &[BorrowedFd<'_>],
+    ) -> io::Result<Value> {
         self.last_id += 1;
         let id = self.last_id;
-        let request = serde_json::to_vec(&Execute::with_id(command, id))?;
+        let request = serde_json::to_vec(&json!({"execute": command, "arguments": arguments, "id": id}))?;
         let exchange = async {
             self.send(&request, files).await?;
             loop {
@@ -122,11 +106,11 @@ impl Qmp {
                 }
             }
         };
-        let failed = |reason: &str| io::Error::other(format!("QEMU's command {} failed: {reason}", C::NAME));
+        let failed = |reason: &str| io::Error::other(format!("QEMU's command {command} failed: {reason}"));
         let response = timeout(COMMAND_TIMEOUT, exchange).await.map_err(|_| failed("timed out"))??;
         match response["error"]["desc"].as_str() {
             Some(reason) => Err(failed(reason)),
-            None => Ok(C::Ok::deserialize(&response["return"])?),
+            None => Ok(response["return"].clone()),
         }
     }
 
