@@ -5,9 +5,7 @@ use std::fmt::Debug;
 use std::fs;
 
 use bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteRequest, VoteResponse};
 use openraft::{EntryPayload, Membership, Vote};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
@@ -23,6 +21,7 @@ use super::transfer::{Announcement, TransferHead};
 use crate::api::convert;
 use crate::api::testing::{RETENTION, World, principal};
 use crate::history::checkpoints::Checkpoints;
+use crate::raft::messages::{WireAppendResult, WireVoteRequest};
 use crate::raft_types::{EntryData, LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::replica::View;
 use crate::storage::snapshot::SnapshotStore;
@@ -106,8 +105,7 @@ fn fuzz_peer_messages() {
         last_membership: StoredMembership::new(Some(id(1, 1)), membership()),
     };
     let announcement = Announcement { meta, length: 70_000, digest: [7; 32] };
-    let answers: [StreamAppendResult<TypeConfig>; 2] =
-        [Ok(Some(id(1, 2))), Err(StreamAppendError::Conflict(id(4, 5)))];
+    let answers: [WireAppendResult; 2] = [Ok(Some(id(1, 2))), Err(StreamAppendError::Conflict(id(4, 5)))];
     let samples: Vec<Vec<u8>> = vec![
         codec::encode(&VoteRequest::<TypeConfig>::new(vote, Some(id(2, 7)))).to_vec(),
         codec::encode(&VoteResponse::<TypeConfig>::new(vote, Some(id(2, 7)), true)).to_vec(),
@@ -118,9 +116,9 @@ fn fuzz_peer_messages() {
         codec::encode(&TransferHead { vote, announcement }).to_vec(),
     ];
     fuzz!("peer: bincode messages", samples, |bytes: &[u8]| {
-        whole::<VoteRequest<TypeConfig>>(bytes)
+        whole::<WireVoteRequest>(bytes)
             | whole::<VoteResponse<TypeConfig>>(bytes)
-            | whole::<StreamAppendResult<TypeConfig>>(bytes)
+            | whole::<WireAppendResult>(bytes)
             | whole::<Option<LogId>>(bytes)
             | whole::<Announcement>(bytes)
             | whole::<TransferHead>(bytes)

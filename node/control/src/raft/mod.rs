@@ -27,6 +27,7 @@ mod fuzz;
 pub(crate) mod history;
 mod leadership;
 mod local_node;
+mod messages;
 mod network;
 pub mod node;
 pub(crate) mod page_service;

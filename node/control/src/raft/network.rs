@@ -16,8 +16,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use sandkeeper_proto::internal::RaftMessage;
@@ -29,12 +29,13 @@ mod snapshot;
 
 use super::codec;
 use super::fatal::PanicGuard;
+use super::messages::WireVoteRequest;
 use super::peers::{PeerClient, Peers, reason};
 use crate::raft_types::{Member, NodeId, TypeConfig, Vote};
 use crate::storage::snapshot::SnapshotFile;
 use append::Exchange;
 
-type AppendAnswers<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type AppendAnswers<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// Makes the links to peers.
 pub struct PeerNetwork {
@@ -157,7 +158,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let limit = option.hard_ttl();
         let exchange = async {
             let mut exchange = match self.exchange.take() {
@@ -168,7 +169,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
             if answer.is_ok() {
                 self.exchange = Some(exchange);
             }
-            Ok(answer.into())
+            Ok(answer)
         };
         match timeout(limit, exchange).await {
             Ok(answer) => answer,
@@ -196,7 +197,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let send = |mut client: PeerClient, message| async move { client.vote(message).await };
-        self.call(RPCTypes::Vote, option.hard_ttl(), &rpc, send).await
+        self.call(RPCTypes::Vote, option.hard_ttl(), &WireVoteRequest::from(rpc), send).await
     }
 
     async fn pre_vote(
@@ -205,7 +206,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let send = |mut client: PeerClient, message| async move { client.pre_vote(message).await };
-        self.call(RPCTypes::Vote, option.hard_ttl(), &rpc, send).await
+        self.call(RPCTypes::Vote, option.hard_ttl(), &WireVoteRequest::from(rpc), send).await
     }
 
     async fn full_snapshot(

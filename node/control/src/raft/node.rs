@@ -462,7 +462,7 @@ fn raft_config(config: &Config) -> Result<openraft::Config, StartError> {
         // A follower that has lost acknowledged entries endangers them until it has them again. Without this, the leader would
         // never send them, and would count them as stored.
         allow_log_reversion: Some(true),
-        backoff: PEER_BACKOFF.to_owned(),
+        backoff: Some(PEER_BACKOFF.to_owned()),
         ..openraft::Config::default()
     }
     .validate()

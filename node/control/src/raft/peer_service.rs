@@ -31,6 +31,7 @@ use tonic::{Request, Response, Status, Streaming};
 use tower::util::MapRequestLayer;
 
 use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
+use super::messages::{WireAppendResult, WireVoteRequest};
 use super::node::RaftNode;
 use super::node::membership::PASSED_ON;
 use super::page_service::{PageApi, PageReader};
@@ -267,7 +268,7 @@ impl PeerService for PeerApi {
         let ended = Ended(Arc::clone(&self.node.inner.appends_ended));
         let answers = results
             .map(move |result| match (&ended, result).1 {
-                Ok(answer) => Ok(message(&answer)),
+                Ok(answer) => Ok(message::<WireAppendResult>(&answer.map_err(Into::into))),
                 Err(stopped) => Err(Status::unavailable(stopped.to_string())),
             })
             .chain(stream::once(ready(())).filter_map(move |()| ready(failure.take().map(Err))))
@@ -277,12 +278,21 @@ impl PeerService for PeerApi {
 
     async fn vote(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
         self.node.admit_raft_message().await?;
-        of_raft(self.node.inner.raft.vote(Self::read(request)?)).await
+        let (raft, request) = (&self.node.inner.raft, Self::read::<WireVoteRequest>(request)?);
+        of_raft(async {
+            let own = if request.leadership_transfer {
+                Some(raft.with_raft_state(|state| *state.vote_ref()).await?)
+            } else {
+                None
+            };
+            raft.vote(request.received(own)).await
+        })
+        .await
     }
 
     async fn pre_vote(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
         self.node.admit_raft_message().await?;
-        of_raft(self.node.inner.raft.pre_vote(Self::read(request)?)).await
+        of_raft(self.node.inner.raft.pre_vote(Self::read::<WireVoteRequest>(request)?.received(None))).await
     }
 
     async fn transfer_leader(&self, request: Request<RaftMessage>) -> Answer<RaftMessage> {
@@ -312,7 +322,6 @@ impl PeerService for PeerApi {
         let received = transfer::receive(&self.node.inner.store, request.into_inner()).await;
         let (vote, snapshot) = received.map_err(|error| self.not_received(error))?;
         tracing::info!(from, bytes = snapshot.snapshot.length(), "a snapshot was received");
-        // The file is durable at this point, so the response holds even if openraft skips it before the log is flushed (decision 046).
         // Loading it takes as long as it takes; the sender has a deadline.
         let installed = self.node.inner.raft.install_full_snapshot(vote, snapshot).await;
         let answer = installed.map_err(|stopped| Status::unavailable(stopped.to_string()))?;

@@ -1,10 +1,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::Membership;
-use openraft::raft::{StreamAppendError, StreamAppendResult, VoteRequest};
+use openraft::raft::{StreamAppendError, VoteRequest};
 use proptest::prelude::*;
 
 use super::*;
+use crate::raft::messages::{WireAppendResult, WireVoteRequest};
 use crate::raft_types::Member;
 
 fn log_id(term: u64, index: u64) -> LogId {
@@ -61,8 +62,8 @@ proptest! {
     #[test]
     fn garbage_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let _ = decode_append(bytes.clone().into());
-        let _ = decode::<VoteRequest<TypeConfig>>(&bytes);
-        let _ = decode::<StreamAppendResult<TypeConfig>>(&bytes);
+        let _ = decode::<WireVoteRequest>(&bytes);
+        let _ = decode::<WireAppendResult>(&bytes);
     }
 
     #[test]
@@ -111,11 +112,14 @@ proptest! {
 #[test]
 fn small_messages_round_trip() {
     let vote = VoteRequest::<TypeConfig>::new(Vote::new(3, 9), Some(log_id(2, 7)));
-    assert_eq!(decode::<VoteRequest<TypeConfig>>(&encode(&vote)).unwrap(), vote);
-    let answers: [StreamAppendResult<TypeConfig>; 3] =
+    assert_eq!(
+        decode::<WireVoteRequest>(&encode(&WireVoteRequest::from(vote.clone()))).unwrap().received(None),
+        vote
+    );
+    let answers: [WireAppendResult; 3] =
         [Ok(Some(log_id(1, 2))), Err(StreamAppendError::Conflict(log_id(4, 5))), Ok(None)];
     for answer in answers {
-        assert_eq!(decode::<StreamAppendResult<TypeConfig>>(&encode(&answer)).unwrap(), answer);
+        assert_eq!(decode::<WireAppendResult>(&encode(&answer)).unwrap(), answer);
     }
 }
 
@@ -131,7 +135,7 @@ fn a_message_has_a_limit() {
 fn malformed_messages_get_specific_errors() {
     let vote = encode(&VoteRequest::<TypeConfig>::new(Vote::new(3, 9), None));
     let long = [&vote[..], &[0, 0]].concat();
-    assert_eq!(decode::<VoteRequest<TypeConfig>>(&long), Err(CodecError::Trailing(2)));
+    assert_eq!(decode::<WireVoteRequest>(&long), Err(CodecError::Trailing(2)));
     assert_eq!(decode_append(Bytes::from_static(&[9])).unwrap_err(), CodecError::Version(9));
     assert_eq!(decode_append(Bytes::new()).unwrap_err(), CodecError::CutOff);
     let skipping = AppendEntriesRequest::<TypeConfig> {

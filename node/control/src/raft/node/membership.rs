@@ -368,8 +368,8 @@ impl RaftNode {
 
     /// Adds or removes a learner, or changes a member's addresses. The caller holds the membership lock.
     async fn edit_nodes(&self, edit: ChangeMembers<NodeId, Member>, deadline: Instant) -> Attempted {
-        // openraft 0.10.0-alpha.37 ends a joint membership as a side effect of a node edit, even if that removes the leader.
-        // The joint change is therefore finished first. This guard can go with openraft 0.10.2 (decision 046).
+        // A membership stays joint if a leader fails in the middle of a voter change. Finish that change first: a later
+        // promotion would keep the removed voter as a learner, or make this leader remove itself.
         if let [_, .., target] = &self.voter_sets()[..] {
             if !target.contains(&self.inner.local.node_id) {
                 return self.hand_over_before_removal(deadline).await;

@@ -102,7 +102,7 @@ async fn an_interrupted_snapshot_transfer_resumes() {
     drop(sites);
 }
 
-/// openraft 0.10.0-alpha.37 acknowledges a snapshot that it skips without waiting for the log's flush (decision 046).
+/// openraft skips a snapshot whose entries it knows as committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_skipped_snapshot_survives_the_loss_of_unflushed_entries() {
     let (_sites, mut nodes) = cluster(1, |_| {}).await;
