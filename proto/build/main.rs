@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, reason = "a build script talks to cargo on its standard output")]
 
 mod annotations;
+mod servers;
 
 use std::path::{Path, PathBuf};
 use std::{env, error::Error, fs, io};
@@ -41,6 +42,22 @@ const FILES: [&str; 28] = [
     "sandkeeper/internal/v1/peer.proto",
 ];
 
+/// Messages that were released with `Eq` and `Hash`, and those that they contain. prost does not derive these for a
+/// message with a map or a list of messages.
+const HASHABLE: &[&str] = &[
+    "CaseResult",
+    "CopyOrder",
+    "EgressPlan",
+    "ForkSandboxRequest",
+    "GetJobResponse",
+    "InterceptedHost",
+    "Job",
+    "JobResult",
+    "ListTemplatesRequest",
+    "SubmitJobResponse",
+    "UpdateCommand",
+];
+
 const CODEC: &str = "crate::codec::Protobuf";
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -56,6 +73,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
     let mut config = tonic_prost_build::Config::new();
     config.enable_type_names();
+    for message in HASHABLE {
+        config.message_attribute(format!("sandkeeper.v1.{message}"), "#[derive(Eq, Hash)]");
+    }
     tonic_prost_build::configure()
         .codec_path(CODEC)
         .bytes(".sandkeeper.internal.v1")
@@ -88,14 +108,16 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".sandkeeper.v1.JobTask.compile")
         .boxed(".sandkeeper.v1.JobResult.compile")
         .boxed(".sandkeeper.v1.StartTask.job_setup")
-        // prost does not derive these for a message with a list of messages, and JobResult was released with them.
-        .type_attribute(".sandkeeper.v1.JobResult", "#[derive(Eq, Hash)]")
-        .type_attribute(".sandkeeper.v1.CaseResult", "#[derive(Eq, Hash)]")
         // The generated `connect` of a transport would clash with AgentService.Connect; clients take a channel.
         .build_transport(false)
         .emit_rerun_if_changed(false)
         .compile_fds_with_config(descriptors.clone(), config)?;
     compile_encoded(descriptors, &out.join("encoded"))?;
+    let public = out.join("sandkeeper.v1.rs");
+    fs::write(&public, servers::add_defaults(fs::read_to_string(&public)?)?)?;
+    for file in [public, out.join("sandkeeper.internal.v1.rs"), out.join("encoded/sandkeeper.v1.rs")] {
+        fs::write(&file, servers::share_unary_handler(&fs::read_to_string(&file)?)?)?;
+    }
     Ok(())
 }
 

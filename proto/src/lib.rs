@@ -7,7 +7,10 @@ mod codec;
 pub mod image_name;
 pub mod rpc;
 pub mod text;
+mod unary;
 
+#[doc(hidden)]
+pub use codec::Verbatim;
 pub use prost_reflect;
 
 /// Re-exports from the `sandkeeper-transport` crate.

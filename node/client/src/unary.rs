@@ -1,10 +1,10 @@
 //! Unary calls. They pass encoded messages to one retry loop, so that it is not compiled again for every RPC.
 
-use bytes::{Buf as _, BufMut as _, Bytes};
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use prost::Message;
+use sandkeeper_proto::Verbatim;
 use sandkeeper_proto::rpc::Unary;
-use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{GrpcMethod, Request, Response, Status};
 
@@ -65,56 +65,4 @@ async fn send(
     let mut grpc = tonic::client::Grpc::new(transport).max_decoding_message_size(MAX_RESPONSE_BYTES);
     grpc.ready().await.map_err(|error| Status::unknown(format!("Service was not ready: {error}")))?;
     grpc.unary(request, PathAndQuery::from_static(path), Verbatim).await
-}
-
-/// A codec for messages that are already encoded.
-struct Verbatim;
-
-impl Verbatim {
-    /// A typical message fits, and buffers grow as needed. The default would allocate 8 KiB each way.
-    fn buffers() -> BufferSettings {
-        BufferSettings::new(512, 32 * 1024)
-    }
-}
-
-impl Codec for Verbatim {
-    type Encode = Bytes;
-    type Decode = Bytes;
-    type Encoder = Self;
-    type Decoder = Self;
-
-    fn encoder(&mut self) -> Self {
-        Self
-    }
-
-    fn decoder(&mut self) -> Self {
-        Self
-    }
-}
-
-impl Encoder for Verbatim {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn encode(&mut self, message: Bytes, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
-        buffer.put_slice(&message);
-        Ok(())
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        Self::buffers()
-    }
-}
-
-impl Decoder for Verbatim {
-    type Item = Bytes;
-    type Error = Status;
-
-    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
-        Ok(Some(buffer.copy_to_bytes(buffer.remaining())))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        Self::buffers()
-    }
 }

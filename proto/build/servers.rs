@@ -1,0 +1,48 @@
+//! Adjusts the servers that tonic has generated. tonic has no option for either change.
+
+/// The methods that a service gained after its first release. Implementations from before lack them.
+///
+/// A method that returns a stream also has an associated type, which cannot have a default. Add such a method only to
+/// a new service.
+const ADDED_METHODS: [&str; 15] = [
+    "adopt_volumes",
+    "fork_sandbox",
+    "forward_port",
+    "get_sandbox_stats",
+    "keep_signing_key",
+    "list_jobs",
+    "list_sandbox_tokens",
+    "resume_sandbox",
+    "revert_volume",
+    "rotate_token",
+    "share_template",
+    "start_sandbox",
+    "stop_sandbox",
+    "suspend_sandbox",
+    "verify_volumes",
+];
+
+/// Gives each added method a default that returns UNIMPLEMENTED, as a server from before does. tonic's own default
+/// stubs would remove the associated types.
+pub(crate) fn add_defaults(mut code: String) -> Result<String, String> {
+    for method in ADDED_METHODS {
+        // A client's method has `pub` after the indentation.
+        let start = code.find(&format!("  async fn {method}("));
+        let end = start.and_then(|start| Some(start + code[start..].find(';')?));
+        let end = end.ok_or_else(|| format!("no server trait has the method {method}"))?;
+        code.replace_range(end..=end, &format!(" {{ Err(tonic::Status::unimplemented({method:?})) }}"));
+    }
+    Ok(code)
+}
+
+/// Serves every unary method through `src/unary.rs`.
+pub(crate) fn share_unary_handler(code: &str) -> Result<String, String> {
+    const TONIC: &str = "tonic::server::Grpc::new(";
+    const SHARED: &str = "crate::unary::Handler::new(";
+    let mut methods = code.split(TONIC);
+    let mut changed = methods.next().unwrap_or_default().to_owned();
+    for method in methods {
+        changed.extend([if method.contains("grpc.unary(method,") { SHARED } else { TONIC }, method]);
+    }
+    if changed.contains(SHARED) { Ok(changed) } else { Err("no server has a unary method".to_owned()) }
+}
