@@ -218,7 +218,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: agent
-          image: "sandkeeper:0.2.0"
+          image: "sandkeeper:0.3.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -345,7 +345,7 @@ spec:
               app.kubernetes.io/component: gateway
       containers:
         - name: gateway
-          image: "sandkeeper:0.2.0"
+          image: "sandkeeper:0.3.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -463,7 +463,7 @@ spec:
         # Builds a TLS directory of links. They follow changes of the Secret, and the node can replace the one to its
         # certificate when it renews that.
         - name: link-certificates
-          image: "sandkeeper:0.2.0"
+          image: "sandkeeper:0.3.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -498,7 +498,7 @@ spec:
             - { name: tls, mountPath: /etc/sandkeeper/tls }
       containers:
         - name: server
-          image: "sandkeeper:0.2.0"
+          image: "sandkeeper:0.3.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
