@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_telemetry::trace::Span;
@@ -41,7 +42,7 @@ const FINISH_DEADLINE: Duration = Duration::from_secs(5);
 
 pub(crate) async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentError> {
     let (data_dir, agent_id) = (config.data_dir.clone(), config.agent_id.clone());
-    match tokio::task::spawn_blocking(move || Ledger::open(&data_dir, &agent_id)).await {
+    match try_blocking(move || Ledger::open(&data_dir, &agent_id)).await {
         Ok(result) => Ok(result?),
         Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
@@ -179,7 +180,7 @@ async fn resume(
     let there = |one: &Recovered| (one.order.spec.sandbox_id.clone(), one.order.spec.generation);
     let there = recovered.iter().map(there).collect();
     let marks = marks.clone();
-    let ready = tokio::task::spawn_blocking(move || marks.recover(&there)).await;
+    let ready = try_blocking(move || marks.recover(&there)).await;
     let ready = ready.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
     let mut probed = Vec::new();
     for Recovered { order, phase, expired, lease_over } in recovered {

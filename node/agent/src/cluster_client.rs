@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use sandkeeper_async::Backoff;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::blob_service_client::BlobServiceClient;
 use sandkeeper_proto::v1::image_service_client::ImageServiceClient;
@@ -116,7 +117,7 @@ impl ClusterClient {
         &self,
         attempt: impl Fn(Channel) -> BoxFuture<'a, Result<T, Status>>,
     ) -> Result<T, Status> {
-        let (mut pause, mut failing_since) = (FIRST_PAUSE, None);
+        let (mut backoff, mut failing_since) = (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), None);
         loop {
             let turn = self.turn.load(Ordering::Relaxed);
             let status = match attempt(self.connect(turn)?).await {
@@ -128,8 +129,7 @@ impl ClusterClient {
             }
             tracing::debug!(%status, "a call to a control node failed; trying the next node");
             self.turn.fetch_max(turn + 1, Ordering::Relaxed);
-            sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            sleep(backoff.advance()).await;
         }
     }
 

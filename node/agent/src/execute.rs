@@ -16,7 +16,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use sandkeeper_async::Backoff;
 use sandkeeper_proto::v1;
 use sandkeeper_transport::shares::Pool;
 use tokio::sync::{mpsc, watch};
@@ -52,11 +54,15 @@ async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
     sandbox_id: &str,
     call: impl Fn() -> F,
 ) {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     while let Err(fault) = call().await {
-        tracing::error!(sandbox_id, fault = fault.with_causes(), "cannot {what}; retrying in {pause:?}");
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tracing::error!(
+            sandbox_id,
+            fault = fault.with_causes(),
+            "cannot {what}; retrying in {:?}",
+            backoff.peek()
+        );
+        tokio::time::sleep(backoff.advance()).await;
     }
 }
 
@@ -424,6 +430,11 @@ impl<R: Runtime> Executor<R> {
 
     /// Runs a runtime call in the background. One that keeps failing is cancelled at shutdown.
     fn spawn(&self, call: impl Future<Output = Option<Input>> + Send + 'static) {
+        self.spawn_boxed(Box::pin(call));
+    }
+
+    /// Not generic, because tokio compiles its whole task machinery for every type of future.
+    fn spawn_boxed(&self, call: BoxFuture<'static, Option<Input>>) {
         let mailbox = self.mailbox.clone();
         let token = self.token.clone();
         self.tasks.spawn(async move {

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use crate::blocking::blocking;
 use crate::runtime::{Counters, Runtime};
 use crate::table::{Phase, Sandbox};
 

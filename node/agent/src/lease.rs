@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_async::try_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -157,7 +158,7 @@ impl LeaseFlusher {
                 continue;
             }
             let (flusher, content) = (Arc::clone(&self), newest.clone());
-            match tokio::task::spawn_blocking(move || flusher.write(content)).await {
+            match try_blocking(move || flusher.write(content)).await {
                 Ok(Ok(())) => {
                     self.written.send_replace(newest);
                 }

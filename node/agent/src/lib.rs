@@ -10,7 +10,6 @@
 //! - [`shim`] has no async runtime. It stays small, because one runs beside every process sandbox.
 
 mod agent;
-mod blocking;
 mod boottime;
 mod capacity;
 mod causes;

@@ -13,11 +13,11 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::Listener;
 use futures::FutureExt;
+use sandkeeper_async::try_blocking;
 use sandkeeper_telemetry::exposition;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -162,7 +162,7 @@ async fn metrics(Shared(pages): Shared<Pages>, headers: HeaderMap) -> impl IntoR
         pages.metrics.tls.compute(pages.raft.security());
         pages.metrics.scrape(&sources).map_err(|error| error.to_string())
     };
-    let text = spawn_blocking(scrape).await.map_err(|error| error.to_string()).flatten();
+    let text = try_blocking(scrape).await.map_err(|error| error.to_string()).flatten();
     exposition::respond(&headers, text)
 }
 

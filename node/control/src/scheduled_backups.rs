@@ -7,10 +7,10 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use sandkeeper_async::{Backoff, try_blocking};
 use sandkeeper_statemachine::Term;
 use sandkeeper_store::{BackupId, BackupStore};
 use tokio::sync::OnceCell;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
@@ -59,17 +59,16 @@ impl ScheduledBackups {
         let Some((cluster, last_time)) = created else { return };
         let clock = self.clocks.of(term, last_time);
         clock.agreed().await;
-        let mut retry = FIRST_RETRY;
+        let mut backoff = Backoff::new(FIRST_RETRY, LONGEST_RETRY);
         loop {
             let Err(failure) = self.next_backup(store, cluster, &clock).await else {
-                retry = FIRST_RETRY;
+                backoff.reset();
                 continue;
             };
-            let delay = retry.min(self.schedule.interval);
+            let delay = backoff.advance().min(self.schedule.interval);
             self.metrics.backups.failures.inc();
             error!(error = describe(&*failure), retry_in = ?delay, "a scheduled backup failed");
             sleep(delay).await;
-            retry = (retry * 2).min(LONGEST_RETRY);
         }
     }
 
@@ -102,7 +101,7 @@ impl ScheduledBackups {
         taken.map_err(|status| format!("cannot take a snapshot: {}", status.message()))?;
         let file = self.raft.newest_snapshot().ok_or("the snapshot is missing")?;
         // A damaged file must not displace sound backups.
-        let file = spawn_blocking(move || file.verify().map(|()| file)).await??;
+        let file = try_blocking(move || file.verify().map(|()| file)).await??;
         let id = BackupId { time, revision: SnapshotHeader::read(&file)?.revision, cluster };
         store.upload(id, file.path()).await?;
         self.metrics.backups.succeeded_at(time);

@@ -7,9 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use sandkeeper_async::try_blocking;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -204,7 +205,7 @@ async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), Serv
     })?;
     let secrets = Secrets::load(&config).await?;
     let for_disk = config.clone();
-    let opened = spawn_blocking(move || open_disk(&for_disk)).await;
+    let opened = try_blocking(move || open_disk(&for_disk)).await;
     let (lock, disk) = opened.map_err(|error| ServerError::Fault(error.to_string()))??;
     let log_stats = disk.log.clone();
     let raft = RaftNode::start(&config, disk).await?;

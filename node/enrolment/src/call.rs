@@ -22,16 +22,6 @@ pub(crate) fn client(server: &str, dialer: &Dialer) -> Result<CertificateService
     Ok(CertificateServiceClient::new(dialer.connect_lazy(&endpoint.timeout(CALL_TIMEOUT), CONNECT_TIMEOUT)))
 }
 
-/// Runs file operations off the async runtime.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
-        Ok(done) => done,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime is shutting down, and drops this task.
-        Err(Err(_)) => std::future::pending().await,
-    }
-}
-
 /// Why an exchange with one control node has failed.
 #[derive(Debug)]
 pub(crate) struct Failure {

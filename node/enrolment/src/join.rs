@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use sandkeeper_async::{Backoff, blocking};
 use sandkeeper_pki::{CertificateInfo, Error, KeyRequest, Kind, files};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::tls::Credentials;
@@ -10,7 +11,7 @@ use tokio::time::sleep;
 use tonic::Request;
 use tracing::{info, warn};
 
-use crate::call::{Cause, Failure, blocking, client};
+use crate::call::{Cause, Failure, client};
 use crate::error::EnrolmentError;
 use crate::token::{JoinToken, TokenSource};
 
@@ -85,7 +86,8 @@ impl Enrolment {
 
     /// Joins and fills the TLS directory. `waits`: keeps trying while the cluster is unreachable.
     async fn join(&self, token: &JoinToken, servers: &[String], waits: bool) -> Result<(), EnrolmentError> {
-        let (mut pause, mut refusals, mut logged) = (FIRST_PAUSE, 0, String::new());
+        let (mut backoff, mut refusals, mut logged) =
+            (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), 0, String::new());
         loop {
             let Err(failures) = self.try_join(token, servers).await? else { return Ok(()) };
             let is_final = is_final(&failures);
@@ -102,8 +104,7 @@ impl Enrolment {
                 logged = failure.to_string();
                 warn!(error = logged, "cannot join the cluster yet; retrying");
             }
-            sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
-            pause = LONGEST_PAUSE.min(pause * 2);
+            sleep(backoff.advance().mul_f64(rand::random_range(0.5..1.0))).await;
         }
     }
 

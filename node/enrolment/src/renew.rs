@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use humantime::format_rfc3339_seconds;
 use rustix::fs::{Access, access};
+use sandkeeper_async::blocking;
 use sandkeeper_pki::{CertificateInfo, Error, KeyRequest, Kind, certificates_from_pem, files};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::tls::{Credentials, Dialer};
@@ -12,7 +13,7 @@ use tokio::time::sleep;
 use tonic::metadata::AsciiMetadataValue;
 use tracing::{info, warn};
 
-use crate::call::{Cause, Failure, blocking, client};
+use crate::call::{Cause, Failure, client};
 use crate::join::{Enrolment, is_final};
 
 /// The time between two checks is a tenth of the certificate's lifetime, within these bounds.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::task::spawn_blocking;
+use sandkeeper_async::try_blocking;
 use tokio::time::timeout;
 
 use crate::error::ApiError;
@@ -53,7 +53,7 @@ impl Signers {
             let _turn = turn;
             tokens.iter().flatten().find(|(token, _)| matches(token)).map(|(_, id)| id.to_string())
         };
-        Ok(spawn_blocking(search).await.ok().flatten())
+        Ok(try_blocking(search).await.ok().flatten())
     }
 }
 

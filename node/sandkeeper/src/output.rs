@@ -8,9 +8,9 @@ use std::time::Duration;
 use clap::ValueEnum;
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::text::{escape, escape_line, is_control};
 use serde::Serialize;
-use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep};
 
 use crate::document::to_yaml;
@@ -141,7 +141,7 @@ pub enum Pipe {
 impl Pipe {
     /// Returns when all of `content` is written.
     pub async fn write(self, content: impl AsRef<[u8]> + Send + 'static) -> Result<(), CliError> {
-        let written = spawn_blocking(move || match self {
+        let written = try_blocking(move || match self {
             Self::Stdout => bytes(content.as_ref()),
             Self::Stderr => Ok(io::stderr().lock().write_all(content.as_ref())?),
         });

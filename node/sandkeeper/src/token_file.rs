@@ -4,8 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Client, v1};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use crate::credentials::MAX_TOKEN_FILE;
@@ -60,7 +60,7 @@ impl TokenFile {
     async fn read(&self) -> Option<String> {
         let path = self.path.clone();
         let read = move || (!text_file::is_stream(&path)).then(|| text_file::read(&path, MAX_TOKEN_FILE));
-        let text = spawn_blocking(read).await.ok()??.ok()?;
+        let text = try_blocking(read).await.ok()??.ok()?;
         Some(text.trim().to_owned()).filter(|secret| !secret.is_empty())
     }
 

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{GetOptions, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt};
+use sandkeeper_async::try_blocking;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
@@ -200,7 +201,7 @@ impl Backend {
         let length = range.end - range.start;
         match self.client.get_opts(path, options).await?.payload {
             GetResultPayload::File(mut file, _) => {
-                let read = tokio::task::spawn_blocking(move || {
+                let read = try_blocking(move || {
                     file.seek(SeekFrom::Start(range.start))?;
                     file.take(length).read_to_end(&mut buffer.bytes).map(|_| buffer)
                 });

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
+use sandkeeper_async::Backoff;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -111,7 +112,7 @@ impl Store {
     }
 
     async fn fetch_range(&self, pack: &str, range: Range<u64>) -> Result<Buffer, Error> {
-        let (mut failed_at, mut delay) = (None, FIRST_RETRY);
+        let (mut failed_at, mut backoff) = (None, Backoff::new(FIRST_RETRY, MAX_RETRY));
         loop {
             let error = match self.backend.get_range(pack, range.clone()).await {
                 Err(error @ Error::Unavailable { .. }) => error,
@@ -124,8 +125,7 @@ impl Store {
             if failed_at.elapsed() >= RETRY_TIMEOUT {
                 return Err(error);
             }
-            sleep(delay).await;
-            delay = (delay * 2).min(MAX_RETRY);
+            sleep(backoff.advance()).await;
         }
     }
 }

@@ -4,6 +4,8 @@ use std::fmt::Display;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_async::try_blocking;
+
 /// Why a store operation failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -83,15 +85,7 @@ pub(crate) fn cause(error: &object_store::Error) -> String {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let result = run_erased(Box::new(move || Ok(Box::new(work()?)))).await?;
-    Ok(*result.downcast().expect("the work has returned this type"))
-}
-
-type Erased = Result<Box<dyn std::any::Any + Send>, Error>;
-
-/// Not generic, because tokio compiles its whole task machinery for every type of closure.
-async fn run_erased(work: Box<dyn FnOnce() -> Erased + Send>) -> Erased {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| match error.try_into_panic() {
+    try_blocking(work).await.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
         Err(_) => Err(Error::Shutdown),
     })

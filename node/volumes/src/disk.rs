@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::Checkpoint;
 use sandkeeper_store::{CheckpointRef, Label, Target, Verifier};
@@ -34,7 +35,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(&Host) -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     let host = host.clone();
-    tokio::task::spawn_blocking(move || work(&host)).await?
+    try_blocking(move || work(&host)).await?
 }
 
 async fn upload(

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1::{VolumePlan, VolumeStatus};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -61,7 +62,7 @@ impl Volumes {
             let capacity = capacity_bytes.map_or_else(|| host::default_capacity(&dir), Ok)?;
             Ok::<_, io::Error>((capacity, Arc::new(Host::new(&dir)?.with_reserve(reserve))))
         };
-        let (capacity, host) = tokio::task::spawn_blocking(prepare).await??;
+        let (capacity, host) = try_blocking(prepare).await??;
         let (state, pending) = match startup::recover(&host, capacity).await {
             Ok(state) => (state, None),
             Err(reason) => {

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1::{Transfer, TransferDirection, VolumeActivity, VolumePlan, VolumeStatus};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -48,7 +49,7 @@ impl Pending {
 /// Makes one attempt. Returns the planner's first state, or what the volumes wait for.
 pub(crate) async fn recover(host: &Arc<Host>, capacity: u64) -> Result<State, String> {
     let host = host.clone();
-    let attempt = async { tokio::task::spawn_blocking(move || host.recover()).await? };
+    let attempt = async { try_blocking(move || host.recover()).await? };
     let found = attempt.await.map_err(|error| {
         let error: String = format!("{error:#}").chars().take(MAX_ERROR_CHARS).collect();
         format!("recovering the agent's volumes: {error}")

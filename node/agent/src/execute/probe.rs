@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use sandkeeper_async::try_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
@@ -16,7 +17,7 @@ use crate::table::{Order, Sandbox};
 
 /// Changes the record of which sandboxes have been ready. After a failure, the next agent only probes them again.
 pub(super) async fn update_marks(change: impl FnOnce() -> Result<(), FileFault> + Send + 'static) {
-    if let Ok(Err(fault)) = tokio::task::spawn_blocking(change).await {
+    if let Ok(Err(fault)) = try_blocking(change).await {
         tracing::warn!(%fault, cause = %fault.source, "cannot record which sandboxes have been ready");
     }
 }

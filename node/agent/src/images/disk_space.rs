@@ -10,11 +10,11 @@ use containerd_api::services::images::v1::Image as Record;
 use jiff::Timestamp;
 use nix::sys::statvfs::statvfs;
 use parking_lot::{Mutex, MutexGuard};
+use sandkeeper_async::{blocking, try_blocking};
 
 use super::free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS, MIB, kept_free};
 use super::store::{PULLED, Store};
 use super::{Image, ImageError, ImageName, Images, Inner};
-use crate::blocking::blocking;
 
 /// Disk space per downloaded byte: the byte itself, and about three more for the files of a gzip layer.
 const SPACE_PER_BYTE: u64 = 4;
@@ -220,7 +220,7 @@ impl Store {
         let Some(path) = self.directory().await? else { return Ok(None) };
         let looked = path.clone();
         // If containerd runs in a container, its directories may not exist here.
-        let Ok(Ok(disk)) = tokio::task::spawn_blocking(move || statvfs(&looked)).await else {
+        let Ok(Ok(disk)) = try_blocking(move || statvfs(&looked)).await else {
             return Ok(None);
         };
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());

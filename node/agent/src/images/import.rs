@@ -9,6 +9,7 @@ use oci_spec::image::{
     Descriptor, DescriptorBuilder, Digest, ImageIndex, ImageManifest, ImageManifestBuilder, MediaType,
     SCHEMA_VERSION,
 };
+use sandkeeper_async::try_blocking;
 use serde::Deserialize;
 use tokio::runtime::Handle;
 
@@ -75,7 +76,7 @@ impl Images {
     ) -> Result<Vec<Arc<Image>>, ImageError> {
         let (file, into, reporter) = (path.to_owned(), store.clone(), progress.clone());
         let runtime = Handle::current();
-        let read = tokio::task::spawn_blocking(move || {
+        let read = try_blocking(move || {
             archive::read(&file, &reporter, &mut |member, data| archive::keep(member, data, &into, &runtime))
         });
         let contents = read.await.map_err(bad)??;

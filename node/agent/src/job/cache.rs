@@ -13,12 +13,12 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{Mode, OFlags, openat};
+use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-use crate::blocking::blocking;
 use crate::cluster_client::ClusterClient;
 use crate::files;
 use crate::images::{LEFT_TO_OTHERS, digest_of};

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 
 use super::cache::{Cache, Entry};
-use crate::blocking::blocking;
 use crate::cluster_client::ClusterClient;
 
 /// The concurrent downloads of one job.

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{self, JobStatus};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -31,7 +32,6 @@ use self::cpus::Cpus;
 use self::inputs::Inputs;
 use self::program::Context;
 use self::record::Record;
-use crate::blocking::blocking;
 use crate::cluster_client::ClusterClient;
 use crate::config::AgentConfig;
 use crate::images::digest;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use prost::Message;
+use sandkeeper_async::blocking;
 
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::{self, Durability};
 

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use prost::Message as _;
+use sandkeeper_async::blocking;
 use sandkeeper_egress::{Config, Log, Proxy};
 use sandkeeper_proto::v1;
 use tokio::runtime::Handle;
 
 use super::{NetworkFault, Networks, Record, plan};
-use crate::blocking::blocking;
 use crate::files::{self, Durability, FileFault};
 use crate::shim::{read_record, write_record};
 use crate::spec::EgressPlan;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use procfs::process::Process;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use sandkeeper_async::{Backoff, blocking};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, BufReader, Interest};
 use tokio::process::Command;
@@ -22,7 +23,6 @@ use tokio_util::task::TaskTracker;
 
 use super::NetworkFault;
 
-use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::shim::{FORWARD, Forwarding, ShimProcess, read_record, write_record};
 
@@ -198,12 +198,12 @@ impl Supervisor {
 
 /// A start in progress is awaited, because an unknown forwarder could not be stopped.
 async fn keep(sandbox_id: String, files: Files, stop: CancellationToken) {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
     loop {
         let looked = files.clone();
         let reason = match blocking(move || looked.find()).await {
             Ok(Some(handle)) => {
-                pause = FIRST_PAUSE;
+                backoff.reset();
                 match stop.run_until_cancelled(gone(handle)).await {
                     None => return,
                     Some(Ok(())) => "the process exited".to_owned(),
@@ -216,10 +216,9 @@ async fn keep(sandbox_id: String, files: Files, stop: CancellationToken) {
             },
             Err(error) => error.to_string(),
         };
-        if stop.run_until_cancelled(sleep(pause)).await.is_none() {
+        if stop.run_until_cancelled(sleep(backoff.advance())).await.is_none() {
             return;
         }
         tracing::warn!(sandbox_id, reason, "restarting the port forwarder of a sandbox");
-        pause = (pause * 2).min(LONGEST_PAUSE);
     }
 }

@@ -38,6 +38,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -48,7 +49,6 @@ use self::host_forwarding::HostForwarding;
 use self::hub::Hub;
 use self::nat::Nat;
 use self::plan::{Addresses, Names};
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::config::NetworkConfig;
 use crate::files::{self, Durability, FileFault};

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_async::blocking;
+
 use super::forwarder::{Files, Supervisor};
 use super::{NetworkFault, Networks, Place, Record, ids};
-use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::netns;
 use crate::shim::read_record;

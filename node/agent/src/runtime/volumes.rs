@@ -12,13 +12,13 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use sandkeeper_telemetry::trace::{Span, SpanKind};
 use sandkeeper_volumes::{Config, MountError, Volumes};
 
 pub(super) use self::vm::{RawDisk, VmVolumes};
 use super::CreateError;
 use super::waiting::Waiting;
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::config::VolumesConfig;
 use crate::spec::{SandboxSpec, VolumeSpec};

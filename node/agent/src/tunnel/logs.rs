@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{Failure, Gone, Tunnel, Up};
-use crate::blocking::blocking;
 use crate::logs::{Clock, Position, Reader, Wanted};
 
 /// The longest pause between two reads of a followed log. Workloads write to it directly, so there is no notification.

@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::job_service_server::JobService;
 use sandkeeper_statemachine::{Job, Label, Outcome, Rejection, SandboxId, State};
@@ -89,7 +90,7 @@ impl JobService for Api {
         fields.done().map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
         let (header, state) = (Some(self.header(&read)), read.state);
-        let list = tokio::task::spawn_blocking(move || {
+        let list = try_blocking(move || {
             let limit = if wire.limit == 0 { DEFAULT_LISTED } else { wire.limit };
             // Without a filter, the total is known, and the jobs after the page are not needed.
             let unfiltered = namespace.as_ref().filter(|_| !wire.unfinished && wire.tag.is_empty());

@@ -1,5 +1,6 @@
 //! `NamespaceService`.
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1::{self, namespace_service_server::NamespaceService};
 use sandkeeper_statemachine::{Rejection, State, TEAMS_SINCE};
 use tonic::{Request, Response, Status};
@@ -17,7 +18,7 @@ impl Read {
         work: impl FnOnce(&State) -> Result<T, Rejection> + Send + 'static,
     ) -> Result<T, Status> {
         let state = self.state.clone();
-        let done = tokio::task::spawn_blocking(move || work(&state)).await;
+        let done = try_blocking(move || work(&state)).await;
         done.map_err(|_| fault("reading the state failed"))?.map_err(rejected)
     }
 }

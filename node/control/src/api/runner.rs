@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use sandkeeper_async::Backoff;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind, open_tunnel};
@@ -93,11 +94,10 @@ impl Api {
 
     /// Tries until the result is recorded.
     async fn complete_job(&self, term: Term, id: SandboxId, claim: Claim) {
-        let mut delay = FIRST_RETRY;
+        let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
         while let Err(error) = self.attempt_job(term, &id, &claim).await {
             tracing::debug!(sandbox = %id, error = error.message(), "cannot complete a job or build; trying again");
-            sleep(delay).await;
-            delay = LAST_RETRY.min(delay * 2);
+            sleep(backoff.advance()).await;
         }
     }
 

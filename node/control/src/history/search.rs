@@ -1,5 +1,6 @@
 //! Finds a subject's newest events, using the index and scanning whatever it does not cover.
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::{Event, Revision, Timestamp};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::{spawn_blocking, yield_now};
@@ -103,7 +104,7 @@ impl<'a> Search<'a> {
 
     async fn lookup(&self, end: Revision) -> Result<Option<Places>, HistoryError> {
         let (index, key) = (self.index.clone(), self.key);
-        match spawn_blocking(move || index.lookup(key, end)).await {
+        match try_blocking(move || index.lookup(key, end)).await {
             Ok(found) => found.map_err(|fault| HistoryError::Fault(describe(&fault))),
             Err(error) => Err(HistoryError::Fault(error.to_string())),
         }

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 
 use openraft::RaftLogReader as _;
 use openraft::storage::RaftLogStorage as _;
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Digest, Revision, State};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 mod copy;
@@ -112,7 +112,7 @@ pub async fn inspect(
     let identity = NodeIdentity::load(&data_dir)?.ok_or_else(|| error::no_identity(&data_dir))?;
     let lock = ReadLock::acquire(&data_dir)?;
     let task_cancel = cancel.clone();
-    let opened = spawn_blocking(move || open(&data_dir, at, &task_cancel)).await;
+    let opened = try_blocking(move || open(&data_dir, at, &task_cancel)).await;
     let (copy, snapshots, base, mut log) = opened.map_err(error::panicked)??;
     let folded = read(&mut log, &snapshots, base, at, &cancel).await;
     // Only the copy is closed, so a failure does not matter.

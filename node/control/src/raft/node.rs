@@ -7,8 +7,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use openraft::{Raft, SnapshotPolicy};
+use sandkeeper_async::try_blocking;
 use tokio::sync::{Mutex, Notify, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -158,7 +158,7 @@ impl RaftNode {
 
         let (for_machine, for_store, reader) = (Arc::clone(&local), store.clone(), log.reader());
         let index_directory = config.data_dir.join("index");
-        let opened = spawn_blocking(move || {
+        let opened = try_blocking(move || {
             let index = SubjectIndex::open(&index_directory)?;
             Ok((StateMachine::open(for_machine, for_store, reader)?, index))
         });
@@ -434,7 +434,7 @@ async fn keep_cluster_id(
         Err(_) => return Ok(()),
     };
     identity.cluster_id = id;
-    let saved = spawn_blocking(move || identity.save(&data_dir)).await;
+    let saved = try_blocking(move || identity.save(&data_dir)).await;
     saved.unwrap_or(Ok(()))
 }
 

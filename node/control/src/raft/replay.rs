@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::executor::block_on;
 use openraft::storage::RaftLogStorage as _;
+use sandkeeper_async::try_blocking;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
@@ -45,7 +46,7 @@ pub(super) async fn replay(mut machine: StateMachine, log: &LogStore) -> io::Res
     if start < end && start >= reader.first_raft_index() {
         machine = fold(machine, reader, start, end).await?;
     }
-    spawn_blocking(move || machine.show()).await.map_err(io::Error::other)?
+    try_blocking(move || machine.show()).await.map_err(io::Error::other)?
 }
 
 /// Folds the entries from `start` to before `end`.
@@ -58,7 +59,7 @@ async fn fold(
     machine.expect(end - start);
     let (sender, pieces) = mpsc::channel(AHEAD);
     let reading = AbortOnDropHandle::new(tokio::spawn(read(reader, start, end, sender)));
-    let folded = spawn_blocking(move || fold_pieces(&mut machine, pieces, start, end).map(|()| machine));
+    let folded = try_blocking(move || fold_pieces(&mut machine, pieces, start, end).map(|()| machine));
     let machine = folded.await.map_err(io::Error::other)??;
     reading.await.map_err(io::Error::other)?;
     Ok(machine)

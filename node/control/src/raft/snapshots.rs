@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use openraft::RaftSnapshotBuilder;
 use openraft::alias::SnapshotOf;
 use parking_lot::Mutex;
+use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::{
     Digest, Impossible, MAX_CHUNK_BYTES, Revision, SnapshotPiece, State, TAGGED_FIELDS_SINCE,
 };
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::{Digests, digests_of};
@@ -382,7 +382,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let (store, view) = (self.store.clone(), self.view.clone());
         let checkpoints = self.checkpoints.clone();
-        let written = spawn_blocking(move || write(&store, &view, &checkpoints)).await;
+        let written = try_blocking(move || write(&store, &view, &checkpoints)).await;
         let file = written.map_err(io::Error::other)??;
         let (id, revision) = (file.id(), self.view.revision());
         tracing::info!(revision, log_index = id.index, bytes = file.length(), "created a snapshot");

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
+use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::State;
 use tokio::task::{spawn_blocking, yield_now};
 
@@ -184,7 +185,7 @@ impl StateMachine {
         read: fn(&SnapshotFile) -> io::Result<(SnapshotHeader, State)>,
     ) -> io::Result<()> {
         let file = snapshot.clone();
-        let (header, state) = spawn_blocking(move || read(&file)).await.map_err(io::Error::other)??;
+        let (header, state) = try_blocking(move || read(&file)).await.map_err(io::Error::other)??;
         let last =
             header.meta.last_log_id.ok_or_else(|| io::Error::other("the snapshot covers no log entry"))?;
         if header.meta != *meta {

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::internal::SnapshotChunk;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
@@ -71,7 +71,7 @@ pub(super) async fn begin(
 ) -> Result<SnapshotReceiver, TransferError> {
     let last = last_log_id(&announcement.meta)?;
     let (store, length, digest) = (store.clone(), announcement.length, announcement.digest);
-    match spawn_blocking(move || store.receive(last.into(), length, digest)).await {
+    match try_blocking(move || store.receive(last.into(), length, digest)).await {
         Ok(receiver) => Ok(receiver?),
         Err(stopped) => Err(Status::unavailable(stopped.to_string()).into()),
     }

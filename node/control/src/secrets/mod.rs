@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::RwLock;
+use sandkeeper_async::try_blocking;
 use sandkeeper_pki::files::SECRETS_KEY;
 use sandkeeper_statemachine::SandboxSpec;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -96,7 +96,7 @@ impl Secrets {
         let Some(path) = &self.file else { return Ok(()) };
         let error = |reason, is_missing| KeyFileError { path: path.clone(), reason, is_missing };
         let owned = path.clone();
-        let text = spawn_blocking(move || read(&owned)).await.map_err(io::Error::other).flatten();
+        let text = try_blocking(move || read(&owned)).await.map_err(io::Error::other).flatten();
         let text = text.map_err(|cause| error(cause.to_string(), cause.kind() == ErrorKind::NotFound))?;
         let keys: Keys = text.parse().map_err(|reason| error(reason, false))?;
         if self.keys().is_none_or(|current| !current.ids().eq(keys.ids())) {

@@ -3,9 +3,9 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_pki::{Authority, Error, Kind, files};
 use sandkeeper_transport::tls::Credentials;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -39,7 +39,7 @@ pub(super) async fn keep_renewing(credentials: &Credentials) {
     loop {
         sleep(CHECK_INTERVAL).await;
         let credentials = credentials.clone();
-        let Ok(renewed) = spawn_blocking(move || renew_if_due(&credentials)).await else { continue };
+        let Ok(renewed) = try_blocking(move || renew_if_due(&credentials)).await else { continue };
         let error = renewed.err().map(|error| error.to_string());
         if error.is_some() && error != logged {
             warn!(error, "cannot renew this node's certificate; retrying");

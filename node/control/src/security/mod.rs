@@ -12,11 +12,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_pki::CertificateInfo;
 use sandkeeper_statemachine::{SECURITY_SINCE, State, Timestamp};
 use sandkeeper_transport::tls::Credentials;
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -185,7 +185,7 @@ impl NodeSecurity {
         self.0.changed.send_replace(());
         info!("the cluster is secured; this node now refuses plain text");
         let data_dir = self.0.data_dir.clone();
-        if let Ok(Err(error)) = spawn_blocking(move || marker::write(&data_dir)).await {
+        if let Ok(Err(error)) = try_blocking(move || marker::write(&data_dir)).await {
             // The state has the mode too, so the next start writes the marker.
             warn!(error = describe(&error), "cannot mark the data directory as secured");
         }

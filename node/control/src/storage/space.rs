@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
+use sandkeeper_async::try_blocking;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -118,7 +118,7 @@ impl DiskSpace {
             loop {
                 sleep(LOOK).await;
                 let space = self.clone();
-                match spawn_blocking(move || space.look()).await {
+                match try_blocking(move || space.look()).await {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => {
                         warn!(path = %self.inner.data_dir.display(), %error, "cannot check the free disk space");

@@ -1,8 +1,8 @@
 //! The leader's work on blobs: removing unused records, and copying a restored cluster's blobs under its own id.
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::{Actor, BlobAction, CatalogAction, Label, State, Term};
 use sandkeeper_store::Store;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
@@ -33,7 +33,7 @@ impl StoreTasks {
             }
             let now = self.clocks.of(term, state.last_time()).now();
             let found: Vec<_> =
-                spawn_blocking(move || state.namespaces_with_garbage(now).cloned().collect()).await?;
+                try_blocking(move || state.namespaces_with_garbage(now).cloned().collect()).await?;
             if found.is_empty() {
                 break;
             }

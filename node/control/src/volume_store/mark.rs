@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_async::Backoff;
 use sandkeeper_statemachine::State;
 use sandkeeper_store::{Store, StoreUrl};
 use tokio::time::Instant;
@@ -29,14 +30,14 @@ impl StoreTasks {
     /// Runs until it is dropped or the node stops. A marker that was deleted is written again.
     pub(super) async fn keep_marked(&self) {
         let replica = self.raft.replica();
-        let (mut retry, mut next_report) = (FIRST_RETRY, Instant::now());
+        let (mut backoff, mut next_report) = (Backoff::new(FIRST_RETRY, MAX_RETRY), Instant::now());
         loop {
             let current = replica.look(|view| identity(&view.state));
             let mut delay = RECHECK;
             if let Some((cluster, url)) = &current
                 && let Err(error) = mark_recorded(*cluster, url).await
             {
-                if retry > SILENT_RETRY && Instant::now() >= next_report {
+                if backoff.peek() > SILENT_RETRY && Instant::now() >= next_report {
                     error!(%url, %error, "cannot mark the volume store; agents upload nothing to an unmarked store");
                     if let Some(own) = self.config.volume_store.as_ref().filter(|own| own.to_string() != *url)
                         && let Err(error) = self.mark_stand_in(own, *cluster, url).await
@@ -45,9 +46,9 @@ impl StoreTasks {
                     }
                     next_report = Instant::now() + RECHECK;
                 }
-                (delay, retry) = (retry, (retry * 2).min(MAX_RETRY));
+                delay = backoff.advance();
             } else {
-                retry = FIRST_RETRY;
+                backoff.reset();
             }
             let changed = replica.wait_for(Instant::now() + delay, |view| identity(&view.state) != current);
             if let Err(WaitError::Stopped) = changed.await {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_async::Backoff;
 use sandkeeper_statemachine::{
     Actor, Capabilities, Checkpoint, Command, REPAIRS_SINCE, Rejection, Request, State, Term, Timestamp,
     VolumeCommand, VolumeKind, VolumeName, VolumeSnapshot,
@@ -34,7 +35,8 @@ impl StoreTasks {
     /// Searches at once, so that the operator sees the result before any sandbox starts. Searches again after the
     /// confirmation, because the old cluster's agents may have finished uploads since.
     pub(super) async fn search_after_restore(&self, term: Term) {
-        let (replica, mut searched, mut retry) = (self.raft.replica(), None, FIRST_RETRY);
+        let (replica, mut searched, mut backoff) =
+            (self.raft.replica(), None, Backoff::new(FIRST_RETRY, RECHECK));
         loop {
             let state =
                 match replica.wait_for(Instant::now() + RECHECK, |view| stage(&view.state) != searched).await
@@ -47,8 +49,7 @@ impl StoreTasks {
                 Ok(()) => searched = stage(&state),
                 Err(error) => {
                     error!(%error, "cannot search the volume store for checkpoints that are newer than the backup; retrying");
-                    sleep(retry).await;
-                    retry = (retry * 2).min(RECHECK);
+                    sleep(backoff.advance()).await;
                 }
             }
         }

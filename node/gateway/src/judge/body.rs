@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Client, v1};
 
 use super::request::JobRequest;
@@ -87,7 +88,7 @@ impl io::Write for ByteCount {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work).await.map_err(internal)?
+    try_blocking(work).await.map_err(internal)?
 }
 
 fn internal(error: impl std::fmt::Display) -> ApiError {

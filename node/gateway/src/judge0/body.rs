@@ -1,6 +1,7 @@
 //! Reads the body of a request, which is a JSON object or a form.
 
 use axum::extract::Request;
+use sandkeeper_async::try_blocking;
 use serde_json::{Map, Value};
 
 use super::error::Error;
@@ -33,5 +34,5 @@ pub(super) async fn read(request: Request) -> Result<Map<String, Value>, Error> 
         }
         Ok(parse_json(&bytes)?)
     };
-    tokio::task::spawn_blocking(parse).await?
+    try_blocking(parse).await?
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use bytes::Bytes;
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::v1;
 use sandkeeper_transport::shares::{Permit, Pool};
 use tokio::sync::OnceCell;
@@ -75,8 +76,7 @@ impl Callbacks {
     }
 
     async fn put(&self, url: Url, body: Bytes) -> Result<(), String> {
-        let build =
-            || async { tokio::task::spawn_blocking(http_client).await.map_err(|error| error.to_string())? };
+        let build = || async { try_blocking(http_client).await.map_err(|error| error.to_string())? };
         let request =
             self.http.get_or_try_init(build).await?.put(url).header(CONTENT_TYPE, "application/json");
         let status = request.body(body).send().await.map_err(describe)?.status();

@@ -10,6 +10,7 @@ use axum::response::Response;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{ClientError, v1};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
@@ -95,8 +96,7 @@ async fn submit(
     given: Map<String, Value>,
 ) -> Result<v1::Job, Error> {
     let (owned, ceilings) = (call.clone(), call.gateway.ceilings(call.caller.namespace()).await);
-    let (mut request, url) =
-        tokio::task::spawn_blocking(move || job::translate(&owned, given, ceilings)).await??;
+    let (mut request, url) = try_blocking(move || job::translate(&owned, given, ceilings)).await??;
     let callback = url.map(|url| callbacks.reserve(call, url)).transpose()?;
     // A key may already have the greatest length of a request id.
     request.request_id = format!("judge0-{index}-{}", STANDARD.encode(digest(&SHA256, key.as_bytes())));

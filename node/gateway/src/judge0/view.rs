@@ -3,6 +3,7 @@
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use prost::Message;
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Client, v1};
 use serde_json::{Map, Value, json};
 
@@ -100,7 +101,7 @@ impl View {
             admission.hold(submission.values().filter_map(Value::as_str).map(escaped_len).sum())?;
             Ok(Value::Object(submission).to_string())
         };
-        tokio::task::spawn_blocking(write).await?
+        try_blocking(write).await?
     }
 
     fn select(&self, job: &v1::Job, attachment: &Attachment) -> Result<Map<String, Value>, Error> {

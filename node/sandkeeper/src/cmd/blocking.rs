@@ -1,10 +1,12 @@
 //! Runs blocking work without stalling a command's runtime.
 
+use sandkeeper_async::try_blocking;
+
 use crate::error::CliError;
 
 /// Runs `work` on a thread of its own.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> Result<T, CliError> {
-    Ok(tokio::task::spawn_blocking(work).await.map_err(anyhow::Error::new)??)
+    Ok(try_blocking(work).await.map_err(anyhow::Error::new)??)
 }

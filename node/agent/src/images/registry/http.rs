@@ -5,11 +5,11 @@ use std::time::Duration;
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Request, Response};
+use sandkeeper_async::blocking;
 use tokio::sync::OnceCell;
 use url::{Host, Url};
 
 use super::error::RegistryError;
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 
 /// The timeouts for connecting and for each read.

@@ -15,6 +15,7 @@ use std::sync::{Arc, Weak};
 
 use containerd_api::services::snapshots::v1::{PrepareSnapshotRequest, RemoveSnapshotRequest};
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -23,7 +24,6 @@ use self::cache::{Cache, Key};
 use self::mount::Snapshot;
 use super::store::Store;
 use super::{ContainerdFault, Image, Images, lease_time, prepare_snapshot};
-use crate::blocking::blocking;
 
 pub(crate) use self::error::RootImageError;
 

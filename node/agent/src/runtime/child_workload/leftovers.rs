@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use sandkeeper_async::{Backoff, blocking};
 
 use super::{RuntimeFault, Shims};
-use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::shim::freezer::Freezer;
 use crate::shim::{SandboxDir, ShimProcess, ShimSpec, kill_marked};
@@ -32,7 +32,7 @@ pub(super) async fn kill_all(
         return Ok(());
     };
     let fault = |what: String| RuntimeFault::Processes { sandbox_id: sandbox_id.to_owned(), what };
-    let (begun, mut pause) = (tokio::time::Instant::now(), PAUSE);
+    let (begun, mut backoff) = (tokio::time::Instant::now(), Backoff::new(PAUSE, LONGEST_PAUSE));
     loop {
         let looked_at = Arc::clone(&spec);
         let left =
@@ -43,9 +43,8 @@ pub(super) async fn kill_all(
         if begun.elapsed() > DEADLINE {
             return Err(fault(format!("{left} processes are still alive {DEADLINE:?} after SIGKILL")));
         }
-        tokio::time::sleep(pause).await;
         // Each pass scans all processes of the host.
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(backoff.advance()).await;
     }
 }
 

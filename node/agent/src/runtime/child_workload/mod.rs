@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use tokio::process::Command;
 use tokio::sync::mpsc;
 
@@ -31,7 +32,6 @@ use super::shim_client::{self, Guarded, Guards, Start, Traces};
 use super::stats::{Scans, Subject};
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, RuntimeFault, SandboxVolumes};
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::config::{AgentConfig, RuntimeConfig};
 use crate::ended::Ended;

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_async::blocking;
 use sandkeeper_vm::client::Client;
 use sandkeeper_vm::runner::End;
 use tokio::net::unix::pipe;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Guarded, Recovered, RuntimeFault, Shims, remove, vm_record};
-use crate::blocking::blocking;
 use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::runtime::shim_client::{self, GuardHandle};

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use sandkeeper_async::blocking;
 use tokio::time::timeout;
 
 use super::{RuntimeFault, Shims, leftovers};
-use crate::blocking::blocking;
 use crate::files::{self, FileFault};
 use crate::runtime::shim_client::remove_sandbox_dir;
 use crate::shim::cgroup::Group;

@@ -3,10 +3,10 @@
 use std::io::ErrorKind;
 
 use nix::sys::signal::Signal;
+use sandkeeper_async::blocking;
 use sandkeeper_vm::runner::{End, Record};
 
 use super::RuntimeFault;
-use crate::blocking::blocking;
 use crate::ended::Ended;
 use crate::files::FileFault;
 use crate::runtime::shim_client::describe;

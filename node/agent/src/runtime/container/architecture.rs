@@ -9,8 +9,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use oci_spec::image::{Arch, Os};
+use sandkeeper_async::blocking;
 
-use crate::blocking::blocking;
 use crate::images::Image;
 
 /// The kernel's list of emulators.

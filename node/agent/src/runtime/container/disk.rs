@@ -14,10 +14,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use containerd_api::types::Mount;
+use sandkeeper_async::blocking;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use serde::{Deserialize, Serialize};
 
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::{self, Durability};
 use crate::images::ImageName;

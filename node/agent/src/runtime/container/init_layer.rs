@@ -10,13 +10,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_async::blocking;
 use sandkeeper_supervisor::trust::BUNDLE;
 use sandkeeper_supervisor::{Tmpfs, passwd};
 
 use super::layers::{locate, path_of, read_file};
 use super::mounts::scratch_size;
 use super::user::User;
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::{self, FileFault};
 use crate::images::Image;

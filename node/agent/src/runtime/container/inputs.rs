@@ -6,10 +6,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use sandkeeper_async::blocking;
 
 use super::disk::Disk;
 use super::user::User;
-use crate::blocking::blocking;
 use crate::images::{Image, Images};
 use crate::runtime::images::{StartError, ensure, ensure_pinned, pin};
 use crate::runtime::volumes::{MountFailure, MountedVolume, SandboxVolumes};

@@ -14,6 +14,7 @@ use containerd_api::types::Mount;
 use jiff::Timestamp;
 use prost::{Message, Name};
 use prost_types::Any;
+use sandkeeper_async::blocking;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use tonic::Code;
 
@@ -22,7 +23,6 @@ use super::{
     CreateError, RUNC, RuntimeFault, Shared, call, mount_visibility, record, remove, stop_signal,
     wait_for_containerd,
 };
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::config::is_shim;
 use crate::files::FileFault;

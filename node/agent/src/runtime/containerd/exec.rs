@@ -20,6 +20,7 @@ use containerd_api::v1::types::Status as TaskStatus;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use prost_types::Any;
+use sandkeeper_async::blocking;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::unix::pipe;
@@ -30,7 +31,6 @@ use uuid::Uuid;
 
 use super::fifos::{Fifos, Stdin};
 use super::{RUNC, Shared, call};
-use crate::blocking::blocking;
 use crate::images::ContainerdFault;
 use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::user::User;

@@ -4,9 +4,9 @@ use std::{fs, io};
 
 use containerd_api::services::tasks::v1::{PauseTaskRequest, ResumeTaskRequest};
 use containerd_api::v1::types::Status;
+use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shared, call, recover};
-use crate::blocking::blocking;
 use crate::shim::SandboxDir;
 use crate::shim::freezer::{self, Freezer};
 

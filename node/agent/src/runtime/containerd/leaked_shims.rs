@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 use procfs::process::{Process, all_processes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shared};
-use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::files::{self, FileFault};
 use crate::images::NAMESPACE;

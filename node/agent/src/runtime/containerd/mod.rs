@@ -35,6 +35,7 @@ use containerd_api::services::containers::v1::{Container, GetContainerRequest, U
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
 use tokio::sync::mpsc;
 use tonic::Code;
@@ -52,7 +53,6 @@ use super::stats::{Counters, Meter, Scans};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes};
-use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::ended::Ended;

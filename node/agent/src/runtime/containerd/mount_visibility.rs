@@ -5,9 +5,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_async::blocking;
 use tokio::net::UnixStream;
 
-use crate::blocking::blocking;
 use crate::netns;
 
 /// containerd's process id, and its root directory as the agent sees it.

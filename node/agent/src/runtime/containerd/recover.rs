@@ -10,13 +10,13 @@ use containerd_api::services::snapshots::v1::ListSnapshotsRequest;
 use containerd_api::services::tasks::v1::{GetRequest, ListTasksRequest};
 use containerd_api::v1::types::{Process, Status};
 use nix::sys::signal::Signal;
+use sandkeeper_async::blocking;
 use tokio::net::unix::pipe;
 use tonic::{Code, Response};
 
 use super::create::{attach_guard, guard_spec};
 use super::record::{self, Record};
 use super::{Recovered, RuntimeFault, Shared, call, exec, remove};
-use crate::blocking::blocking;
 use crate::ended::Ended;
 use crate::files::{self, FileFault};
 use crate::images::{self, ContainerdFault};

@@ -8,11 +8,11 @@ use containerd_api::services::snapshots::v1::RemoveSnapshotRequest;
 use containerd_api::services::tasks::v1::{DeleteTaskRequest, GetRequest, KillRequest};
 use containerd_api::v1::types::Status;
 use nix::sys::signal::Signal;
+use sandkeeper_async::blocking;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use super::{RuntimeFault, Shared, call, leaked_shims, record};
-use crate::blocking::blocking;
 use crate::files;
 use crate::images::ContainerdFault;
 use crate::runtime::shim_client::remove_sandbox_dir;

@@ -1,11 +1,11 @@
 //! The statistics of a container.
 
 use containerd_api::services::snapshots::v1::UsageRequest;
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use tokio::time::timeout;
 
 use super::Shared;
-use crate::blocking::blocking;
 use crate::runtime::exec::ExecError;
 use crate::runtime::stats::{SCAN_LIMIT, Subject, measure, volumes};
 use crate::spec::{SandboxSpec, VolumeKind};

@@ -12,11 +12,11 @@ use containerd_api::services::tasks::v1::GetRequest;
 use containerd_api::v1::types::Status;
 use oci_spec::image::Os;
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::{RuntimeFault, Shared, call, exec};
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::images::{self, Image};
 use crate::runtime::container::supervisor::program::Copies;

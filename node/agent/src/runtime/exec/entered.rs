@@ -7,6 +7,7 @@ use std::os::unix::net::{UnixListener, UnixStream as StdSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
@@ -14,7 +15,6 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::{Exec, ExecEnd, ExecError};
-use crate::blocking::blocking;
 use crate::runtime::shim_client::{ForkClient, nothing};
 use crate::shim;
 use crate::shim::enter::{Order, Report};

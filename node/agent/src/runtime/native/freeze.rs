@@ -1,7 +1,8 @@
 //! Freezes and thaws a process sandbox or a container.
 
+use sandkeeper_async::blocking;
+
 use super::{RuntimeFault, Shims};
-use crate::blocking::blocking;
 use crate::shim::freezer;
 
 /// A shim of release 0.1.0 never thaws its sandbox. It has no version 1 freezer either, so its SIGKILL still works.

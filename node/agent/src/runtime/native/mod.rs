@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_async::blocking;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
 use tokio::sync::mpsc;
@@ -23,7 +24,6 @@ use super::shim_client::{self, Guards, Swept};
 use super::stats::{Counters, Meter};
 use super::supervisor::Channel;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
-use crate::blocking::blocking;
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
 use crate::images::Images;
 use crate::logs::Clock;

@@ -1,9 +1,9 @@
 //! The statistics of a process sandbox or a container.
 
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 
 use super::Shims;
-use crate::blocking::blocking;
 use crate::runtime::exec::ExecError;
 use crate::runtime::stats::{directory_bytes, measure, volumes};
 use crate::spec::{SandboxSpec, VolumeKind};

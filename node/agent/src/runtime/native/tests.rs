@@ -16,11 +16,11 @@ use std::time::Instant;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 use procfs::process::all_processes;
+use sandkeeper_async::blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::ended::Ended;
 use crate::lease::LeaseTerms;

@@ -10,13 +10,13 @@ use std::sync::Arc;
 
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest, copy};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::blocking::blocking;
 use crate::files::{self, Durability};
 use crate::runtime::child_workload::Shims;
 use crate::runtime::container::supervisor::{RELAY_GRACE, open_socket, program, spec};

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use sandkeeper_async::blocking;
 use serde_json::Value;
 
 use super::Containers;
 use super::bundle::{self, Setup};
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::FileFault;
 use crate::images::Layers;

@@ -23,6 +23,7 @@ use std::sync::{Arc, OnceLock};
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use tokio::sync::Semaphore;
 
 pub(super) use self::connect::{connect, dial_loopback};
@@ -35,7 +36,6 @@ use super::container::cgroup_lock::CgroupLock;
 use super::container::spec::Host;
 use super::container::supervisor::program::Copies;
 use super::container::{class_of, seccomp};
-use crate::blocking::blocking;
 use crate::config::{AgentConfig, OciConfig};
 use crate::images::{Images, Slots};
 use crate::shim::container::{Flavor, OciProgram, check_host};

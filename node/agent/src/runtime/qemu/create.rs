@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sandkeeper_async::blocking;
 use sandkeeper_vm::memory::Key;
 use sandkeeper_vm::runner::{self, Disk, End, StartError, Tap};
 use sandkeeper_vm::{protocol, qemu};
 
 use super::machine_files::{self, MEMORY_IMAGE, Manifest, PROGRAM_DISK, SCRATCH_DISK};
 use super::{QemuRuntime, guest, host};
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::files::FileFault;
 use crate::images::Image;

@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
 use sandkeeper_vm::client::{self, Client};
 use tokio::sync::mpsc;
@@ -35,7 +36,6 @@ use super::supervisor::{Channel, OomKills, cannot_reach};
 use super::{
     CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats,
 };
-use crate::blocking::blocking;
 use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
 use crate::files::{self, FileFault};
 use crate::images::{Images, RootImages};

@@ -1,8 +1,9 @@
 //! The mark of a sandbox that may be frozen. It is set before a freeze and removed after a thaw. Guards read it before
 //! a graceful stop, and the agent reads it after a restart.
 
+use sandkeeper_async::blocking;
+
 use super::{Guards, RuntimeFault};
-use crate::blocking::blocking;
 
 impl Guards {
     /// Runs `change`, which freezes or thaws a sandbox, and keeps the mark up to date. A sandbox that has exited counts

@@ -9,11 +9,11 @@ use std::time::Duration;
 use nix::fcntl::OFlag;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
 use super::{Exited, Guarded, Guards, RuntimeFault};
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::ended::Ended;
 use crate::files::FileFault;

@@ -6,8 +6,9 @@ use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
+use sandkeeper_async::blocking;
+
 use super::{Guarded, Guards};
-use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::runtime::RuntimeFault;
 

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use parking_lot::{Mutex, MutexGuard};
+use sandkeeper_async::blocking;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -39,7 +40,6 @@ pub(super) use self::start::Start;
 pub(super) use crate::shim::fork_client::{ForkClient, nothing};
 
 use super::{CreateError, Exited, Recovered, RuntimeFault};
-use crate::blocking::blocking;
 use crate::boottime::BootTime;
 use crate::config::{AgentConfig, RuntimeConfig};
 use crate::ended::Ended;
@@ -206,7 +206,7 @@ impl Guards {
 
     /// Spawns a task that is awaited with the watchers when the guards are released.
     pub(super) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        self.watchers.spawn(task);
+        self.watchers.spawn(futures::FutureExt::boxed(task));
     }
 
     /// The result of `wait`, unless the guards are released first.

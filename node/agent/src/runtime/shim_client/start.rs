@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::unix::pipe;
 
 use super::{GuardHandle, Guarded, handle};
-use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::shim::fork_client::{self, ForkClient};
 use crate::shim::{Instructions, Outcome, SandboxDir, ShimProcess};

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use sandkeeper_async::blocking;
+
 use super::Subject;
 use super::cgroups::Groups;
-use crate::blocking::blocking;
 
 /// The control groups that count a sandbox's CPU time and memory.
 pub struct Counters {

@@ -7,10 +7,10 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use tokio::time::timeout;
 
-use crate::blocking::blocking;
 use crate::runtime::volumes::SandboxVolumes;
 use crate::spec::{SandboxSpec, VolumeKind};
 

@@ -5,9 +5,10 @@ use std::io::{self, Seek as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sandkeeper_async::blocking;
+
 use super::cgroups::Groups;
 use super::{Subject, processes};
-use crate::blocking::blocking;
 use crate::config::DEFAULT_CLASS;
 use crate::runtime::container::RUNTIME_CLASS;
 use crate::runtime::exec::ExecError;

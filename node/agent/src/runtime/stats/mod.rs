@@ -10,6 +10,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 
 pub(super) use self::cgroups::Groups;
@@ -17,7 +18,6 @@ pub use self::counters::Counters;
 pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
 pub use self::meter::{Meter, Used};
 use super::exec::ExecError;
-use crate::blocking::blocking;
 use crate::shim::{ShimProcess, ShimSpec};
 use crate::spec::SandboxSpec;
 

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{ProcessLimit, ProcessUsage};
 
-use crate::blocking::blocking;
 use crate::shim::cgroup::Group;
 
 /// The files in which these control groups count out-of-memory kills, in either version.

@@ -8,6 +8,8 @@ use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use sandkeeper_async::Backoff;
+
 pub(crate) use self::cgroup::Freezer;
 use super::files::{SandboxDir, ShimProcess, ShimSpec};
 
@@ -49,14 +51,13 @@ pub(crate) fn set_stopped(group: &Path, stopped: bool) -> io::Result<()> {
 }
 
 fn wait_until(mut is_frozen: impl FnMut() -> io::Result<bool>) -> io::Result<()> {
-    let (begun, mut pause) = (Instant::now(), FIRST_PAUSE);
+    let (begun, mut backoff) = (Instant::now(), Backoff::new(FIRST_PAUSE, LONGEST_PAUSE));
     while !is_frozen()? {
         if begun.elapsed() > FREEZE_TIMEOUT {
             let reason = format!("some processes are still running after {FREEZE_TIMEOUT:?}");
             return Err(io::Error::new(io::ErrorKind::TimedOut, reason));
         }
-        sleep(pause);
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        sleep(backoff.advance());
     }
     Ok(())
 }

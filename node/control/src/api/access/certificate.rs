@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_pki::{Authority, CertificateInfo, Identity, Kind, Profile, files, request_key_digest};
 use sandkeeper_proto::v1::{self, certificate_service_server::CertificateService};
 use sandkeeper_statemachine::{AccessCommand, AgentId, Command, Digest, Outcome, Rejection, Role, Timestamp};
 use sandkeeper_transport::ConnectionInfo;
 use sandkeeper_transport::tls::Credentials;
 use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 use tracing::info;
 
@@ -177,7 +177,7 @@ impl Api {
     ) -> Result<T, Status> {
         let dir = self.own_credentials()?.dir().to_owned();
         let _turn = self.unless_stopped(self.parts().issuing.reads.acquire()).await?;
-        let found = spawn_blocking(move || read(&dir)).await.map_err(|error| fault(&error.to_string()))?;
+        let found = try_blocking(move || read(&dir)).await.map_err(|error| fault(&error.to_string()))?;
         found.map_err(|error| self.cannot_issue(&error))
     }
 

@@ -1,10 +1,10 @@
 //! `SshKeyService`.
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1::{self, ssh_key_service_server::SshKeyService};
 use sandkeeper_statemachine::{
     AccessCommand, DERIVED_ACCESS_SINCE, Digest, Label, Rejection, SshCommand, SshPublicKey, Timestamp,
 };
-use tokio::task::spawn_blocking;
 use tonic::{Request, Response, Status};
 
 use super::certificate_expiry;
@@ -26,7 +26,7 @@ impl Api {
 
 /// Runs on a blocking thread, because a large RSA key takes milliseconds.
 async fn check_signature(key: SshPublicKey, namespace: Label, signature: String) -> Result<(), Status> {
-    if spawn_blocking(move || is_signed(&key, namespace.as_str(), &signature)).await.unwrap_or(false) {
+    if try_blocking(move || is_signed(&key, namespace.as_str(), &signature)).await.unwrap_or(false) {
         return Ok(());
     }
     let rule = format!(

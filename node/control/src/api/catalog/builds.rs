@@ -6,13 +6,13 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures::{StreamExt, stream};
 use prost::Message;
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::build_service_server::BuildService;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_statemachine::{
     BlobDigest, Build, BuildFailure, CatalogAction, Label, Phase, Rejection, State,
 };
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Request, Response, Status};
 use uuid::Uuid;
@@ -208,7 +208,7 @@ impl Api {
         };
         let _permit = self.begin_transfer(namespace).await?;
         let encoded = self.read_blob(state, namespace, digest, MAX_LOG_BYTES).await?;
-        let page = spawn_blocking(move || {
+        let page = try_blocking(move || {
             let log =
                 v1::BuildLog::decode(&encoded[..]).map_err(|_| fault("the build's log cannot be decoded"))?;
             let (mut rest, mut page, mut bytes) =

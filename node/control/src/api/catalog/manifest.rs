@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::{BlobDigest, ImageContent, Label, MAX_BLOBS, Rejection, State};
 use serde::Deserialize;
-use tokio::task::spawn_blocking;
 use tonic::Status;
 
 use crate::api::Api;
@@ -82,7 +82,7 @@ impl Api {
         while let Some(&digest) = documents.get(next) {
             next += 1;
             let bytes = self.read_blob(state, namespace, digest, MAX_DOCUMENT_BYTES).await?;
-            let parsed = spawn_blocking(move || serde_json::from_slice::<Document>(&bytes))
+            let parsed = try_blocking(move || serde_json::from_slice::<Document>(&bytes))
                 .await
                 .map_err(|_| shutting_down())?;
             let document =

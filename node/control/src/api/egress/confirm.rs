@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use sandkeeper_async::Backoff;
 use sandkeeper_statemachine::{
     AgentId, AgentStatus, Capabilities, Held, Label, NetworkMode, Phase, RequestId, Revision, SandboxId,
     State,
@@ -108,7 +109,7 @@ impl Api {
         let now = Instant::now();
         // The response must still reach the caller.
         let deadline = now + TIMEOUT.min(deadline.saturating_duration_since(now) * 3 / 4);
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, LAST_PAUSE);
         loop {
             let pings = stream::iter(ids).map(|id| self.unconfirmed_agent(id, deadline));
             let results: Vec<_> = pings.buffer_unordered(CONCURRENT_PINGS).collect().await;
@@ -120,11 +121,11 @@ impl Api {
                     .filter_map(|id| view.state.agent(id))
                     .any(|agent| agent.status == AgentStatus::Ready)
             });
-            if !may_respond || Instant::now() + pause >= deadline || self.parts().stop.is_cancelled() {
+            if !may_respond || Instant::now() + backoff.peek() >= deadline || self.parts().stop.is_cancelled()
+            {
                 return agents;
             }
-            sleep(pause).await;
-            pause = LAST_PAUSE.min(pause * 2);
+            sleep(backoff.advance()).await;
         }
     }
 

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_async::Backoff;
 use sandkeeper_statemachine::{KEPT_SETTINGS_SINCE, Phase, Revision, Sandbox, SandboxId};
 use tokio::time::{Instant, sleep};
 
@@ -30,7 +31,7 @@ impl Api {
         let is_current = replica.reach_revision(revision, deadline).await.is_ok();
         // An older leader does not send the expiry time that agents repeat.
         let can_ask = replica.look(|view| view.state.cluster_version()) >= KEPT_SETTINGS_SINCE;
-        let mut pause = FIRST_PAUSE;
+        let mut backoff = Backoff::new(FIRST_PAUSE, TIMEOUT);
         loop {
             let sandbox = replica.look(|view| view.state.sandbox(id).cloned())?;
             let runs = matches!(sandbox.status.phase, Phase::Allocated | Phase::Running | Phase::Lost);
@@ -41,15 +42,14 @@ impl Api {
             {
                 return None;
             }
-            if session.is_none() || Instant::now() + pause >= deadline {
+            if session.is_none() || Instant::now() + backoff.peek() >= deadline {
                 return Some(format!(
                     "the change is recorded, but agent {agent} has not confirmed it; until it does, the previous expiry, \
                      failure policy and suspension apply, and may stop {}",
                     sandbox.spec.name.name
                 ));
             }
-            sleep(pause).await;
-            pause *= 2;
+            sleep(backoff.advance()).await;
         }
     }
 }

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
 use prost::Message;
+use sandkeeper_async::Backoff;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::create_sandboxes_request::Message as Incoming;
 use sandkeeper_proto::v1::create_sandboxes_response::Message as Outgoing;
@@ -298,13 +299,12 @@ impl Server {
 async fn make(api: Api, request: Arc<CoreRequest>, sequence: u64, bytes: usize) -> Done {
     let strong = strong_key(&request).is_some();
     let deadline = Instant::now() + if strong { DEFAULT_LONG_DEADLINE } else { DEFAULT_DEADLINE };
-    let mut pause = QUEUE_PAUSE;
+    let mut backoff = Backoff::new(QUEUE_PAUSE, LONGEST_QUEUE_PAUSE);
     loop {
         let result = api.make(&request, deadline).await;
         let full = result.as_ref().is_err_and(|status| reason(status).as_deref() == Some("OVERLOADED"));
-        if full && Instant::now() + pause < deadline {
-            sleep(pause).await;
-            pause = LONGEST_QUEUE_PAUSE.min(2 * pause);
+        if full && Instant::now() + backoff.peek() < deadline {
+            sleep(backoff.advance()).await;
             continue;
         }
         return Done::Answer { sequence, bytes, result };

@@ -3,8 +3,8 @@
 use std::io;
 use std::time::Duration;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::Revision;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
 use super::SubjectIndex;
@@ -121,7 +121,7 @@ async fn blocking(
     index: &SubjectIndex,
     work: impl FnOnce() -> Result<(), StorageError> + Send + 'static,
 ) -> Result<(), StorageError> {
-    match spawn_blocking(work).await {
+    match try_blocking(work).await {
         Ok(result) => result,
         Err(error) => Err(failed("build the index in", &index.directory)(io::Error::other(error))),
     }

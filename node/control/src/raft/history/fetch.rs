@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_async::try_blocking;
 use sandkeeper_proto::internal::{HistoryEntriesRequest, HistoryStartRequest, HistoryStartResponse};
 use sandkeeper_statemachine::{DIGEST_FORM, Digest};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::chain::Chain;
@@ -257,7 +257,7 @@ fn position(answer: &HistoryStartResponse) -> Result<Checkpoint, String> {
 
 impl Collected {
     async fn append(mut self, entries: Vec<LogEntry>) -> Result<Self, Failure> {
-        let appended = spawn_blocking(move || {
+        let appended = try_blocking(move || {
             for entry in &entries {
                 if let Err(error) = self.chain.take(entry) {
                     return Err(peers(error.to_string()));
@@ -281,7 +281,7 @@ impl Collected {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StorageError> + Send + 'static,
 ) -> Result<T, Failure> {
-    match spawn_blocking(work).await {
+    match try_blocking(work).await {
         Ok(result) => Ok(result?),
         Err(stopped) => Err(peers(stopped.to_string())),
     }
@@ -290,7 +290,7 @@ async fn blocking<T: Send + 'static>(
 /// Deletes fetched entries on a blocking thread.
 pub(super) async fn discard(log: FetchedLog) {
     // If the runtime ends, the next start removes it.
-    let _ = spawn_blocking(move || drop(log)).await;
+    let _ = try_blocking(move || drop(log)).await;
 }
 
 /// Limits the rate to [`BYTES_PER_SECOND`].

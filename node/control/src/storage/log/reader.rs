@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures::{Stream, stream};
 use openraft::RaftLogReader;
+use sandkeeper_async::try_blocking;
 
 use super::meta::HistoryStart;
 use super::shared::Shared;
@@ -145,7 +146,7 @@ impl LogReader {
         read: impl FnOnce(&Shared) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {
         let shared = Arc::clone(&self.shared);
-        match tokio::task::spawn_blocking(move || read(&shared)).await {
+        match try_blocking(move || read(&shared)).await {
             Ok(result) => result,
             Err(error) => Err(StorageError::Stopped { cause: format!("reading the log failed: {error}") }),
         }

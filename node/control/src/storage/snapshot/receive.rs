@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use sandkeeper_async::try_blocking;
 
 use super::finished::FinishedFiles;
 use super::{SnapshotFile, SnapshotId};
@@ -134,7 +135,7 @@ impl SnapshotReceiver {
         &self,
         work: impl FnOnce() -> Result<T, ReceiveError> + Send + 'static,
     ) -> Result<T, ReceiveError> {
-        match tokio::task::spawn_blocking(work).await {
+        match try_blocking(work).await {
             Ok(result) => result,
             Err(error) => Err(failed("write", &self.inner.path)(io::Error::other(error)).into()),
         }

@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand};
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Code, v1};
 use sandkeeper_control::ssh_key::{SshKeyId, check_format, id_of_fingerprint, parse};
-use tokio::task::spawn_blocking;
 
 use super::{roles, ssh_signature};
 use crate::context::Context;
@@ -192,7 +192,7 @@ async fn read_keys(file: PathBuf) -> Result<Vec<(SshKeyId, String)>, CliError> {
         }
         keys_in(&text_file::read(&file, MAX_FILE_BYTES)?, &text_file::name(&file))
     };
-    let keys = spawn_blocking(read).await.context("cannot read the key file")?;
+    let keys = try_blocking(read).await.context("cannot read the key file")?;
     keys.map_err(|error| CliError::Usage(format!("{error:#}")))
 }
 

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use anyhow::{Error, anyhow};
 use clap::Args;
+use sandkeeper_async::try_blocking;
 use sandkeeper_control::recover::{self, RecoverError, Recovered, Recovery, Survivor};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
@@ -133,7 +134,7 @@ async fn confirm(survivor: &Survivor) -> Result<(), Error> {
         what_may_be_missing(survivor),
         survivor.name
     ));
-    let answer = spawn_blocking(|| io::stdin().lines().next().transpose()).await??;
+    let answer = try_blocking(|| io::stdin().lines().next().transpose()).await??;
     if answer.is_some_and(|answer| answer.trim() == survivor.name) {
         Ok(())
     } else {

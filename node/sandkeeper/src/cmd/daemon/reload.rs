@@ -7,8 +7,9 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::anyhow;
+use sandkeeper_async::try_blocking;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
 use super::service::ServiceArgs;
@@ -95,7 +96,7 @@ impl Reload {
                     Err(anyhow!("they came from a pipe or standard input; pass a file to --config").into())
                 } else {
                     let read = Arc::clone(&read);
-                    spawn_blocking(move || read()).await.unwrap_or_else(|panic| Err(anyhow!(panic).into()))
+                    try_blocking(move || read()).await.unwrap_or_else(|panic| Err(anyhow!(panic).into()))
                 };
                 match result {
                     Ok((settings, filter, loaded)) => {

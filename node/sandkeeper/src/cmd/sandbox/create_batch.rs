@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use prost::Message as _;
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::v1;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
-use tokio::task::spawn_blocking;
 
 use crate::cmd::target;
 use crate::context::Context;
@@ -21,7 +21,7 @@ const MAX_FILE: u64 = 32 * 1024 * 1024;
 /// Creates the sandboxes and prints them.
 pub async fn run(file: &Path, request_id: String, context: &Context) -> Result<(), CliError> {
     let path = file.to_owned();
-    let entries = spawn_blocking(move || read(&path)).await.map_err(anyhow::Error::from)??;
+    let entries = try_blocking(move || read(&path)).await.map_err(anyhow::Error::from)??;
     let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", text_file::name(file)));
     let namespace = namespace(&entries, context.chosen_namespace(), &context.namespace()).map_err(invalid)?;
     entries.iter().flat_map(|entry| &entry.warnings).for_each(note);

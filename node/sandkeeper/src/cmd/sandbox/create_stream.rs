@@ -4,9 +4,9 @@ use std::io::Read;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{ClientError, CreateAnswer, CreateSender, Refusal, v1};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use crate::cmd::spec::{DEFAULT_CAPACITY_TIMEOUT, STRONG_DEADLINE};
@@ -28,7 +28,7 @@ pub async fn run(file: &Path, context: &Context) -> Result<(), CliError> {
     let (lines, creates) = mpsc::channel(READ_AHEAD);
     let (path, from) = (file.to_owned(), text_file::name(file));
     // Opening a named pipe waits for its writer.
-    let opened = spawn_blocking(move || text_file::open(&path)).await.map_err(anyhow::Error::from)?;
+    let opened = try_blocking(move || text_file::open(&path)).await.map_err(anyhow::Error::from)?;
     let input = opened.map_err(|error| CliError::Usage(format!("{error:#}")))?;
     // Read on a detached thread, because standard input may never end.
     std::thread::spawn(move || read_lines(input, &from, &lines));

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::{env, fmt};
 
 use clap::Args;
-use tokio::task::spawn_blocking;
+use sandkeeper_async::try_blocking;
 
 use crate::error::CliError;
 use crate::output::note;
@@ -43,9 +43,8 @@ impl SecretArgs {
         let mut secrets = BTreeMap::new();
         for path in self.secret_env_files {
             let name = text_file::name(&path);
-            let text = spawn_blocking(move || text_file::read(&path, MAX_FILE))
-                .await
-                .map_err(anyhow::Error::from)?;
+            let text =
+                try_blocking(move || text_file::read(&path, MAX_FILE)).await.map_err(anyhow::Error::from)?;
             let text = text.map_err(|error| CliError::Usage(format!("{error:#}")))?;
             for warning in warnings(&text) {
                 note(format!("warning: {name}: {warning}"));

@@ -4,9 +4,9 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Bytes, ExecEvent, ExecOutput, v1};
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use crate::error::{BROKEN_PIPE, CliError};
 use crate::human;
@@ -56,7 +56,7 @@ fn own_code(error: &CliError) -> u8 {
 pub async fn show(output: &mut ExecOutput) -> Result<i32, CliError> {
     let (queue, queued) = mpsc::channel(AHEAD);
     // A thread writes, so that a slow reader does not block the connection, and the next output arrives meanwhile.
-    let written = async { Ok(spawn_blocking(|| write_output(queued)).await.map_err(anyhow::Error::from)??) };
+    let written = async { Ok(try_blocking(|| write_output(queued)).await.map_err(anyhow::Error::from)??) };
     let received = async move {
         let mut reported = 0;
         loop {

@@ -10,11 +10,11 @@ use containerd_api::services::snapshots::v1::{
     StatSnapshotRequest, UsageRequest,
 };
 use containerd_api::types::Mount;
+use sandkeeper_async::blocking;
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
 
 use super::Store;
-use crate::blocking::blocking;
 use crate::images::error::{ContainerdFault, is_response};
 use crate::images::store::types::{Layer, UnpackError};
 use crate::userns::IdMap;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
 use rustix::io::Errno;
+use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
@@ -17,7 +18,6 @@ use uuid::Uuid;
 use super::apply::{Limits, apply};
 use super::read_ahead::ReadAhead;
 use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
-use crate::blocking::blocking;
 use crate::files::{self, Durability};
 use crate::images::manifest::Digesting;
 use crate::images::store::types::{Layer, UnpackError};

@@ -30,12 +30,12 @@ use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
 
 pub(in crate::images) use self::apply::{Limits, apply};
 pub(crate) use self::layers::Layers;
 pub(in crate::images) use self::writer::Writer;
-use crate::blocking::blocking;
 use crate::files::{self, FileFault};
 use crate::images::error::ImageError;
 use crate::images::free_space::{LEFT_TO_OTHERS, MIB};

@@ -6,11 +6,11 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::time::timeout;
 
-use crate::blocking::blocking;
 use crate::causes::with_causes;
 use crate::runtime::images::StartError;
 use crate::runtime::shim_client::make_fifo;

@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sandkeeper_async::blocking;
+
 pub(super) use self::supervisor::connect;
 use super::{CreateError, Shims};
-use crate::blocking::blocking;
 use crate::config::ProcessConfig;
 use crate::files::{self, FileFault};
 use crate::network::Attached;

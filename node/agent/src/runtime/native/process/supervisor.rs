@@ -12,10 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_async::blocking;
 use sandkeeper_supervisor::Config;
 
 use super::Shims;
-use crate::blocking::blocking;
 use crate::runtime::exec::{ExecError, start_supervisor};
 use crate::runtime::supervisor::{self, Channel, OomKills, cannot_reach, oom_counters};
 use crate::shim::enter::{Host, Order, Task};

@@ -12,13 +12,13 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use nix::sys::statvfs::statvfs;
+use sandkeeper_async::blocking;
 use sandkeeper_builder::{Cache, Log};
 use sandkeeper_proto::{text, v1};
 use tokio::time::{Instant, timeout_at};
 
 use self::host::BuildHost;
 use super::Containers;
-use crate::blocking::blocking;
 use crate::files::FileFault;
 use crate::images::{BUILD_CACHE_SHARE, Slots};
 use crate::spec::SandboxSpec;

@@ -5,8 +5,8 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use ring::digest::{Context, SHA256, digest};
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::Code;
-use tokio::task::spawn_blocking;
 
 use crate::error::ApiError;
 use crate::gateway::Gateway;
@@ -70,7 +70,7 @@ impl SignedUrl<'_> {
                 .chain(Issuer::candidates(""))
                 .find(|issuer| is_signer(&key.sign(Purpose::Sandbox, &sandbox_id, issuer)))
         };
-        Ok(spawn_blocking(search).await.ok().flatten())
+        Ok(try_blocking(search).await.ok().flatten())
     }
 
     /// Finds the sandbox of a URL that names none. The result must still be [verified](Self::verify).

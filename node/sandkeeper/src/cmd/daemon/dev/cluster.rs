@@ -10,8 +10,8 @@ use futures::future::join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use nix::sys::signal::Signal;
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Client, ClientError, v1};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::launcher::{Exit, Launcher};
@@ -333,7 +333,7 @@ impl Cluster {
         let mut result = Ok(());
         for agent in &self.layout.agents {
             let dir = self.layout.root().join(agent);
-            let unmounted = spawn_blocking(move || sandkeeper_agent::clean_up_volumes(&dir)).await;
+            let unmounted = try_blocking(move || sandkeeper_agent::clean_up_volumes(&dir)).await;
             let unmounted = unmounted.map_err(std::io::Error::other).and_then(|unmounted| unmounted);
             result = result.and(unmounted.with_context(|| format!("cannot unmount the volumes of {agent}")));
         }

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Bytes, ClientError, v1};
 use tokio::task::spawn_blocking;
 
@@ -118,7 +119,7 @@ async fn write(context: &Context, source: Option<PathBuf>, open: v1::OpenWrite) 
         format!("cannot read {}", source.as_deref().unwrap_or(Path::new("standard input")).display());
     let mut input: Box<dyn Read + Send> = match source {
         Some(path) => {
-            let opened = spawn_blocking(|| File::open(path)).await.map_err(anyhow::Error::from)?;
+            let opened = try_blocking(|| File::open(path)).await.map_err(anyhow::Error::from)?;
             Box::new(opened.with_context(|| unreadable.clone())?)
         }
         None => Box::new(io::stdin()),

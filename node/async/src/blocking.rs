@@ -1,0 +1,47 @@
+//! Runs blocking work off the async runtime's worker threads.
+
+use std::any::Any;
+
+use tokio::task::{JoinError, JoinHandle};
+
+type Erased = Box<dyn Any + Send>;
+
+/// Runs `work` on the blocking thread pool. A panic in `work` is resumed in the caller.
+pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    match try_blocking(work).await.map_err(JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The async runtime is shutting down and will drop this task.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+/// Like [`blocking`], but a panic in `work` or the runtime's shutdown is an error.
+pub async fn try_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
+    spawn(Box::new(move || Box::new(work()))).await.map(restore)
+}
+
+/// Not generic, because tokio compiles its whole task machinery for every type of closure.
+#[inline(never)]
+fn spawn(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
+    tokio::task::spawn_blocking(work)
+}
+
+fn restore<T: 'static>(result: Erased) -> T {
+    *result.downcast().expect("the work has returned this type")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_result_or_a_panic_reaches_the_caller() {
+        assert_eq!(blocking(|| 7).await, 7);
+        let fail = || -> u8 { panic!("planted by the test") };
+        assert!(try_blocking(fail).await.unwrap_err().is_panic());
+        assert!(tokio::spawn(blocking(fail)).await.unwrap_err().is_panic());
+    }
+}
