@@ -6,6 +6,7 @@
 //! Architecture invariant: no threads and no async runtime, because this code runs in forked processes.
 
 mod attributes;
+mod compression;
 mod error;
 mod install;
 mod links;
@@ -15,6 +16,7 @@ mod staging;
 mod unpack;
 
 pub use attributes::Owner;
+pub use compression::Compression;
 pub use error::ArchiveError;
 pub use pack::{pack, top_level_name};
 pub use staging::{TEMPORARY_PREFIX, temporary_name};

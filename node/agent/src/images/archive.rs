@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use flate2::read::MultiGzDecoder;
 use oci_spec::image::MediaType;
+use sandkeeper_archive::Compression;
 use tar::{Entry, EntryType};
 use tokio::runtime::Handle;
 
@@ -18,10 +19,6 @@ use super::{ImageError, Progress, Stage};
 pub(super) const PIECE: usize = 256 * 1024;
 /// The largest list of images that is read.
 const MAX_LIST: u64 = 8 * 1024 * 1024;
-
-const GZIP: &[u8] = &[0x1f, 0x8b];
-const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
-const XZ: &[u8] = &[0xfd, b'7', b'z', b'X', b'Z'];
 
 /// A file of the archive that has been stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,17 +92,16 @@ pub(super) fn read(path: &Path, progress: &Progress, keep: &mut Keep<'_>) -> Res
     progress.set(Stage::Fetching { done: 0, total });
     let mut reader = BufReader::with_capacity(PIECE, Counted { inner, progress });
     let begin = reader.fill_buf().map_err(unreadable)?;
-    let (plain, file): (Box<dyn Read + '_>, _) = if begin.starts_with(GZIP) {
-        (Box::new(MultiGzDecoder::new(reader)), None)
-    } else if begin.starts_with(ZSTD) {
-        (Box::new(zstd::Decoder::with_buffer(reader).map_err(unreadable)?), None)
-    } else if begin.starts_with(XZ) {
-        let path = path.display();
-        return Err(bad(format!(
-            "{path} uses an unsupported compression format; pipe `xz -dc {path}` into this command, with - as the file"
-        )));
-    } else {
-        (Box::new(reader), file)
+    let (plain, file): (Box<dyn Read + '_>, _) = match Compression::detect(begin) {
+        Some(Compression::Gzip) => (Box::new(MultiGzDecoder::new(reader)), None),
+        Some(Compression::Zstd) => (Box::new(zstd::Decoder::with_buffer(reader).map_err(unreadable)?), None),
+        Some(Compression::Xz) => {
+            let path = path.display();
+            return Err(bad(format!(
+                "{path} uses an unsupported compression format; pipe `xz -dc {path}` into this command, with - as the file"
+            )));
+        }
+        _ => (Box::new(reader), file),
     };
     let mut archive = tar::Archive::new(plain);
     let mut contents = Contents::default();
@@ -126,7 +122,7 @@ pub(super) fn read(path: &Path, progress: &Progress, keep: &mut Keep<'_>) -> Res
                 let (size, position) =
                     (entry.size(), file.clone().map(|file| (file, entry.raw_file_position())));
                 let mut magic = Vec::new();
-                (&mut entry).take(ZSTD.len() as u64).read_to_end(&mut magic).map_err(damaged)?;
+                (&mut entry).take(Compression::MAGIC_BYTES).read_to_end(&mut magic).map_err(damaged)?;
                 let member = Member { name: &name, size, digest, position };
                 let digest =
                     keep(&member, &mut magic.as_slice().chain(&mut entry)).map_err(|error| match error {
@@ -149,9 +145,9 @@ pub(super) fn read(path: &Path, progress: &Progress, keep: &mut Keep<'_>) -> Res
 }
 
 fn layer_type(magic: &[u8]) -> MediaType {
-    match magic {
-        ZSTD => MediaType::ImageLayerZstd,
-        _ if magic.starts_with(GZIP) => MediaType::ImageLayerGzip,
+    match Compression::detect(magic) {
+        Some(Compression::Zstd) => MediaType::ImageLayerZstd,
+        Some(Compression::Gzip) => MediaType::ImageLayerGzip,
         _ => MediaType::ImageLayer,
     }
 }

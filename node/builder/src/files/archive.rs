@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Write};
 use std::path::Path;
 
+use sandkeeper_archive::Compression;
+
 use super::pack::MAX_BYTES;
 
 /// The most memory for decompressing xz. `xz -9` needs 65 MiB. zstd has the same limit by default.
@@ -22,15 +24,11 @@ pub(crate) fn compress<W: Write>(out: W) -> io::Result<zstd::Encoder<'static, W>
 /// Opens a regular file, and detects its compression by content.
 pub(crate) fn decompress(path: &Path) -> io::Result<Box<dyn Read>> {
     let mut file = BufReader::with_capacity(128 << 10, File::open(path)?);
-    Ok(match file.fill_buf()? {
-        [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(file)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-            Box::new(zstd::Decoder::with_buffer(file)?)
-        }
-        [b'B', b'Z', b'h', b'1'..=b'9', ..] => Box::new(bzip2::bufread::MultiBzDecoder::new(file)),
-        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => {
-            Box::new(lzma_rust2::XzReader::new_mem_limit(file, true, MAX_XZ_KIB))
-        }
+    Ok(match Compression::detect(file.fill_buf()?) {
+        Some(Compression::Gzip) => Box::new(flate2::bufread::MultiGzDecoder::new(file)),
+        Some(Compression::Zstd) => Box::new(zstd::Decoder::with_buffer(file)?),
+        Some(Compression::Bzip2) => Box::new(bzip2::bufread::MultiBzDecoder::new(file)),
+        Some(Compression::Xz) => Box::new(lzma_rust2::XzReader::new_mem_limit(file, true, MAX_XZ_KIB)),
         _ => Box::new(file),
     })
 }

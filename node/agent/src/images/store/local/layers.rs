@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
 use rustix::io::Errno;
+use sandkeeper_archive::Compression;
 use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
@@ -178,11 +179,9 @@ fn names_below(layer: &Path) -> io::Result<Vec<String>> {
 /// Detects the compression by content, because archives often state the wrong media type.
 fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
     let mut blob = BufReader::with_capacity(256 * 1024, blob);
-    Ok(match blob.fill_buf()? {
-        [0x1f, 0x8b, ..] => Box::new(MultiGzDecoder::new(blob)),
-        [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
-            Box::new(zstd::Decoder::with_buffer(blob)?)
-        }
+    Ok(match Compression::detect(blob.fill_buf()?) {
+        Some(Compression::Gzip) => Box::new(MultiGzDecoder::new(blob)),
+        Some(Compression::Zstd) => Box::new(zstd::Decoder::with_buffer(blob)?),
         _ => Box::new(blob),
     })
 }
