@@ -3,7 +3,7 @@
 use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::{Event, Revision, Timestamp};
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use super::index::{Key, Places, SubjectIndex};

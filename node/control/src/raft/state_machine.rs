@@ -16,7 +16,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use sandkeeper_async::try_blocking;
 use sandkeeper_statemachine::State;
-use tokio::task::{spawn_blocking, yield_now};
+use tokio::task::yield_now;
 
 use super::fatal::PanicGuard;
 use super::folding::{Folding, decoded, position_before};

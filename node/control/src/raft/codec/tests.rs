@@ -22,7 +22,7 @@ fn membership() -> Membership<u64, Member> {
     Membership::new(vec![BTreeSet::from([1, u64::MAX])], nodes).unwrap()
 }
 
-fn payload() -> impl Strategy<Value = EntryPayload<EntryData, u64, Member>> {
+fn payload() -> impl Strategy<Value = EntryPayload<EntryData, Membership<u64, Member>>> {
     prop_oneof![
         Just(EntryPayload::Blank),
         proptest::collection::vec(any::<u8>(), 0..300)
