@@ -32,7 +32,7 @@ fn exactly_the_product_crates_can_be_published() {
 /// The files of a library, of a program with a directory, or of a single-file program.
 fn files(target: &Target) -> Vec<PathBuf> {
     let directory = target.src_path.parent().expect("a file is in a directory");
-    if directory.ends_with("bin") {
+    if directory.ends_with("bin") || (target.is_bin() && directory.join("lib.rs").exists()) {
         vec![target.src_path.clone().into()]
     } else {
         sources(directory.as_ref())

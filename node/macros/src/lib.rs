@@ -1,69 +1,21 @@
-//! [`macro@service`], which replaces `#[tonic::async_trait]` on the implementation of a gRPC service.
-//!
-//! The methods of an `async_trait` have lifetime bounds, and rustc does not cache what it proves under such bounds. It
-//! therefore walks all of a server's types several times in each method, to prove that the future is `Send`
-//! (<https://github.com/rust-lang/rust/issues/87012>). For the control node that takes longer than all other type checking.
+//! Macros that shorten Sandkeeper's build.
+
+mod commit;
+mod service;
 
 use proc_macro::TokenStream;
-use proc_macro2::TokenStream as Tokens;
-use quote::{format_ident, quote};
-use syn::{Error, FnArg, ImplItem, ImplItemFn, ItemImpl, ReturnType, parse_macro_input};
+use syn::{Error, ItemImpl, parse_macro_input};
 
 /// Implements a service that tonic generated. The body of each `async fn` moves to a function without lifetime bounds,
 /// which the trait's method calls.
 #[proc_macro_attribute]
 pub fn service(_: TokenStream, item: TokenStream) -> TokenStream {
-    expand(parse_macro_input!(item as ItemImpl)).unwrap_or_else(Error::into_compile_error).into()
+    service::expand(parse_macro_input!(item as ItemImpl)).unwrap_or_else(Error::into_compile_error).into()
 }
 
-fn expand(mut service: ItemImpl) -> syn::Result<Tokens> {
-    let Some((_, name, _)) = &service.trait_ else {
-        return Err(Error::new_spanned(&service.self_ty, "expected `impl Service for Type`"));
-    };
-    let (server, mut declarations, mut bodies) = (&service.self_ty, Vec::new(), Vec::new());
-    for item in &mut service.items {
-        let ImplItem::Fn(ImplItemFn { attrs, sig, block, .. }) = item else { continue };
-        let inputs: Vec<_> = sig.inputs.iter().collect();
-        let (Some(_), [FnArg::Receiver(receiver), FnArg::Typed(request)], ReturnType::Type(_, output)) =
-            (sig.asyncness, inputs.as_slice(), &sig.output)
-        else {
-            return Err(Error::new_spanned(sig, "expected `async fn name(&self, request: ...) -> ...`"));
-        };
-        let (method, body, input) = (&sig.ident, format_ident!("handle_{}", sig.ident), &request.ty);
-        let future = |lifetime| quote!(::std::pin::Pin<::std::boxed::Box<dyn Future<Output = #output> + Send + #lifetime>>);
-        let (borrowed, bounded) = (future(quote!('_)), future(quote!('future)));
-        let (pattern, statements) = (&request.pat, &block.stmts);
-        declarations.push(quote!(fn #body(&self, request: #input) -> #borrowed;));
-        bodies.push(quote! {
-            #(#attrs)*
-            fn #body(#receiver, request: #input) -> #borrowed {
-                ::std::boxed::Box::pin(async move {
-                    // The request is dropped with the future, and `return` and `?` know their type.
-                    let request = request;
-                    let #pattern = request;
-                    if let Some(output) = None::<#output> {
-                        return output;
-                    }
-                    #(#statements)*
-                })
-            }
-        });
-        *item = ImplItem::Verbatim(quote! {
-            fn #method<'server, 'future>(&'server self, request: #input) -> #bounded
-            where
-                'server: 'future,
-                Self: 'future,
-            {
-                Handlers::#body(self, request)
-            }
-        });
-    }
-    // As a subtrait, `Handlers` can use the service's associated types.
-    Ok(quote! {
-        const _: () = {
-            trait Handlers: #name { #(#declarations)* }
-            impl Handlers for #server { #(#bodies)* }
-            #service
-        };
-    })
+/// The short hash of the checkout's commit, or `"unknown"`. It is for the binary in `node/sandkeeper`.
+#[doc(hidden)]
+#[proc_macro]
+pub fn commit(_: TokenStream) -> TokenStream {
+    commit::expand().into()
 }

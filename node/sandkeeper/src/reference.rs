@@ -17,7 +17,7 @@ fn reference() -> String {
         "# CLI reference".to_owned(),
         format!(
             "This page is generated from the help text. After you change a command, regenerate it:\n\n\
-             ```sh\n{UPDATE}=1 cargo test -p sandkeeper --bin sandkeeper reference\n```"
+             ```sh\n{UPDATE}=1 cargo test -p sandkeeper --lib reference\n```"
         ),
         "## sandkeeper".to_owned(),
     ];

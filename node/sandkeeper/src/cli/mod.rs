@@ -4,7 +4,7 @@ mod help;
 
 use std::env;
 use std::ffi::OsStr;
-use std::sync::LazyLock;
+use std::sync::{LazyLock, OnceLock};
 
 use clap::{CommandFactory, Parser, Subcommand};
 
@@ -50,9 +50,12 @@ const MEANINGFUL_WHEN_EMPTY: [&str; 6] = [
     "SANDKEEPER_PLAIN_HTTP",
 ];
 
+/// The commit that the binary was built from.
+pub static COMMIT: OnceLock<&str> = OnceLock::new();
+
 /// What `--version` prints. `-V` prints only the product's version.
 static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
-    let (product, commit) = (env!("CARGO_PKG_VERSION"), env!("BUILD_COMMIT"));
+    let (product, commit) = (env!("CARGO_PKG_VERSION"), COMMIT.get().unwrap_or(&"unknown"));
     format!("{product} (commit {commit}, cluster version {})", sandkeeper_control::config::CLUSTER_VERSION)
 });
 
