@@ -4,6 +4,7 @@
 //! machine's types (`api/convert/`).
 
 mod codec;
+mod hash;
 pub mod image_name;
 pub mod rpc;
 pub mod text;

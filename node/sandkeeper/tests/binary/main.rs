@@ -4,7 +4,7 @@ mod commands;
 mod dev;
 mod egress;
 mod logging;
-mod public_paths;
+mod released_api;
 mod reload;
 mod settings;
 mod support;

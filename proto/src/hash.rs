@@ -1,0 +1,27 @@
+//! `Eq` and `Hash` for messages that were released with them, and have since gained floating-point statistics.
+//!
+//! Equal messages have equal encodings, because maps are ordered and a zero of either sign is omitted. Statistics are
+//! never NaN. `build/main.rs` derives these traits where that is possible.
+
+use std::hash::{Hash, Hasher};
+
+use prost::Message;
+
+use crate::v1;
+
+macro_rules! hash_encoding {
+    ($($message:ty),+) => {$(
+        impl Eq for $message {}
+
+        impl Hash for $message {
+            fn hash<H: Hasher>(&self, state: &mut H) {
+                let mut encoded = Vec::new();
+                // A vector has room for any message.
+                let _ = self.encode(&mut encoded);
+                encoded.hash(state);
+            }
+        }
+    )+};
+}
+
+hash_encoding!(v1::ExecOutput, v1::ExecSandboxResponse, v1::Heartbeat, v1::TunnelUp, v1::exec_output::Output);
