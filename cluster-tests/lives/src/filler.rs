@@ -1,5 +1,7 @@
 //! Test helpers that create entries and measure disk usage.
 
+#![allow(clippy::missing_panics_doc, clippy::unwrap_used, reason = "a panic is how a test reports")]
+
 use std::fs;
 use std::path::Path;
 
@@ -8,12 +10,12 @@ use uuid::Uuid;
 
 /// An entry of `count` events that change only the revision. The first entry of a history starts with `ClusterCreated`,
 /// as the state requires.
-pub(crate) fn filler(base_revision: Revision, term: u64, count: usize) -> Entry {
+pub fn filler(base_revision: Revision, term: u64, count: usize) -> Entry {
     filler_of(0x5a, base_revision, term, count)
 }
 
 /// The same, of the cluster with this id.
-pub(crate) fn filler_of(cluster: u128, base_revision: Revision, term: u64, count: usize) -> Entry {
+pub fn filler_of(cluster: u128, base_revision: Revision, term: u64, count: usize) -> Entry {
     let events = (0..count).map(|i| event((base_revision == 0 && i == 0).then_some(cluster))).collect();
     let time = Timestamp(1_700_000_000_000_000_000 + base_revision.cast_signed() * 1000);
     Entry::new(base_revision, term, time, events)
@@ -35,7 +37,7 @@ fn event(cluster: Option<u128>) -> Event {
 }
 
 /// The total size of all files below a directory, in bytes.
-pub(crate) fn bytes_in(directory: &Path) -> u64 {
+pub fn bytes_in(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).unwrap().map(Result::unwrap);
     let bytes = |entry: fs::DirEntry| match entry.metadata().unwrap() {
         metadata if metadata.is_dir() => bytes_in(&entry.path()),

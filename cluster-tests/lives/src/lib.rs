@@ -1,6 +1,9 @@
 //! Generates log entries of sandbox life cycles for tests and benchmarks: create, running report, terminate, gone
 //! report. Commands are decided one at a time, as by a leader.
 
+pub mod filler;
+pub mod world;
+
 use std::collections::VecDeque;
 
 use sandkeeper_statemachine::{

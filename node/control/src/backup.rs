@@ -4,6 +4,8 @@
 //! the old cluster do not belong to it until an operator runs `agents rehome`. The `ClusterRestored` event is applied
 //! to the state before any node sees it.
 
+#[cfg(test)]
+mod fuzz;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -299,8 +301,8 @@ mod tests {
     use sandkeeper_statemachine::Agent;
 
     use super::*;
-    use crate::api::testing::World;
     use crate::history::checkpoints::Checkpoints;
+    use test_lives::world::World;
 
     /// A backup of a cluster with two sandboxes.
     fn backup(directory: &Path) -> (PathBuf, State) {

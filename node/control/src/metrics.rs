@@ -215,13 +215,13 @@ mod tests {
     use sandkeeper_statemachine::State;
 
     use super::*;
-    use crate::api::testing::World;
     use crate::history::digests_of;
     use crate::raft::history::Fetching;
     use crate::raft::node::{NodeStatus, Role};
     use crate::raft_types::Member;
     use crate::storage::log::LogStats;
     use crate::storage::space::DiskUsage;
+    use test_lives::world::World;
 
     fn status(state: &State) -> NodeStatus {
         NodeStatus {

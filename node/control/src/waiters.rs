@@ -92,8 +92,16 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::api::testing::World;
     use crate::replica::Publisher;
+    use test_lives::world::World;
+
+    fn publish(world: &World, publisher: &Publisher) {
+        publisher.publish(View {
+            state: world.state.clone(),
+            applied: None,
+            membership: crate::raft_types::StoredMembership::default(),
+        });
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_waiter_wakes_only_for_its_sandbox_and_is_cleaned_up() {
@@ -101,7 +109,7 @@ mod tests {
         let (web, _) = world.create_strong("web");
         let (other, _) = world.create_strong("other");
         let (publisher, replica) = Publisher::new();
-        world.publish(&publisher);
+        publish(&world, &publisher);
         let waiters = Waiters::default();
         let looks = Arc::new(Mutex::new(0));
         let wait = {
@@ -121,7 +129,7 @@ mod tests {
         assert_eq!(*looks.lock(), 1);
         world.terminate(&web);
         world.report(&web, sandkeeper_statemachine::ReportedState::Absent);
-        world.publish(&publisher);
+        publish(&world, &publisher);
         waiters.wake(&web);
         assert!(wait.await.unwrap());
         assert_eq!(*looks.lock(), 2);
@@ -133,7 +141,7 @@ mod tests {
         let mut world = World::with_agent();
         let (web, _) = world.create_strong("web");
         let (publisher, replica) = Publisher::new();
-        world.publish(&publisher);
+        publish(&world, &publisher);
         let (waiters, deadline) = (Waiters::default(), Instant::now() + Duration::from_secs(1));
         let found = waiters.until(&web, &replica, deadline, |_| None::<()>).await;
         assert!(found.is_none());

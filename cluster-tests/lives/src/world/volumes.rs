@@ -1,17 +1,16 @@
 //! Volumes in the test world.
 
-use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Actor, AgentSpec, Capabilities, Checkpoint, CheckpointOffer, Command, Label, Outcome, ReportedState,
     SandboxId, SandboxRef, Target, VOLUMES_SINCE, Volume, VolumeCommand, VolumeName,
 };
 use uuid::Uuid;
 
-use super::{World, agent};
+use super::{World, agent, with_home};
 
 impl World {
     /// Like [`Self::with_agent`], with a volume store and 100 GiB of disk on the agent.
-    pub(crate) fn with_volumes() -> Self {
+    pub fn with_volumes() -> Self {
         let mut world = Self::with_agent();
         world.run(Command::UpgradeCluster { version: VOLUMES_SINCE }, Actor::Leader);
         let features = vec![Capabilities::HOST_PROGRAMS, Capabilities::VOLUMES];
@@ -25,33 +24,32 @@ impl World {
         world
     }
 
-    pub(crate) fn volume_name(name: &str) -> VolumeName {
+    pub fn volume_name(name: &str) -> VolumeName {
         VolumeName::parse(Label::default_name(), name).unwrap()
     }
 
     /// The name of a manifest in the store.
-    pub(crate) fn manifest(cluster: Uuid, owner: Uuid, sequence: u64) -> String {
+    pub fn manifest(cluster: Uuid, owner: Uuid, sequence: u64) -> String {
         format!("clusters/{cluster}/volumes/{owner}/{sequence}-00000000000000ab/manifest")
     }
 
-    pub(crate) fn run_volume(&mut self, command: VolumeCommand) -> Outcome {
+    pub fn run_volume(&mut self, command: VolumeCommand) -> Outcome {
         self.run(Command::Volume(Box::new(command)), Actor::Client("test".into()))
     }
 
-    pub(crate) fn volume(&self, name: &VolumeName) -> &Volume {
+    pub fn volume(&self, name: &VolumeName) -> &Volume {
         self.state.volume_named(name).unwrap()
     }
 
     /// Creates a sandbox with a home, and reports it as running.
-    pub(crate) fn run_with_home(&mut self, name: &str) -> (SandboxId, VolumeName) {
-        let home = Some(v1::OwnedVolume::default());
-        let (id, _) = self.create(v1::CreateSandboxRequest { name: name.into(), home, ..Default::default() });
+    pub fn run_with_home(&mut self, name: &str) -> (SandboxId, VolumeName) {
+        let (id, _) = self.create_with(name, with_home);
         self.report(&id, ReportedState::Running { endpoints: Vec::new(), lease_revision: 0 });
         (id, Self::volume_name(&format!("{name}.home")))
     }
 
     /// Stops a sandbox, and reports it as gone from its agent.
-    pub(crate) fn stop(&mut self, id: &SandboxId) {
+    pub fn stop(&mut self, id: &SandboxId) {
         let sandbox = SandboxRef::Id { namespace: Label::default_name(), id: id.clone() };
         let target = Target { sandbox, expected_revision: None };
         self.run(Command::StopSandbox { target, grace: None }, Actor::Client("test".into()));
@@ -59,7 +57,7 @@ impl World {
     }
 
     /// The offer that the agent would make now for a pinned volume that has changed.
-    pub(crate) fn offer(&self, name: &VolumeName, is_final: bool) -> CheckpointOffer {
+    pub fn offer(&self, name: &VolumeName, is_final: bool) -> CheckpointOffer {
         let volume = self.volume(name);
         let pin = volume.pin.as_ref().unwrap();
         let checkpoint = Checkpoint {
@@ -86,7 +84,7 @@ impl World {
     }
 
     /// Records a new checkpoint.
-    pub(crate) fn checkpoint(&mut self, name: &VolumeName, is_final: bool) {
+    pub fn checkpoint(&mut self, name: &VolumeName, is_final: bool) {
         self.run_volume(VolumeCommand::Offer(self.offer(name, is_final)));
     }
 }

@@ -76,7 +76,7 @@ mod tests {
     use sandkeeper_statemachine::{Actor, Command};
 
     use super::*;
-    use crate::api::testing::{World, agent};
+    use test_lives::world::{World, agent};
 
     #[test]
     fn only_an_agent_that_has_joined_may_keep_an_invalid_host() {

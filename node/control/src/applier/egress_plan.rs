@@ -105,7 +105,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::api::testing::World;
+    use test_lives::world::World;
 
     fn run(world: &mut World, command: EgressCommand) {
         world.run(Command::Access(Box::new(AccessCommand::Egress(command))), Actor::Leader);

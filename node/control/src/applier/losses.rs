@@ -124,7 +124,7 @@ fn forgotten(state: &State, now: Timestamp) -> Vec<&AgentId> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::testing::{World, agent, incarnation};
+    use test_lives::world::{World, agent, incarnation};
 
     #[test]
     fn an_agent_that_is_long_lost_and_holds_nothing_is_forgotten() {

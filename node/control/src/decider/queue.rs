@@ -259,12 +259,10 @@ impl Drop for CommandQueue {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
-    use sandkeeper_proto::v1;
     use sandkeeper_statemachine::{Command, SandboxName, SandboxRef, Target};
 
     use super::*;
-    use crate::api::convert::create::create;
-    use crate::api::testing::{RETENTION, principal};
+    use test_lives::world::{create_request, principal};
 
     fn terminate() -> Command {
         let web = SandboxName { namespace: "a".parse().unwrap(), name: "web".parse().unwrap() };
@@ -277,12 +275,7 @@ mod tests {
         let (sender, mut queue) = queue();
         let fill = |role, namespace: &str, command: Option<Command>| {
             let actor = Actor::Principal(principal(role, namespace).into());
-            let wire = v1::CreateSandboxRequest {
-                namespace: String::from(namespace),
-                name: "web".into(),
-                ..Default::default()
-            };
-            let create = create(wire, actor, &RETENTION).unwrap();
+            let create = create_in(namespace, actor);
             let request = Arc::new(Request { command: command.unwrap_or(create.command), ..create });
             std::iter::from_fn(|| sender.push(Arc::clone(&request), Instant::now(), None).ok()).count()
         };
@@ -297,12 +290,7 @@ mod tests {
     }
 
     fn create_in(namespace: &str, actor: Actor) -> Request {
-        let wire = v1::CreateSandboxRequest {
-            namespace: namespace.into(),
-            name: "web".into(),
-            ..Default::default()
-        };
-        create(wire, actor, &RETENTION).unwrap()
+        create_request(actor, "web", |create| create.spec.name.namespace = namespace.parse().unwrap())
     }
 
     fn client() -> Actor {

@@ -155,7 +155,7 @@ impl Feed {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::testing::filler;
+    use test_lives::filler::filler;
 
     fn feed(limit: usize, counts: &[usize]) -> Feed {
         let mut feed = Feed::new(limit);

@@ -17,8 +17,6 @@ pub mod feed;
 pub mod fold;
 pub(crate) mod index;
 pub(crate) mod search;
-#[cfg(test)]
-pub(crate) mod testing;
 pub(crate) mod topics;
 
 use checkpoints::{Checkpoint, Checkpoints};

@@ -7,10 +7,10 @@ use parking_lot::Mutex;
 use proptest::prelude::*;
 use sandkeeper_statemachine::State;
 
-use super::testing::filler;
 use super::*;
 use crate::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
 use crate::replica::{Publisher, View};
+use test_lives::filler::filler;
 
 /// A log in memory whose front can be purged.
 #[derive(Default)]

@@ -11,7 +11,6 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Entry, ReportedState};
 
 use super::*;
-use crate::api::testing::World;
 use crate::history::checkpoints::Checkpoints;
 use crate::raft::snapshots::{SnapshotBuilder, SnapshotState};
 use crate::raft_types::{EntryData, LogEntry, LogId, Member, StoredMembership};
@@ -20,6 +19,7 @@ use crate::storage::describe;
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::HistoryStart;
 use crate::storage::snapshot::SnapshotStore;
+use test_lives::world::World;
 
 /// The data directory of a stopped node, and the states that the node had applied.
 struct Left {
@@ -59,13 +59,13 @@ fn entries() -> Vec<LogEntry> {
         }
     }
     let mut payloads = vec![EntryPayload::Membership(membership())];
-    for (number, applied) in world.applied.iter().enumerate() {
+    for (number, applied) in world.entries.iter().enumerate() {
         if number == 3 {
-            let events = applied.entry.events.clone();
-            let stale = Entry::new(0, 1, applied.entry.time, events.into_vec());
+            let events = applied.events.clone();
+            let stale = Entry::new(0, 1, applied.time, events.into_vec());
             payloads.extend([EntryPayload::Blank, EntryPayload::Normal(EntryData::new(stale))]);
         }
-        payloads.push(EntryPayload::Normal(EntryData::new(Entry::clone(&applied.entry))));
+        payloads.push(EntryPayload::Normal(EntryData::new(Entry::clone(applied))));
     }
     (0..).zip(payloads).map(|(index, payload)| LogEntry { log_id: id(index), payload }).collect()
 }

@@ -10,7 +10,7 @@ use tower::{ServiceExt, service_fn};
 
 use super::table::MAX_PRINCIPALS;
 use super::*;
-use crate::api::testing::principal;
+use test_lives::world::principal;
 
 const LIMITS: UserLimits = UserLimits { create_rate: 2, request_rate: 5, concurrency: 3, streams: 2 };
 

@@ -133,7 +133,7 @@ fn unsaved_since(state: &State, volume: &Volume) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::testing::World;
+    use test_lives::world::World;
 
     #[test]
     fn a_volume_is_unsaved_from_its_detach_until_its_final_checkpoint() {

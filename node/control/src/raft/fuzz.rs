@@ -1,13 +1,11 @@
-//! Fuzzes peer messages and snapshots.
+//! Fuzzes peer messages.
 
 use std::convert::Infallible;
 use std::fmt::Debug;
-use std::fs;
 
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteRequest, VoteResponse};
 use openraft::{EntryPayload, Membership, Vote};
-use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Actor, Command, Entry, Outcome, Rejection, ReportedState, Request, Role, State,
 };
@@ -16,15 +14,10 @@ use serde::de::DeserializeOwned;
 use test_fuzz::fuzz;
 
 use super::codec;
-use super::snapshots::write;
 use super::transfer::{Announcement, TransferHead};
-use crate::api::convert;
-use crate::api::testing::{RETENTION, World, principal};
-use crate::history::checkpoints::Checkpoints;
 use crate::raft::messages::{WireAppendResult, WireVoteRequest};
 use crate::raft_types::{EntryData, LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::replica::View;
-use crate::storage::snapshot::SnapshotStore;
+use test_lives::world::{World, create_request, principal, with_home};
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)
@@ -51,9 +44,8 @@ fn world() -> World {
 
 fn log_entries() -> Vec<LogEntry> {
     let mut payloads = vec![EntryPayload::Blank, EntryPayload::Membership(membership())];
-    payloads.extend(
-        world().applied.iter().map(|one| EntryPayload::Normal(EntryData::new(Entry::clone(&one.entry)))),
-    );
+    payloads
+        .extend(world().entries.iter().map(|one| EntryPayload::Normal(EntryData::new(Entry::clone(one)))));
     (3..).zip(payloads).map(|(index, payload)| LogEntry { log_id: id(2, index), payload }).collect()
 }
 
@@ -137,18 +129,12 @@ fn fuzz_forwarded_commands() {
     let command = Command::CreateCluster { cluster_id: uuid::Uuid::from_u128(7), cluster_version: 1 };
     let request = Request { actor: Actor::Client("a".into()), id: None, command };
     // Its last fields are tagged.
-    let wire = v1::CreateSandboxRequest {
-        name: "api".into(),
-        runtime_class: "gvisor".into(),
-        home: Some(v1::OwnedVolume::default()),
-        ..Default::default()
-    };
-    let create =
-        convert::create::create(wire, Actor::Principal(principal(Role::User, "default").into()), &RETENTION)
-            .unwrap();
+    let create = create_request(Actor::Principal(principal(Role::User, "default").into()), "api", |create| {
+        create.spec.template_mut().runtime_class = Some("gvisor".into());
+        with_home(create);
+    });
     let mut world = world();
-    let plain = v1::CreateSandboxRequest { name: "plain".into(), ..Default::default() };
-    let plain = convert::create::create(plain, request.actor.clone(), &RETENTION).unwrap();
+    let plain = create_request(request.actor.clone(), "plain", |_| {});
     let outcomes = [&request, &create, &plain].map(|request| codec::encode(&world.ask(request)).to_vec());
     let samples =
         [[&request, &create, &plain].map(|request| codec::encode(request).to_vec()), outcomes].concat();
@@ -159,7 +145,7 @@ fn fuzz_forwarded_commands() {
 
 #[test]
 fn fuzz_entry() {
-    let samples: Vec<_> = world().applied.iter().map(|one| one.entry.encoded().to_vec()).collect();
+    let samples: Vec<_> = world().entries.iter().map(|one| one.encoded().to_vec()).collect();
     fuzz!("entry and events", samples, |bytes: &[u8]| {
         let _ = Entry::peek(bytes);
         let Ok(entry) = Entry::decode(&Bytes::copy_from_slice(bytes)) else { return false };
@@ -192,32 +178,5 @@ fn fuzz_state_chunks() {
         let again = state.snapshot_chunks().map(Ok::<_, Infallible>);
         assert_eq!(State::from_snapshot_chunks(again).unwrap().state_digest(), state.state_digest());
         true
-    });
-}
-
-/// A backup is a snapshot file.
-#[test]
-fn fuzz_snapshot_and_backup() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = SnapshotStore::open(dir.path()).unwrap();
-    let membership = StoredMembership::new(Some(id(1, 0)), membership());
-    let view = View { state: world().state, applied: Some(id(2, 9)), membership };
-    let file = write(&store, &view, &Checkpoints::default()).unwrap();
-    let sample = fs::read(file.path()).unwrap();
-    let header = 32 + u32::from_le_bytes(sample[24..28].try_into().unwrap()) as usize;
-    let path = dir.path().join("backup");
-    fuzz!("snapshot and backup", [sample], |bytes: &[u8]| {
-        let mut fixed = bytes.to_vec();
-        if fixed.len() > header {
-            let mut crc = crc32fast::Hasher::new();
-            crc.update(&fixed[..28]);
-            crc.update(&fixed[32..header]);
-            fixed[28..32].copy_from_slice(&crc.finalize().to_le_bytes());
-        }
-        let read = |bytes: &[u8]| {
-            fs::write(&path, bytes).unwrap();
-            crate::backup::verify(&path).is_ok()
-        };
-        read(bytes) | read(&fixed)
     });
 }

@@ -88,7 +88,7 @@ mod tests {
     use sandkeeper_statemachine::{Actor, Command};
 
     use super::*;
-    use crate::api::testing::World;
+    use test_lives::world::World;
 
     #[test]
     fn a_restored_cluster_collects_only_once_confirmed_and_under_its_own_id() {

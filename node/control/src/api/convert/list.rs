@@ -92,7 +92,7 @@ pub(crate) fn checksum(wire: &v1::ListSandboxesRequest) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::testing::World;
+    use test_lives::world::World;
 
     fn request() -> v1::ListSandboxesRequest {
         v1::ListSandboxesRequest::default()

@@ -86,7 +86,7 @@ mod tests {
     use sandkeeper_statemachine::VolumeCommand;
 
     use super::*;
-    use crate::api::testing::World;
+    use test_lives::world::World;
 
     /// Each namespace has the volumes and snapshots `0` and `z`. `default` also has two pinned homes.
     fn world() -> World {

@@ -290,7 +290,8 @@ mod tests {
     use sandkeeper_statemachine::VolumeCommand;
 
     use super::*;
-    use crate::api::testing::World;
+    use crate::api::testing::WorldExt as _;
+    use test_lives::world::World;
 
     fn soon() -> Instant {
         Instant::now() + Duration::from_secs(30)
@@ -306,7 +307,7 @@ mod tests {
         let (namespace, name) = (Some("default".parse().unwrap()), Some("web".parse().unwrap()));
         let filter = Filter { namespace, name, ..Filter::default() };
         let mut all = Vec::new();
-        for applied in &world.applied {
+        for applied in &world.applied() {
             for (event, revision) in applied.entry.events.iter().zip(applied.first_revision..) {
                 if filter.matches(event) {
                     all.push(revision);
@@ -336,7 +337,7 @@ mod tests {
         let (history, _publisher, _) = world.history(1);
         let directory = tempfile::tempdir().unwrap();
         let searcher = searcher(history, &directory);
-        searcher.index.fill_for_test(&world.applied, 4);
+        searcher.index.fill(&world.applied(), 4).unwrap();
         let types = async |wire| {
             let filter = Filter::of_list(Some(&wire)).unwrap();
             let found = searcher.events(world.state.revision(), &filter, 100, soon()).await.unwrap();
@@ -374,7 +375,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let searcher = searcher(history, &directory);
         let newest = world.state.revision();
-        for indexed in 0..=world.applied.len() {
+        for indexed in 0..=world.entries.len() {
             for limit in 1..=6 {
                 let found = searcher.events(newest, &filter, limit, soon()).await.unwrap();
                 assert_eq!(revisions(&found), all[all.len().saturating_sub(limit)..], "{indexed} indexed");
@@ -382,7 +383,7 @@ mod tests {
             }
             let found = searcher.events(all[3] - 1, &filter, 10, soon()).await.unwrap();
             assert_eq!(revisions(&found), all[..3], "only up to the revision of the read");
-            if let Some(next) = world.applied.get(indexed) {
+            if let Some(next) = world.applied().get(indexed) {
                 searcher.index.append(std::slice::from_ref(next));
             }
         }

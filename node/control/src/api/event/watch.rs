@@ -351,7 +351,8 @@ mod tests {
     use sandkeeper_proto::v1;
 
     use super::*;
-    use crate::api::testing::World;
+    use crate::api::testing::WorldExt as _;
+    use test_lives::world::World;
 
     fn decoded(events: &[Bytes]) -> Vec<v1::Event> {
         events.iter().map(|event| v1::Event::decode(event.clone()).unwrap()).collect()
@@ -363,7 +364,7 @@ mod tests {
             world.create_large(&format!("sb-{index}"), 60 * 1024);
         }
         world.create_strong("web");
-        (world.applied.clone(), world.state.revision())
+        (world.applied(), world.state.revision())
     }
 
     #[test]
@@ -429,7 +430,7 @@ mod tests {
         let bookmark = messages.recv().await.unwrap();
         assert_eq!((bookmark.revision, bookmark.events.len(), bookmark.node.as_str()), (last, 0, "n1"));
         world.create_strong("next");
-        let applied = world.applied.last().unwrap().clone();
+        let applied = world.applied().last().unwrap().clone();
         recorder.applied(applied, crate::history::digests_of(&world.state));
         world.publish(&publisher);
         let news = loop {
@@ -450,7 +451,8 @@ mod tests {
         for name in ["first", "other", "web", "last"] {
             world.create_strong(name);
         }
-        let entries = world.applied.last_chunk::<4>().unwrap();
+        let all = world.applied();
+        let entries = all.last_chunk::<4>().unwrap();
         let (topic, seen) = (Topic::Name("web".parse().unwrap()), entries[0].last_revision());
         for (announced, is_woken) in [(&[1][..], false), (&[1, 2, 3], true), (&[1, 3], true)] {
             let (topics, deadline) = (crate::history::topics::Topics::default(), Instant::now() + BOOKMARK);

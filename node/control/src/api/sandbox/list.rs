@@ -173,7 +173,7 @@ impl PageReader for PeerPages {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::testing::World;
+    use test_lives::world::World;
 
     #[tokio::test]
     async fn pages_join_to_the_whole_list() {

@@ -195,7 +195,7 @@ mod tests {
 
     use super::*;
     use crate::api::convert::target::find;
-    use crate::api::testing::World;
+    use test_lives::world::World;
 
     #[test]
     fn a_strong_create_is_followed_to_its_end() {

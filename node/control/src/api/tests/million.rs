@@ -16,11 +16,11 @@ use crate::api::Searcher;
 use crate::api::convert::event::Filter;
 use crate::history::checkpoints::Checkpoint;
 use crate::history::index::{self, SubjectIndex};
-use crate::history::testing::{bytes_in, filler};
 use crate::history::{AppliedEntry, FEED_BYTES, History, Recorder, digests_of};
 use crate::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
 use crate::replica::{Publisher, View};
 use crate::storage::log::{LogOptions, LogStore};
+use test_lives::filler::{bytes_in, filler};
 
 const EVENTS: u64 = 1_000_000;
 const EVENTS_OF_ONE: u64 = 5;

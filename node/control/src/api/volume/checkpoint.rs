@@ -173,7 +173,7 @@ mod tests {
     use sandkeeper_statemachine::{Actor, ReportedState};
 
     use super::*;
-    use crate::api::testing::{World, agent, incarnation};
+    use test_lives::world::{World, agent, incarnation};
 
     #[test]
     fn a_request_ends_with_its_checkpoint_its_pin_or_its_agent() {

@@ -6,9 +6,9 @@ use prost::Message;
 use sandkeeper_proto::v1;
 use uuid::Uuid;
 
-use crate::api::testing::{World, agent};
 use crate::applier::volumes::Inventory;
 use crate::applier::wire::{create_command, heard};
+use test_lives::world::{World, agent};
 
 #[test]
 fn fuzz_agent_reports() {

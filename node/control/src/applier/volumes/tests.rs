@@ -5,7 +5,7 @@ use sandkeeper_statemachine::{Actor, CheckpointOffer, Command, VolumeName};
 
 use super::inventory::MAX_COPIES;
 use super::*;
-use crate::api::testing::{World, agent};
+use test_lives::world::{World, agent};
 
 const COPY: Uuid = Uuid::from_u128(0xc0);
 

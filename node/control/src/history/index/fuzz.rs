@@ -4,7 +4,8 @@ use std::fs;
 use test_fuzz::fuzz;
 
 use super::*;
-use crate::api::testing::World;
+use crate::history::AppliedEntry;
+use test_lives::world::World;
 
 #[test]
 fn fuzz_index_section() {
@@ -13,11 +14,13 @@ fn fuzz_index_section() {
     for round in 0..60 {
         world.create_strong(&format!("web-{round}"));
     }
-    SubjectIndex::open(dir.path()).unwrap().fill_for_test(&world.applied, u64::MAX);
+    let applied: Vec<_> =
+        (0..).zip(world.entries).map(|(index, entry)| AppliedEntry::new(1, index, entry)).collect();
+    SubjectIndex::open(dir.path()).unwrap().fill(&applied, u64::MAX).unwrap();
     let path = dir.path().join("section-00000000000000000001");
     let sample = fs::read(&path).unwrap();
     let keys: Vec<Key> =
-        world.applied.iter().flat_map(|one| one.entry.events.iter().flat_map(Key::of_event)).collect();
+        applied.iter().flat_map(|one| one.entry.events.iter().flat_map(Key::of_event)).collect();
     fuzz!("index section", [sample], |bytes: &[u8]| {
         let mut fixed = bytes.to_vec();
         if fixed.len() > 36 {

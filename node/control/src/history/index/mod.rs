@@ -176,21 +176,21 @@ impl SubjectIndex {
         Ok(())
     }
 
-    /// Builds and writes sections of at least `events` events.
-    #[cfg(test)]
-    pub(crate) fn fill_for_test(&self, applied: &[AppliedEntry], events: u64) {
+    /// Builds and writes sections of at least `events` events. It blocks.
+    pub(crate) fn fill(&self, applied: &[AppliedEntry], events: u64) -> Result<(), StorageError> {
         let mut open: Option<Open> = None;
         for entry in applied {
             let section = open.get_or_insert_with(|| Open::new(entry));
             section.add(entry);
             if section.next() - section.from() >= events {
-                self.close(section).unwrap();
+                self.close(section)?;
                 open = None;
             }
         }
         if let Some(open) = open {
-            self.close(&open).unwrap();
+            self.close(&open)?;
         }
+        Ok(())
     }
 
     /// Removes the sections before `oldest`. Blocks.

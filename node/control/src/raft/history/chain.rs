@@ -64,8 +64,8 @@ mod tests {
     use sandkeeper_statemachine::State;
 
     use super::*;
-    use crate::history::testing::filler;
     use crate::raft_types::{EntryData, LogId};
+    use test_lives::filler::filler;
 
     fn entry(index: u64, term: u64, base: u64, decided: u64, count: usize) -> LogEntry {
         let data = EntryData::new(filler(base, decided, count));

@@ -10,11 +10,11 @@ use tonic::Code;
 
 use super::rig::{Running, Site, all_equal, cluster, eventually, leader, soon, write};
 use crate::config::Config;
-use crate::history::testing::filler;
 use crate::raft::bootstrap::{Entered, enter};
 use crate::raft::node::{ProposeError, Role};
 use crate::raft_types::{Applied, EntryData};
 use sandkeeper_proto::internal::{DescribeRequest, DigestRequest};
+use test_lives::filler::filler;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_write_and_read_and_are_equal() {

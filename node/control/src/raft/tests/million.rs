@@ -15,9 +15,9 @@ use sandkeeper_statemachine::Revision;
 use test_lives::{Lives, Population, TERM};
 
 use super::rig::{Running, Site, cluster, eventually, fill_log, leader};
-use crate::history::testing::bytes_in;
 use crate::raft_types::{EntryData, LogEntry, LogId};
 use crate::storage::log::{HistoryStart, LogOptions, LogStore};
+use test_lives::filler::bytes_in;
 
 const SNAPSHOTS: usize = 5;
 

@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
-use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
+use sandkeeper_proto::internal::{FindEventsRequest, FindEventsResponse, ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::{Digest, Revision};
 use tempfile::TempDir;
 use test_lives::Lives;
@@ -21,19 +22,17 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
-use crate::api::Searcher;
 use crate::config::Config;
-use crate::history::testing::{filler, filler_of};
 use crate::raft::RaftNode;
 use crate::raft::bootstrap::{BootstrapError, Entered, enter};
 use crate::raft::node::{Disk, ProposeError, StartError};
-use crate::raft::peer_service::{Forwarder, PeerApi};
+use crate::raft::peer_service::{EventFinder, Forwarder, PeerApi};
 use crate::raft_types::{Applied, EntryData, LogEntry, LogId};
-use crate::server::HAND_OVER;
 use crate::storage::identity::NodeIdentity;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::storage::snapshot::SnapshotStore;
 use crate::storage::space::DiskSpace;
+use test_lives::filler::{filler, filler_of};
 
 /// Only a test that fails waits this long.
 const TIMEOUT: Duration = Duration::from_mins(1);
@@ -44,6 +43,14 @@ struct NoForwarder;
 impl Forwarder for NoForwarder {
     fn forward(&self, _: Streaming<ForwardRequest>) -> BoxStream<'static, Result<ForwardResponse, Status>> {
         stream::once(async { Err(Status::unimplemented("no decider in this test")) }).boxed()
+    }
+}
+
+struct NoFinder;
+
+impl EventFinder for NoFinder {
+    fn find(&self, _: FindEventsRequest) -> BoxFuture<'static, Result<FindEventsResponse, Status>> {
+        Box::pin(async { Err(Status::unimplemented("these nodes have no API")) })
     }
 }
 
@@ -139,7 +146,7 @@ impl Site {
         let listener =
             eventually("the port is free", || async { TcpListener::bind(self.address()).await.ok() }).await;
         let cancel = CancellationToken::new();
-        let finder = Arc::new(Searcher::new(&node, tokio::runtime::Handle::current()));
+        let finder = Arc::new(NoFinder);
         let served =
             PeerApi::new(node.clone(), Arc::new(NoForwarder), finder).serve(listener, cancel.clone());
 
@@ -152,7 +159,7 @@ impl Running {
     /// Stops the node as SIGTERM does.
     pub(super) async fn stop(self) {
         // The transfer may fail: the node may not lead, may be alone, or may be the last one running.
-        let _ = self.node.hand_over(Instant::now() + HAND_OVER).await;
+        let _ = self.node.hand_over(Instant::now() + Duration::from_secs(1)).await;
         self.node.shutdown(soon()).await.unwrap();
         self.cancel.cancel();
         self.server.await.unwrap();

@@ -5,7 +5,6 @@ use sandkeeper_statemachine::State;
 use tonic::Code;
 
 use super::rig::Site;
-use crate::api::testing::World;
 use crate::history::checkpoints::Checkpoints;
 use crate::raft::codec;
 use crate::raft::snapshots::{self, SnapshotHeader};
@@ -13,6 +12,7 @@ use crate::raft::transfer::{Announcement, TransferHead};
 use crate::raft_types::{LogId, StoredMembership, Vote};
 use crate::replica::View;
 use crate::storage::snapshot::SnapshotStore;
+use test_lives::world::World;
 
 /// A node that accepted this snapshot could never start again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -20,8 +20,8 @@ async fn a_snapshot_of_a_corrupt_state_is_refused() {
     let mut world = World::with_agent();
     world.create_strong("web");
     let mut state = State::new();
-    for applied in &world.applied {
-        state.apply(&applied.entry, applied.term);
+    for applied in &world.entries {
+        state.apply(&applied, applied.term);
     }
     state.corrupt_one_record().unwrap();
     let view =

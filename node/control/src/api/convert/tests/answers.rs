@@ -8,7 +8,8 @@ use sandkeeper_statemachine::{
 use super::{cpu, good, one};
 use crate::api::convert::event::Filter;
 use crate::api::convert::{event, fleet, sandbox};
-use crate::api::testing::{World, agent};
+use crate::api::testing::WorldExt as _;
+use test_lives::world::{World, agent};
 
 #[test]
 fn endpoints_are_predicted_until_the_agent_reports_them() {
@@ -65,7 +66,7 @@ fn events_report_actor_kind_and_chain() {
     let (id, _) = world.create(good());
     world.report(&id, ReportedState::StartFailed { reason: "no such program".into() });
     let mut told = Vec::new();
-    for applied in &world.applied {
+    for applied in &world.applied() {
         for (at, core) in applied.entry.events.iter().enumerate() {
             told.push(event::event(applied.first_revision + at as u64, applied.entry.time_of(at), core));
         }
@@ -86,7 +87,8 @@ fn events_report_placement_and_changes() {
     let mut world = World::with_agent();
     let (id, _) = world.create(good());
     world.report(&id, ReportedState::Running { endpoints: vec!["10.0.0.1:31000".into()], lease_revision: 0 });
-    let applied = world.applied.last().unwrap();
+    let all = world.applied();
+    let applied = all.last().unwrap();
     let mut core = applied.entry.events.last().unwrap().clone();
     let told = event::event(applied.first_revision, applied.entry.time_of(0), &core);
     assert_eq!(
@@ -108,7 +110,7 @@ fn events_report_placement_and_changes() {
 fn a_filter_requires_every_set_field_to_match() {
     let mut world = World::with_agent();
     let (id, _) = world.create(good());
-    let events: Vec<_> = world.applied.iter().flat_map(|applied| applied.entry.events.clone()).collect();
+    let events: Vec<_> = world.applied().iter().flat_map(|applied| applied.entry.events.clone()).collect();
     let created = events.iter().find(|event| matches!(event.kind, EventKind::SandboxCreated(_))).unwrap();
     let registered = events.iter().find(|event| matches!(event.kind, EventKind::AgentRegistered(_))).unwrap();
     let empty = v1::EventFilter::default;

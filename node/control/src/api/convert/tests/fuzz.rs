@@ -11,7 +11,8 @@ use crate::api::convert::volume_list::{SnapshotQuery, VolumeQuery};
 use crate::api::convert::{
     build, create, event, exec, fleet, job, list, many, sandbox_request, template, volume_request,
 };
-use crate::api::testing::{RETENTION, World};
+use crate::api::testing::{RETENTION, WorldExt as _};
+use test_lives::world::World;
 
 /// Whether `bytes` are an `M` that `convert` accepts.
 fn converts<M: Message + Default, T>(bytes: &[u8], convert: impl FnOnce(M) -> Result<T, Rejection>) -> bool {
@@ -26,10 +27,10 @@ fn decides<M: Message + Default>(
 ) -> bool {
     converts(bytes, |wire| {
         let (request, mut world) = (convert(wire)?, world.clone());
-        let before = world.applied.len();
+        let before = world.entries.len();
         // A rejection by the decider is as good as an outcome.
         let _ = world.ask(&request);
-        for applied in &world.applied[before..] {
+        for applied in &world.applied()[before..] {
             for happened in &applied.entry.events {
                 event::event(1, applied.entry.time, happened);
             }

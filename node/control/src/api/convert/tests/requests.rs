@@ -12,7 +12,8 @@ use sandkeeper_statemachine::{Command, Expiry, Mode, Rejection, Request, Sandbox
 use super::{actor, cpu, good, one};
 use crate::api::convert::create::{DEFAULT_CAPACITY_TIMEOUT_NANOS, create};
 use crate::api::convert::{fleet, freshness, sandbox_request};
-use crate::api::testing::{RETENTION, World, agent};
+use crate::api::testing::RETENTION;
+use test_lives::world::{World, agent};
 
 fn fields(refused: Result<Request, Rejection>) -> Vec<String> {
     match refused {

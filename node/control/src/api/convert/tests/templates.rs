@@ -8,7 +8,8 @@ use sandkeeper_statemachine::{
 
 use super::{actor, cpu, one};
 use crate::api::convert::template::{self, TemplateQuery};
-use crate::api::testing::{RETENTION, World};
+use crate::api::testing::RETENTION;
+use test_lives::world::World;
 
 pub(super) fn create(
     namespace: &str,

@@ -10,7 +10,6 @@ use openraft::{EntryPayload, Membership, RaftSnapshotBuilder as _, Vote};
 use sandkeeper_statemachine::{Entry, ReportedState, State};
 
 use super::{Outcome, copy};
-use crate::api::testing::World;
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::feed::AppliedEntry;
 use crate::history::index::SubjectIndex;
@@ -21,6 +20,7 @@ use crate::storage::identity::NodeIdentity;
 use crate::storage::lock::DataDirLock;
 use crate::storage::log::{LogOptions, LogStore};
 use crate::storage::snapshot::SnapshotStore;
+use test_lives::world::World;
 
 /// The size of a database, larger than a sled segment.
 const DATABASE_BYTES: u64 = 2_600_000;
@@ -121,18 +121,18 @@ fn entries() -> (Vec<LogEntry>, Vec<AppliedEntry>) {
     }
     let mut payloads = vec![EntryPayload::Membership(membership()), EntryPayload::Blank];
     let mut applied = Vec::new();
-    for (number, entry) in world.applied.iter().enumerate() {
+    for (number, entry) in world.entries.iter().enumerate() {
         if number % 40 == 7 {
-            let events = entry.entry.events.clone();
+            let events = entry.events.clone();
             payloads.push(EntryPayload::Normal(EntryData::new(Entry::new(
                 0,
                 1,
-                entry.entry.time,
+                entry.time,
                 events.into_vec(),
             ))));
         }
-        applied.push(AppliedEntry::new(entry.term, payloads.len() as u64, Arc::clone(&entry.entry)));
-        payloads.push(EntryPayload::Normal(EntryData::new(Entry::clone(&entry.entry))));
+        applied.push(AppliedEntry::new(entry.term, payloads.len() as u64, Arc::clone(entry)));
+        payloads.push(EntryPayload::Normal(EntryData::new(Entry::clone(entry))));
     }
     let log = (0..).zip(payloads).map(|(index, payload)| LogEntry { log_id: id(index), payload }).collect();
     (log, applied)
@@ -193,7 +193,7 @@ async fn fill(directory: &Path) -> (Vec<PathBuf>, Truth) {
     let databases = fs::read_dir(data.join("log")).unwrap().map(|entry| entry.unwrap().file_name());
     let databases = databases.filter(|name| name.to_string_lossy().starts_with("log-")).count();
     assert!(databases > 1, "some are sealed");
-    SubjectIndex::open(&data.join("index")).unwrap().fill_for_test(&applied, 150);
+    SubjectIndex::open(&data.join("index")).unwrap().fill(&applied, 150).unwrap();
     copy(&data, &killed);
     store.shutdown().await.unwrap();
     copy(&data, &ended);
