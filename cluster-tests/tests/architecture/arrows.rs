@@ -17,45 +17,24 @@ use std::collections::BTreeSet;
 
 use cargo_metadata::{DependencyKind, Package};
 
-use crate::workspace::{directory, is_test_crate, package, packages, read, root, sources};
+use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 25] = [
-    (
-        "sandkeeper",
-        &[
-            "agent",
-            "archive",
-            "builder",
-            "client",
-            "control",
-            "egress",
-            "enrolment",
-            "failpoints",
-            "gateway",
-            "supervisor",
-            "load",
-            "mcp",
-            "pki",
-            "proto",
-            "store",
-            "telemetry",
-            "transport",
-        ],
-    ),
+const ARROWS: [(&str, &[&str]); 26] = [
     (
         "agent",
         &[
             "archive",
+            "async",
             "builder",
             "containerd-api",
             "egress",
             "enrolment",
             "failpoints",
-            "supervisor",
             "ioctls",
             "proto",
             "store",
+            "supervisor",
             "telemetry",
             "transport",
             "vm",
@@ -63,12 +42,14 @@ const ARROWS: [(&str, &[&str]); 25] = [
         ],
     ),
     ("archive", &[]),
-    ("builder", &["proto"]),
+    ("async", &[]),
+    ("builder", &["archive", "proto"]),
     ("client", &["pki", "proto", "transport"]),
     ("containerd-api", &[]),
     (
         "control",
         &[
+            "async",
             "egress",
             "failpoints",
             "macros",
@@ -81,10 +62,9 @@ const ARROWS: [(&str, &[&str]); 25] = [
         ],
     ),
     ("egress", &["proto", "transport"]),
-    ("enrolment", &["pki", "proto", "transport"]),
+    ("enrolment", &["async", "pki", "proto", "transport"]),
     ("failpoints", &[]),
-    ("gateway", &["client", "egress", "proto", "telemetry", "transport"]),
-    ("supervisor", &["archive", "proto"]),
+    ("gateway", &["async", "client", "egress", "proto", "telemetry", "transport"]),
     ("guest", &["supervisor"]),
     ("ioctls", &[]),
     ("load", &["client"]),
@@ -92,12 +72,53 @@ const ARROWS: [(&str, &[&str]); 25] = [
     ("mcp", &["client", "egress"]),
     ("pki", &[]),
     ("proto", &["transport"]),
+    (
+        "sandkeeper",
+        &[
+            "agent",
+            "archive",
+            "async",
+            "builder",
+            "client",
+            "control",
+            "egress",
+            "enrolment",
+            "failpoints",
+            "gateway",
+            "load",
+            "macros",
+            "mcp",
+            "pki",
+            "proto",
+            "store",
+            "supervisor",
+            "telemetry",
+            "transport",
+        ],
+    ),
     ("statemachine", &["failpoints"]),
-    ("store", &["failpoints"]),
+    ("store", &["async", "failpoints"]),
+    ("supervisor", &["archive", "proto"]),
     ("telemetry", &["proto", "transport"]),
     ("transport", &["pki"]),
-    ("vm", &["supervisor", "ioctls", "proto"]),
-    ("volumes", &["failpoints", "proto", "store"]),
+    ("vm", &["ioctls", "proto", "supervisor"]),
+    ("volumes", &["async", "failpoints", "proto", "store"]),
+];
+
+/// The crates that consist of parts, lowest part first. A part may depend on lower parts, and on what its crate may.
+const PARTS: [(&str, &[&str]); 2] = [
+    ("agent", &["agent-base", "agent-shim", "agent-images", "agent-runtimes", "agent-core"]),
+    (
+        "control",
+        &[
+            "control-log",
+            "control-ingress",
+            "control-consensus",
+            "control-leader",
+            "control-api",
+            "control-maintenance",
+        ],
+    ),
 ];
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
@@ -115,9 +136,6 @@ const TEST_ARROWS: [(&str, &[&str]); 8] = [
     ("test-networks", &[]),
     ("test-ports", &[]),
 ];
-
-/// The consensus and storage libraries.
-const CONTROL_ONLY: [&str; 2] = ["openraft", "sled"];
 
 /// Crates that would give the state machine a runtime, a clock, randomness or I/O.
 const NONDETERMINISTIC: [&str; 10] =
@@ -138,18 +156,31 @@ fn non_dev_dependencies(package: &Package) -> BTreeSet<&str> {
     needed.map(|dependency| dependency.name.as_str()).collect()
 }
 
+/// The product crates that a crate may depend on.
+fn allowed(name: &str) -> Vec<&'static str> {
+    let family = PARTS.into_iter().find(|(whole, parts)| *whole == name || parts.contains(&name));
+    let (whole, parts) = family.unwrap_or((name, &[]));
+    let arrows = ARROWS.iter().chain(&TEST_ARROWS).find(|(from, _)| *from == whole);
+    let (_, others) = arrows.unwrap_or_else(|| panic!("add {name} to ARROWS, PARTS or TEST_ARROWS"));
+    parts.iter().take_while(|part| **part != name).chain(*others).copied().collect()
+}
+
 #[test]
 fn crates_depend_only_along_the_arrows() {
     for from in packages() {
-        let arrows = ARROWS.iter().chain(&TEST_ARROWS).find(|(name, _)| *name == short_name(from));
-        let (_, allowed) = arrows.unwrap_or_else(|| panic!("add {} to ARROWS or TEST_ARROWS", from.name));
+        let allowed = allowed(short_name(from));
         // The binary's tests name the public items of every crate.
         let used = if from.name == "sandkeeper" { non_dev_dependencies(from) } else { dependencies(from) };
         for to in packages().filter(|to| !is_test_crate(to) && used.contains(to.name.as_str())) {
             assert!(allowed.contains(&short_name(to)), "{} must not depend on {}", from.name, to.name);
         }
     }
-    assert_eq!(packages().count(), ARROWS.len() + TEST_ARROWS.len(), "the tables list a crate that is gone");
+    let parts = PARTS.iter().flat_map(|(_, parts)| *parts).count();
+    assert_eq!(
+        packages().count(),
+        parts + ARROWS.len() + TEST_ARROWS.len(),
+        "the tables list a crate that is gone"
+    );
 }
 
 #[test]
@@ -164,21 +195,23 @@ fn product_crates_use_test_crates_only_as_dev_dependencies() {
 }
 
 #[test]
-fn only_control_depends_on_consensus_and_storage() {
-    for library in CONTROL_ONLY {
-        let users = packages().filter(|package| dependencies(package).contains(library));
-        assert_eq!(users.map(short_name).collect::<Vec<_>>(), ["control"], "users of {library}");
-    }
+fn only_the_lowest_parts_of_control_know_consensus_and_storage() {
+    let users = |library| -> BTreeSet<_> {
+        packages().filter(|package| non_dev_dependencies(package).contains(library)).map(short_name).collect()
+    };
+    assert_eq!(users("sled"), ["control-log"].into());
+    // Restores and recoveries write a log.
+    assert_eq!(users("openraft"), ["control-consensus", "control-log", "control-maintenance"].into());
 }
 
 #[test]
-fn only_storage_uses_sled() {
-    let control = directory(package("sandkeeper-control")).join("src");
-    let users = sources(&control).into_iter().filter(|file| read(file).contains("sled::"));
-    let (storage, others): (Vec<_>, Vec<_>) =
-        users.partition(|file| file.starts_with(control.join("storage")));
-    assert!(others.is_empty(), "only control/src/storage may use sled: {others:?}");
-    assert!(!storage.is_empty(), "no use of sled was found, so this test checks nothing");
+fn parts_say_that_they_are_internal() {
+    for part in PARTS.iter().flat_map(|(_, parts)| *parts) {
+        let package = package(&format!("sandkeeper-{part}"));
+        let texts =
+            [package.description.clone().unwrap_or_default(), read(&directory(package).join("src/lib.rs"))];
+        assert!(texts.iter().all(|text| text.contains("Internal to Sandkeeper")), "{part}");
+    }
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Only `node/transport` builds gRPC endpoints, servers and listeners, so a change such as TLS is made in one place.
 
 use crate::module_graph::ModuleGraph;
-use crate::workspace::{directory, package};
+use crate::workspace::{directory, package, packages};
 
 /// Functions that open connections or listeners, as a type and a prefix of the function's name.
 const CONSTRUCTORS: [(&str, &str); 9] = [
@@ -35,12 +35,13 @@ fn only_transport_builds_endpoints_servers_and_listeners() {
     for expected in ["Endpoint::from", "Server::builder", "TcpSocket::new"] {
         assert!(in_transport.contains(expected), "{expected} is not detected in transport: {in_transport}");
     }
+    let control = packages().filter(|package| package.name.starts_with("sandkeeper-control"));
     // The rest of the agent connects to containerd and to sandboxes, which are not part of the cluster's transport.
     let elsewhere = [
-        constructors_in("sandkeeper-control", &[]),
+        control.flat_map(|part| constructors_in(&part.name, &[])).collect(),
         constructors_in("sandkeeper-client", &[]),
-        constructors_in("sandkeeper-agent", &["session"]),
-        constructors_in("sandkeeper-agent", &["cluster_client"]),
+        constructors_in("sandkeeper-agent-core", &["session"]),
+        constructors_in("sandkeeper-agent-images", &["cluster_client"]),
     ]
     .concat();
     assert!(elsewhere.is_empty(), "use sandkeeper-transport instead:\n{}", elsewhere.join("\n"));

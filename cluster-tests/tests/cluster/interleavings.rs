@@ -1,5 +1,5 @@
 //! Event orders in which other systems lose or duplicate work. Those that need an exact message order are tested in
-//! `node/control/src/decider/tests.rs`, `node/control/src/raft/tests/group.rs` and `node/agent/src/plan/tests.rs`.
+//! `node/control/leader/src/decider/tests.rs`, `node/control/consensus/src/raft/tests/group.rs` and `node/agent/core/src/plan/tests.rs`.
 
 use std::collections::BTreeMap;
 

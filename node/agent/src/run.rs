@@ -1,20 +1,21 @@
 //! The entry point: opens the configured runtime and runs the agent on it.
 
 use futures::future::BoxFuture;
+use sandkeeper_agent_base::ledger::Ledger;
+use sandkeeper_agent_base::metrics;
+use sandkeeper_agent_core::agent::{drive, open_ledger};
+use sandkeeper_agent_core::control_nodes::ControlNodes;
+use sandkeeper_agent_core::error::AgentError;
+use sandkeeper_agent_core::essential::supervise;
+use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig};
+use sandkeeper_agent_runtimes::runtime::containerd::ContainerdRuntime;
+use sandkeeper_agent_runtimes::runtime::native::NativeRuntime;
+use sandkeeper_agent_runtimes::runtime::qemu::QemuRuntime;
+use sandkeeper_agent_runtimes::runtime::{Exited, Runtime};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::agent::{drive, open_ledger};
-use crate::config::{AgentConfig, RuntimeConfig};
-use crate::control_nodes::ControlNodes;
-use crate::error::AgentError;
-use crate::essential::supervise;
-use crate::ledger::Ledger;
-use crate::runtime::containerd::ContainerdRuntime;
-use crate::runtime::native::NativeRuntime;
-use crate::runtime::qemu::QemuRuntime;
-use crate::runtime::{Exited, Runtime};
-use crate::{metrics, simulated, validate};
+use crate::{simulated, validate};
 
 /// The most exit notifications that are queued for the event loop.
 const EXITS: usize = 256;

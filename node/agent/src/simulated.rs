@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use rand::RngExt;
+use sandkeeper_agent_base::metrics;
+use sandkeeper_agent_core::agent;
+use sandkeeper_agent_core::control_nodes::ControlNodes;
+use sandkeeper_agent_core::error::AgentError;
+use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig};
+use sandkeeper_agent_runtimes::runtime::simulated::Simulated;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{AgentConfig, RuntimeConfig};
-use crate::control_nodes::ControlNodes;
-use crate::error::AgentError;
-use crate::runtime::simulated::Simulated;
-use crate::{agent, metrics, validate};
+use crate::validate;
 
 /// The most queued exits of one simulated agent.
 const EXITS: usize = 16;

@@ -1,10 +1,9 @@
 //! Checks an agent's configuration before anything is written to its data directory.
 
+use sandkeeper_agent_core::error::AgentError;
+use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig, is_shim};
+use sandkeeper_agent_runtimes::network::unusable_subnet;
 use sandkeeper_store::StoreUrl;
-
-use crate::config::{AgentConfig, RuntimeConfig, is_shim};
-use crate::error::AgentError;
-use crate::network::unusable_subnet;
 
 /// The control plane's limit on agent and pool names, in bytes.
 const MAX_NAME: usize = 63;

@@ -14,21 +14,20 @@ use axum::routing::get;
 use axum::serve::Listener;
 use futures::FutureExt;
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_consensus::config::DEFAULT_UPLOAD_TIMEOUT;
+use sandkeeper_control_consensus::metrics::{Metrics, Sources};
+use sandkeeper_control_consensus::raft::{RaftNode, ReadError};
+use sandkeeper_control_consensus::wall_clock::wall;
+use sandkeeper_control_ingress::ingress::{Bounds, Counters, Guarded, Ingress, Reserve, share_of_files};
+use sandkeeper_control_leader::decider::QueueSender;
+use sandkeeper_control_leader::sessions::Sessions;
+use sandkeeper_control_log::storage::log::LogStore;
 use sandkeeper_telemetry::exposition;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::config::DEFAULT_UPLOAD_TIMEOUT;
-use crate::decider::QueueSender;
-use crate::ingress::{Bounds, Counters, Guarded, Ingress, Reserve, share_of_files};
-use crate::metrics::{Metrics, Sources};
-use crate::raft::{RaftNode, ReadError};
-use crate::sessions::Sessions;
-use crate::storage::log::LogStore;
-use crate::wall_clock::wall;
 
 /// The timeout of `/readyz`. Orchestrators use timeouts of a second or more.
 const READY_TIMEOUT: Duration = Duration::from_secs(1);

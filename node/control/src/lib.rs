@@ -1,48 +1,14 @@
-//! A control node: Raft log, state, gRPC API, decider, applier.
+//! A control node. [`server::run`] assembles it from the crates in this directory.
 //!
-//! Modules form layers, which `docs/develop/architecture.md` lists.
+//! This crate owns startup, shutdown, the async runtimes and the HTTP port, and re-exports the public items of its parts.
+//! The replicated core is `log`, `consensus` and `leader`. `ingress`, `api` and `maintenance` surround it.
 
-mod access;
-pub mod agents;
-pub mod api;
 mod api_runtime;
-pub mod applier;
-pub mod backup;
-pub mod clock;
-pub mod commands;
-pub mod config;
-pub mod decider;
-pub mod disk;
-pub mod history;
 pub mod http;
-mod ingress;
-pub mod inspect;
-mod limits;
-pub mod metrics;
-pub mod raft;
-pub mod raft_types;
-pub mod recover;
-pub mod replica;
-mod rpcs;
-mod scheduled_backups;
-pub mod secrets;
-pub mod security;
-pub mod selector;
+mod released;
 pub mod server;
-mod sessions;
-pub mod ssh_key;
-pub mod storage;
-mod traces;
-mod verification;
-mod versions;
-mod volume_store;
-mod waiters;
-mod wall_clock;
-mod wire;
+#[cfg(test)]
+mod tests;
 
 pub use api_runtime::{runtime_builder, worker_threads};
-
-/// The program's allocator, so that tests measure the same one.
-#[cfg(test)]
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+pub use released::*;

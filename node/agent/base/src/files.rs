@@ -53,7 +53,7 @@ fn open_for_content(path: &Path) -> io::Result<File> {
 }
 
 /// Creates a directory that only the agent's user may enter, unless it exists. Missing parents get the default mode.
-pub(crate) fn create_private_directory(path: &Path) -> Result<(), FileFault> {
+pub fn create_private_directory(path: &Path) -> Result<(), FileFault> {
     let parents = path.parent().map_or(Ok(()), fs::create_dir_all);
     let created = parents.and_then(|()| DirBuilder::new().recursive(true).mode(0o700).create(path));
     created.map_err(FileFault::of("create", path))
@@ -131,7 +131,7 @@ pub fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, FileFault> {
 }
 
 /// The absolute path of a program. A bare name is searched in `PATH`, and in the directories that only root's has.
-pub(crate) fn find_program(name: &str) -> Option<PathBuf> {
+pub fn find_program(name: &str) -> Option<PathBuf> {
     if name.contains('/') {
         return std::path::absolute(name).ok().filter(|path| path.is_file());
     }

@@ -2,7 +2,7 @@
 
 use reqwest::{Client, ClientBuilder};
 
-pub(crate) fn builder() -> ClientBuilder {
+pub fn builder() -> ClientBuilder {
     // The TLS provider is process-wide. One that is already installed is fine.
     #[expect(deprecated, reason = "the post-quantum provider needs cmake and takes minutes to build")]
     let _ = rustls::crypto::ring::default_provider().install_default();

@@ -11,18 +11,16 @@
 
 mod acknowledged;
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
+pub use acknowledged::Acknowledged;
 use sandkeeper_async::try_blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-pub(crate) use acknowledged::Acknowledged;
 
 use crate::boottime::BootTime;
 use crate::files::{self, Durability, FileFault};
@@ -75,7 +73,7 @@ struct LeaseRecord {
 }
 
 /// Reads the acknowledgements of this boot. Empty if the file is missing.
-pub(crate) fn read(path: &Path, boot_id: &str) -> io::Result<Acknowledged> {
+pub fn read(path: &Path, boot_id: &str) -> io::Result<Acknowledged> {
     let content = files::read_if_there(path).map_err(|fault| fault.source)?;
     // A power cut may leave a partial file. It is not synced, because a reboot invalidates its times.
     let Some(record) = content.and_then(|content| serde_json::from_slice::<LeaseRecord>(&content).ok())
@@ -91,7 +89,7 @@ pub(crate) fn read(path: &Path, boot_id: &str) -> io::Result<Acknowledged> {
 
 /// Keeps the file up to date.
 #[derive(Debug)]
-pub(crate) struct LeaseFlusher {
+pub struct LeaseFlusher {
     path: PathBuf,
     boot_id: String,
     /// The state in memory.
@@ -106,7 +104,7 @@ impl LeaseFlusher {
     ///
     /// # Errors
     /// If the file is there and can't be read.
-    pub(crate) fn open(data_dir: &Path, boot_id: &str) -> Result<Self, FileFault> {
+    pub fn open(data_dir: &Path, boot_id: &str) -> Result<Self, FileFault> {
         let path = data_dir.join("lease.json");
         let known = read(&path, boot_id).map_err(FileFault::of("read", &path))?;
         let (heard, written) = (watch::channel(known.clone()).0, watch::channel(known).0);
@@ -114,12 +112,12 @@ impl LeaseFlusher {
     }
 
     /// The path that shims read.
-    pub(crate) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Records that the heartbeat sent at `sent` was acknowledged, as learned at `known`.
-    pub(crate) fn acknowledged(&self, sent: BootTime, known: BootTime) {
+    pub fn acknowledged(&self, sent: BootTime, known: BootTime) {
         self.heard.send_if_modified(|acknowledged| acknowledged.take(sent, known));
     }
 
@@ -129,18 +127,18 @@ impl LeaseFlusher {
     /// `heard` is the send time of the newest heartbeat acknowledged in the create's session before the create arrived.
     /// Other sessions and later acknowledgements do not count. An agent that was stopped for longer than its lease
     /// wakes up to stale buffered creates, and is then acknowledged by a leader that has started the sandbox elsewhere.
-    pub(crate) async fn holds(&self, terms: LeaseTerms, heard: Option<BootTime>, timeout: Duration) -> bool {
+    pub async fn holds(&self, terms: LeaseTerms, heard: Option<BootTime>, timeout: Duration) -> bool {
         let lives = || heard.is_some_and(|at| terms.deadline(at) > BootTime::now());
         lives() && self.is_written(timeout).await && lives()
     }
 
     /// Whether a lease under these terms has held from `since` until now.
-    pub(crate) fn has_held(&self, terms: LeaseTerms, since: BootTime) -> bool {
+    pub fn has_held(&self, terms: LeaseTerms, since: BootTime) -> bool {
         self.heard.borrow().end_of(terms, since) > BootTime::now()
     }
 
     /// Waits up to `timeout` until the current state is in the file.
-    pub(crate) async fn is_written(&self, timeout: Duration) -> bool {
+    pub async fn is_written(&self, timeout: Duration) -> bool {
         let newest = self.heard.borrow().newest();
         let mut written = self.written.subscribe();
         let is_written = written.wait_for(|written| written.newest() >= newest);
@@ -148,7 +146,7 @@ impl LeaseFlusher {
     }
 
     /// Writes each new acknowledgement until `token` is cancelled. A disk failure only makes leases expire.
-    pub(crate) async fn keep(self: Arc<Self>, token: CancellationToken) {
+    pub async fn keep(self: Arc<Self>, token: CancellationToken) {
         let mut heard = self.heard.subscribe();
         // An acknowledgement may have arrived before this task subscribed.
         heard.mark_changed();

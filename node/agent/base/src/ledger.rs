@@ -192,7 +192,7 @@ impl Ledger {
     }
 
     /// Durably records that the cluster has seen this start. The agent must exit afterwards.
-    pub(crate) fn raise_start(&mut self, start: u64) -> Result<(), LedgerError> {
+    pub fn raise_start(&mut self, start: u64) -> Result<(), LedgerError> {
         if start <= self.record.start {
             return Ok(());
         }
@@ -200,7 +200,7 @@ impl Ledger {
     }
 
     /// Durably marks the data directory as a copy, so that it does not open again.
-    pub(crate) fn mark_duplicate(&self, reason: &str) -> Result<(), LedgerError> {
+    pub fn mark_duplicate(&self, reason: &str) -> Result<(), LedgerError> {
         let text = format!("{reason}\n");
         Ok(files::swap(&self.path.with_file_name(DUPLICATE), text.as_bytes(), Durability::Durable)?)
     }

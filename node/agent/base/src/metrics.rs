@@ -25,7 +25,7 @@ use tokio::sync::watch;
 use crate::capacity::Capacity;
 
 /// The values of the label `state`.
-pub(crate) const STATES: [&str; 5] = ["starting", "running", "stopping", "exited", "failed"];
+pub const STATES: [&str; 5] = ["starting", "running", "stopping", "exited", "failed"];
 
 static STARTS: LazyLock<Operations> = LazyLock::new(|| {
     Operations::new(&[Outcome::Ok, Outcome::Failed, Outcome::HostError, Outcome::Cancelled])
@@ -48,7 +48,7 @@ type Number = Gauge<u64, AtomicU64>;
 
 /// How a start or a pull ended.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Outcome {
+pub enum Outcome {
     Ok,
     Failed,
     /// A start failed for a reason that another host may not have.
@@ -86,22 +86,22 @@ impl Operations {
 }
 
 /// Records one operation when it is dropped: as cancelled, unless it is finished.
-pub(crate) struct Timer {
+pub struct Timer {
     operations: &'static Operations,
     outcome: Outcome,
     began: Instant,
 }
 
 impl Timer {
-    pub(crate) fn start_of_sandbox() -> Self {
+    pub fn start_of_sandbox() -> Self {
         Self { operations: &STARTS, outcome: Outcome::Cancelled, began: Instant::now() }
     }
 
-    pub(crate) fn pull_of_image() -> Self {
+    pub fn pull_of_image() -> Self {
         Self { operations: &PULLS, outcome: Outcome::Cancelled, began: Instant::now() }
     }
 
-    pub(crate) fn finish(mut self, outcome: Outcome) {
+    pub fn finish(mut self, outcome: Outcome) {
         self.outcome = outcome;
     }
 }
@@ -117,30 +117,30 @@ impl Drop for Timer {
 
 /// What an agent's event loop last published.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Snapshot {
-    pub(crate) sessions: u64,
-    pub(crate) has_leader: bool,
+pub struct Snapshot {
+    pub sessions: u64,
+    pub has_leader: bool,
     /// In the order of [`STATES`].
-    pub(crate) sandboxes: [u64; STATES.len()],
-    pub(crate) capacity: Capacity,
-    pub(crate) allocated: Capacity,
+    pub sandboxes: [u64; STATES.len()],
+    pub capacity: Capacity,
+    pub allocated: Capacity,
 }
 
 /// One agent's part of the metrics. It counts until it is dropped.
-pub(crate) struct Source {
+pub struct Source {
     snapshot: Mutex<Snapshot>,
     volumes: Option<(watch::Receiver<Inventory>, watch::Receiver<v1::VolumeStatus>)>,
 }
 
 impl Source {
-    pub(crate) fn register(volumes: Option<&Volumes>) -> Arc<Self> {
+    pub fn register(volumes: Option<&Volumes>) -> Arc<Self> {
         let volumes = volumes.map(|volumes| (volumes.inventory(), volumes.status()));
         let source = Arc::new(Self { snapshot: Mutex::default(), volumes });
         SOURCES.lock().push(Arc::downgrade(&source));
         source
     }
 
-    pub(crate) fn publish(&self, snapshot: Snapshot) {
+    pub fn publish(&self, snapshot: Snapshot) {
         *self.snapshot.lock() = snapshot;
     }
 
@@ -152,7 +152,7 @@ impl Source {
 }
 
 /// Counts a decision of the egress proxy.
-pub(crate) fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutcome) {
+pub fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutcome) {
     let protocol = match protocol {
         v1::EgressProtocol::Dns => "dns",
         v1::EgressProtocol::Tcp | v1::EgressProtocol::Unspecified => "tcp",
@@ -169,12 +169,12 @@ pub(crate) fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutc
 }
 
 /// Makes scrapes report on this certificate.
-pub(crate) fn report_credentials(credentials: Credentials) {
+pub fn report_credentials(credentials: Credentials) {
     *CREDENTIALS.lock() = Some(credentials);
 }
 
 /// Serves the monitoring port of a process with `agents` agents, if there is an `address`.
-pub(crate) async fn serve(
+pub async fn serve(
     address: Option<SocketAddr>,
     data_dir: &Path,
     agents: usize,

@@ -16,7 +16,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::statfs::{NSFS_MAGIC, statfs};
 
 /// The directory of named namespaces.
-pub(crate) const DIRECTORY: &str = "/run/netns";
+pub const DIRECTORY: &str = "/run/netns";
 /// The calling thread's namespace.
 const OWN: &str = "/proc/thread-self/ns/net";
 
@@ -24,7 +24,7 @@ const OWN: &str = "/proc/thread-self/ns/net";
 static OWN_DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
 
 /// Keeps this process's namespaces in `dir`.
-pub(crate) fn set_directory(dir: PathBuf) {
+pub fn set_directory(dir: PathBuf) {
     OWN_DIRECTORY.get_or_init(|| dir);
 }
 
@@ -33,18 +33,18 @@ fn directory() -> &'static Path {
 }
 
 /// Creates a namespace that lasts until the returned file is closed, and moves the calling thread into it.
-pub(crate) fn create_unnamed() -> io::Result<File> {
+pub fn create_unnamed() -> io::Result<File> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     File::open(OWN)
 }
 
 /// The path of the namespace called `name`.
-pub(crate) fn path(name: &str) -> PathBuf {
+pub fn path(name: &str) -> PathBuf {
     directory().join(name)
 }
 
 /// Runs `work` on a new thread.
-pub(crate) async fn on_a_thread<T: Send + 'static>(
+pub async fn on_a_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -56,13 +56,13 @@ pub(crate) async fn on_a_thread<T: Send + 'static>(
 }
 
 /// Creates a namespace at `path` and moves the calling thread into it.
-pub(crate) fn create(path: &Path) -> io::Result<()> {
+pub fn create(path: &Path) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;
     name_own(path)
 }
 
 /// Gives the namespace of the process `pid` the name `path`, and moves the calling thread into it.
-pub(crate) fn adopt(pid: u32, path: &Path) -> io::Result<()> {
+pub fn adopt(pid: u32, path: &Path) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
     if namespace.metadata()?.ino() == fs::metadata(OWN)?.ino() {
         return Err(io::Error::other(format!("process {pid} is in the host's network")));
@@ -72,7 +72,7 @@ pub(crate) fn adopt(pid: u32, path: &Path) -> io::Result<()> {
 }
 
 /// Gives the calling thread's namespace the name `path`.
-pub(crate) fn name_own(path: &Path) -> io::Result<()> {
+pub fn name_own(path: &Path) -> io::Result<()> {
     prepare_dir()?;
     // An existing file belongs to someone else: callers remove their own first.
     File::create_new(path)?;
@@ -81,17 +81,17 @@ pub(crate) fn name_own(path: &Path) -> io::Result<()> {
 }
 
 /// Moves the calling thread into the namespace at `path`.
-pub(crate) fn enter(path: &Path) -> io::Result<()> {
+pub fn enter(path: &Path) -> io::Result<()> {
     enter_open(&File::open(path)?)
 }
 
 /// Like [`enter`], for a namespace that is already open.
-pub(crate) fn enter_open(namespace: &File) -> io::Result<()> {
+pub fn enter_open(namespace: &File) -> io::Result<()> {
     Ok(setns(namespace, CloneFlags::CLONE_NEWNET)?)
 }
 
 /// Whether `path` is a namespace. After a reboot, the file may exist without one.
-pub(crate) fn exists(path: &Path) -> io::Result<bool> {
+pub fn exists(path: &Path) -> io::Result<bool> {
     match statfs(path) {
         Ok(found) => Ok(found.filesystem_type() == NSFS_MAGIC),
         Err(Errno::ENOENT) => Ok(false),
@@ -100,12 +100,12 @@ pub(crate) fn exists(path: &Path) -> io::Result<bool> {
 }
 
 /// Whether `path` exists, as a namespace or as a leftover file.
-pub(crate) fn is_named(path: &Path) -> bool {
+pub fn is_named(path: &Path) -> bool {
     fs::symlink_metadata(path).is_ok()
 }
 
 /// Removes the name. The namespace itself goes away with its last process.
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
+pub fn remove(path: &Path) -> io::Result<()> {
     if !is_named(path) {
         return Ok(());
     }
@@ -125,7 +125,7 @@ pub(crate) fn remove(path: &Path) -> io::Result<()> {
 }
 
 /// The names that start with `beginning`.
-pub(crate) fn list(beginning: &str) -> io::Result<Vec<String>> {
+pub fn list(beginning: &str) -> io::Result<Vec<String>> {
     let entries = match fs::read_dir(directory()) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries?,

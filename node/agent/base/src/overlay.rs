@@ -30,7 +30,7 @@ pub struct Overlay {
 
 impl Overlay {
     /// Mounts it without devices. This changes the working directory, so the calling thread must have its own.
-    pub(crate) fn mount(&self, target: &Path) -> io::Result<()> {
+    pub fn mount(&self, target: &Path) -> io::Result<()> {
         // The kernel reads one page of options. Descriptor numbers are short, and need no escaping.
         let open = |path: &PathBuf| File::open(path);
         let (upper, work) = (open(&self.upper)?, open(&self.work)?);
@@ -57,7 +57,7 @@ impl Overlay {
     }
 
     /// Mounts it outside every mount table, and opens its root. Closing the file unmounts it, also in a crash.
-    pub(crate) fn open_detached(&self) -> io::Result<File> {
+    pub fn open_detached(&self) -> io::Result<File> {
         with_own_directory(|| {
             unshare_mounts()?;
             self.mount(&self.upper)?;
@@ -66,7 +66,7 @@ impl Overlay {
     }
 }
 
-pub(crate) fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
+pub fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
     let none: Option<&str> = None;
     mount(Some(source), target, none, MsFlags::MS_BIND, none)?;
     // A user namespace may not clear these. Both types of flags have the same bits for them.
@@ -79,7 +79,7 @@ pub(crate) fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {
 }
 
 /// Opens a directory through a read-only mount that is in no mount table.
-pub(crate) fn open_read_only(dir: &Path) -> io::Result<File> {
+pub fn open_read_only(dir: &Path) -> io::Result<File> {
     with_own_directory(|| {
         unshare_mounts()?;
         bind_read_only(dir, dir)?;
@@ -88,14 +88,14 @@ pub(crate) fn open_read_only(dir: &Path) -> io::Result<File> {
 }
 
 /// Moves the calling thread into a new mount namespace, whose mounts reach no other.
-pub(crate) fn unshare_mounts() -> io::Result<()> {
+pub fn unshare_mounts() -> io::Result<()> {
     let none: Option<&str> = None;
     unshare(CloneFlags::CLONE_NEWNS)?;
     Ok(mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?)
 }
 
 /// Runs `work` on a thread that has its own working directory.
-pub(crate) fn with_own_directory<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+pub fn with_own_directory<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, || {
             unshare(CloneFlags::CLONE_FS)?;

@@ -1,5 +1,7 @@
 //! The agent's sandboxes, and the capacity that they use.
 
+mod display;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;

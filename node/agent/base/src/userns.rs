@@ -14,9 +14,9 @@ use std::sync::OnceLock;
 use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
 
 /// The host id of container root. It is above the ranges of `/etc/subuid` and systemd.
-pub(crate) const FIRST_HOST_ID: u32 = 2_000_000_000;
+pub const FIRST_HOST_ID: u32 = 2_000_000_000;
 /// The number of ids that a container has.
-pub(crate) const MAPPED_IDS: u32 = 100_000_000;
+pub const MAPPED_IDS: u32 = 100_000_000;
 /// The extended attribute with a program's file capabilities.
 const CAPABILITIES: &str = "security.capability";
 /// The extended attribute of a top directory whose tree is being converted.
@@ -26,7 +26,7 @@ const SETID: u32 = 0o6000;
 
 /// How container ids relate to host ids.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum IdMap {
+pub enum IdMap {
     /// They are the same.
     #[default]
     Identity,
@@ -36,21 +36,21 @@ pub(crate) enum IdMap {
     Rootless(u32),
 }
 
-/// The number of ids in the user namespace that this process has entered ([`crate::rootless`]).
-pub(crate) static ROOTLESS_IDS: OnceLock<u32> = OnceLock::new();
+/// The number of ids in the user namespace that this process has entered (`shim::rootless`).
+pub static ROOTLESS_IDS: OnceLock<u32> = OnceLock::new();
 
 /// Whether this process is root only in a user namespace that it has entered.
-pub(crate) fn is_rootless() -> bool {
+pub fn is_rootless() -> bool {
     ROOTLESS_IDS.get().is_some()
 }
 
 /// Whether this process was started as root.
-pub(crate) fn is_root() -> bool {
+pub fn is_root() -> bool {
     nix::unistd::geteuid().is_root() && !is_rootless()
 }
 
 impl IdMap {
-    pub(crate) fn new(userns: bool) -> Self {
+    pub fn new(userns: bool) -> Self {
         match ROOTLESS_IDS.get() {
             Some(count) => Self::Rootless(*count),
             None if userns => Self::Shifted,
@@ -59,7 +59,7 @@ impl IdMap {
     }
 
     /// The host id of a container's id. An id that has no mapping is unchanged, or without root becomes root.
-    pub(crate) fn host(self, id: u32) -> u32 {
+    pub fn host(self, id: u32) -> u32 {
         match self {
             Self::Shifted if id < MAPPED_IDS => FIRST_HOST_ID + id,
             Self::Rootless(count) if id >= count => 0,
@@ -78,7 +78,7 @@ impl IdMap {
 
     /// Converts a tree if its top directory shows that it was written under the other map, or that a conversion was
     /// interrupted. Blocks.
-    pub(crate) fn adopt(self, top: &Path) -> io::Result<()> {
+    pub fn adopt(self, top: &Path) -> io::Result<()> {
         let found = fs::symlink_metadata(top)?;
         let is_marked = lgetxattr(top, CONVERTING, &mut [0_u8; 1][..]).is_ok();
         if !is_marked && self.owner(&found).0 == found.uid() {
@@ -91,7 +91,7 @@ impl IdMap {
 
     /// Changes the owners of all files in a tree to this map. Links are not followed, and nothing else may change the
     /// tree meanwhile. Blocks.
-    pub(crate) fn convert(self, top: &Path) -> io::Result<()> {
+    pub fn convert(self, top: &Path) -> io::Result<()> {
         // Each path starts at its open parent, so the tree may be deeper than the longest path.
         let mut directories: Vec<(Option<Rc<File>>, PathBuf)> = vec![(None, top.to_owned())];
         while let Some((_parent, path)) = directories.pop() {

@@ -4,6 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::ledger::Ledger;
+use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
+use sandkeeper_agent_base::table::{Phase, Sandbox, Table};
+use sandkeeper_agent_images::cluster_client::ClusterClient;
+use sandkeeper_agent_runtimes::config::AgentConfig;
+use sandkeeper_agent_runtimes::job::Jobs;
+use sandkeeper_agent_runtimes::readiness::Marks;
+use sandkeeper_agent_runtimes::runtime::{Exited, Recovered, Runtime};
 use sandkeeper_async::try_blocking;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
@@ -13,22 +22,13 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::boottime::BootTime;
-use crate::cluster_client::ClusterClient;
-use crate::config::AgentConfig;
 use crate::control_nodes::ControlNodes;
 use crate::error::AgentError;
 use crate::essential::supervise;
 use crate::execute::{Executor, Parts};
-use crate::job::Jobs;
-use crate::ledger::Ledger;
 use crate::mailbox::{self, Message};
 use crate::plan::{Action, Fence, Input, State, plan};
-use crate::readiness::Marks;
-use crate::runtime::{Exited, Recovered, Runtime};
 use crate::session::{self, AgentStatus, Sessions};
-use crate::spec::{EgressPlan, NetworkMode};
-use crate::table::{Phase, Sandbox, Table};
 use crate::wire;
 
 /// The most messages that the loop handles before it reports to the leader.
@@ -40,7 +40,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// How long shutdown waits for runtime calls in progress.
 const FINISH_DEADLINE: Duration = Duration::from_secs(5);
 
-pub(crate) async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentError> {
+pub async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentError> {
     let (data_dir, agent_id) = (config.data_dir.clone(), config.agent_id.clone());
     match try_blocking(move || Ledger::open(&data_dir, &agent_id)).await {
         Ok(result) => Ok(result?),
@@ -49,7 +49,7 @@ pub(crate) async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentErr
 }
 
 /// Runs one agent on `runtime` until `token` is cancelled or a fatal error occurs.
-pub(crate) async fn drive<R: Runtime>(
+pub async fn drive<R: Runtime>(
     config: AgentConfig,
     ledger: Ledger,
     runtime: R,

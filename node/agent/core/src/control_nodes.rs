@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::metrics;
+use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig};
 use sandkeeper_enrolment::{Enrolment, Renewal};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::config::{AgentConfig, RuntimeConfig};
 use crate::error::AgentError;
-use crate::metrics;
 use crate::session::{Connections, Directory, STREAMS_PER_CONNECTION};
 
 /// The addresses of and connections to control nodes, shared by all agents of a process.
 #[derive(Clone)]
-pub(crate) struct ControlNodes {
+pub struct ControlNodes {
     pub(crate) connections: Arc<Connections>,
     pub(crate) directory: Directory,
 }
@@ -21,7 +21,7 @@ pub(crate) struct ControlNodes {
 impl ControlNodes {
     /// Loads or obtains the certificate, and starts the tasks that keep it and the addresses current. They end when the
     /// set is dropped. Returns `None` if `token` is cancelled first.
-    pub(crate) async fn start(
+    pub async fn start(
         config: &AgentConfig,
         token: &CancellationToken,
     ) -> Result<Option<(Self, JoinSet<()>)>, AgentError> {

@@ -1,8 +1,8 @@
 //! The errors that stop an agent.
 
-use crate::files::FileFault;
-use crate::ledger::LedgerError;
-use crate::runtime::RuntimeFault;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::ledger::LedgerError;
+use sandkeeper_agent_runtimes::runtime::RuntimeFault;
 
 /// Why an agent could not start, or had to stop.
 #[derive(Debug, thiserror::Error)]

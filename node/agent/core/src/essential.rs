@@ -6,7 +6,7 @@ use std::pin::pin;
 use tokio::task::JoinSet;
 
 /// Runs `work`. If one of `tasks` panics meanwhile, the panic continues here and ends the process. Sandboxes keep running.
-pub(crate) async fn supervise<T>(tasks: &mut JoinSet<()>, work: impl Future<Output = T>) -> T {
+pub async fn supervise<T>(tasks: &mut JoinSet<()>, work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     loop {
         tokio::select! {

@@ -18,6 +18,12 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::ledger::{Ledger, LedgerError};
+use sandkeeper_agent_base::table::Phase;
+use sandkeeper_agent_runtimes::history::Histories;
+use sandkeeper_agent_runtimes::job::Jobs;
+use sandkeeper_agent_runtimes::readiness::Marks;
+use sandkeeper_agent_runtimes::runtime::{Runtime, RuntimeFault};
 use sandkeeper_async::Backoff;
 use sandkeeper_proto::v1;
 use sandkeeper_transport::shares::Pool;
@@ -30,15 +36,9 @@ use self::meter::Meter;
 use self::probe::update_marks;
 use self::suspend::Tracked;
 use crate::error::AgentError;
-use crate::history::Histories;
-use crate::job::Jobs;
-use crate::ledger::{Ledger, LedgerError};
 use crate::mailbox::{Link, Message};
 use crate::plan::{Action, Input, PlanSource, State};
-use crate::readiness::Marks;
-use crate::runtime::{Runtime, RuntimeFault};
 use crate::session::AgentStatus;
-use crate::table::Phase;
 use crate::volume_sync::VolumeSync;
 use crate::wire;
 
@@ -153,8 +153,8 @@ impl<R: Runtime> Executor<R> {
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
             tasks,
-            tunnels: crate::tunnel::pool(parts.max_tunnels),
-            tunnel_input: crate::tunnel::input::pool(parts.max_tunnels),
+            tunnels: sandkeeper_agent_runtimes::tunnel::pool(parts.max_tunnels),
+            tunnel_input: sandkeeper_agent_runtimes::tunnel::input::pool(parts.max_tunnels),
             token: parts.token,
             host: parts.host,
             grace: parts.grace,

@@ -2,13 +2,13 @@
 
 use std::net::SocketAddr;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
 use sandkeeper_proto::v1;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::boottime::BootTime;
 use crate::plan::Input;
-use crate::tunnel_connections::TunnelConnections;
 
 /// The most queued messages. When it is full, sessions stop reading, and HTTP/2 backpressures their servers.
 pub(crate) const CAPACITY: usize = 1_024;

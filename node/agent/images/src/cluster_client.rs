@@ -43,7 +43,7 @@ const UPLOADS: usize = 4;
 
 /// A client of all control nodes.
 #[derive(Clone, Debug)]
-pub(crate) struct ClusterClient {
+pub struct ClusterClient {
     addresses: watch::Receiver<BTreeSet<SocketAddr>>,
     dialer: Dialer,
     /// Selects the node. It starts at random, which spreads the agents over the nodes.
@@ -53,7 +53,7 @@ pub(crate) struct ClusterClient {
 type Download = Streaming<v1::DownloadBlobResponse>;
 
 impl ClusterClient {
-    pub(crate) fn new(addresses: watch::Receiver<BTreeSet<SocketAddr>>, dialer: Dialer) -> Self {
+    pub fn new(addresses: watch::Receiver<BTreeSet<SocketAddr>>, dialer: Dialer) -> Self {
         Self { addresses, dialer, turn: Arc::new(AtomicUsize::new(rand::random::<u16>().into())) }
     }
 
@@ -72,7 +72,7 @@ impl ClusterClient {
     }
 
     /// Streams a blob from `offset`, and resumes it after a failure. The content is not verified.
-    pub(crate) fn download(
+    pub fn download(
         &self,
         namespace: &str,
         digest: &str,
@@ -97,7 +97,7 @@ impl ClusterClient {
     }
 
     /// Uploads those files, given with their digests, that the namespace lacks. The caller must limit the time.
-    pub(crate) async fn publish(&self, namespace: &str, files: &[(&str, &Path)]) -> Result<(), Status> {
+    pub async fn publish(&self, namespace: &str, files: &[(&str, &Path)]) -> Result<(), Status> {
         let keep = |channel| {
             let names = files.iter().map(|(digest, _)| (*digest).to_owned()).collect();
             let request = v1::KeepBlobsRequest { namespace: namespace.to_owned(), names };

@@ -7,13 +7,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
+pub use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::spec::NetworkMode;
+use sandkeeper_agent_images::images::{self, ImagesConfig};
 pub use sandkeeper_enrolment::TokenSource;
 pub use sandkeeper_vm::qemu::CpuLevel;
 pub use sandkeeper_volumes::Reserve;
-
-pub use crate::capacity::Capacity;
-use crate::images::{self, ImagesConfig};
-use crate::spec::NetworkMode;
 
 /// The default interval between heartbeats to each control node.
 pub const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -149,7 +148,7 @@ impl RuntimeConfig {
         match self {
             // Only root can create networks.
             Self::Process(_) | Self::Oci(OciConfig { host_programs: Some(_), .. })
-                if crate::userns::is_root() =>
+                if sandkeeper_agent_base::userns::is_root() =>
             {
                 vec![NetworkMode::Host, NetworkMode::Bridge, NetworkMode::None]
             }
@@ -235,12 +234,12 @@ pub struct ContainerdConfig {
 }
 
 /// Whether a runtime class names a shim of containerd. Anything else is a runc-compatible program.
-pub(crate) fn is_shim(runtime: &str) -> bool {
+pub fn is_shim(runtime: &str) -> bool {
     runtime.contains('.') && !runtime.contains('/')
 }
 
 /// The names of all runtime classes, each once, starting with the default.
-pub(crate) fn class_names<V>(classes: &BTreeMap<String, V>) -> Vec<&str> {
+pub fn class_names<V>(classes: &BTreeMap<String, V>) -> Vec<&str> {
     let configured = classes.keys().map(String::as_str).filter(|name| *name != DEFAULT_CLASS);
     std::iter::once(DEFAULT_CLASS).chain(configured).collect()
 }
@@ -262,7 +261,7 @@ impl Default for ContainerdConfig {
     }
 }
 
-/// Settings of the runtime `oci`. Without root, the process must have called [`crate::rootless::enter`].
+/// Settings of the runtime `oci`. Without root, the process must have called [`sandkeeper_agent_shim::shim::rootless::enter`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct OciConfig {
@@ -305,7 +304,7 @@ impl Default for OciConfig {
 }
 
 /// The only runtime class of a `qemu` agent.
-pub(crate) const QEMU_CLASS: &str = "qemu";
+pub const QEMU_CLASS: &str = "qemu";
 
 /// Settings of the runtime `qemu`.
 #[derive(Clone, Debug)]

@@ -9,13 +9,13 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
+use sandkeeper_agent_base::table::{Phase, Sandbox};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
 use crate::runtime::{Counters, Runtime};
-use crate::table::{Phase, Sandbox};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// How many rounds a sandbox skips after a sample without CPU use, unless a caller uses it.
@@ -25,10 +25,10 @@ const MAX_SAMPLES: usize = 720;
 
 /// The histories of an agent's running sandboxes, by sandbox id.
 #[derive(Clone, Default)]
-pub(crate) struct Histories(Arc<Mutex<HashMap<String, Arc<History>>>>);
+pub struct Histories(Arc<Mutex<HashMap<String, Arc<History>>>>);
 
 /// The history of one generation.
-pub(crate) struct History {
+pub struct History {
     sandbox_id: String,
     generation: u64,
     counters: OnceCell<Option<Counters>>,
@@ -40,7 +40,7 @@ pub(crate) struct History {
 
 impl Histories {
     /// Starts or ends a history, according to the sandbox's phase.
-    pub(crate) fn observe(&self, sandbox: &Sandbox) {
+    pub fn observe(&self, sandbox: &Sandbox) {
         let (sandbox_id, generation) = (&sandbox.order.spec.sandbox_id, sandbox.order.spec.generation);
         if sandbox.phase != Phase::Running {
             self.remove(sandbox_id);
@@ -57,16 +57,16 @@ impl Histories {
         }
     }
 
-    pub(crate) fn remove(&self, sandbox_id: &str) {
+    pub fn remove(&self, sandbox_id: &str) {
         self.0.lock().remove(sandbox_id);
     }
 
-    pub(crate) fn get(&self, sandbox_id: &str) -> Option<Arc<History>> {
+    pub fn get(&self, sandbox_id: &str) -> Option<Arc<History>> {
         self.0.lock().get(sandbox_id).cloned()
     }
 
     /// Samples the sandboxes that are due, round after round.
-    pub(crate) async fn record<R: Runtime>(&self, runtime: &R) -> Infallible {
+    pub async fn record<R: Runtime>(&self, runtime: &R) -> Infallible {
         loop {
             sleep(INTERVAL).await;
             let due: Vec<_> = self.0.lock().values().filter(|history| history.is_due()).cloned().collect();
@@ -92,7 +92,7 @@ impl History {
     }
 
     /// Samples the sandbox in the next round, even if it was idle.
-    pub(crate) fn wake(&self) {
+    pub fn wake(&self) {
         self.rounds_to_skip.store(0, Ordering::Relaxed);
     }
 

@@ -5,23 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_base::spec::{Check, Probe, SandboxSpec};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_transport::http::get_status_over;
 use tokio::io::copy;
 use tokio::time::{sleep, timeout};
 
-use crate::boottime::BootTime;
-use crate::causes::with_causes;
-use crate::files::{self, Durability, FileFault};
 use crate::runtime::Runtime;
 use crate::runtime::exec::{Exec, ExecSpec};
-use crate::spec::{Check, Probe, SandboxSpec};
 
 /// A sandbox that was ready is no longer so after this many failures in a row.
 const FAILURES_UNTIL_NOT_READY: u32 = 3;
@@ -29,7 +28,7 @@ const FAILURES_UNTIL_NOT_READY: u32 = 3;
 const SHORTEST_REPEAT: Duration = Duration::from_secs(1);
 
 /// Repeats `attempt` until it has failed several times in a row. Returns the last reason.
-pub(crate) async fn wait_until_not_ready<F: Future<Output = Result<(), String>>>(
+pub async fn wait_until_not_ready<F: Future<Output = Result<(), String>>>(
     probe: &Probe,
     attempt: impl Fn() -> F,
 ) -> String {
@@ -54,7 +53,7 @@ async fn within(
 
 /// Repeats `attempt` on the probe's schedule until it succeeds. Each attempt is bounded by the probe's timeout, and each failure
 /// is passed to `report`. `Err` is the reason for giving up.
-pub(crate) async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
+pub async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
     probe: &Probe,
     until: Option<BootTime>,
     attempt: impl Fn() -> F,
@@ -80,11 +79,7 @@ pub(crate) async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
 }
 
 /// Makes one attempt. The caller bounds its duration.
-pub(crate) async fn check<R: Runtime>(
-    runtime: &R,
-    sandbox: &SandboxSpec,
-    check: &Check,
-) -> Result<(), String> {
+pub async fn check<R: Runtime>(runtime: &R, sandbox: &SandboxSpec, check: &Check) -> Result<(), String> {
     let dial = |port: u16| async move {
         let dialled = runtime.dial(sandbox, port).await;
         dialled.map_err(|error| format!("cannot connect to port {port}: {error}"))
@@ -158,21 +153,21 @@ fn request_target(path: &str) -> String {
 
 /// The files that record which sandboxes have been ready.
 #[derive(Clone, Debug)]
-pub(crate) struct Marks(PathBuf);
+pub struct Marks(PathBuf);
 
 impl Marks {
-    pub(crate) fn new(data_dir: &Path) -> Self {
+    pub fn new(data_dir: &Path) -> Self {
         Self(data_dir.join("ready"))
     }
 
     /// Records that a generation has been ready. Blocks.
-    pub(crate) fn set(&self, sandbox_id: &str, generation: u64) -> Result<(), FileFault> {
+    pub fn set(&self, sandbox_id: &str, generation: u64) -> Result<(), FileFault> {
         files::create_private_directory(&self.0)?;
         files::replace(&self.0.join(sandbox_id), generation.to_string().as_bytes(), Durability::UntilReboot)
     }
 
     /// Returns the sandboxes of `there` (generations by id) that have been ready, and deletes all other marks. Blocks.
-    pub(crate) fn recover(&self, there: &BTreeMap<String, u64>) -> Result<BTreeSet<String>, FileFault> {
+    pub fn recover(&self, there: &BTreeMap<String, u64>) -> Result<BTreeSet<String>, FileFault> {
         let entries = match fs::read_dir(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
             entries => entries.map_err(FileFault::of("list", &self.0))?,
@@ -193,7 +188,7 @@ impl Marks {
     }
 
     /// Deletes the mark of a sandbox. Blocks.
-    pub(crate) fn clear(&self, sandbox_id: &str) -> Result<(), FileFault> {
+    pub fn clear(&self, sandbox_id: &str) -> Result<(), FileFault> {
         files::remove(&self.0.join(sandbox_id))
     }
 }

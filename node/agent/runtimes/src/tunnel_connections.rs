@@ -23,7 +23,7 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// Makes and keeps the tunnel connections to one control node. Clones share the idle ones.
 #[derive(Clone, Debug)]
-pub(crate) struct TunnelConnections(Arc<Shared>);
+pub struct TunnelConnections(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -41,7 +41,7 @@ pub(crate) struct TunnelConnection {
 }
 
 impl TunnelConnections {
-    pub(crate) fn new(endpoint: Endpoint, dialer: Dialer) -> Self {
+    pub fn new(endpoint: Endpoint, dialer: Dialer) -> Self {
         let endpoint = endpoint.initial_stream_window_size(WINDOW).initial_connection_window_size(WINDOW);
         Self(Arc::new(Shared { endpoint, dialer, idle: Mutex::default() }))
     }

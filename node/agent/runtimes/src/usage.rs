@@ -20,7 +20,7 @@ const SHORTEST_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The use of one sandbox.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Usage {
+pub struct Usage {
     /// The number of open tunnels that count as use.
     tunnels: watch::Sender<usize>,
     frozen: watch::Sender<bool>,
@@ -29,7 +29,7 @@ pub(crate) struct Usage {
 
 /// An open tunnel. The sandbox is in use until this is dropped.
 #[derive(Debug)]
-pub(crate) struct InUse(Usage);
+pub struct InUse(Usage);
 
 impl InUse {
     /// Set once the sandbox's supervisor has the variables of its claim.
@@ -50,18 +50,18 @@ impl Drop for InUse {
 }
 
 impl Usage {
-    pub(crate) fn enter(&self) -> InUse {
+    pub fn enter(&self) -> InUse {
         self.tunnels.send_modify(|open| *open += 1);
         InUse(self.clone())
     }
 
-    pub(crate) fn set_frozen(&self, frozen: bool) {
+    pub fn set_frozen(&self, frozen: bool) {
         self.frozen.send_replace(frozen);
     }
 
     /// Calls `report` whenever the sandbox becomes idle or is used again. The count starts now. `connections` lists
     /// the connections to its published ports, if it has any.
-    pub(crate) async fn watch<C, R>(
+    pub async fn watch<C, R>(
         &self,
         idle_timeout: Duration,
         connections: Option<impl Fn() -> C>,

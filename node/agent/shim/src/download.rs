@@ -8,15 +8,14 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use reqwest::header::LAST_MODIFIED;
-
-use crate::causes::with_causes;
+use sandkeeper_agent_base::causes::with_causes;
 
 /// The variable with the URL.
-pub(crate) const URL: &str = "URL";
+pub const URL: &str = "URL";
 /// The file that receives the content.
-pub(crate) const TARGET: &str = "/download";
+pub const TARGET: &str = "/download";
 /// The trusted certificate authorities, if the host has any.
-pub(crate) const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
+pub const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -32,8 +31,9 @@ pub(crate) fn run() -> ExitCode {
 }
 
 async fn download() -> Result<(), Box<dyn Error>> {
-    let mut client =
-        crate::http_client::builder().connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
+    let mut client = sandkeeper_agent_base::http_client::builder()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT);
     if !Path::new(AUTHORITIES).exists() {
         // Plain HTTP still works.
         client = client.tls_certs_only([]);

@@ -1,11 +1,10 @@
 //! Parses SSH public keys. The command line uses this too, so that it sends nothing but public keys.
 
+pub use sandkeeper_statemachine::SshKeyId;
 use sandkeeper_statemachine::limits::MAX_SSH_COMMENT_BYTES;
 use sandkeeper_statemachine::{Digest, SshPublicKey};
 use ssh_key::public::KeyData;
 use ssh_key::{Fingerprint, HashAlg, PublicKey, SshSig};
-
-pub use sandkeeper_statemachine::SshKeyId;
 
 /// The argument of `ssh-keygen -Y sign -n` for a signature that registers a key. It makes the signature useless elsewhere.
 pub const SIGNATURE_DOMAIN: &str = "sandkeeper-ssh-key";

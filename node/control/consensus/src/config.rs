@@ -149,7 +149,7 @@ pub struct Config {
     pub catch_up_entries: u64,
     /// See [`DEFAULT_SNAPSHOT_LOG_BYTES`].
     pub snapshot_log_bytes: u64,
-    /// New work is rejected below this much free disk space. `None`: see [`crate::storage::space::LOW_WATER`].
+    /// New work is rejected below this much free disk space. `None`: see [`sandkeeper_control_log::storage::space::LOW_WATER`].
     pub disk_low_water: Option<u64>,
     /// See [`DEFAULT_HEARTBEAT`].
     pub heartbeat: Duration,

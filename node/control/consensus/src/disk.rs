@@ -4,6 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_control_log::raft_types::{Member, NodeId};
+#[doc(hidden)]
+pub use sandkeeper_control_log::storage::space::{
+    DiskSpace, DiskUsage as Room, LOW_WATER, LowDisks, LowNode,
+};
 use sandkeeper_proto::internal::DiskRequest;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -11,9 +16,6 @@ use tracing::{info, warn};
 
 use crate::raft::node::RaftNode;
 use crate::raft::peers::reason;
-use crate::raft_types::{Member, NodeId};
-#[doc(hidden)]
-pub use crate::storage::space::{DiskSpace, DiskUsage as Room, LOW_WATER, LowDisks, LowNode};
 
 /// The interval between surveys. Far less than the low-water mark is written in this time.
 const INTERVAL: Duration = Duration::from_secs(2);

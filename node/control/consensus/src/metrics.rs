@@ -20,6 +20,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
+use sandkeeper_control_ingress::ingress;
 pub use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 
 use self::backups::BackupMetrics;
@@ -30,7 +31,6 @@ pub use self::scraped::Sources;
 use self::templates::TemplateMetrics;
 use self::tls::TlsMetrics;
 use self::volumes::VolumeMetrics;
-use crate::ingress;
 
 /// The prefix of every name.
 const PREFIX: &str = "sandkeeper";
@@ -64,15 +64,15 @@ pub struct Metrics {
     /// How far this node's clock was ahead of the agreed time at its last measurement as leader, seconds.
     pub clock_skew_seconds: Gauge<f64, AtomicU64>,
     /// Calls that were denied or cut off for their credentials, by reason.
-    pub(crate) access_denied: Family<OneLabel, Counter>,
-    pub(crate) creates: CreateMetrics,
-    pub(crate) volumes: VolumeMetrics,
-    pub(crate) templates: TemplateMetrics,
-    pub(crate) tls: TlsMetrics,
-    pub(crate) backups: BackupMetrics,
+    pub access_denied: Family<OneLabel, Counter>,
+    pub creates: CreateMetrics,
+    pub volumes: VolumeMetrics,
+    pub templates: TemplateMetrics,
+    pub tls: TlsMetrics,
+    pub backups: BackupMetrics,
     /// Calls rejected by a rate or concurrency limit, by limit.
-    pub(crate) limited_calls: Family<OneLabel, Counter>,
-    pub(crate) ingress: ingress::Counters,
+    pub limited_calls: Family<OneLabel, Counter>,
+    pub ingress: ingress::Counters,
     registry: Registry,
     scraped: Scraped,
     /// Serializes scrapes, so that none sees another's values.
@@ -212,16 +212,16 @@ impl Metrics {
 mod tests {
     use std::time::Duration;
 
+    use sandkeeper_control_log::raft_types::Member;
+    use sandkeeper_control_log::storage::log::LogStats;
+    use sandkeeper_control_log::storage::space::DiskUsage;
     use sandkeeper_statemachine::State;
+    use test_lives::world::World;
 
     use super::*;
     use crate::history::digests_of;
     use crate::raft::history::Fetching;
     use crate::raft::node::{NodeStatus, Role};
-    use crate::raft_types::Member;
-    use crate::storage::log::LogStats;
-    use crate::storage::space::DiskUsage;
-    use test_lives::world::World;
 
     fn status(state: &State) -> NodeStatus {
         NodeStatus {

@@ -6,11 +6,10 @@
 
 use std::sync::Arc;
 
+use sandkeeper_control_log::raft_types::{LogId, StoredMembership};
 use sandkeeper_statemachine::{Revision, State};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
-
-use crate::raft_types::{LogId, StoredMembership};
 
 /// The state after a batch of entries, and its position in the log.
 #[derive(Clone)]
@@ -74,7 +73,7 @@ impl Replica {
     }
 
     /// The last applied membership. Hold this instead of a view during a call to a peer: a held view forces copies.
-    pub(crate) fn membership(&self) -> StoredMembership {
+    pub fn membership(&self) -> StoredMembership {
         self.memberships.borrow().clone()
     }
 
@@ -147,14 +146,14 @@ impl Replica {
 }
 
 /// The writing end of a [`Replica`], held by the state machine.
-pub(crate) struct Publisher {
+pub struct Publisher {
     views: watch::Sender<Arc<View>>,
     memberships: watch::Sender<StoredMembership>,
 }
 
 impl Publisher {
     /// A pair with an empty state.
-    pub(crate) fn new() -> (Self, Replica) {
+    pub fn new() -> (Self, Replica) {
         let view = View { state: State::new(), applied: None, membership: StoredMembership::default() };
         let (memberships, published) = watch::channel(view.membership.clone());
         let (sender, receiver) = watch::channel(Arc::new(view));
@@ -195,7 +194,7 @@ impl Publisher {
     }
 
     /// Replaces the newest view and notifies subscribers.
-    pub(crate) fn publish(&self, view: View) {
+    pub fn publish(&self, view: View) {
         // The old view may be large, so it is dropped outside the readers' lock.
         drop(self.views.send_replace(Arc::new(view)));
         self.publish_membership();

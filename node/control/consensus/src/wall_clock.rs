@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use sandkeeper_statemachine::Timestamp;
 
 /// This machine's wall clock.
-pub(crate) fn wall() -> Timestamp {
+pub fn wall() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Timestamp(nanos(since_epoch)).plus(wrong_by())
 }
@@ -27,6 +27,6 @@ fn wrong_by() -> i64 {
 }
 
 /// A duration in nanoseconds, saturating.
-pub(crate) fn nanos(duration: Duration) -> i64 {
+pub fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }

@@ -50,7 +50,7 @@ impl Starts {
 }
 
 /// Whether calls to this path are traced. Health checks, reflection and the sessions of agents are not.
-pub(crate) fn is_traced(path: &str) -> bool {
+pub fn is_traced(path: &str) -> bool {
     // Gateways and clients use the last two as health checks.
     let untraced = ["AgentService/", "AccessService/WhoAmI", "ClusterService/GetStatus"];
     path.strip_prefix("/sandkeeper.v1.")
@@ -58,12 +58,12 @@ pub(crate) fn is_traced(path: &str) -> bool {
 }
 
 /// Names the sandbox that `span` is about.
-pub(crate) fn set_sandbox(span: &Span, sandbox: &Sandbox) {
+pub fn set_sandbox(span: &Span, sandbox: &Sandbox) {
     span.set_sandbox(&sandbox.id, &sandbox.spec.name.namespace);
 }
 
 /// Names the sandbox of an outcome, if it has one.
-pub(crate) fn set_outcome(span: &Span, outcome: &Outcome) {
+pub fn set_outcome(span: &Span, outcome: &Outcome) {
     match outcome {
         Outcome::Sandbox { sandbox, .. } => set_sandbox(span, sandbox),
         Outcome::Gone { id, name, .. } => span.set_sandbox(id, &name.namespace),

@@ -6,13 +6,12 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_control_consensus::raft::{RaftNode, readable_version, while_leading};
 use sandkeeper_statemachine::{Actor, Command, Request};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::commands::Commands;
-use crate::raft::readable_version;
-use crate::raft::{RaftNode, while_leading};
 
 /// The interval between surveys while the version can still be raised. It is not urgent.
 const INTERVAL: Duration = Duration::from_secs(2);

@@ -5,17 +5,16 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use sandkeeper_control_consensus::replica::{Replica, View};
 use sandkeeper_statemachine::SandboxId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
-
-use crate::replica::{Replica, View};
 
 type ById<Id> = HashMap<Id, Vec<Arc<Notify>>>;
 
 /// See the module. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Waiters<Id = SandboxId> {
+pub struct Waiters<Id = SandboxId> {
     by_id: Arc<Mutex<ById<Id>>>,
 }
 
@@ -35,7 +34,7 @@ struct Place<'a, Id: Hash + Eq> {
 impl<Id: Clone + Hash + Eq> Waiters<Id> {
     /// Calls `look` on the newest view, and again after each change of the subject, until it returns a value.
     /// Returns `None` at `deadline`.
-    pub(crate) async fn until<T>(
+    pub async fn until<T>(
         &self,
         id: &Id,
         replica: &Replica,
@@ -91,15 +90,16 @@ impl<Id: Hash + Eq> Drop for Place<'_, Id> {
 mod tests {
     use std::time::Duration;
 
-    use super::*;
-    use crate::replica::Publisher;
+    use sandkeeper_control_consensus::replica::Publisher;
     use test_lives::world::World;
+
+    use super::*;
 
     fn publish(world: &World, publisher: &Publisher) {
         publisher.publish(View {
             state: world.state.clone(),
             applied: None,
-            membership: crate::raft_types::StoredMembership::default(),
+            membership: sandkeeper_control_log::raft_types::StoredMembership::default(),
         });
     }
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use prost_types::Duration as WireDuration;
-use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
+use sandkeeper_proto::v1::probe::Check as WireCheck;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, EgressRules,
     ExpiryPolicy, IdleAction, Incarnation, InvalidName, Label, NetworkMode, Probe, Request, Resources,
@@ -12,18 +13,18 @@ use sandkeeper_statemachine::{
 use sandkeeper_store::{BlobRef, CheckpointRef};
 use smol_str::SmolStr;
 
-pub(crate) const NANOS_PER_SECOND: i64 = 1_000_000_000;
+pub const NANOS_PER_SECOND: i64 = 1_000_000_000;
 /// The main command that agents provide themselves. It only waits.
-pub(crate) const PAUSE: &str = ":pause";
+pub const PAUSE: &str = ":pause";
 
 /// Encodes resources. An amount of 0 is left out.
-pub(crate) fn resources(amounts: Resources) -> v1::Resources {
+pub fn resources(amounts: Resources) -> v1::Resources {
     let given = |value: u64| (value > 0).then(|| i64::try_from(value).unwrap_or(i64::MAX));
     v1::Resources { cpu_millis: given(amounts.cpu_millis), memory_bytes: given(amounts.memory_bytes) }
 }
 
 /// Decodes a network mode. `None` if it is unspecified.
-pub(crate) fn mode_of(wire: v1::NetworkMode) -> Option<NetworkMode> {
+pub fn mode_of(wire: v1::NetworkMode) -> Option<NetworkMode> {
     match wire {
         v1::NetworkMode::Unspecified => None,
         v1::NetworkMode::None => Some(NetworkMode::None),
@@ -33,7 +34,7 @@ pub(crate) fn mode_of(wire: v1::NetworkMode) -> Option<NetworkMode> {
 }
 
 /// Encodes a network mode.
-pub(crate) fn mode(mode: NetworkMode) -> v1::NetworkMode {
+pub fn mode(mode: NetworkMode) -> v1::NetworkMode {
     match mode {
         NetworkMode::None => v1::NetworkMode::None,
         NetworkMode::Host => v1::NetworkMode::Host,
@@ -42,13 +43,13 @@ pub(crate) fn mode(mode: NetworkMode) -> v1::NetworkMode {
 }
 
 /// Encodes the network mode and the host ports of an allocation.
-pub(crate) fn allocated(connection: &Connection) -> (i32, BTreeMap<i32, i32>) {
+pub fn allocated(connection: &Connection) -> (i32, BTreeMap<i32, i32>) {
     let pairs = connection.ports.iter().map(|one| (one.port.into(), one.host_port.into()));
     (mode(connection.mode).into(), pairs.collect())
 }
 
 /// Encodes a duration in nanoseconds.
-pub(crate) fn duration(nanos: i64) -> WireDuration {
+pub fn duration(nanos: i64) -> WireDuration {
     let part =
         i32::try_from(nanos % NANOS_PER_SECOND).expect("less than a second has less than 2^31 nanoseconds");
     WireDuration { seconds: nanos / NANOS_PER_SECOND, nanos: part }
@@ -64,17 +65,17 @@ pub(crate) fn allow_list(rules: &[SmolStr]) -> v1::Egress {
 }
 
 /// Encodes the allow list of a sandbox, if it has one.
-pub(crate) fn egress(options: &SandboxOptions) -> Option<v1::Egress> {
+pub fn egress(options: &SandboxOptions) -> Option<v1::Egress> {
     options.egress_rules().allow.as_deref().map(allow_list)
 }
 
 /// Encodes an allow list and a deny list.
-pub(crate) fn egress_rules(rules: &EgressRules) -> v1::EgressRules {
+pub fn egress_rules(rules: &EgressRules) -> v1::EgressRules {
     v1::EgressRules { egress: rules.allow.as_deref().map(allow_list), deny: texts(&rules.deny) }
 }
 
 /// Encodes the options that are fields of [`v1::SandboxOptions`]. `None` if none of them is set.
-pub(crate) fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>> {
+pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>> {
     let (expiry, egress) = (options.on_expiry, options.egress_options());
     let action = |policy: ExpiryPolicy| {
         if policy.action == IdleAction::Stop { v1::ExpiryAction::Stop } else { v1::ExpiryAction::Suspend }
@@ -92,7 +93,7 @@ pub(crate) fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOp
 }
 
 /// Encodes a probe.
-pub(crate) fn wire_probe(probe: &Probe) -> v1::Probe {
+pub fn wire_probe(probe: &Probe) -> v1::Probe {
     let check = match &probe.check {
         Check::Command(command) => WireCheck::Command(v1::CommandCheck { command: command.clone() }),
         Check::Tcp(port) => WireCheck::Tcp(v1::TcpCheck { port: (*port).into() }),
@@ -110,7 +111,7 @@ pub(crate) fn wire_probe(probe: &Probe) -> v1::Probe {
 }
 
 /// Encodes the kind of a volume.
-pub(crate) fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
+pub fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
     match kind {
         VolumeKind::Named => v1::VolumeKind::Named,
         VolumeKind::Home => v1::VolumeKind::Home,
@@ -120,31 +121,31 @@ pub(crate) fn volume_kind(kind: VolumeKind) -> v1::VolumeKind {
 }
 
 /// How the store names a checkpoint.
-pub(crate) fn stored(checkpoint: &Checkpoint) -> CheckpointRef {
+pub fn stored(checkpoint: &Checkpoint) -> CheckpointRef {
     CheckpointRef { name: checkpoint.name.clone(), digest: checkpoint.digest.clone() }
 }
 
 /// A blob as the store names it.
-pub(crate) fn blob_ref(blob: StoredBlob) -> BlobRef {
+pub fn blob_ref(blob: StoredBlob) -> BlobRef {
     BlobRef { cluster: blob.cluster, id: blob.object }
 }
 
-pub(crate) fn cluster_image(image: &ClusterImage) -> v1::ClusterImage {
+pub fn cluster_image(image: &ClusterImage) -> v1::ClusterImage {
     v1::ClusterImage { namespace: image.namespace.to_string(), digest: image.digest.to_string() }
 }
 
 /// Empty unless the spec has a cluster image.
-pub(crate) fn image_digest(spec: &SharedSpec) -> String {
+pub fn image_digest(spec: &SharedSpec) -> String {
     spec.cluster_image.as_ref().map(|image| image.digest.to_string()).unwrap_or_default()
 }
 
 /// A request about a catalog that needs no id.
-pub(crate) fn catalog_request(actor: Actor, namespace: Label, action: CatalogAction) -> Request {
+pub fn catalog_request(actor: Actor, namespace: Label, action: CatalogAction) -> Request {
     Request { actor, id: None, command: Command::Catalog(Box::new(CatalogCommand { namespace, action })) }
 }
 
 /// Encodes a checkpoint.
-pub(crate) fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
+pub fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
     let Checkpoint { name, digest, vm_written, time, size_bytes, used_bytes, uploaded_bytes } =
         checkpoint.clone();
     v1::Checkpoint {
@@ -159,10 +160,10 @@ pub(crate) fn checkpoint(checkpoint: &Checkpoint) -> v1::Checkpoint {
 }
 
 /// Prefixes the error of a parsed name with its field.
-pub(crate) fn named<T>(field: &str, parsed: Result<T, InvalidName>) -> Result<T, String> {
+pub fn named<T>(field: &str, parsed: Result<T, InvalidName>) -> Result<T, String> {
     parsed.map_err(|error| format!("{field}: {error}"))
 }
 
-pub(crate) fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
+pub fn incarnation(incarnation: Incarnation) -> v1::Incarnation {
     v1::Incarnation { ledger_id: incarnation.ledger.to_string(), start: incarnation.start }
 }

@@ -6,8 +6,8 @@
 //! compresses. `--noise 256` uses incompressible records instead.
 //!
 //! ```text
-//! cargo bench -p sandkeeper-control --bench log
-//! cargo bench -p sandkeeper-control --bench log -- --writers 256 --rounds 9 --directory /mnt/disk
+//! cargo bench -p sandkeeper-control-log --bench log
+//! cargo bench -p sandkeeper-control-log --bench log -- --writers 256 --rounds 9 --directory /mnt/disk
 //! ```
 #![allow(missing_docs, reason = "a program")]
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a program that reports")]
@@ -31,8 +31,8 @@ use openraft::EntryPayload;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 use openraft::type_config::TypeConfigExt as _;
 use parking_lot::Mutex;
-use sandkeeper_control::raft::types::{EntryData, LogEntry, LogId, TypeConfig};
-use sandkeeper_control::storage::log::{LogOptions, LogStore};
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId, TypeConfig};
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use test_lives::{Lives, Population};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;

@@ -157,7 +157,7 @@ pub type LogEntry = EntryOf<TypeConfig>;
 pub type StoredMembership = StoredMembershipOf<TypeConfig>;
 
 /// The name of a member, or its id if it is not a member.
-pub(crate) fn name_of(membership: &StoredMembership, node: NodeId) -> String {
+pub fn name_of(membership: &StoredMembership, node: NodeId) -> String {
     membership.get_node(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
 }
 

@@ -14,23 +14,23 @@ use std::io;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
+use openraft::Membership;
 use openraft::storage::RaftLogStorage as _;
-use openraft::{Membership, vote::RaftLeaderId as _};
+use openraft::vote::RaftLeaderId as _;
+use sandkeeper_control_consensus::history::{Digests, digests_of};
+use sandkeeper_control_consensus::raft::snapshots::{load, write};
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_consensus::security::marker;
+use sandkeeper_control_log::raft_types::{LogId, Member, NodeId, StoredMembership, Vote};
+use sandkeeper_control_log::storage::identity::NodeIdentity;
+use sandkeeper_control_log::storage::lock::DataDirLock;
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
+use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotStore};
+use sandkeeper_control_log::storage::{REPLACE, StorageError};
 use sandkeeper_statemachine::{
     Actor, AgentStatus, Command, DecisionContext, Draft, Entry, Request, State, Term, Timestamp,
 };
 use uuid::Uuid;
-
-use crate::history::{Digests, digests_of};
-use crate::raft::snapshots::{load, write};
-use crate::raft_types::{LogId, Member, NodeId, StoredMembership, Vote};
-use crate::replica::View;
-use crate::security::marker;
-use crate::storage::identity::NodeIdentity;
-use crate::storage::lock::DataDirLock;
-use crate::storage::log::{LogOptions, LogStore};
-use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
-use crate::storage::{REPLACE, StorageError};
 
 /// The term of the first entry of a restored log. Terms restart because it is a new cluster.
 const FIRST_TERM: u64 = 1;
@@ -271,7 +271,7 @@ fn make(
     }
     let view = View { state, applied: Some(applied), membership };
     let snapshots = SnapshotStore::open(&data_dir.join("snapshots"))?;
-    write(&snapshots, &view, &crate::history::checkpoints::Checkpoints::default())?;
+    write(&snapshots, &view, &sandkeeper_control_consensus::history::checkpoints::Checkpoints::default())?;
     let mut log = LogStore::open(&data_dir.join("log"), LogOptions::default())?;
     // The log's writer responds through a runtime, and this thread has none.
     let runtime = tokio::runtime::Builder::new_current_thread().build()?;
@@ -298,11 +298,11 @@ fn empty(data_dir: &Path) {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_control_consensus::history::checkpoints::Checkpoints;
     use sandkeeper_statemachine::Agent;
+    use test_lives::world::World;
 
     use super::*;
-    use crate::history::checkpoints::Checkpoints;
-    use test_lives::world::World;
 
     /// A backup of a cluster with two sandboxes.
     fn backup(directory: &Path) -> (PathBuf, State) {

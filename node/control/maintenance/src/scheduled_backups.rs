@@ -8,6 +8,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sandkeeper_async::{Backoff, try_blocking};
+use sandkeeper_control_api::api::Api;
+use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
+use sandkeeper_control_consensus::config::BackupSchedule;
+use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_consensus::raft::snapshots::SnapshotHeader;
+use sandkeeper_control_consensus::raft::{RaftNode, while_leading};
+use sandkeeper_control_log::storage::describe;
 use sandkeeper_statemachine::Term;
 use sandkeeper_store::{BackupId, BackupStore};
 use tokio::sync::OnceCell;
@@ -15,14 +22,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 use uuid::Uuid;
-
-use crate::api::Api;
-use crate::clock::{Clocks, LeaderClock};
-use crate::config::BackupSchedule;
-use crate::metrics::Metrics;
-use crate::raft::snapshots::SnapshotHeader;
-use crate::raft::{RaftNode, while_leading};
-use crate::storage::describe;
 
 /// How long the linearizable read before a backup may take.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
@@ -35,17 +34,17 @@ const LONGEST_RETRY: Duration = Duration::from_mins(5);
 type Failure = Box<dyn Error + Send + Sync>;
 
 /// Takes backups while this node leads.
-pub(crate) struct ScheduledBackups {
-    pub(crate) schedule: BackupSchedule,
-    pub(crate) raft: RaftNode,
-    pub(crate) api: Api,
-    pub(crate) clocks: Clocks,
-    pub(crate) metrics: Arc<Metrics>,
+pub struct ScheduledBackups {
+    pub schedule: BackupSchedule,
+    pub raft: RaftNode,
+    pub api: Api,
+    pub clocks: Clocks,
+    pub metrics: Arc<Metrics>,
 }
 
 impl ScheduledBackups {
     /// Runs until `stop`. The end of a term cancels a backup in progress.
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    pub async fn run(self, stop: CancellationToken) {
         self.metrics.backups.interval.set(self.schedule.interval.as_secs_f64());
         let store = OnceCell::new();
         while_leading(self.raft.leadership(), &stop, |term| self.lead(term, &store)).await;
@@ -79,7 +78,7 @@ impl ScheduledBackups {
         cluster: Uuid,
         clock: &LeaderClock,
     ) -> Result<(), Failure> {
-        let BackupSchedule { store: url, interval, keep } = &self.schedule;
+        let BackupSchedule { store: url, interval, keep, .. } = &self.schedule;
         // A directory is created only once, so that a share that is unmounted later causes an error.
         let open = || async {
             let store = BackupStore::open(url).await?;

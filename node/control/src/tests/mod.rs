@@ -1,7 +1,6 @@
 //! The API of a whole node, over real sockets, with an agent that only speaks the protocol.
 
 mod agent;
-mod million;
 mod rig;
 mod streams;
 mod volume_agent;
@@ -11,15 +10,14 @@ mod volumes;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use agent::NEVER_STARTS;
 use futures::future::join_all;
 use prost_types::FieldMask;
+use rig::Rig;
 use sandkeeper_proto::v1;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
-
-use agent::NEVER_STARTS;
-use rig::Rig;
 
 const LONG: Duration = Duration::from_secs(30);
 
@@ -332,11 +330,11 @@ async fn capacity_and_cluster_are_reported(rig: &Rig) {
 }
 
 async fn health_reflection_and_pages_answer(rig: &Rig) {
-    for service in std::iter::once("").chain(super::PUBLIC_SERVICES) {
+    for service in std::iter::once("").chain(crate::api::PUBLIC_SERVICES) {
         rig.until_serving(service).await;
     }
     let services = rig.reflected_services().await;
-    for service in super::PUBLIC_SERVICES {
+    for service in crate::api::PUBLIC_SERVICES {
         assert!(services.iter().any(|found| found == service), "{service} is missing in {services:?}");
     }
     assert!(services.iter().any(|found| found == "grpc.health.v1.Health"), "{services:?}");

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_control_consensus::config::{self, Config};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -27,7 +28,6 @@ use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 use super::agent;
-use crate::config::{self, Config};
 use crate::server;
 
 const LONG: Duration = Duration::from_secs(30);

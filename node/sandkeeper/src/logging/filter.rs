@@ -27,6 +27,12 @@ const CRATES: [&str; 13] = [
     "tower",
 ];
 
+/// The crates that consist of parts. A part logs as `CRATE_PART::module`.
+const PARTS: [(&str, &[&str]); 2] = [
+    ("sandkeeper_agent", &["base", "core", "images", "runtimes", "shim"]),
+    ("sandkeeper_control", &["api", "consensus", "ingress", "leader", "log", "maintenance"]),
+];
+
 /// Whether `text` has no directive, and so counts as unset.
 pub fn is_blank(text: &str) -> bool {
     directives(text).next().is_none()
@@ -45,6 +51,7 @@ pub fn parse(text: &str, source: &str) -> Result<EnvFilter> {
     if !has_level && let Some(directive) = directives.iter().find(is_misspelled) {
         bail!("{source}: `{directive}` names no module, so nothing would be logged; {EXPECTED}");
     }
+    let directives: Vec<_> = directives.into_iter().flat_map(with_parts).collect();
     EnvFilter::try_new(directives.join(","))
         .map_err(|_| anyhow!("{source}: `{text}` is not a log filter; {EXPECTED}"))
 }
@@ -53,12 +60,26 @@ fn directives(text: &str) -> impl Iterator<Item = &str> {
     text.split(',').map(str::trim).filter(|directive| !directive.is_empty())
 }
 
+/// Makes a directive for `CRATE::module` apply in whichever part has the module. A plain `CRATE` matches as a prefix.
+fn with_parts(directive: &str) -> Vec<String> {
+    let mut all = vec![directive.to_owned()];
+    for (whole, parts) in PARTS {
+        if let Some(module) = directive.strip_prefix(whole).filter(|rest| rest.starts_with("::")) {
+            all.extend(parts.iter().map(|part| format!("{whole}_{part}{module}")));
+        }
+    }
+    all
+}
+
 fn names_module(directive: &str) -> bool {
     directive.contains(['=', '[', ':', '_']) || CRATES.contains(&directive)
 }
 
 #[cfg(test)]
 mod tests {
+    use tracing::{Level, enabled};
+    use tracing_subscriber::layer::SubscriberExt as _;
+
     use super::*;
 
     fn parsed(text: &str) -> String {
@@ -74,7 +95,7 @@ mod tests {
             "info,openraft=error",
             "sandkeeper",
             "sandkeeper_control",
-            "sandkeeper_control::raft,h2",
+            "sandkeeper_gateway::rest,h2",
             "openraft::core",
             "sandkeeper_agent=debug",
             "[request]=debug",
@@ -82,6 +103,16 @@ mod tests {
         ] {
             assert_eq!(parsed(text), EnvFilter::try_new(text).unwrap().to_string());
         }
+    }
+
+    #[test]
+    fn a_module_of_control_or_agent_is_found_in_its_part() {
+        let filter = parse("warn,sandkeeper_control::raft=debug,sandkeeper_agent=debug", "RUST_LOG").unwrap();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+            assert!(enabled!(target: "sandkeeper_control_consensus::raft::node", Level::DEBUG));
+            assert!(enabled!(target: "sandkeeper_agent_core::session", Level::DEBUG));
+            assert!(!enabled!(target: "sandkeeper_control_consensus::history", Level::DEBUG));
+        });
     }
 
     #[test]

@@ -21,7 +21,7 @@ const MAX_GAPS: usize = 16;
 
 /// The acknowledgements in `lease.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Acknowledged {
+pub struct Acknowledged {
     /// The send time of the newest acknowledged heartbeat. Zero: none in this boot.
     #[serde(rename = "acknowledged")]
     newest: BootTime,
@@ -73,7 +73,7 @@ impl Acknowledged {
     }
 
     /// When a lease that began at `since` first expired, or will expire without further acknowledgements.
-    pub(crate) fn end_of(&self, terms: LeaseTerms, since: BootTime) -> BootTime {
+    pub fn end_of(&self, terms: LeaseTerms, since: BootTime) -> BootTime {
         let kill_after = u64::try_from(terms.kill_after().as_nanos()).unwrap_or(u64::MAX);
         let broken_by = self.gaps.iter().filter(|gap| gap.until > since && gap.nanos >= kill_after);
         let ends = broken_by.map(|gap| BootTime(gap.until.0.saturating_sub(gap.nanos - kill_after)));

@@ -26,7 +26,7 @@ const BLOCK: u64 = 512;
 
 /// Tracks the size of each log at its last check.
 #[derive(Debug, Default)]
-pub(crate) struct Clock(Mutex<HashMap<PathBuf, Seen>>);
+pub struct Clock(Mutex<HashMap<PathBuf, Seen>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Seen {
@@ -39,7 +39,7 @@ impl Clock {
     ///
     /// # Errors
     /// If the log or its times can't be read or written.
-    pub(crate) fn look(&self, log: &Path) -> io::Result<u64> {
+    pub fn look(&self, log: &Path) -> io::Result<u64> {
         let mut known = self.known();
         let metadata = std::fs::metadata(log)?;
         let now = Seen { millis: millis(SystemTime::now()), size: metadata.size() };
@@ -55,7 +55,7 @@ impl Clock {
     }
 
     /// Checks all active logs, and those that just became inactive one last time. Blocks.
-    pub(crate) fn look_at_all(&self, written: &BTreeSet<PathBuf>) {
+    pub fn look_at_all(&self, written: &BTreeSet<PathBuf>) {
         let known: BTreeSet<_> = self.known().keys().cloned().collect();
         for log in known.union(written) {
             match self.look(log).and_then(|_| shorten(log)) {
@@ -72,7 +72,7 @@ impl Clock {
     }
 
     /// Removes all files of a log, and stops tracking it.
-    pub(crate) fn remove(&self, log: &Path) -> Result<(), FileFault> {
+    pub fn remove(&self, log: &Path) -> Result<(), FileFault> {
         let mut known = self.known();
         known.remove(log);
         super::files(log).iter().try_for_each(|file| files::remove(file))

@@ -15,25 +15,25 @@ mod times;
 
 use std::path::{Path, PathBuf};
 
-pub(crate) use clock::Clock;
-pub(crate) use position::Position;
-pub(crate) use reader::{Reader, Wanted};
-pub(crate) use times::{Entry, RESOLUTION};
+pub use clock::Clock;
+pub use position::Position;
+pub use reader::{Reader, Wanted};
+pub use times::{Entry, RESOLUTION};
 
 /// The timestamp file of a log.
-pub(crate) fn times(log: &Path) -> PathBuf {
+pub fn times(log: &Path) -> PathBuf {
     log.with_extension("times")
 }
 
 /// The path of a log or timestamp file after rotation.
-pub(crate) fn older(file: &Path) -> PathBuf {
+pub fn older(file: &Path) -> PathBuf {
     let mut path = file.as_os_str().to_owned();
     path.push(".1");
     path.into()
 }
 
 /// All files of a log.
-pub(crate) fn files(log: &Path) -> [PathBuf; 4] {
+pub fn files(log: &Path) -> [PathBuf; 4] {
     let times = times(log);
     [log.to_owned(), older(log), older(&times), times]
 }

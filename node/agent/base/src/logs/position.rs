@@ -34,7 +34,7 @@ pub(super) struct Place {
 
 /// All that a reader needs to continue. Clients hold it across agent upgrades, so the tags must not change.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub(crate) struct Position {
+pub struct Position {
     /// The next byte to read.
     #[prost(message, required, tag = "1")]
     pub(super) next: Place,

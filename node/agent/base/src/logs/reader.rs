@@ -17,22 +17,22 @@ const CHUNK: usize = 32 * 1024;
 
 /// Selects the output to read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wanted {
+pub struct Wanted {
     /// Only this many of the last lines. 0 selects all.
-    pub(crate) lines: u32,
+    pub lines: u32,
     /// Only output of at most this age, accurate to one second.
-    pub(crate) since: Option<Duration>,
+    pub since: Option<Duration>,
     /// Prefix each line with the time at which it was written.
-    pub(crate) timestamps: bool,
+    pub timestamps: bool,
     /// Include later output. Otherwise the reader stops at the log's current end.
-    pub(crate) follow: bool,
+    pub follow: bool,
     /// Continue where another reader stopped. This overrides `lines`, `since` and `follow`.
-    pub(crate) from: Option<Position>,
+    pub from: Option<Position>,
 }
 
 /// Reads a log.
 #[derive(Debug)]
-pub(crate) struct Reader {
+pub struct Reader {
     log: PathBuf,
     /// Records timestamps, if the log's writer does not.
     clock: Option<Arc<Clock>>,
@@ -50,7 +50,7 @@ pub(crate) struct Reader {
 
 impl Reader {
     /// Opens a log at the first wanted byte. Returns `None` if there is no log.
-    pub(crate) fn open(log: &Path, clock: Option<Arc<Clock>>, wanted: Wanted) -> io::Result<Option<Self>> {
+    pub fn open(log: &Path, clock: Option<Arc<Clock>>, wanted: Wanted) -> io::Result<Option<Self>> {
         if let Some(clock) = &clock {
             match clock.look(log) {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -117,19 +117,19 @@ impl Reader {
     }
 
     /// The position after the bytes that were read so far.
-    pub(crate) fn position(&self) -> io::Result<Position> {
+    pub fn position(&self) -> io::Result<Position> {
         let (part, offset) = (&self.parts[0], self.offset);
         let next = Place { file: part.id, offset };
         Ok(Position { next, checksum: part.checksum(offset)?, in_line: self.in_line, end: self.end })
     }
 
     /// Whether output was skipped since the last call, because it was gone before it could be read.
-    pub(crate) fn take_gap(&mut self) -> bool {
+    pub fn take_gap(&mut self) -> bool {
         std::mem::take(&mut self.gap)
     }
 
     /// Returns the next bytes, or none if there are no more for now.
-    pub(crate) fn read(&mut self) -> io::Result<Vec<u8>> {
+    pub fn read(&mut self) -> io::Result<Vec<u8>> {
         loop {
             let is_newest = self.parts.len() == 1;
             let last = self.end.filter(|end| end.file == self.parts[0].id).map_or(u64::MAX, |end| end.offset);

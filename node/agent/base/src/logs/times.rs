@@ -8,20 +8,20 @@ use std::path::Path;
 /// The size of an entry: two 15-digit numbers, a space and a newline.
 const SIZE: u64 = 32;
 /// The precision of an entry's time, in milliseconds.
-pub(crate) const RESOLUTION: u64 = 1_000;
+pub const RESOLUTION: u64 = 1_000;
 
 /// The output from `offset` on was written at `millis`, or up to [`RESOLUTION`] later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Entry {
+pub struct Entry {
     /// Unix milliseconds, by this machine's clock.
-    pub(crate) millis: u64,
+    pub millis: u64,
     /// A byte offset in the log.
-    pub(crate) offset: u64,
+    pub offset: u64,
 }
 
 impl Entry {
     /// The entry as it is stored.
-    pub(crate) fn line(self) -> String {
+    pub fn line(self) -> String {
         format!("{:015} {:015}\n", self.millis, self.offset)
     }
 

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::table::{Order, StartFailure};
+use sandkeeper_agent_runtimes::runtime::{CreateError, Runtime};
 use sandkeeper_telemetry::trace::{Span, SpanKind};
 use tokio::sync::mpsc;
 
 use super::{Executor, retry};
 use crate::mailbox::Message;
 use crate::plan::Input;
-use crate::runtime::{CreateError, Runtime};
-use crate::table::{Order, StartFailure};
 
 /// How often the progress of a start is polled.
 const PROGRESS: Duration = Duration::from_secs(1);

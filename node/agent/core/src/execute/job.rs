@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::table::Phase;
+use sandkeeper_agent_runtimes::job::{self, PendingResult};
+use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
 use super::Executor;
-use crate::job::{self, PendingResult};
-use crate::runtime::Runtime;
-use crate::spec::SandboxSpec;
-use crate::table::Phase;
 
 /// The job or build of a sandbox. It is kept until the sandbox is removed.
 #[derive(Debug)]

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use sandkeeper_agent_base::metrics::{self, Outcome, Snapshot, Source, Timer};
+use sandkeeper_agent_base::table::{Phase, Table};
 use sandkeeper_volumes::Volumes;
 
-use crate::metrics::{self, Outcome, Snapshot, Source, Timer};
 use crate::plan::{Action, State};
-use crate::table::{Phase, Table};
 
 /// The event loop's side of the metrics. It counts as it goes, so that a scrape does not need the table.
 pub(super) struct Meter {

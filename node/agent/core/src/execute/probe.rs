@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::spec::{Check, SandboxSpec};
+use sandkeeper_agent_base::table::{Order, Sandbox};
+use sandkeeper_agent_runtimes::readiness;
+use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_async::try_blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
-use crate::boottime::BootTime;
-use crate::files::FileFault;
 use crate::mailbox::Message;
 use crate::plan::Input;
-use crate::readiness;
-use crate::runtime::Runtime;
-use crate::spec::{Check, SandboxSpec};
-use crate::table::{Order, Sandbox};
 
 /// Changes the record of which sandboxes have been ready. After a failure, the next agent only probes them again.
 pub(super) async fn update_marks(change: impl FnOnce() -> Result<(), FileFault> + Send + 'static) {

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::table::{IdleCount, Sandbox};
+use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::usage::{InUse, Usage};
 use sandkeeper_proto::v1;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Executor, retry};
 use crate::mailbox::Message;
 use crate::plan::Input;
-use crate::runtime::Runtime;
-use crate::table::{IdleCount, Sandbox};
-use crate::usage::{InUse, Usage};
 
 /// What the executor keeps for a sandbox that has had a tunnel or an idle timeout.
 #[derive(Debug, Default)]

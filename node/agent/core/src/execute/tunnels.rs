@@ -2,14 +2,14 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::table::Phase;
+use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::tunnel::{self, Purpose, Source};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::shares::Claim;
 use tokio_util::sync::CancellationToken;
 
 use super::Executor;
-use crate::runtime::Runtime;
-use crate::table::Phase;
-use crate::tunnel::{self, Purpose, Source};
 
 impl<R: Runtime> Executor<R> {
     /// Tells the readers of a sandbox's log that it has ended.

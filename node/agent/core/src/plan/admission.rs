@@ -1,8 +1,9 @@
 //! Checks whether a sandbox fits, by the agent's own state.
 
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::table::Order;
+
 use super::State;
-use crate::capacity::Capacity;
-use crate::table::Order;
 
 /// Why `order` does not fit, or `None` if it does. An older generation of the same sandbox does not count, because it
 /// is removed first.

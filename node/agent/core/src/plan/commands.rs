@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::table::{Order, Phase, Sandbox};
 use sandkeeper_failpoints::{Bug, planted};
 
 use super::{Action, Body, Command, Origin, PlanSource, Refusal, RefusalKind, State, Update, admission};
-use crate::boottime::BootTime;
-use crate::table::{Order, Phase, Sandbox};
 
 /// The actions for a command.
 pub(super) fn plan(state: &State, command: &Command, now: BootTime) -> Vec<Action> {

@@ -1,9 +1,10 @@
 //! When a sandbox gets new egress rules.
 
+use sandkeeper_agent_base::spec::NetworkMode;
+use sandkeeper_agent_base::table::{Phase, Sandbox};
+
 use super::suspend::put_and_report;
 use super::{Action, State};
-use crate::spec::NetworkMode;
-use crate::table::{Phase, Sandbox};
 
 /// Completes a plan: every sandbox that it changes gets its newest rules. One change runs at a time.
 pub(super) fn reconcile(mut actions: Vec<Action>) -> Vec<Action> {
@@ -37,10 +38,11 @@ pub(super) fn enforced(state: &State, id: &str, generation: u64, digest: u64) ->
 mod tests {
     use std::sync::Arc;
 
+    use sandkeeper_agent_base::boottime::BootTime;
+    use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
+    use sandkeeper_agent_base::table::Order;
+
     use super::*;
-    use crate::boottime::BootTime;
-    use crate::spec::{EgressPlan, SandboxSpec};
-    use crate::table::Order;
 
     /// Plans a change of `sandbox`, and returns what the runtime is told.
     fn step(sandbox: &mut Sandbox, wanted: Option<u64>) -> Vec<String> {

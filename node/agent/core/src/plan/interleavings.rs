@@ -3,9 +3,10 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::capacity::Capacity;
+
 use super::tests::{fresh_state, incarnation};
 use super::*;
-use crate::capacity::Capacity;
 
 /// The session that the agent gave up, and the one that it has now.
 const OLD: u64 = 1;

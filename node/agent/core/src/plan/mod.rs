@@ -14,15 +14,13 @@ mod suspend;
 
 use std::time::Duration;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::lease::LeaseTerms;
+use sandkeeper_agent_base::ledger::Incarnation;
+use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
+use sandkeeper_agent_base::table::{IdleCount, Order, Sandbox, StartFailure};
 use sandkeeper_proto::v1::VolumePlan;
-
-use crate::boottime::BootTime;
-use crate::ended::Ended;
-use crate::lease::LeaseTerms;
-use crate::ledger::Incarnation;
-use crate::spec::{EgressPlan, SandboxSpec};
-use crate::table::{IdleCount, Order, Sandbox, StartFailure};
-
 pub use state::{Fence, Origin, State};
 
 /// An event for the planner.

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::spec::{SandboxSpec, SavedMemory, VolumeKind, VolumeSpec};
+use sandkeeper_agent_base::table::{Phase, StartFailure};
 use sandkeeper_proto::v1::SandboxState;
 
 use super::tests::{fresh_state, incarnation};
 use super::*;
-use crate::capacity::Capacity;
-use crate::spec::{SandboxSpec, SavedMemory, VolumeKind, VolumeSpec};
-use crate::table::{Phase, StartFailure};
 use crate::wire;
 
 const CAPACITY: Capacity = Capacity { slots: 3, cpu_millis: 10, memory_bytes: 10 };
@@ -387,7 +387,7 @@ impl World {
             self.response(0, true);
         }
         assert!(self.real.is_empty());
-        assert_eq!(self.state.table, crate::table::Table::default());
+        assert_eq!(self.state.table, sandkeeper_agent_base::table::Table::default());
     }
 }
 

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::lease::LeaseTerms;
+use sandkeeper_agent_base::table::{Order, Phase, Sandbox, StartFailure};
+
 use super::{Action, State};
-use crate::boottime::BootTime;
-use crate::ended::Ended;
-use crate::lease::LeaseTerms;
-use crate::table::{Order, Phase, Sandbox, StartFailure};
 
 pub(super) fn created(
     state: &State,
@@ -191,10 +192,11 @@ pub(super) fn tick(state: &State, now: BootTime) -> Vec<Action> {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_agent_base::capacity::Capacity;
+    use sandkeeper_agent_base::spec::SandboxSpec;
+
     use super::super::tests::fresh_state;
     use super::*;
-    use crate::capacity::Capacity;
-    use crate::spec::SandboxSpec;
 
     /// The phase after a start has failed through the host's fault.
     fn reported(late: bool) -> Phase {

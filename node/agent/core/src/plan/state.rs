@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::ledger::Incarnation;
+use sandkeeper_agent_base::table::Table;
+
 use super::Action;
-use crate::capacity::Capacity;
-use crate::ledger::Incarnation;
-use crate::table::Table;
 
 /// Everything that the planner may read.
 #[derive(Clone, Debug)]

@@ -1,9 +1,10 @@
 //! When a sandbox is frozen, saved or thawed, and when its idle time is counted.
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::spec::VolumeKind;
+use sandkeeper_agent_base::table::{Freeze, IdleCount, Phase, Sandbox, Save};
+
 use super::{Action, State};
-use crate::boottime::BootTime;
-use crate::spec::VolumeKind;
-use crate::table::{Freeze, IdleCount, Phase, Sandbox, Save};
 
 /// Completes a plan: every sandbox that it changes is brought to the freeze state and the idle count that it needs.
 pub(super) fn reconcile(mut actions: Vec<Action>, now: BootTime) -> Vec<Action> {

@@ -4,10 +4,11 @@ mod script;
 
 use std::collections::BTreeMap;
 
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::table::Table;
+
 use self::script::run;
 use super::*;
-use crate::capacity::Capacity;
-use crate::table::Table;
 
 pub(super) fn incarnation(start: u64) -> Incarnation {
     Incarnation { ledger_id: "ledger".to_owned(), start }

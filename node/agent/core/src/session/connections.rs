@@ -7,13 +7,12 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_transport::Keepalive;
 use sandkeeper_transport::tls::{Credentials, Dialer};
 use tonic::transport::{Channel, Endpoint};
-
-use crate::tunnel_connections::TunnelConnections;
 
 /// Half of what a control node allows on one connection.
 pub(crate) const STREAMS_PER_CONNECTION: usize = 500;

@@ -11,8 +11,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use backon::{BackoffBuilder, ExponentialBuilder};
+pub(crate) use connections::{Connections, STREAMS_PER_CONNECTION};
+pub(crate) use directory::Directory;
 use parking_lot::{Mutex, MutexGuard};
 use rand::RngExt;
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::lease::LeaseFlusher;
+use sandkeeper_agent_base::ledger::Incarnation;
+use sandkeeper_agent_images::images::ImageList;
+use sandkeeper_agent_runtimes::config::AgentConfig;
+use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::Volumes;
 use tokio::sync::{mpsc, watch};
@@ -21,17 +29,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use self::stream::End;
-use crate::capacity::Capacity;
-use crate::config::AgentConfig;
-use crate::images::ImageList;
-use crate::lease::LeaseFlusher;
-use crate::ledger::Incarnation;
 use crate::mailbox::Message;
-use crate::runtime::Runtime;
 use crate::wire;
-
-pub(crate) use connections::{Connections, STREAMS_PER_CONNECTION};
-pub(crate) use directory::Directory;
 
 /// The initial and maximum reconnect backoff. A restarted node may become leader at once, and cannot start sandboxes
 /// here until it is dialled.

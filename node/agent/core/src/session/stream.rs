@@ -4,6 +4,8 @@ use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::agent_message::Body as Up;
@@ -16,8 +18,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
 use super::Sessions;
-use crate::boottime::BootTime;
-use crate::causes::with_causes;
 use crate::mailbox::{Link, Message};
 use crate::wire;
 

@@ -1,9 +1,8 @@
 //! The capabilities that an agent declares in its hello. Placement matches sandboxes against them.
 
+use sandkeeper_agent_base::spec::NetworkMode;
+use sandkeeper_agent_runtimes::config::{QEMU_CLASS, RuntimeConfig, class_names};
 use sandkeeper_proto::v1;
-
-use crate::config::{QEMU_CLASS, RuntimeConfig, class_names};
-use crate::spec::NetworkMode;
 
 /// The agent runs sandboxes from an image.
 const IMAGES: &str = "images";
@@ -90,8 +89,9 @@ pub(crate) fn with_suspension(mut capabilities: v1::Capabilities, can_freeze: bo
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_agent_runtimes::config::{ContainerdConfig, ProcessConfig};
+
     use super::*;
-    use crate::config::{ContainerdConfig, ProcessConfig};
 
     #[test]
     fn containerd_declares_images_and_each_class_once() {

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::lease::LeaseTerms;
+use sandkeeper_agent_base::ledger::Incarnation;
+use sandkeeper_agent_base::spec::{Check, EgressPlan, NetworkMode, Probe, SandboxSpec, is_usable_id};
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_images::images::ImageName;
 use sandkeeper_proto::v1;
 use sandkeeper_supervisor::PAUSE;
 
-use crate::boottime::BootTime;
-use crate::capacity::Capacity;
-use crate::images::ImageName;
-use crate::lease::LeaseTerms;
-use crate::ledger::Incarnation;
 use crate::plan::{Body, Command, Update};
-use crate::spec::{Check, EgressPlan, NetworkMode, Probe, SandboxSpec, is_usable_id};
-use crate::table::Order;
 
 mod capabilities;
 mod reports;

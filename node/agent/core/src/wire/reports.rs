@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use prost::Message as _;
+use sandkeeper_agent_base::lease::LeaseTerms;
+use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
+use sandkeeper_agent_base::table::{Phase, Sandbox};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::address::join_host_port;
 
 use super::network;
-use crate::lease::LeaseTerms;
 use crate::plan::{Fence, Origin, Refusal, RefusalKind, State};
-use crate::spec::{EgressPlan, SandboxSpec};
-use crate::table::{Phase, Sandbox};
 
 /// The most reports in one message: some 200 bytes each, far below what a message may hold.
 const REPORTS_PER_MESSAGE: usize = 500;
@@ -135,7 +135,7 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
         create_timestamp: spec.create_timestamp,
         image: spec.image.clone(),
         cluster_image: spec.cluster_image.as_deref().and_then(|name| {
-            let name = crate::images::ImageName::parse(name).ok()?;
+            let name = sandkeeper_agent_images::images::ImageName::parse(name).ok()?;
             Some(Box::new(v1::ClusterImage {
                 namespace: name.owner()?.to_owned(),
                 digest: name.digest()?.to_owned(),
@@ -250,10 +250,11 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
+    use sandkeeper_agent_base::capacity::Capacity;
+    use sandkeeper_agent_base::ledger::Incarnation;
+    use sandkeeper_agent_base::table::{Order, Table};
+
     use super::*;
-    use crate::capacity::Capacity;
-    use crate::ledger::Incarnation;
-    use crate::table::{Order, Table};
 
     fn state(phases: &[(&str, u64, Phase)]) -> State {
         let mut table = Table::default();

@@ -1,11 +1,11 @@
 //! The volumes of a create command, and the volume inventory.
 
+use sandkeeper_agent_base::spec::{SavedMemory, VolumeKind, VolumeSpec, in_mount_order, is_usable_id};
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::Inventory;
 
 use super::reports::message;
 use crate::plan::PlanSource;
-use crate::spec::{SavedMemory, VolumeKind, VolumeSpec, in_mount_order, is_usable_id};
 
 /// The validated volumes of a create command, in mount order.
 pub(super) fn attached(volumes: Vec<v1::AttachedVolume>) -> Result<Vec<VolumeSpec>, String> {

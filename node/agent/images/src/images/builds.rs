@@ -5,6 +5,7 @@ use std::io::{self, Read};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_builder::{BaseImage, Cache, Descriptor, Log};
 use sandkeeper_proto::v1;
 
@@ -13,34 +14,33 @@ use super::pull::{Request, final_error};
 use super::registry::Registry;
 use super::store::{PULLED, Store, local};
 use super::{Image, ImageError, ImageName, Images, Layers, Progress, REPORT_INTERVAL};
-use crate::causes::with_causes;
 use crate::cluster_client::ClusterClient;
 
 /// The agent's own store, and the cluster behind it.
 #[derive(Debug)]
-pub(crate) struct BuildStore {
+pub struct BuildStore {
     images: Images,
     store: local::Store,
-    pub(crate) cluster: ClusterClient,
+    pub cluster: ClusterClient,
 }
 
 /// A base image, which is not evicted until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Base {
-    pub(crate) image: BaseImage,
+pub struct Base {
+    pub image: BaseImage,
     /// The file of each layer's blob.
-    pub(crate) blobs: Vec<PathBuf>,
+    pub blobs: Vec<PathBuf>,
     _layers: Layers,
 }
 
 impl Images {
     /// Lets a pull that lacks disk space empty the build cache.
-    pub(crate) fn share_disk_with(&self, cache: &Arc<Cache>) {
+    pub fn share_disk_with(&self, cache: &Arc<Cache>) {
         self.0.build_cache.get_or_init(|| Arc::clone(cache));
     }
 
     /// `None`: containerd has the images, or the agent is not running.
-    pub(crate) fn for_builds(&self) -> Option<BuildStore> {
+    pub fn for_builds(&self) -> Option<BuildStore> {
         let Store::Local(store) = &self.0.store else { return None };
         Some(BuildStore {
             images: self.clone(),
@@ -52,7 +52,7 @@ impl Images {
 
 impl BuildStore {
     /// Obtains the cluster image `reference`, or else pulls it from its registry. The error is for users.
-    pub(crate) async fn base(
+    pub async fn base(
         &self,
         namespace: &str,
         reference: &str,
@@ -155,23 +155,23 @@ impl BuildStore {
     }
 
     /// The root file system of an image without files. Blocks.
-    pub(crate) fn empty_layers(&self) -> io::Result<Layers> {
+    pub fn empty_layers(&self) -> io::Result<Layers> {
         self.store.layers("")
     }
 
     /// Evicts unused images if the disk is short of space.
-    pub(crate) async fn make_space(&self) {
+    pub async fn make_space(&self) {
         // If that is not enough, the build fails when it writes.
         drop(self.images.0.reserve_space(&Image::scratch().name, 0, Urgency::Needed).await);
     }
 
     /// Fails unless the disk can take `bytes` more. Blocks.
-    pub(crate) fn check_space(&self, bytes: u64) -> io::Result<()> {
+    pub fn check_space(&self, bytes: u64) -> io::Result<()> {
         self.store.check_space(bytes)
     }
 
     /// See [`sandkeeper_builder::Host::unpack`]. `check` is asked before more bytes are written. Blocks.
-    pub(crate) fn unpack(
+    pub fn unpack(
         &self,
         tar: &mut dyn Read,
         root: &File,

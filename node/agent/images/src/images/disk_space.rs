@@ -86,7 +86,7 @@ struct Disk {
 
 impl Images {
     /// The snapshotter's directory, if that path exists for the agent.
-    pub(crate) async fn snapshots_dir(&self) -> Result<Option<PathBuf>, ImageError> {
+    pub async fn snapshots_dir(&self) -> Result<Option<PathBuf>, ImageError> {
         Ok(self.0.store.disk().await?.map(|disk| disk.path))
     }
 }

@@ -5,10 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use oci_spec::distribution::ParseError;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::FileFault;
 use tonic::{Code, Status};
-
-use crate::causes::with_causes;
-use crate::files::FileFault;
 
 /// Why an image is unavailable. The messages reach the user who created the sandbox, so they say what to do.
 #[derive(Debug, thiserror::Error)]

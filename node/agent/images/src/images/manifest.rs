@@ -120,12 +120,12 @@ pub(super) fn chain_ids(config: &ImageConfiguration) -> Vec<String> {
 }
 
 /// `sha256:` and the hash.
-pub(crate) fn digest(bytes: &[u8]) -> String {
+pub fn digest(bytes: &[u8]) -> String {
     format_digest("sha256", ring::digest::digest(&SHA256, bytes).as_ref())
 }
 
 /// The digest of everything that the SHA-256 context `hash` was given.
-pub(crate) fn digest_of(hash: Context) -> String {
+pub fn digest_of(hash: Context) -> String {
     format_digest("sha256", hash.finish().as_ref())
 }
 

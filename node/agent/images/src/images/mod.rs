@@ -43,13 +43,28 @@ use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+pub use builds::{Base, BuildStore};
 use containerd_api::Client;
 use containerd_api::types::Descriptor;
+pub use error::{ContainerdFault, ImageError};
+pub use free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS};
+pub use heartbeat_list::ImageList;
 use jiff::SignedDuration;
+pub use listed::ListedImage;
+pub use manifest::{digest, digest_of};
+pub use name::ImageName;
 use oci_spec::image::ImageConfiguration;
 use parking_lot::Mutex;
+pub use progress::{Progress, Stage};
+pub use registry::{InvalidMirror, Mirror, RegistryConfig, docker_login};
+pub use root::RootImages;
+use sandkeeper_agent_base::metrics::{Outcome, Timer};
+use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::Reserve;
+pub use saved::{SavedBlob, SavedImages};
+pub use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};
+pub use store::local::Layers;
 use tokio::sync::watch;
 use tracing::Instrument;
 
@@ -58,26 +73,10 @@ use self::pull::{Pull, Request};
 use self::registry::Registry;
 use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
-pub(crate) use self::slots::Slots;
+pub use self::slots::Slots;
 use self::source::Source;
 use self::store::{Lease, PULLED, Store, UnpackError, containerd, local};
 use crate::cluster_client::ClusterClient;
-use crate::metrics::{Outcome, Timer};
-use crate::userns::IdMap;
-
-pub(crate) use builds::{Base, BuildStore};
-pub use error::{ContainerdFault, ImageError};
-pub(crate) use free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS};
-pub use heartbeat_list::ImageList;
-pub use listed::ListedImage;
-pub(crate) use manifest::{digest, digest_of};
-pub use name::ImageName;
-pub use progress::{Progress, Stage};
-pub use registry::{InvalidMirror, Mirror, RegistryConfig, docker_login};
-pub(crate) use root::RootImages;
-pub use saved::{SavedBlob, SavedImages};
-pub(crate) use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};
-pub(crate) use store::local::Layers;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
 pub const NAMESPACE: &str = "sandkeeper";
@@ -139,7 +138,7 @@ pub struct Image {
 
 impl Image {
     /// The image without files or settings.
-    pub(crate) fn scratch() -> Self {
+    pub fn scratch() -> Self {
         let name = ImageName::parse("scratch").expect("the name is valid");
         Self { name, digest: String::new(), chain_id: String::new(), config: ImageConfiguration::default() }
     }
@@ -177,7 +176,7 @@ impl Images {
     }
 
     /// Like [`Self::new`], for containers whose ids are mapped by `ids`. Images leave `reserve` free.
-    pub(crate) fn of_agent(client: Client, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
+    pub fn of_agent(client: Client, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
         let store = containerd::Store {
             client,
             snapshotter: config.snapshotter.clone(),
@@ -188,13 +187,13 @@ impl Images {
     }
 
     /// The images in the store of the agent with this data directory, which must be an absolute path. Without root,
-    /// changing them needs [`crate::rootless::enter_for_images`].
+    /// changing them needs [`sandkeeper_agent_shim::shim::rootless::enter_for_images`].
     pub fn in_data_dir(data_dir: &Path, config: ImagesConfig) -> Self {
         Self::local(data_dir, config, IdMap::new(false), Reserve::default())
     }
 
     /// Like [`Self::in_data_dir`], with the arguments of [`Self::of_agent`].
-    pub(crate) fn local(data_dir: &Path, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
+    pub fn local(data_dir: &Path, config: ImagesConfig, ids: IdMap, reserve: Reserve) -> Self {
         Self::of_store(
             Store::Local(local::Store::new(&data_dir.join(DIRECTORY), ids, reserve)),
             config,
@@ -203,19 +202,19 @@ impl Images {
     }
 
     /// Sets the source of cluster images.
-    pub(crate) fn connect(&self, cluster: ClusterClient) {
+    pub fn connect(&self, cluster: ClusterClient) {
         self.0.cluster.get_or_init(|| cluster);
     }
 
     /// Locks the unpacked layers of an image. `None`: containerd has them.
-    pub(crate) async fn layers(&self, image: &Image) -> Result<Option<Layers>, ImageError> {
+    pub async fn layers(&self, image: &Image) -> Result<Option<Layers>, ImageError> {
         let Store::Local(store) = &self.0.store else { return Ok(None) };
         let chain_id = image.chain_id.clone();
         store.run(move |store| store.layers(&chain_id).map(Some)).await
     }
 
     /// Creates the agent's own store if it is missing, and removes unused content from it.
-    pub(crate) async fn sweep(&self) -> Result<(), ImageError> {
+    pub async fn sweep(&self) -> Result<(), ImageError> {
         let Store::Local(store) = &self.0.store else { return Ok(()) };
         store.run(|store| store.create().and_then(|()| store.collect())).await
     }
@@ -255,11 +254,7 @@ impl Images {
     }
 
     /// Like [`Self::ensure`], for a sandbox. A pull uses the slots of the namespace that starts it.
-    pub(crate) async fn ensure_for(
-        &self,
-        namespace: &str,
-        reference: &str,
-    ) -> Result<Arc<Image>, Arc<ImageError>> {
+    pub async fn ensure_for(&self, namespace: &str, reference: &str) -> Result<Arc<Image>, Arc<ImageError>> {
         let name = ImageName::parse(reference)?;
         let obtain = || self.obtain_once(namespace, &name, Urgency::Needed);
         let image = match obtain().await {

@@ -64,12 +64,12 @@ impl ImageName {
     }
 
     /// The store's name for an image of a namespace. Heartbeats report it, and users never give it.
-    pub(crate) fn in_cluster(namespace: &str, digest: &str) -> Result<Self, ImageError> {
+    pub fn in_cluster(namespace: &str, digest: &str) -> Result<Self, ImageError> {
         Self::parse(&format!("{CLUSTER}/{namespace}@{digest}"))
     }
 
     /// Rejects a user's name that could be taken for one of [`Self::in_cluster`].
-    pub(crate) fn check_unreserved(text: &str) -> Result<(), ImageError> {
+    pub fn check_unreserved(text: &str) -> Result<(), ImageError> {
         let host = text.trim().split_once('/').and_then(|(host, _)| host.split(':').next());
         if host.is_some_and(|host| host.trim_end_matches('.').eq_ignore_ascii_case(CLUSTER)) {
             let why = format!("the host {CLUSTER} is reserved; use a name from `sandkeeper image list`");
@@ -79,7 +79,7 @@ impl ImageName {
     }
 
     /// The namespace that owns the image. `None`: it is public.
-    pub(crate) fn owner(&self) -> Option<&str> {
+    pub fn owner(&self) -> Option<&str> {
         (self.registry() == CLUSTER).then(|| self.0.repository())
     }
 

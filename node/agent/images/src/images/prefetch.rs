@@ -8,12 +8,12 @@ use super::{ImageError, ImageName, Images};
 
 impl Images {
     /// Replaces the list of images to fetch. A pull in progress goes on.
-    pub(crate) fn prefetch(&self, images: Vec<v1::ClusterImage>) {
+    pub fn prefetch(&self, images: Vec<v1::ClusterImage>) {
         self.0.prefetch.send_replace(images);
     }
 
     /// Fetches the listed images one at a time, until `token` is cancelled. A failed one waits for the next list.
-    pub(crate) async fn keep_prefetching(self, token: CancellationToken) {
+    pub async fn keep_prefetching(self, token: CancellationToken) {
         let mut list = self.0.prefetch.subscribe();
         let work = async {
             loop {

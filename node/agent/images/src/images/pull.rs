@@ -13,10 +13,9 @@ use super::disk_space::{Reservation, Urgency};
 use super::manifest::Document;
 use super::platform::{Machine, Search};
 use super::registry::{Registry, RegistryError};
-use super::resolve;
 use super::source::Source;
 use super::store::{Committed, Expected, Lease, Opened, Store};
-use super::{ImageError, ImageName, Inner, Progress, Stage};
+use super::{ImageError, ImageName, Inner, Progress, Stage, resolve};
 
 /// The most digest mismatches of one blob. The first may be a network error.
 const MISMATCHES: usize = 2;

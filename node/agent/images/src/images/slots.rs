@@ -11,7 +11,7 @@ type Key = (String, Option<String>);
 
 /// The same number of slots for each resource, such as a registry, so that a slow one does not delay the others.
 #[derive(Debug)]
-pub(crate) struct Slots {
+pub struct Slots {
     total: usize,
     share: usize,
     /// The semaphores that are in use.
@@ -20,12 +20,12 @@ pub(crate) struct Slots {
 
 impl Slots {
     /// One namespace holds at most `share` of the `total`.
-    pub(crate) fn new(total: usize, share: usize) -> Self {
+    pub fn new(total: usize, share: usize) -> Self {
         Self { total, share, semaphores: Mutex::default() }
     }
 
     /// Waits for a slot. Only a namespace's share competes with others, so its backlog does not delay them.
-    pub(crate) async fn take(&self, resource: &str, namespace: &str) -> [OwnedSemaphorePermit; 2] {
+    pub async fn take(&self, resource: &str, namespace: &str) -> [OwnedSemaphorePermit; 2] {
         let own = self.acquire((resource.to_owned(), Some(namespace.to_owned())), self.share).await;
         [own, self.acquire((resource.to_owned(), None), self.total).await]
     }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1;
 
 use super::record::Record;
 use crate::runtime::Runtime;
-use crate::spec::SandboxSpec;
 
 /// Runs a build unless it has run before, and returns its result.
-pub(crate) async fn run<R: Runtime>(
+pub async fn run<R: Runtime>(
     runtime: &R,
     sandbox: Arc<SandboxSpec>,
     task: v1::BuildTask,

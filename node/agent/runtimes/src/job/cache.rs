@@ -13,16 +13,15 @@ use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{Mode, OFlags, openat};
+use sandkeeper_agent_base::files;
+use sandkeeper_agent_base::overlay::open_read_only;
+use sandkeeper_agent_images::cluster_client::ClusterClient;
+use sandkeeper_agent_images::images::{LEFT_TO_OTHERS, digest_of};
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
 use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
-
-use crate::cluster_client::ClusterClient;
-use crate::files;
-use crate::images::{LEFT_TO_OTHERS, digest_of};
-use crate::overlay::open_read_only;
 
 /// Blobs that no job uses may take one part in this many of the disk.
 const DISK_SHARE: u64 = 10;

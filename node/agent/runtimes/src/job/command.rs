@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use nix::sys::signal::Signal;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_shim::shim::Outcome;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
@@ -24,8 +26,6 @@ use super::verdict;
 use crate::runtime::oci::Measured;
 use crate::runtime::supervisor::{self, Channel};
 use crate::runtime::{Runtime, needs_supervisor};
-use crate::shim::Outcome;
-use crate::spec::SandboxSpec;
 
 /// How long the supervisor may take to write all files, or to read them.
 const FILES_TIMEOUT: Duration = Duration::from_secs(60);

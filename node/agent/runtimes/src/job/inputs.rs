@@ -8,11 +8,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use sandkeeper_agent_images::cluster_client::ClusterClient;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 
 use super::cache::{Cache, Entry};
-use crate::cluster_client::ClusterClient;
 
 /// The concurrent downloads of one job.
 const DOWNLOADS: usize = 4;

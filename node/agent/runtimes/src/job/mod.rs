@@ -3,7 +3,7 @@
 //! The file `job` in the sandbox's directory holds an encoded `JobResult`. Before the command starts, that is the result of
 //! an interrupted job. An agent that finds the file therefore has its answer, and never runs the command again.
 
-pub(crate) mod build;
+pub mod build;
 mod cache;
 mod cases;
 mod command;
@@ -21,6 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_images::cluster_client::ClusterClient;
+use sandkeeper_agent_images::images::digest;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{self, JobStatus};
 use tokio::sync::{oneshot, watch};
@@ -32,12 +35,9 @@ use self::cpus::Cpus;
 use self::inputs::Inputs;
 use self::program::Context;
 use self::record::Record;
-use crate::cluster_client::ClusterClient;
 use crate::config::AgentConfig;
-use crate::images::digest;
 use crate::runtime::Runtime;
 use crate::runtime::oci::Runners;
-use crate::spec::SandboxSpec;
 
 /// The name of the record in the sandbox's directory.
 const RECORD: &str = "job";
@@ -47,17 +47,17 @@ const KILL_DELAY: Duration = Duration::from_secs(3);
 const UPLOAD_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The result of a job or a build. `None`: it has not finished.
-pub(crate) type PendingResult = watch::Receiver<Option<v1::TaskResult>>;
+pub type PendingResult = watch::Receiver<Option<v1::TaskResult>>;
 
 /// What the jobs of an agent share.
-pub(crate) struct Jobs {
+pub struct Jobs {
     cluster: ClusterClient,
     cache: Arc<Cache>,
     cpus: Arc<Cpus>,
 }
 
 impl Jobs {
-    pub(crate) async fn open(config: &AgentConfig, cluster: ClusterClient) -> Self {
+    pub async fn open(config: &AgentConfig, cluster: ClusterClient) -> Self {
         let (dir, reserve) = (config.data_dir.clone(), config.volumes.disk_reserve);
         blocking(move || Self {
             cluster,
@@ -68,7 +68,7 @@ impl Jobs {
     }
 
     /// Runs a job unless it has run before, and publishes its result.
-    pub(crate) async fn run<R: Runtime>(
+    pub async fn run<R: Runtime>(
         &self,
         runtime: &R,
         sandbox: &SandboxSpec,

@@ -5,6 +5,7 @@ use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsFd as _, BorrowedFd};
 
 use rustix::fs::{Mode, fchmod};
+use sandkeeper_agent_shim::shim::runner::protocol::{JURY_PATHS, Limits, NewFile, Run};
 use sandkeeper_proto::v1;
 use tokio_util::sync::CancellationToken;
 
@@ -12,7 +13,6 @@ use super::inputs::{Inputs, content_of};
 use super::outputs::Capture;
 use super::verdict::{self, USUAL_STACK};
 use crate::runtime::oci::{Runner, Runners, Sink};
-use crate::shim::runner::protocol::{JURY_PATHS, Limits, NewFile, Run};
 
 /// How much of each stream of a compiler is kept, and how much it may write.
 const COMPILER_KEPT: usize = 64 << 10;

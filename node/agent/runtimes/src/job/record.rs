@@ -3,10 +3,9 @@
 use std::path::PathBuf;
 
 use prost::Message;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, Durability};
 use sandkeeper_async::blocking;
-
-use crate::causes::with_causes;
-use crate::files::{self, Durability};
 
 /// A file in the sandbox's directory.
 pub(super) struct Record(pub(super) PathBuf);

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use sandkeeper_agent_shim::shim::Outcome;
+use sandkeeper_agent_shim::shim::runner::protocol::Limits;
 use sandkeeper_proto::v1::{self, CaseStatus, JobStatus};
 
 use crate::runtime::oci::Measured;
-use crate::shim::Outcome;
-use crate::shim::runner::protocol::Limits;
 
 /// The stack of a program on Linux. A small memory limit does not lower it.
 pub(super) const USUAL_STACK: u64 = 8 << 20;

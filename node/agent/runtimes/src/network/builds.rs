@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_proto::v1::EgressOutcome;
 
 use super::{NetworkFault, Networks, links, pasta, plan};
-use crate::netns;
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::userns::is_rootless;
 
 /// The most refused hosts that a failed build names.
 const NAMED_REFUSALS: usize = 5;

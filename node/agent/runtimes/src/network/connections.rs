@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use procfs::net::{TcpNetEntries, TcpNetEntry, TcpState};
 use procfs::{FromReadSI as _, ProcError, current_system_info};
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::spec::SandboxSpec;
 use tokio::time::{Instant, sleep_until};
 
 use super::Networks;
-use crate::netns;
-use crate::spec::SandboxSpec;
 
 /// The kernel's tables are read at most this often, for all sandboxes together.
 const READ_INTERVAL: Duration = Duration::from_millis(500);

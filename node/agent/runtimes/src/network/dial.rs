@@ -4,12 +4,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::Networks;
-use crate::netns;
-use crate::spec::{NetworkMode, SandboxSpec};
 
 impl Networks {
     /// Connects to a port of a sandbox, whether it is published or not.

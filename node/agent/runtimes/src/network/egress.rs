@@ -10,16 +10,16 @@ use std::sync::Arc;
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use prost::Message as _;
+use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_base::spec::EgressPlan;
+use sandkeeper_agent_base::{metrics, netns};
+use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_async::blocking;
 use sandkeeper_egress::{Config, Log, Proxy};
 use sandkeeper_proto::v1;
 use tokio::runtime::Handle;
 
 use super::{NetworkFault, Networks, Record, plan};
-use crate::files::{self, Durability, FileFault};
-use crate::shim::{read_record, write_record};
-use crate::spec::EgressPlan;
-use crate::{metrics, netns};
 
 /// A sandbox's rules without their secrets, in its network's directory.
 const PLAN_FILE: &str = "egress.pb";
@@ -55,12 +55,7 @@ impl Proxied {
 
 impl Networks {
     /// Replaces the rules of a sandbox, which may still be starting. After `Ok`, nothing that they forbid passes.
-    pub(crate) async fn set_egress(
-        &self,
-        id: &str,
-        generation: u64,
-        plan: &EgressPlan,
-    ) -> Result<(), NetworkFault> {
+    pub async fn set_egress(&self, id: &str, generation: u64, plan: &EgressPlan) -> Result<(), NetworkFault> {
         let shared = self.place(id);
         let place = shared.lock().await;
         let result = if place.is_connected && place.generation.is_none_or(|own| own == generation) {
@@ -78,12 +73,12 @@ impl Networks {
     }
 
     /// What the proxy has decided about a sandbox.
-    pub(crate) fn egress_log(&self, id: &str) -> v1::EgressLog {
+    pub fn egress_log(&self, id: &str) -> v1::EgressLog {
         self.proxied.logs.lock().get(id).map(Log::read).unwrap_or_default()
     }
 
     /// Drops what is kept after a sandbox's network is gone.
-    pub(crate) fn forget_egress(&self, id: &str) {
+    pub fn forget_egress(&self, id: &str) {
         self.proxied.logs.lock().remove(id);
         self.proxied.early.lock().remove(id);
     }

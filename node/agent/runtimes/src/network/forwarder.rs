@@ -1,5 +1,5 @@
 //! The agent's side of published ports. It starts, recovers, restarts and stops a sandbox's forwarder
-//! ([`crate::shim`]).
+//! ([`sandkeeper_agent_shim::shim`]).
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -12,6 +12,8 @@ use std::time::{Duration, Instant};
 
 use procfs::process::Process;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_shim::shim::{FORWARD, Forwarding, ShimProcess, read_record, write_record};
 use sandkeeper_async::{Backoff, blocking};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, BufReader, Interest};
@@ -22,9 +24,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::NetworkFault;
-
-use crate::files::FileFault;
-use crate::shim::{FORWARD, Forwarding, ShimProcess, read_record, write_record};
 
 /// The longest that a forwarder may take to open its ports.
 const START_DEADLINE: Duration = Duration::from_secs(30);
@@ -62,7 +61,7 @@ impl Files {
     }
 
     pub(super) fn write(&self, forwarding: &Forwarding) -> Result<(), FileFault> {
-        write_record(&self.spec(), forwarding, crate::files::Durability::UntilReboot)
+        write_record(&self.spec(), forwarding, sandkeeper_agent_base::files::Durability::UntilReboot)
     }
 
     /// The forwarder, if it is running.

@@ -9,9 +9,10 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_agent_base::files::{self, Durability};
+use sandkeeper_agent_base::netns;
+
 use super::{nat, plan};
-use crate::files::{self, Durability};
-use crate::netns;
 
 const SETTING: &str = "/proc/sys/net/ipv4/ip_forward";
 const TABLE: &str = "sandkeeper_forwarding";

@@ -7,13 +7,13 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::userns::{IdMap, MAPPED_IDS, is_rootless};
 use sandkeeper_egress::Policy;
 
 use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
 use super::{links, pasta, plan, port_filter};
-use crate::netns;
-use crate::userns::{IdMap, MAPPED_IDS, is_rootless};
 
 /// The desired configuration of the hub.
 #[derive(Clone, Debug)]

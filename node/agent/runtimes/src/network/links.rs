@@ -1,5 +1,5 @@
 //! The bridge and its links. Each function blocks, and acts on the calling thread's network namespace: see
-//! [`crate::netns`].
+//! [`sandkeeper_agent_base::netns`].
 
 use std::collections::BTreeMap;
 use std::fs::File;

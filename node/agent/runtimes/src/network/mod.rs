@@ -38,28 +38,27 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::{Mutex, MutexGuard};
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::userns::{IdMap, is_rootless};
+use sandkeeper_agent_shim::shim::{Forwarding, VERSION, read_record, write_record};
 use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+pub use self::connections::Connection;
 use self::forwarder::{Files, Supervisor};
 use self::host_forwarding::HostForwarding;
 use self::hub::Hub;
 use self::nat::Nat;
+pub use self::plan::unusable as unusable_subnet;
 use self::plan::{Addresses, Names};
-use crate::causes::with_causes;
-use crate::config::NetworkConfig;
-use crate::files::{self, Durability, FileFault};
-use crate::netns;
-use crate::shim::{Forwarding, VERSION, read_record, write_record};
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::userns::{IdMap, is_rootless};
-
-pub use self::connections::Connection;
-pub(crate) use self::plan::unusable as unusable_subnet;
 pub(crate) use self::tap::{GuestNetwork, TAP};
+use crate::config::NetworkConfig;
 
 /// The most concurrent namespace changes. The kernel serializes them.
 const CONCURRENT_CHANGES: usize = 4;

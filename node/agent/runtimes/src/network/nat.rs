@@ -7,10 +7,9 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
 use ipnet::Ipv4Net;
+use sandkeeper_agent_base::files::find_program;
+use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_egress::{PRIVATE_NETWORKS, UpstreamProxy};
-
-use crate::files::find_program;
-use crate::userns::is_rootless;
 
 /// What sandboxes with egress may reach: the internet, and only these private addresses.
 #[derive(Clone, Debug)]

@@ -9,9 +9,9 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::process::Process;
+use sandkeeper_agent_base::files::{self, find_program};
 
 use super::links::{self, UPLINK};
-use crate::files::{self, find_program};
 
 const TUN: &str = "/dev/net/tun";
 /// By default, pasta forwards ports both ways, and lets the gateway's address stand for the host's loopback.

@@ -9,7 +9,7 @@ use ipnet::Ipv4Net;
 const BRIDGE_PORTS: usize = 1_023;
 
 /// Why this subnet is unusable, for users. `None`: it is usable.
-pub(crate) fn unusable(subnet: Ipv4Net) -> Option<String> {
+pub fn unusable(subnet: Ipv4Net) -> Option<String> {
     let network = subnet.network();
     if subnet.addr() != network {
         return Some(format!("subnet {subnet} has host bits set; did you mean {}?", subnet.trunc()));

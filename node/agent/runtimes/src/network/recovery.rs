@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_shim::shim::read_record;
 use sandkeeper_async::blocking;
 
 use super::forwarder::{Files, Supervisor};
 use super::{NetworkFault, Networks, Place, Record, ids};
-use crate::files::FileFault;
-use crate::netns;
-use crate::shim::read_record;
 
 impl Networks {
     /// The sandboxes that have a network on this host, including unknown ones.
@@ -39,9 +39,9 @@ impl Networks {
         // The agent's egress setting may have changed.
         match self.make_hub().await {
             // A failure of pasta must not leave running sandboxes without an agent. The next start retries.
-            Err(fault) if crate::userns::is_rootless() => {
+            Err(fault) if sandkeeper_agent_base::userns::is_rootless() => {
                 tracing::error!(
-                    fault = crate::causes::with_causes(&fault),
+                    fault = sandkeeper_agent_base::causes::with_causes(&fault),
                     "cannot restore the agent's network"
                 );
             }
@@ -52,7 +52,7 @@ impl Networks {
             if let Err(fault) = self.resume_egress(id).await {
                 tracing::error!(
                     id,
-                    fault = crate::causes::with_causes(&fault),
+                    fault = sandkeeper_agent_base::causes::with_causes(&fault),
                     "cannot restore egress rules"
                 );
             }
@@ -68,7 +68,7 @@ impl Networks {
         }
         let hub = self.hub.clone();
         self.change_networks("cannot restore the egress rules", move || {
-            if crate::userns::is_rootless() {
+            if sandkeeper_agent_base::userns::is_rootless() {
                 // The host's addresses may have changed, or pasta may have been killed.
                 return hub.make();
             }

@@ -5,9 +5,10 @@
 
 use std::fs::File;
 
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::userns::IdMap;
+
 use super::{Networks, hub};
-use crate::netns;
-use crate::userns::IdMap;
 
 /// The most spares of an agent.
 const SPARES: usize = 4;

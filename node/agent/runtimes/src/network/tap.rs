@@ -9,12 +9,12 @@
 use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 
 use super::links::{self, INSIDE};
 use super::nat::nft;
 use super::{Networks, plan};
-use crate::netns;
-use crate::spec::{NetworkMode, SandboxSpec};
 
 /// The name of the tap device in a sandbox's network namespace.
 pub(crate) const TAP: &str = "tap0";

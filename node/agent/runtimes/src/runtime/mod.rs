@@ -26,6 +26,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::lease::{LeaseFlusher, LeaseTerms};
+use sandkeeper_agent_base::logs::Clock;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::table::{Order, Phase};
+use sandkeeper_agent_images::images::{ContainerdFault, ImageError, Images};
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
 use tokio::net::{TcpStream, UnixStream};
@@ -37,15 +45,7 @@ pub use self::stats::Counters;
 use self::stats::Meter;
 use self::supervisor::Channel;
 pub use self::volumes::{SandboxVolumes, clean_up_volumes};
-use crate::boottime::BootTime;
-use crate::ended::Ended;
-use crate::files::FileFault;
-use crate::images::{ContainerdFault, ImageError, Images};
-use crate::lease::{LeaseFlusher, LeaseTerms};
-use crate::logs::Clock;
 use crate::network::{Connection, NetworkFault, Networks};
-use crate::spec::SandboxSpec;
-use crate::table::{Order, Phase};
 
 const CANNOT_BUILD: &str = "only the oci runtime can build images";
 const CANNOT_RUN_CASES: &str = "only the oci runtime can run cases";
@@ -105,7 +105,7 @@ impl RuntimeFault {
 
     /// The message with its causes, for logs and reports.
     pub fn with_causes(&self) -> String {
-        crate::causes::with_causes(self)
+        sandkeeper_agent_base::causes::with_causes(self)
     }
 }
 

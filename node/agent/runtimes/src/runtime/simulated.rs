@@ -7,6 +7,9 @@ use std::time::Duration;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::table::Order;
 use tokio::sync::mpsc;
 
 use super::exec::ExecError;
@@ -15,9 +18,6 @@ use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::config::{SimulatedConfig, VolumesConfig};
-use crate::ended::Ended;
-use crate::spec::SandboxSpec;
-use crate::table::Order;
 
 /// A runtime that starts nothing. Its sandboxes exist only in this process's memory.
 #[derive(Debug)]

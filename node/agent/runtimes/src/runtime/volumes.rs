@@ -12,6 +12,8 @@ use std::sync::Arc;
 
 use futures::future::try_join_all;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeSpec};
 use sandkeeper_async::blocking;
 use sandkeeper_telemetry::trace::{Span, SpanKind};
 use sandkeeper_volumes::{Config, MountError, Volumes};
@@ -19,9 +21,7 @@ use sandkeeper_volumes::{Config, MountError, Volumes};
 pub(super) use self::vm::{RawDisk, VmVolumes};
 use super::CreateError;
 use super::waiting::Waiting;
-use crate::causes::with_causes;
 use crate::config::VolumesConfig;
-use crate::spec::{SandboxSpec, VolumeSpec};
 
 /// The manager's directory, in the data directory.
 pub(super) const DIRECTORY: &str = "volumes";

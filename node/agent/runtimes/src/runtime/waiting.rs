@@ -3,9 +3,8 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
+use sandkeeper_agent_base::spec::SandboxSpec;
 use tokio_util::sync::CancellationToken;
-
-use crate::spec::SandboxSpec;
 
 /// The starts in progress, by sandbox id.
 #[derive(Debug, Default)]

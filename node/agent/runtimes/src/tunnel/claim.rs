@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
 use tokio::time::timeout;
 
 use super::Failure;
 use crate::runtime::Runtime;
-use crate::spec::{NetworkMode, SandboxSpec};
 use crate::usage::InUse;
 
 /// How long a connection waits for the supervisor.

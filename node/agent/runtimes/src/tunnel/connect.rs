@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
@@ -17,7 +18,6 @@ use tonic::Streaming;
 use super::input::{InputBuffer, Space};
 use super::{Failure, Gone, Tunnel, Up};
 use crate::runtime::{PortStream, Runtime};
-use crate::spec::{NetworkMode, SandboxSpec};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most bytes in one message to the caller.

@@ -13,7 +13,7 @@ const TUNNEL_BYTES: usize = 2 * STDIN_WINDOW;
 const OVERHEAD: usize = 64;
 
 /// The bytes that the tunnels of an agent share: enough to fill an eighth of them.
-pub(crate) fn pool(max_tunnels: usize) -> Pool {
+pub fn pool(max_tunnels: usize) -> Pool {
     Pool::new(
         (max_tunnels / 8).max(4).saturating_mul(TUNNEL_BYTES),
         "bytes of input that the sandboxes of this agent have not read",
@@ -22,7 +22,7 @@ pub(crate) fn pool(max_tunnels: usize) -> Pool {
 }
 
 /// The space for one tunnel's input.
-pub(crate) struct InputBuffer {
+pub struct InputBuffer {
     own: Arc<Semaphore>,
     pool: Pool,
     claim: Claim,
@@ -32,7 +32,7 @@ pub(crate) struct InputBuffer {
 pub(super) type Space = (OwnedSemaphorePermit, Permit);
 
 impl InputBuffer {
-    pub(crate) fn new(pool: Pool, claim: Claim) -> Self {
+    pub fn new(pool: Pool, claim: Claim) -> Self {
         Self { own: Arc::new(Semaphore::new(TUNNEL_BYTES)), pool, claim }
     }
 

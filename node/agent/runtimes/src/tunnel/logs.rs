@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
+use sandkeeper_agent_base::logs::{Clock, Position, Reader, Wanted};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
@@ -13,7 +14,6 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{Failure, Gone, Tunnel, Up};
-use crate::logs::{Clock, Position, Reader, Wanted};
 
 /// The longest pause between two reads of a followed log. Workloads write to it directly, so there is no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,13 +24,13 @@ const HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// The log that a tunnel streams.
 #[derive(Clone, Debug)]
-pub(crate) struct Source {
+pub struct Source {
     /// The log file, which may not exist yet.
-    pub(crate) path: PathBuf,
+    pub path: PathBuf,
     /// Records timestamps, if the log's writer does not.
-    pub(crate) clock: Option<Arc<Clock>>,
+    pub clock: Option<Arc<Clock>>,
     /// Cancelled when nothing more will be written.
-    pub(crate) ended: CancellationToken,
+    pub ended: CancellationToken,
 }
 
 /// Sends the requested output until it ends or the caller disconnects.

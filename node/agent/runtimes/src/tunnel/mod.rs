@@ -6,7 +6,7 @@
 mod claim;
 mod connect;
 mod exec;
-pub(crate) mod input;
+pub mod input;
 mod job;
 mod legacy;
 mod logs;
@@ -17,7 +17,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use input::InputBuffer;
+pub use logs::Source;
 use nix::sys::resource::{Resource, getrlimit};
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::table::{Phase, Sandbox};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
@@ -32,13 +36,8 @@ use crate::history::History;
 use crate::job::PendingResult;
 use crate::runtime::Runtime;
 use crate::runtime::exec::ExecError;
-use crate::spec::SandboxSpec;
-use crate::table::{Phase, Sandbox};
 use crate::tunnel_connections::{TunnelConnection, TunnelConnections};
 use crate::usage::InUse;
-
-use input::InputBuffer;
-pub(crate) use logs::Source;
 
 /// The most bytes in one message.
 const CHUNK: usize = 32 * 1024;
@@ -49,13 +48,13 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The limit on an agent's tunnels.
-pub(crate) fn pool(max_tunnels: usize) -> Pool {
+pub fn pool(max_tunnels: usize) -> Pool {
     let open_files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     Pool::of_tunnels("agent", max_tunnels, open_files)
 }
 
 /// What a tunnel is for.
-pub(crate) enum Purpose<R> {
+pub enum Purpose<R> {
     /// The output of a sandbox, or why there is none.
     Logs(Result<Source, String>, v1::LogsRequest),
     /// A command in a sandbox, or files.
@@ -78,7 +77,7 @@ pub(crate) enum Purpose<R> {
 
 impl<R> Purpose<R> {
     /// Chooses who serves a task: the agent from outside, or the sandbox's supervisor.
-    pub(crate) fn of_task(
+    pub fn of_task(
         runtime: Arc<R>,
         sandbox: Option<&Sandbox>,
         sandbox_id: String,
@@ -101,7 +100,7 @@ impl<R> Purpose<R> {
 
 /// Why a tunnel failed.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub struct Failure {
     kind: TunnelFailureKind,
     reason: String,
 }
@@ -183,7 +182,7 @@ impl Up {
 
 /// Dials the control node that requested a tunnel, and serves it until it is done, the caller is gone, or the agent
 /// stops. A stop is reported to the caller, because a plain close would mean that the sandbox has ended.
-pub(crate) async fn run<R: Runtime>(
+pub async fn run<R: Runtime>(
     server: SocketAddr,
     connections: &TunnelConnections,
     tunnel_id: String,

@@ -1,11 +1,11 @@
 //! Sends the statistics of a sandbox to a caller.
 
+use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_proto::v1;
 
 use super::{Failure, Up};
 use crate::history::History;
 use crate::runtime::Runtime;
-use crate::spec::SandboxSpec;
 
 /// Finishes the measurement even if the caller leaves, so that abandoned calls cannot pile up directory scans.
 pub(super) async fn run<R: Runtime>(

@@ -10,11 +10,11 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::ProcessCGroup;
 use procfs::process::{MountInfo, Process};
+use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_supervisor::PAUSE;
 use serde::{Deserialize, Serialize};
 
 use super::delegation;
-use crate::spec::SandboxSpec;
 
 /// The length of a CPU quota's period: the kernel's own default.
 const CPU_PERIOD_MICROS: u64 = 100_000;
@@ -22,9 +22,9 @@ const CPU_PERIOD_MICROS: u64 = 100_000;
 const CPU_QUOTA_MIN_MICROS: u64 = 1_000;
 
 /// The swap limit in version 2.
-pub(crate) const SWAP: &str = "memory.swap.max";
+pub const SWAP: &str = "memory.swap.max";
 /// The combined memory and swap limit in version 1, if the kernel accounts for swap.
-pub(crate) const MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
+pub const MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
 /// The group of a sandbox's own processes, once its version 2 group has children.
 const LEAF: &str = "main";
 /// The control file of the version 1 freezer, and the state in which processes run.
@@ -343,14 +343,14 @@ impl Group {
     }
 
     /// The file to which a process with one thread writes 0 to join it.
-    pub(crate) fn open_members(&self) -> io::Result<fs::File> {
+    pub fn open_members(&self) -> io::Result<fs::File> {
         let open = |name: &str| fs::File::options().write(true).open(self.path.join(name));
         // Version 1 can move a single thread without waiting for the host-wide lock that moving a process takes.
         open("tasks").or_else(|_| open(&format!("{LEAF}/cgroup.procs"))).or_else(|_| open("cgroup.procs"))
     }
 
     /// Lets nested groups limit memory and processes. In version 2, it can then have no processes of its own.
-    pub(crate) fn allow_children(&self) -> io::Result<()> {
+    pub fn allow_children(&self) -> io::Result<()> {
         const ATTEMPTS: u32 = 100;
         let (control, leaf) = (self.path.join("cgroup.subtree_control"), self.path.join(LEAF));
         if !control.exists() {

@@ -2,10 +2,10 @@
 
 use std::path::PathBuf;
 
+use sandkeeper_agent_base::overlay::Overlay;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Group;
-use crate::overlay::Overlay;
 
 /// What a shim needs besides the OCI bundle.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

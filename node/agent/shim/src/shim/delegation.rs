@@ -20,7 +20,8 @@ pub(super) fn parent_group() -> PathBuf {
 /// For an agent without root: the group of its user's service manager in the version 2 hierarchy at `mount`. The agent
 /// can move processes there only if it runs below that group itself. Blocks.
 pub(super) fn of_user(mount: &Path) -> Option<PathBuf> {
-    let groups = Process::myself().ok().filter(|_| crate::userns::is_rootless())?.cgroups().ok()?.0;
+    let groups =
+        Process::myself().ok().filter(|_| sandkeeper_agent_base::userns::is_rootless())?.cgroups().ok()?.0;
     let own = mount.join(groups.iter().find(|group| group.hierarchy == 0)?.pathname.trim_start_matches('/'));
     let is_manager =
         |group: &&Path| group.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"user@"));

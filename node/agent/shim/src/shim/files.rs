@@ -7,15 +7,15 @@ use std::time::{Duration, SystemTime};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::process::Process;
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_base::lease::LeaseTerms;
+use sandkeeper_agent_base::spec::{Environment, SandboxSpec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Group;
 use super::container_spec::ContainerSpec;
-use crate::boottime::BootTime;
-use crate::files::{self, Durability, FileFault};
-use crate::lease::LeaseTerms;
-use crate::spec::{Environment, SandboxSpec};
 
 /// The format of all records here. An agent reads those that an older one wrote: sandboxes outlive upgrades.
 pub const VERSION: u32 = 1;
@@ -408,7 +408,7 @@ impl SandboxDir {
 }
 
 /// Replaces a record in JSON.
-pub(crate) fn write<T: Serialize>(path: &Path, record: &T, durability: Durability) -> Result<(), FileFault> {
+pub fn write<T: Serialize>(path: &Path, record: &T, durability: Durability) -> Result<(), FileFault> {
     let content =
         serde_json::to_vec_pretty(record).expect("records have no maps with keys that JSON can't have");
     files::replace(path, &content, durability)
@@ -421,7 +421,7 @@ struct Format {
 }
 
 /// Reads a record in JSON. `None` if there is none, or an empty one, or zeros, which a power cut may leave.
-pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+pub fn read<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let content = files::read_if_there(path).map_err(|fault| fault.source)?;
     let Some(content) = content.filter(|content| content.iter().any(|byte| *byte != 0)) else {
         return Ok(None);

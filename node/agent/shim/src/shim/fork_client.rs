@@ -23,8 +23,8 @@ static OUTSIDE: OnceLock<ForkClient> = OnceLock::new();
 
 /// Starts copies of this program without loading it each time.
 #[derive(Debug)]
-pub(crate) struct ForkClient {
-    pub(crate) program: PathBuf,
+pub struct ForkClient {
+    pub program: PathBuf,
     /// Passed on the server's command line, so that `ps` shows which agent it belongs to.
     data_dir: PathBuf,
     server: Mutex<Option<Server>>,
@@ -39,7 +39,7 @@ struct Server {
 
 impl ForkClient {
     /// `program` is started as the server on first use.
-    pub(crate) fn new(program: PathBuf, data_dir: PathBuf) -> Self {
+    pub fn new(program: PathBuf, data_dir: PathBuf) -> Self {
         Self { program, data_dir, server: Mutex::default() }
     }
 
@@ -51,13 +51,13 @@ impl ForkClient {
     }
 
     /// The client of that server, if there is one.
-    pub(crate) fn outside() -> Option<&'static Self> {
+    pub fn outside() -> Option<&'static Self> {
         OUTSIDE.get()
     }
 
     /// Forks a process with these arguments, and with `files` as its standard input, output and error. Blocks briefly.
     /// If the response is lost, the process may be running despite the error.
-    pub(crate) fn start(&self, arguments: &[&OsStr], files: [BorrowedFd<'_>; 3]) -> io::Result<ShimProcess> {
+    pub fn start(&self, arguments: &[&OsStr], files: [BorrowedFd<'_>; 3]) -> io::Result<ShimProcess> {
         let mut place = self.server();
         // The server may have been killed since the last request.
         if let Some(server) = place.take()
@@ -75,7 +75,7 @@ impl ForkClient {
     }
 
     /// Stops the server. The processes that it forked keep running. Blocks briefly.
-    pub(crate) fn end(&self) {
+    pub fn end(&self) {
         if let Some(Server { mut process, socket }) = self.server().take() {
             drop(socket);
             // Waiting cannot fail for a child that has not been reaped.
@@ -127,6 +127,6 @@ impl Server {
 }
 
 /// Opens `/dev/null`, for unused standard streams.
-pub(crate) fn nothing() -> io::Result<File> {
+pub fn nothing() -> io::Result<File> {
     File::options().read(true).write(true).open("/dev/null")
 }

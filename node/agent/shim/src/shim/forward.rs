@@ -24,6 +24,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid, setsid};
+use sandkeeper_agent_base::files::Durability;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::copy_bidirectional_with_sizes;
@@ -34,7 +35,6 @@ use tokio::time::{sleep, timeout};
 
 use super::watch::this_process;
 use super::{StageError, files};
-use crate::files::Durability;
 
 /// The most connections of a sandbox at once; more wait in the kernel's queue. Each has two sockets and two buffers.
 const CONNECTIONS: usize = 4_096;
@@ -53,7 +53,7 @@ const NOBODY: u32 = 65_534;
 
 /// A forwarder's configuration, which the agent writes to its directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Forwarding {
+pub struct Forwarding {
     /// The format.
     pub version: u32,
     /// The network namespace from which the sandbox is reached.

@@ -29,7 +29,7 @@ pub fn kill_marked(spec: &ShimSpec) -> io::Result<usize> {
 
 /// The marked processes, their descendants, and those of `shim`, each with whether it is marked. Parents precede their
 /// children.
-pub(crate) fn members(spec: &ShimSpec, shim: Option<ShimProcess>) -> io::Result<Vec<(Stat, bool)>> {
+pub fn members(spec: &ShimSpec, shim: Option<ShimProcess>) -> io::Result<Vec<(Stat, bool)>> {
     let mut children: HashMap<i32, Vec<(Stat, bool)>> = HashMap::new();
     let mut pids = HashSet::new();
     let (id, generation) =

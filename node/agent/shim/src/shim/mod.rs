@@ -19,28 +19,28 @@
 //! Architecture invariants: no async runtime, and no second thread before the last fork; the
 //! shim reads no configuration but the files in the sandbox's directory.
 
-pub(crate) mod cgroup;
+pub mod cgroup;
 mod children;
-pub(crate) mod container;
+pub mod container;
 mod container_spec;
 mod delegation;
-pub(crate) mod enter;
+pub mod enter;
 mod files;
-pub(crate) mod fork_client;
+pub mod fork_client;
 mod fork_server;
 mod forward;
-pub(crate) mod freezer;
+pub mod freezer;
 mod guard;
 mod marked;
 mod mounts;
 mod oom;
 mod output;
 pub mod rootless;
-pub(crate) mod runner;
+pub mod runner;
 mod second_stage;
 mod socket;
 mod supervise;
-pub(crate) mod supervisor;
+pub mod supervisor;
 mod thawing;
 mod watch;
 
@@ -49,42 +49,40 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use crate::files::FileFault;
-
-pub(crate) use files::{
+pub use files::{
     Bind, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess, ShimSpec, TaskRecord,
     VERSION, VolumeMounts, read as read_record, write as write_record,
 };
 pub(crate) use fork_server::{BEGUN, ForkResponse};
-pub(crate) use forward::Forwarding;
-pub(crate) use marked::kill_marked;
-pub(crate) use marked::members;
-pub(crate) use second_stage::timers_of_sandboxes;
-pub(crate) use socket::{receive_any, send};
-pub(crate) use watch::HOST_SHUT_DOWN;
+pub use forward::Forwarding;
+pub use marked::{kill_marked, members};
+use sandkeeper_agent_base::files::FileFault;
+pub use second_stage::timers_of_sandboxes;
+pub use socket::{receive_any, send};
+pub use watch::HOST_SHUT_DOWN;
 
 /// The first argument of the shim.
 pub const SHIM: &str = "shim";
 /// The first argument of the helper that starts a task in a sandbox from outside.
-pub(crate) const ENTER: &str = "shim-enter";
+pub const ENTER: &str = "shim-enter";
 /// The first argument of the stages that run inside a sandbox.
-pub(crate) const GUEST: &str = "shim-guest";
+pub const GUEST: &str = "shim-guest";
 /// The first argument of the server that forks the others.
 pub const SERVER: &str = "shim-server";
 /// The first argument of the guard of a container.
 pub const GUARD: &str = "shim-guard";
 /// The first argument of the forwarder of a sandbox's ports.
-pub(crate) const FORWARD: &str = "shim-forward";
+pub const FORWARD: &str = "shim-forward";
 /// The first argument of the check for namespace support.
-pub(crate) const PROBE: &str = "shim-probe";
+pub const PROBE: &str = "shim-probe";
 /// The first argument of the helper that has an OCI runtime start a relay in a container.
-pub(crate) const RELAY: &str = "shim-relay";
+pub const RELAY: &str = "shim-relay";
 /// The first argument of the shim of a build's step.
-pub(crate) const STEP: &str = "shim-step";
+pub const STEP: &str = "shim-step";
 /// The first argument of the runner of a job's cases.
-pub(crate) const RUNNER: &str = "shim-runner";
+pub const RUNNER: &str = "shim-runner";
 /// The stage of [`GUEST`] that runs [`crate::download`].
-pub(crate) const DOWNLOAD: &str = "download";
+pub const DOWNLOAD: &str = "download";
 /// The first argument of the helper that lists a sandbox's processes.
 const MARKED: &str = "shim-marked";
 /// The first argument of the helper that removes files of subordinate ids.

@@ -18,11 +18,11 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::stat::{Mode, umask};
+use sandkeeper_agent_base::spec::is_reserved;
 use sandkeeper_supervisor::Tmpfs;
 
 use super::StageError;
 use super::files::{Bind, VolumeMounts};
-use crate::spec::is_reserved;
 
 const NONE: Option<&str> = None;
 /// The directory in the staging tmpfs where the cover for an ancestor is assembled.

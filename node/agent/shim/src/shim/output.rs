@@ -6,7 +6,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::SystemTime;
 
-use crate::logs::{Entry, RESOLUTION, older, times};
+use sandkeeper_agent_base::logs::{Entry, RESOLUTION, older, times};
 
 /// The capacity of a pipe.
 const CHUNK: usize = 64 * 1024;
@@ -96,7 +96,7 @@ mod tests {
         let times = fs::read_to_string(times(&log)).unwrap();
         let (time, offset) = times.lines().next().unwrap().split_once(' ').unwrap();
         assert!(time.len() == 15 && offset.parse() == Ok(0), "{times}");
-        assert!(crate::logs::files(&log).iter().all(|file| file.exists()));
+        assert!(sandkeeper_agent_base::logs::files(&log).iter().all(|file| file.exists()));
         // A new guard continues the same log.
         copy(&b"more\n"[..], &log, 100_000);
         assert_eq!(fs::read_to_string(&log).unwrap(), format!("{new}more\n"));

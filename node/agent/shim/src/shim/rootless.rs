@@ -10,11 +10,11 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{User, getegid, geteuid};
+use sandkeeper_agent_base::userns::ROOTLESS_IDS;
+use sandkeeper_agent_base::{files, netns, overlay};
 
 use super::fork_client::ForkClient;
 use super::{REMOVE, SandboxDir, StageError};
-use crate::userns::ROOTLESS_IDS;
-use crate::{files, netns, overlay};
 
 /// The settings that forbid user namespaces: the name, the forbidding value, and one that allows them.
 const SWITCHES: [(&str, &str, &str); 3] = [

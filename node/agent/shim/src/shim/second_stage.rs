@@ -17,11 +17,11 @@ use nix::sys::signal::SigSet;
 use nix::sys::signalfd::SignalFd;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdout, sethostname, setsid};
 use rustix::process::WaitOptions;
+use sandkeeper_agent_base::netns;
 use sandkeeper_supervisor::{PAUSE, ends_pause};
 
 use super::children::{detach_from_parent, next_ended};
 use super::{Outcome, ShimSpec, StageError, mounts};
-use crate::netns;
 
 /// The status for a workload that could not start.
 pub(super) const FAILED: &str = "failed";
@@ -139,7 +139,7 @@ fn reap_until(workload: i32) -> Result<String, StageError> {
 
 /// RLIMIT_SIGPENDING of sandboxes: half of the host's limit. The kernel counts timers per user, and shims and guards
 /// need theirs to enforce deadlines.
-pub(crate) fn timers_of_sandboxes() -> u64 {
+pub fn timers_of_sandboxes() -> u64 {
     getrlimit(Resource::RLIMIT_SIGPENDING).map_or(LEAST_TIMERS, |(_, most)| most / 2)
 }
 

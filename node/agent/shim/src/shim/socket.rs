@@ -22,11 +22,7 @@ const MAX_ORDER: u32 = 8 * 1024 * 1024;
 ///
 /// # Errors
 /// If the other end is gone.
-pub(crate) fn send(
-    mut socket: &UnixStream,
-    order: &impl Serialize,
-    files: &[BorrowedFd<'_>],
-) -> io::Result<()> {
+pub fn send(mut socket: &UnixStream, order: &impl Serialize, files: &[BorrowedFd<'_>]) -> io::Result<()> {
     let order = serde_json::to_vec(order)?;
     let length = u32::try_from(order.len()).map_err(io::Error::other)?.to_le_bytes();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES))];
@@ -50,9 +46,7 @@ pub(super) fn receive<T: DeserializeOwned>(socket: &UnixStream) -> io::Result<Op
 }
 
 /// Like [`receive`], for a message that may have no files.
-pub(crate) fn receive_any<T: DeserializeOwned>(
-    mut socket: &UnixStream,
-) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
+pub fn receive_any<T: DeserializeOwned>(mut socket: &UnixStream) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
     let mut length = [0; 4];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES))];
     let mut attached = RecvAncillaryBuffer::new(&mut space);

@@ -10,14 +10,14 @@ use nix::sys::time::TimeSpec;
 use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
 use procfs::process::Process;
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::lease::{self, Acknowledged};
 
 use super::files::VERSION;
 use super::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, StageError};
-use crate::boottime::BootTime;
-use crate::lease::{self, Acknowledged};
 
 /// The reason of a sandbox that was stopped by SIGINT to its guard, which `sandkeeper-shutdown.service` sends.
-pub(crate) const HOST_SHUT_DOWN: &str = "interrupted: the host was shut down";
+pub const HOST_SHUT_DOWN: &str = "interrupted: the host was shut down";
 
 /// The workload that a guard watches.
 pub(super) trait Workload {

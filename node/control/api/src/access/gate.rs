@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
+use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_statemachine::{Credential, Rejection, Role};
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -13,9 +16,6 @@ use super::authenticate::authenticate;
 use super::caller::Caller;
 use super::policy::Rule;
 use super::presented::Presented;
-use crate::metrics::{Metrics, OneLabel};
-use crate::raft::RaftNode;
-use crate::wall_clock::wall;
 
 /// How long a node trusts its state after a quorum has confirmed it. With the interval at which open calls are checked,
 /// this ends the calls of a revoked credential within 5 s, also on a node that is cut off.

@@ -1,11 +1,11 @@
 //! Checks a caller against the rule that the .proto files declare for an RPC.
 
+use sandkeeper_control_ingress::rpcs;
 use sandkeeper_proto::rpc::{self, Callers};
 use sandkeeper_statemachine::{Rejection, Role};
 
 use super::caller::Caller;
 use super::presented::ACTING_NAMESPACE_KEY;
-use crate::rpcs;
 
 /// The rule of an RPC of the API port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_control_leader::sessions::{NotEntered, Session};
 use sandkeeper_proto::v1;
 use tokio::time::Instant;
 use tracing::{error, warn};
 
 use super::gate::AgentGate;
 use super::goodbye::{duplicate, farewell, goodbye, superseded};
-use crate::sessions::{NotEntered, Session};
 
 /// The longest time that a hello waits for the previous process to respond. Agents wait twice as long for a welcome.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,20 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_control_consensus::clock::Clocks;
+use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_consensus::raft::LeaderTerm;
+use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_control_leader::applier::WorkerContext;
+use sandkeeper_control_leader::commands::Commands;
+use sandkeeper_control_leader::decider::LeaderKnowledge;
+use sandkeeper_control_leader::secrets::Secrets;
+use sandkeeper_control_leader::sessions::{Sessions, Turns};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::prefetch::TemplateImages;
-use crate::applier::WorkerContext;
-use crate::clock::Clocks;
-use crate::commands::Commands;
-use crate::decider::LeaderKnowledge;
-use crate::metrics::Metrics;
-use crate::raft::LeaderTerm;
-use crate::replica::Replica;
-use crate::secrets::Secrets;
-use crate::sessions::{Sessions, Turns};
 
 /// The agent service, with everything that its sessions need from this node. Cheap to clone.
 #[derive(Clone)]

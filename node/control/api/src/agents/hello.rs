@@ -1,13 +1,12 @@
 //! Decodes an agent's hello.
 
+use sandkeeper_control_leader::wire::{mode_of, named};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AgentSpec, Capabilities, Capacity, Incarnation, Label, NetworkMode, PortRange, State,
 };
 use sandkeeper_transport::address::Host;
 use uuid::Uuid;
-
-use crate::wire::{mode_of, named};
 
 /// The spec of the agent that sent `hello`.
 pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
@@ -74,9 +73,9 @@ fn port_range(wire: Option<v1::PortRange>) -> Result<PortRange, String> {
 #[cfg(test)]
 mod tests {
     use sandkeeper_statemachine::{Actor, Command};
+    use test_lives::world::{World, agent};
 
     use super::*;
-    use test_lives::world::{World, agent};
 
     #[test]
     fn only_an_agent_that_has_joined_may_keep_an_invalid_host() {

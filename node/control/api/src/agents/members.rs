@@ -1,10 +1,9 @@
 //! Tells agents the control nodes' addresses, so that a new node has their sessions before it becomes leader.
 
+use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_control_log::raft_types::StoredMembership;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use crate::raft_types::StoredMembership;
-use crate::replica::Replica;
 
 /// Returns a watch of all members' API addresses, and the task that updates it until `stop`.
 pub fn follow(

@@ -14,5 +14,4 @@ mod service;
 mod session;
 
 pub use gate::AgentGate;
-
-pub use crate::sessions::{Dirty, MAX_TUNNELS, Session, Sessions, Turns};
+pub use sandkeeper_control_leader::sessions::{Dirty, MAX_TUNNELS, Session, Sessions, Turns};

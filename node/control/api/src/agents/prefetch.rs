@@ -4,15 +4,14 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_control_leader::sessions::Session;
+use sandkeeper_control_leader::wire::cluster_image;
 use sandkeeper_proto::v1::{self, server_message};
 use sandkeeper_statemachine::{ClusterImage, Shape, State};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-
-use crate::replica::Replica;
-use crate::sessions::Session;
-use crate::wire::cluster_image;
 
 /// How often a node looks at the templates.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
-use sandkeeper_proto::v1::{self, agent_service_server::AgentService};
+use sandkeeper_control_leader::sessions::{OUTBOX, Pings, Session, VolumeActivities};
+use sandkeeper_proto::v1::agent_service_server::AgentService;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{AgentId, AgentSpec, Cluster};
 use sandkeeper_transport::ConnectionInfo;
 use tokio::sync::mpsc;
@@ -21,7 +23,6 @@ use super::goodbye::{farewell, not_yet};
 use super::hello::{agent_spec, check_host};
 use super::{claims, session};
 use crate::access::Caller;
-use crate::sessions::{OUTBOX, Pings, Session, VolumeActivities};
 
 /// The timeout for an agent's hello, and for the creation of a new cluster.
 const HELLO: Duration = Duration::from_secs(10);

@@ -4,6 +4,10 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_control_consensus::raft::LeaderTerm;
+use sandkeeper_control_leader::applier::{Verdict, Worker};
+use sandkeeper_control_leader::decider::ReporterId;
+use sandkeeper_control_leader::sessions::Session;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, agent_message, server_message};
 use tokio::sync::watch;
@@ -14,10 +18,6 @@ use tracing::{debug, info, warn};
 use super::gate::AgentGate;
 use super::goodbye::{farewell, goodbye, older_ledger, superseded};
 use super::{pace, prefetch};
-use crate::applier::{Verdict, Worker};
-use crate::decider::ReporterId;
-use crate::raft::LeaderTerm;
-use crate::sessions::Session;
 
 /// Runs a session until its agent disconnects, a newer session replaces it, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_consensus::replica::View;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::job_service_server::JobService;
 use sandkeeper_statemachine::{Job, Label, Outcome, Rejection, SandboxId, State};
@@ -14,7 +15,6 @@ use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::{Fields, job as convert};
 use super::status::{Answer, fault, rejected};
 use crate::access::audit;
-use crate::replica::View;
 
 /// A wait ends this long before the deadline, so that the caller gets the unfinished job instead of an error.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);

@@ -37,13 +37,28 @@ mod task;
 mod template;
 #[cfg(test)]
 pub(crate) mod testing;
-#[cfg(test)]
-mod tests;
 mod volume;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use access::certificate::Issuing;
+pub use call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, MAX_DEADLINE};
+pub use convert::Retention;
+use convert::freshness;
+pub use event::scan::Searcher;
+pub use event::watch::MAX_WATCHERS;
+pub use sandbox::create_stream::MAX_CREATE_STREAMS;
+pub use sandbox::list::PeerPages;
+use sandbox::pages::Pages;
+use sandkeeper_control_consensus::clock::Clocks;
+use sandkeeper_control_consensus::config::{Reloadable, UserLimits};
+use sandkeeper_control_consensus::metrics::{CommandLabels, Metrics};
+use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_control_leader::commands::{Commands, SubmitError};
+use sandkeeper_control_leader::secrets::Secrets;
+use sandkeeper_control_leader::sessions::Sessions;
+use sandkeeper_control_leader::waiters::Waiters;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
@@ -52,6 +67,9 @@ use sandkeeper_statemachine::{
 };
 use sandkeeper_telemetry::trace::Span;
 use sandkeeper_transport::shares::Pool;
+use scope::Scope;
+pub use serve::health::{PUBLIC_SERVICES, public_descriptors};
+pub use serve::{MAX_STREAMS, serve};
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, interval, timeout};
@@ -59,29 +77,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-pub(crate) use access::certificate::Issuing;
-pub use call::{DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, MAX_DEADLINE};
-pub use convert::Retention;
-pub use event::scan::Searcher;
-pub use event::watch::MAX_WATCHERS;
-pub use sandbox::create_stream::MAX_CREATE_STREAMS;
-pub(crate) use sandbox::list::PeerPages;
-pub use serve::health::{PUBLIC_SERVICES, public_descriptors};
-pub use serve::{MAX_STREAMS, serve};
-
 use crate::access::Gate;
 pub use crate::access::{ACTING_NAMESPACE_KEY, ACTOR_KEY, MAX_ACTOR_BYTES};
-use crate::clock::Clocks;
-use crate::commands::{Commands, SubmitError};
-use crate::config::{Reloadable, UserLimits};
-use crate::metrics::{CommandLabels, Metrics};
-use crate::raft::RaftNode;
-use crate::secrets::Secrets;
-use crate::sessions::Sessions;
-use crate::waiters::Waiters;
-use convert::freshness;
-use sandbox::pages::Pages;
-use scope::Scope;
 
 /// How long a linearizable read (whatever its deadline), a watch or a wait tolerates having no leader. It
 /// outlasts an election. A partitioned node must then fail the call, so that the caller can try another node.
@@ -131,7 +128,7 @@ pub struct Parts {
     /// The keys that encrypt secrets.
     pub secrets: Secrets,
     /// The settings for issuing certificates.
-    pub(crate) issuing: Issuing,
+    pub issuing: Issuing,
     /// How long a client may take to send one message.
     pub upload_timeout: Duration,
     /// The limits of each principal.
@@ -139,9 +136,9 @@ pub struct Parts {
     /// Finds events.
     pub searcher: Searcher,
     /// Wakes calls that wait for a sandbox.
-    pub(crate) waiters: Waiters,
+    pub waiters: Waiters,
     /// Wakes calls that wait for a checkpoint.
-    pub(crate) volume_waiters: Waiters<VolumeId>,
+    pub volume_waiters: Waiters<VolumeId>,
     /// Ends all streams and waits.
     pub stop: CancellationToken,
 }
@@ -235,7 +232,7 @@ impl Api {
         let began = Instant::now();
         let outcome = self.parts().commands.submit(request, deadline).await;
         if let Ok(outcome) = &outcome {
-            crate::traces::set_outcome(&Span::current(), outcome);
+            sandkeeper_control_leader::traces::set_outcome(&Span::current(), outcome);
         }
         let result = outcome.as_ref().map_or_else(status::result_of, |_| "OK");
         let metrics = &self.parts().metrics;

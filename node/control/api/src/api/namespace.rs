@@ -1,7 +1,9 @@
 //! `NamespaceService`.
 
 use sandkeeper_async::try_blocking;
-use sandkeeper_proto::v1::{self, namespace_service_server::NamespaceService};
+use sandkeeper_control_consensus::wall_clock::wall;
+use sandkeeper_proto::v1::namespace_service_server::NamespaceService;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{Rejection, State, TEAMS_SINCE};
 use tonic::{Request, Response, Status};
 
@@ -9,7 +11,6 @@ use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::namespace as convert;
 use super::status::{Answer, fault, rejected};
 use super::{Api, Read};
-use crate::wall_clock::wall;
 
 impl Read {
     /// Runs work that scans tables on a thread that may block.

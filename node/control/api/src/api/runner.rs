@@ -9,6 +9,9 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use sandkeeper_async::Backoff;
+use sandkeeper_control_consensus::raft::while_leading;
+use sandkeeper_control_leader::sessions::Relayed;
+use sandkeeper_control_leader::wire::catalog_request;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, TunnelFailureKind, open_tunnel};
@@ -23,9 +26,6 @@ use tonic::{Code, Status};
 use crate::api::Api;
 use crate::api::call::DEFAULT_DEADLINE;
 use crate::api::convert::job as convert;
-use crate::raft::while_leading;
-use crate::sessions::Relayed;
-use crate::wire::catalog_request;
 
 /// The pool of running jobs and builds, of which one namespace gets 560. Each takes one of the leader's tunnels.
 const MAX_RUNNING_JOBS: usize = 1_280;

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use sandkeeper_control_leader::secrets::Keys;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::check_program;
 use sandkeeper_statemachine::{Label, SandboxRef, StreamKey};
@@ -14,7 +15,6 @@ use super::call::Call;
 use super::convert::target::only_sandbox_ref;
 use super::convert::{Fields, MAX_REQUEST_BYTES, invalid};
 use super::status::{Problem, rejected};
-use crate::secrets::Keys;
 
 type Variables = BTreeMap<String, String>;
 

@@ -8,17 +8,16 @@ use std::collections::HashMap;
 use std::fmt;
 use std::time::Duration;
 
+use sandkeeper_control_consensus::history::HistoryError;
+use sandkeeper_control_consensus::raft::{MembershipError, ReadError};
+use sandkeeper_control_consensus::replica::WaitError;
+use sandkeeper_control_leader::commands::SubmitError;
 use sandkeeper_proto::{text, v1};
 use sandkeeper_statemachine::{Rejection, RequestId, Revision};
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
 
 use crate::access::Denial;
-use crate::commands::SubmitError;
-use crate::history::HistoryError;
-use crate::raft::MembershipError;
-use crate::raft::ReadError;
-use crate::replica::WaitError;
 
 /// The domain of every `ErrorInfo`.
 pub const DOMAIN: &str = "sandkeeper";
@@ -466,8 +465,13 @@ mod tests {
         let status = membership(&MembershipError::NoRoom("the disk has 1 MiB free".into()));
         let info = status.get_error_details().error_info().unwrap().clone();
         assert_eq!((status.code(), info.reason.as_str()), (Code::ResourceExhausted, "NODE_DISK_LOW"));
-        let low = crate::storage::space::LowNode { node: "n1".into(), free: 3 << 20, mark: 9 << 20 };
-        let status = submit(&SubmitError::DiskLow(crate::storage::space::LowDisks(vec![low])), None);
+        let low = sandkeeper_control_log::storage::space::LowNode {
+            node: "n1".into(),
+            free: 3 << 20,
+            mark: 9 << 20,
+        };
+        let status =
+            submit(&SubmitError::DiskLow(sandkeeper_control_log::storage::space::LowDisks(vec![low])), None);
         let info = status.get_error_details().error_info().unwrap().clone();
         assert_eq!((status.code(), info.reason.as_str()), (Code::ResourceExhausted, "DISK_LOW"));
         assert_eq!((info.metadata["node"].as_str(), info.metadata["free_bytes"].as_str()), ("n1", "3145728"));

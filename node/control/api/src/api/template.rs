@@ -1,5 +1,6 @@
 //! `TemplateService`.
 
+use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::template_service_server::TemplateService;
 use sandkeeper_statemachine::{Outcome, Rejection, Request as CoreRequest};
@@ -11,7 +12,6 @@ use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::template::{self as convert, TemplateQuery};
 use super::scope::Namespaced;
 use super::status::{Answer, Problem, fault, rejected};
-use crate::wall_clock::wall;
 
 impl Api {
     /// Submits a create or an update. Returns the header and the template of its response.

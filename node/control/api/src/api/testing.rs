@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use sandkeeper_control_consensus::history::checkpoints::{Checkpoint, Checkpoints};
+use sandkeeper_control_consensus::history::fold::{LogSource, SourceError};
+use sandkeeper_control_consensus::history::{AppliedEntry, Digests, History, Recorder};
+use sandkeeper_control_consensus::replica::{Publisher, View};
+use sandkeeper_control_log::raft_types::{LogEntry, StoredMembership};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Actor, Digest, RequestKey, Revision, SandboxId};
 use test_lives::world::World;
 
 use super::convert::{Retention, create};
-use crate::history::checkpoints::{Checkpoint, Checkpoints};
-use crate::history::fold::{LogSource, SourceError};
-use crate::history::{AppliedEntry, Digests, History, Recorder};
-use crate::raft_types::{LogEntry, StoredMembership};
-use crate::replica::{Publisher, View};
 
 pub(crate) const RETENTION: Retention =
     Retention { caller: Duration::from_mins(10), server: Duration::from_mins(1) };

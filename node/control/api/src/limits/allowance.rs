@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
+use sandkeeper_control_consensus::config::UserLimits;
+use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
+use sandkeeper_control_ingress::ingress::exhausted;
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::limits::MAX_BATCH_CREATES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -12,9 +15,6 @@ use tokio::time::sleep;
 use tonic::{Request, Status};
 
 use super::bucket::Bucket;
-use crate::config::UserLimits;
-use crate::ingress::exhausted;
-use crate::metrics::{Metrics, OneLabel};
 
 /// The shortest retry hint. The next token may be microseconds away, but other calls wait for it too.
 const SHORTEST_RETRY: Duration = Duration::from_millis(100);
@@ -104,7 +104,7 @@ impl Allowance {
 
     /// Counts a rejection and returns its error.
     pub(super) fn reject(&self, exceeded: Exceeded) -> Status {
-        let UserLimits { create_rate, request_rate, concurrency, streams } = self.limits;
+        let UserLimits { create_rate, request_rate, concurrency, streams, .. } = self.limits;
         let (setting, limit, unit, reason, retry) = match exceeded {
             Exceeded::CreateRate(wait) => {
                 ("user_create_rate", create_rate, "creates per second", "RATE_LIMITED", wait)

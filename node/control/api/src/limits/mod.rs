@@ -17,6 +17,9 @@ use std::time::Duration;
 use axum::http::{Request, Response};
 use futures::future::{BoxFuture, Either, FutureExt, TryFutureExt, ready};
 use http_body_util::BodyExt;
+use sandkeeper_control_consensus::config::{Reloadable, UserLimits};
+use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
+use sandkeeper_control_ingress::{ingress, rpcs};
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::Label;
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
@@ -29,9 +32,6 @@ pub(crate) use self::allowance::CreateRate;
 use self::allowance::Slots;
 use self::table::Table;
 use crate::access::Caller;
-use crate::config::{Reloadable, UserLimits};
-use crate::metrics::{Metrics, OneLabel};
-use crate::{ingress, rpcs};
 
 /// How long a rejection is held back. A client that ignores retry hints would otherwise get rejections as fast as the
 /// node can produce them, and take its CPUs that way.

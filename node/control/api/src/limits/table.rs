@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_control_consensus::config::{Reloadable, UserLimits};
+use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_statemachine::{Credential, Label, Principal, Role};
 use tokio::time::Instant;
 
 use super::allowance::Allowance;
-use crate::config::{Reloadable, UserLimits};
-use crate::metrics::Metrics;
 
 /// The most principals with an allowance of their own. Further ones share one.
 pub(super) const MAX_PRINCIPALS: usize = 16_384;

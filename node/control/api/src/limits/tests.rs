@@ -3,6 +3,7 @@ use std::convert::Infallible;
 use futures::{StreamExt, stream};
 use http_body_util::Full;
 use sandkeeper_statemachine::Role;
+use test_lives::world::principal;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
@@ -10,12 +11,15 @@ use tower::{ServiceExt, service_fn};
 
 use super::table::MAX_PRINCIPALS;
 use super::*;
-use test_lives::world::principal;
 
-const LIMITS: UserLimits = UserLimits { create_rate: 2, request_rate: 5, concurrency: 3, streams: 2 };
+fn user_limits(values: [u32; 4]) -> UserLimits {
+    let mut limits = UserLimits::default();
+    [limits.create_rate, limits.request_rate, limits.concurrency, limits.streams] = values;
+    limits
+}
 
 fn limits() -> Limits {
-    Limits::new(Reloadable::new(LIMITS), Arc::default())
+    Limits::new(Reloadable::new(user_limits([2, 5, 3, 2])), Arc::default())
 }
 
 fn client(role: Role, namespace: &str) -> Caller {
@@ -118,7 +122,7 @@ async fn anonymous_health_watches_are_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn waits_of_one_namespace_leave_a_share_for_others() {
-    let unlimited = UserLimits { create_rate: 0, request_rate: 0, concurrency: 0, streams: 0 };
+    let unlimited = user_limits([0; 4]);
     let (limits, user) = (Limits::new(Reloadable::new(unlimited), Arc::default()), client(Role::User, "a"));
     let mut open = Vec::new();
     for _ in 0..MAX_CALLS / 16 * 7 {

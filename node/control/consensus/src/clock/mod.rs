@@ -13,13 +13,12 @@ use std::sync::Arc;
 
 use nix::time::{ClockId, clock_gettime};
 use parking_lot::Mutex;
+use sandkeeper_control_log::raft_types::NodeId;
 use sandkeeper_statemachine::{Term, Timestamp};
+pub use survey::keep;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-pub(crate) use survey::keep;
-
-use crate::raft_types::NodeId;
 use crate::wall_clock::{nanos, wall};
 
 /// The slew rate is at most one part in this many: correcting a second takes twenty. Time keeps advancing.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use sandkeeper_control_log::raft_types::{NodeId, StoredMembership, name_of};
 use sandkeeper_proto::internal::ClockRequest;
 use sandkeeper_statemachine::Timestamp;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -15,7 +16,6 @@ use super::Clocks;
 use crate::metrics::Metrics;
 use crate::raft::node::RaftNode;
 use crate::raft::while_leading;
-use crate::raft_types::{NodeId, StoredMembership, name_of};
 use crate::wall_clock::{nanos, wall};
 
 /// The interval between surveys in one term.
@@ -37,7 +37,7 @@ struct Reading {
 }
 
 /// Agrees on the time in each term in which this node leads, and keeps correcting it until `stop`.
-pub(crate) async fn keep(raft: RaftNode, clocks: Clocks, metrics: Arc<Metrics>, stop: CancellationToken) {
+pub async fn keep(raft: RaftNode, clocks: Clocks, metrics: Arc<Metrics>, stop: CancellationToken) {
     while_leading(raft.leadership(), &stop, |term| survey_periodically(&raft, &clocks, &metrics, term)).await;
 }
 

@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
+use sandkeeper_control_log::storage::log::HistoryStart;
 use sandkeeper_statemachine::{Digest, Revision};
 use serde::{Deserialize, Serialize};
-
-use crate::storage::log::HistoryStart;
 
 /// The number of log entries between checkpoints. Finding a revision reads at most this many entry headers.
 pub const INTERVAL: u64 = 256;
@@ -26,7 +25,7 @@ impl Checkpoint {
     pub const ORIGIN: Self = Self { index: 0, revision: 0, digest: Digest([0; 32]) };
 
     /// The checkpoint at the recorded start of the history, if the record has a revision and digest.
-    pub(crate) fn from_start(start: HistoryStart) -> Option<Self> {
+    pub fn from_start(start: HistoryStart) -> Option<Self> {
         let (revision, digest) = start.before?;
         Some(Self { index: start.index, revision, digest: Digest(digest) })
     }

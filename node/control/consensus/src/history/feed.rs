@@ -5,10 +5,9 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use openraft::EntryPayload;
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId};
 use sandkeeper_statemachine::{Digest, Entry, Revision};
 use tokio::task::coop::consume_budget;
-
-use crate::raft_types::{EntryData, LogEntry, LogId};
 
 /// The memory limit of the feed. A watcher that lags by less (about 20,000 events) never reads the disk.
 pub const FEED_BYTES: usize = 16 * 1024 * 1024;
@@ -40,13 +39,13 @@ impl AppliedEntry {
     }
 
     /// Its events, encoded for watchers on first use and then shared.
-    pub(crate) fn encoded(&self, encode: impl FnOnce(&Self) -> Vec<Bytes>) -> &[Bytes] {
+    pub fn encoded(&self, encode: impl FnOnce(&Self) -> Vec<Bytes>) -> &[Bytes] {
         self.encoded.get_or_init(|| encode(self))
     }
 
     /// Charges the task's budget per event, so that a long scan yields every thousand or so events, whatever the entry
     /// size.
-    pub(crate) async fn count_as_work(&self) {
+    pub async fn count_as_work(&self) {
         for _ in 0..=self.entry.events.len() / EVENTS_A_UNIT {
             consume_budget().await;
         }
@@ -154,8 +153,9 @@ impl Feed {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use test_lives::filler::filler;
+
+    use super::*;
 
     fn feed(limit: usize, counts: &[usize]) -> Feed {
         let mut feed = Feed::new(limit);

@@ -3,14 +3,14 @@
 
 use futures::future::BoxFuture;
 use openraft::EntryPayload;
+use sandkeeper_control_log::raft_types::LogEntry;
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::log::{HistoryError, LogReader};
 use sandkeeper_statemachine::{Entry, Revision};
 use tokio::task::yield_now;
 
 use super::checkpoints::Checkpoint;
 use super::feed::AppliedEntry;
-use crate::raft_types::LogEntry;
-use crate::storage::describe;
-use crate::storage::log::{HistoryError, LogReader};
 
 /// How much of the log is read at a time, bytes.
 const READ_BYTES: usize = 1024 * 1024;

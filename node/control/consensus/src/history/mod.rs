@@ -15,17 +15,17 @@ use tokio::time::Instant;
 pub mod checkpoints;
 pub mod feed;
 pub mod fold;
-pub(crate) mod index;
-pub(crate) mod search;
-pub(crate) mod topics;
+pub mod index;
+pub mod search;
+pub mod topics;
 
 use checkpoints::{Checkpoint, Checkpoints};
 use feed::Feed;
 pub use feed::{AppliedEntry, Digests, FEED_BYTES};
 use fold::{Fold, LogSource, SourceError};
+use sandkeeper_control_log::raft_types::LogEntry;
 use topics::Topics;
 
-use crate::raft_types::LogEntry;
 use crate::replica::{Replica, WaitError};
 
 /// Why a part of the history can't be read.
@@ -72,7 +72,7 @@ pub trait Elsewhere: Send + Sync + 'static {
 
 /// What the state machine records while it applies entries.
 #[derive(Clone)]
-pub(crate) struct Recorder {
+pub struct Recorder {
     noted: Arc<RwLock<Noted>>,
 }
 
@@ -83,13 +83,13 @@ struct Noted {
 
 impl Recorder {
     /// An empty one, with room for about `feed_bytes` of entries.
-    pub(crate) fn new(feed_bytes: usize) -> Self {
+    pub fn new(feed_bytes: usize) -> Self {
         let noted = Noted { feed: Feed::new(feed_bytes), checkpoints: Checkpoints::default() };
         Self { noted: Arc::new(RwLock::new(noted)) }
     }
 
     /// Before the log entry at a position is applied.
-    pub(crate) fn pass(&self, position: Checkpoint) {
+    pub fn pass(&self, position: Checkpoint) {
         self.noted.write().checkpoints.pass(position);
     }
 
@@ -99,12 +99,12 @@ impl Recorder {
     }
 
     /// After an entry changed the state.
-    pub(crate) fn applied(&self, entry: AppliedEntry, digests: Digests) {
+    pub fn applied(&self, entry: AppliedEntry, digests: Digests) {
         self.noted.write().feed.push(entry, digests);
     }
 
     /// Called when a snapshot replaces the state. `kept` has its checkpoints, if this node has the log before it.
-    pub(crate) fn restart(&self, kept: Checkpoints, next: Checkpoint) {
+    pub fn restart(&self, kept: Checkpoints, next: Checkpoint) {
         let mut noted = self.noted.write();
         noted.feed.clear();
         noted.checkpoints = kept;
@@ -140,12 +140,12 @@ pub struct History {
     log: Arc<dyn LogSource>,
     elsewhere: Option<Arc<dyn Elsewhere>>,
     /// The applier announces each entry here.
-    pub(crate) topics: Topics,
+    pub topics: Topics,
 }
 
 impl History {
     /// Reads recent entries from `recorder` and older ones from `log`, up to what `replica` has published.
-    pub(crate) fn new(recorder: Recorder, replica: Replica, log: Arc<dyn LogSource>) -> Self {
+    pub fn new(recorder: Recorder, replica: Replica, log: Arc<dyn LogSource>) -> Self {
         Self { recorder, replica, log, elsewhere: None, topics: Topics::default() }
     }
 

@@ -1,6 +1,7 @@
 //! Finds a subject's newest events, using the index and scanning whatever it does not cover.
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::storage::describe;
 use sandkeeper_statemachine::{Event, Revision, Timestamp};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::yield_now;
@@ -8,7 +9,6 @@ use tokio::time::{Instant, timeout_at};
 
 use super::index::{Key, Places, SubjectIndex};
 use super::{AppliedEntry, History, HistoryError};
-use crate::storage::describe;
 
 /// The number of revisions scanned at a time.
 const WINDOW: Revision = 4_096;
@@ -16,7 +16,7 @@ const WINDOW: Revision = 4_096;
 const READ_BYTES: usize = 1024 * 1024;
 
 /// Receives the matching events, newest first.
-pub(crate) trait Sink {
+pub trait Sink {
     /// Whether an event is wanted.
     fn wants(&self, event: &Event) -> bool;
 
@@ -29,7 +29,7 @@ pub(crate) trait Sink {
 
 /// Why a search ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ended {
+pub enum Ended {
     /// There are no older matches.
     Complete,
     /// There may be more matches: the sink is full, or the deadline has passed.
@@ -42,15 +42,15 @@ pub(crate) enum Ended {
 }
 
 /// Where to search.
-pub(crate) struct Search<'a> {
-    pub(crate) history: &'a History,
-    pub(crate) index: &'a SubjectIndex,
+pub struct Search<'a> {
+    pub history: &'a History,
+    pub index: &'a SubjectIndex,
     /// Limits concurrent scans, which read and decode unindexed history from disk.
-    pub(crate) scans: &'a Semaphore,
+    pub scans: &'a Semaphore,
     /// Taken before `scans`. A namespace's searches share one, so that they cannot fill the queue for others.
-    pub(crate) turn: &'a Semaphore,
-    pub(crate) key: Key,
-    pub(crate) deadline: Instant,
+    pub turn: &'a Semaphore,
+    pub key: Key,
+    pub deadline: Instant,
 }
 
 impl<'a> Search<'a> {
@@ -58,11 +58,7 @@ impl<'a> Search<'a> {
     ///
     /// # Errors
     /// If this node's disk fails.
-    pub(crate) async fn run(
-        &self,
-        newest: Revision,
-        sink: &mut (impl Sink + Send),
-    ) -> Result<Ended, HistoryError> {
+    pub async fn run(&self, newest: Revision, sink: &mut (impl Sink + Send)) -> Result<Ended, HistoryError> {
         let mut permit = None;
         let mut end = newest;
         while end > 0 {

@@ -5,12 +5,12 @@ use futures::future::BoxFuture;
 use openraft::EntryPayload;
 use parking_lot::Mutex;
 use proptest::prelude::*;
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
 use sandkeeper_statemachine::State;
+use test_lives::filler::filler;
 
 use super::*;
-use crate::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
 use crate::replica::{Publisher, View};
-use test_lives::filler::filler;
 
 /// A log in memory whose front can be purged.
 #[derive(Default)]

@@ -13,7 +13,7 @@ use super::index::namespace_of_kind;
 
 /// Something that events are about.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Topic {
+pub enum Topic {
     Sandbox(SandboxId),
     /// The sandboxes with this name, in any namespace.
     Name(Label),
@@ -21,7 +21,7 @@ pub(crate) enum Topic {
 }
 
 /// The namespace that an event is about.
-pub(crate) fn namespace_of(event: &Event) -> Option<&Label> {
+pub fn namespace_of(event: &Event) -> Option<&Label> {
     let subject = &event.header.subject;
     let named =
         subject.sandbox.as_ref().map(|(_, name)| &name.namespace).or_else(|| namespace_of_kind(event));
@@ -37,7 +37,7 @@ fn topics_of(event: &Event) -> impl Iterator<Item = Topic> {
 
 /// The topics that watchers wait for: at most one each. Cheap to clone.
 #[derive(Clone, Default)]
-pub(crate) struct Topics(Arc<Mutex<Awaited>>);
+pub struct Topics(Arc<Mutex<Awaited>>);
 
 #[derive(Default)]
 struct Awaited {
@@ -61,7 +61,7 @@ impl Drop for Cleanup<'_> {
 
 impl Topics {
     /// Wakes the watchers that a published entry concerns, or all if entries were skipped before it.
-    pub(crate) fn announce(&self, applied: &AppliedEntry) {
+    pub fn announce(&self, applied: &AppliedEntry) {
         let Awaited { revision, topics } = &mut *self.0.lock();
         let before = std::mem::replace(revision, applied.last_revision());
         let wake = |sender: watch::Sender<_>| {
@@ -81,7 +81,7 @@ impl Topics {
     }
 
     /// Wakes all watchers, because entries were published that will not be announced.
-    pub(crate) fn wake_all(&self) {
+    pub fn wake_all(&self) {
         let Awaited { revision, topics } = &mut *self.0.lock();
         for (_, sender) in topics.drain() {
             sender.send_replace(Some(*revision));
@@ -90,7 +90,7 @@ impl Topics {
 
     /// Waits until an event after `seen` may concern the topic, or until `deadline`. Returns a revision, at least `seen`,
     /// up to which none does.
-    pub(crate) async fn skip_others(&self, topic: &Topic, seen: Revision, deadline: Instant) -> Revision {
+    pub async fn skip_others(&self, topic: &Topic, seen: Revision, deadline: Instant) -> Revision {
         let _cleanup = Cleanup(self, topic);
         let mut woken = {
             let mut awaited = self.0.lock();

@@ -8,9 +8,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
 #[derive(Default)]
-pub(crate) struct BackupMetrics {
-    pub(crate) interval: Gauge<f64, AtomicU64>,
-    pub(crate) failures: Counter,
+pub struct BackupMetrics {
+    pub interval: Gauge<f64, AtomicU64>,
+    pub failures: Counter,
     last_success: Gauge,
 }
 
@@ -29,7 +29,7 @@ impl BackupMetrics {
         );
     }
 
-    pub(crate) fn succeeded_at(&self, time: SystemTime) {
+    pub fn succeeded_at(&self, time: SystemTime) {
         self.last_success.set(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed());
     }
 }

@@ -11,10 +11,10 @@ use tonic_types::StatusExt;
 const MODES: [&str; 3] = ["fast", "strong", "batch"];
 const OUTCOMES: [&str; 6] = ["ok", "duplicate", "rejected", "rolled_back", "timeout", "unavailable"];
 
-pub(crate) struct CreateMetrics(Family<Labels<2>, Histogram>);
+pub struct CreateMetrics(Family<Labels<2>, Histogram>);
 
 /// Records one create when it is dropped. A create whose caller gives up counts as a timeout.
-pub(crate) struct CreateTimer<'a> {
+pub struct CreateTimer<'a> {
     metrics: &'a CreateMetrics,
     mode: &'static str,
     outcome: &'static str,
@@ -41,14 +41,14 @@ impl CreateMetrics {
     }
 
     /// `mode` is one of [`MODES`].
-    pub(crate) fn start(&self, mode: &'static str) -> CreateTimer<'_> {
+    pub fn start(&self, mode: &'static str) -> CreateTimer<'_> {
         CreateTimer { metrics: self, mode, outcome: "timeout", began: Instant::now() }
     }
 }
 
 impl CreateTimer<'_> {
     /// `result`: whether the create repeated an earlier request, or its error.
-    pub(crate) fn finish(mut self, result: Result<bool, &Status>) {
+    pub fn finish(mut self, result: Result<bool, &Status>) {
         self.outcome = match result {
             Ok(false) => "ok",
             Ok(true) => "duplicate",

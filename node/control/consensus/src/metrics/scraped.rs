@@ -6,12 +6,12 @@ use std::time::Duration;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use sandkeeper_control_log::storage::log::LogStats;
+use sandkeeper_control_log::storage::space::DiskUsage;
 use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, State, Timestamp};
 
 use super::labels::{Number, Numbers, set};
 use crate::raft::node::{NodeStatus, Role};
-use crate::storage::log::LogStats;
-use crate::storage::space::DiskUsage;
 
 /// The metrics that are computed at each scrape.
 #[derive(Default)]
@@ -176,7 +176,7 @@ impl Scraped {
     }
 
     fn compute_raft(&self, status: &NodeStatus, serves: bool) {
-        let index = |id: Option<crate::raft_types::LogId>| id.map_or(0, |id| id.index());
+        let index = |id: Option<sandkeeper_control_log::raft_types::LogId>| id.map_or(0, |id| id.index());
         self.term.set(status.term);
         // Raft's own view is not enough: a leader keeps its role without a majority, and followers remember a dead one.
         self.is_leader.set(u64::from(serves && status.role == Role::Leader));

@@ -14,7 +14,7 @@ const HIT: OneLabel = OneLabel { name: "result", value: "hit" };
 const MISS: OneLabel = OneLabel { name: "result", value: "miss" };
 const CUSTOMIZED: OneLabel = OneLabel { name: "result", value: "customized" };
 
-pub(crate) struct TemplateMetrics {
+pub struct TemplateMetrics {
     claims: Family<OneLabel, Counter>,
     claim_seconds: Family<OneLabel, Histogram>,
     // These are computed at each scrape.
@@ -64,7 +64,7 @@ impl TemplateMetrics {
     }
 
     /// Counts an applied event.
-    pub(crate) fn count(&self, event: &EventKind) {
+    pub fn count(&self, event: &EventKind) {
         let (EventKind::SandboxCreated(created) | EventKind::SandboxClaimed(created)) = event else { return };
         let result = match created.spec.template.origin.as_ref().map(|origin| origin.start) {
             Some(TemplateStart::Claimed) => HIT,
@@ -76,7 +76,7 @@ impl TemplateMetrics {
     }
 
     /// Records how long a create from a template took.
-    pub(crate) fn observe(&self, was_warm: bool, time: Duration) {
+    pub fn observe(&self, was_warm: bool, time: Duration) {
         let start = OneLabel { name: "start", value: if was_warm { "warm" } else { "cold" } };
         self.claim_seconds.get_or_create(&start).observe(time.as_secs_f64());
     }

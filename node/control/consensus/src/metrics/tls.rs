@@ -12,7 +12,7 @@ use super::labels::OneLabel;
 use crate::security::{NodeSecurity, Port};
 
 #[derive(Default)]
-pub(crate) struct TlsMetrics {
+pub struct TlsMetrics {
     expiry: Gauge,
     reload_failures: Counter,
     handshake_failures: Family<OneLabel, Counter>,
@@ -38,7 +38,7 @@ impl TlsMetrics {
     }
 
     /// Copies the current values.
-    pub(crate) fn compute(&self, security: &NodeSecurity) {
+    pub fn compute(&self, security: &NodeSecurity) {
         let raise = |counter: &Counter, to| counter.inner().fetch_max(to, Ordering::Relaxed);
         self.expiry.set(security.expire_time() / 1_000_000_000);
         raise(&self.reload_failures, security.credentials().map_or(0, Credentials::reload_failures));

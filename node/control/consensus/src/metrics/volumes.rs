@@ -8,20 +8,21 @@ use sandkeeper_statemachine::{
 };
 
 use super::labels::{Number, Numbers, set};
-use crate::wire::NANOS_PER_SECOND;
+
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
 
 #[derive(Default)]
-pub(crate) struct VolumeMetrics {
+pub struct VolumeMetrics {
     checkpoints: Counter,
     pins_broken: Counter,
-    pub(crate) gc_runs: Counter,
-    pub(crate) gc_errors: Counter,
-    pub(crate) gc_deleted_objects: Counter,
-    pub(crate) gc_deleted_bytes: Counter,
-    pub(crate) damage_found: Counter,
-    pub(crate) verify_runs: Counter,
-    pub(crate) verify_errors: Counter,
-    pub(crate) store_bytes: Number,
+    pub gc_runs: Counter,
+    pub gc_errors: Counter,
+    pub gc_deleted_objects: Counter,
+    pub gc_deleted_bytes: Counter,
+    pub damage_found: Counter,
+    pub verify_runs: Counter,
+    pub verify_errors: Counter,
+    pub store_bytes: Number,
     // These are computed at each scrape.
     volumes: Numbers,
     size_bytes: Numbers,
@@ -72,7 +73,7 @@ impl VolumeMetrics {
     }
 
     /// Counts an applied event.
-    pub(crate) fn count(&self, event: &EventKind) {
+    pub fn count(&self, event: &EventKind) {
         let counter = match event {
             EventKind::Volume(event) => match **event {
                 VolumeEvent::Checkpointed { checkpoint: Some(_), .. } => &self.checkpoints,
@@ -132,8 +133,9 @@ fn unsaved_since(state: &State, volume: &Volume) -> Option<Timestamp> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use test_lives::world::World;
+
+    use super::*;
 
     #[test]
     fn a_volume_is_unsaved_from_its_detach_until_its_final_checkpoint() {

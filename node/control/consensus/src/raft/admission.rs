@@ -1,8 +1,7 @@
 //! Checks the name and addresses that a node claims, before they enter the membership.
 
+use sandkeeper_control_log::raft_types::Member;
 use sandkeeper_transport::address::Address;
-
-use crate::raft_types::Member;
 
 /// Rejects a claim that clients or peers could not use. Values in the node's `recorded` membership stay valid, because
 /// release 0.1.0 accepted any.

@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use openraft::errors::{Fatal, InitializeError, RaftError};
+use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
 use sandkeeper_proto::internal::change_membership_request::Change;
 use sandkeeper_proto::internal::{ChangeMembershipRequest, DescribeResponse};
 use tokio::time::{sleep, timeout};
@@ -26,7 +27,6 @@ use super::node::RaftNode;
 use super::node::lookup::describe_all;
 use super::node::removal::is_missing;
 use super::peers::reason;
-use crate::raft_types::{Member, NodeId, TypeConfig};
 
 /// The pause between discovery rounds.
 const ROUND_PAUSE: Duration = Duration::from_millis(250);

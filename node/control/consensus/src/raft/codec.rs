@@ -16,10 +16,9 @@ use std::mem;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId, TypeConfig, Vote};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-
-use crate::raft_types::{EntryData, LogEntry, LogId, TypeConfig, Vote};
 
 /// The version of the format, in the first byte of every append.
 const VERSION: u8 = 1;

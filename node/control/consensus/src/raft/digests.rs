@@ -1,5 +1,6 @@
 //! The digests of this node and of others at a revision.
 
+use sandkeeper_control_log::raft_types::NodeId;
 use sandkeeper_proto::internal::{DigestRequest, DigestResponse};
 use sandkeeper_statemachine::{DIGEST_FORM, Digest, Revision};
 use tokio::time::{Instant, timeout_at};
@@ -8,7 +9,6 @@ use tonic::Code;
 use super::node::RaftNode;
 use super::peers::reason;
 use crate::history::Digests;
-use crate::raft_types::NodeId;
 
 /// Why a node's digests at a revision are unavailable. This does not imply a mismatch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

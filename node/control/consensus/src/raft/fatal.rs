@@ -4,7 +4,7 @@ use tokio::sync::watch;
 
 /// Collects the faults that stop a node. Clones share the reason.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct FatalFault(watch::Sender<Option<String>>);
+pub struct FatalFault(watch::Sender<Option<String>>);
 
 impl FatalFault {
     /// Stops the node.
@@ -33,7 +33,7 @@ impl FatalFault {
     }
 
     /// Wraps a task that the node cannot do without. Tokio would end only that task after a panic.
-    pub(crate) fn essential<F: Future>(
+    pub fn essential<F: Future>(
         &self,
         name: &'static str,
         task: F,

@@ -5,6 +5,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use openraft::EntryPayload;
+use sandkeeper_control_log::raft_types::{Applied, EntryData, LogEntry, LogId, StoredMembership};
 use sandkeeper_statemachine::{Applied as CoreApplied, State};
 
 #[cfg(debug_assertions)]
@@ -12,7 +13,6 @@ use super::corruption::Corruption;
 use super::snapshots::SnapshotState;
 use crate::history::checkpoints::Checkpoint;
 use crate::history::{AppliedEntry, Recorder};
-use crate::raft_types::{Applied, EntryData, LogEntry, LogId, StoredMembership};
 use crate::replica::View;
 
 /// What is recorded while entries are folded.

@@ -6,18 +6,20 @@ use std::fmt::Debug;
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, StreamAppendError, VoteRequest, VoteResponse};
 use openraft::{EntryPayload, Membership, Vote};
+use sandkeeper_control_log::raft_types::{
+    EntryData, LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig,
+};
 use sandkeeper_statemachine::{
     Actor, Command, Entry, Outcome, Rejection, ReportedState, Request, Role, State,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use test_fuzz::fuzz;
+use test_lives::world::{World, create_request, principal, with_home};
 
 use super::codec;
 use super::transfer::{Announcement, TransferHead};
 use crate::raft::messages::{WireAppendResult, WireVoteRequest};
-use crate::raft_types::{EntryData, LogEntry, LogId, Member, SnapshotMeta, StoredMembership, TypeConfig};
-use test_lives::world::{World, create_request, principal, with_home};
 
 fn id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)

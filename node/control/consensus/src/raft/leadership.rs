@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Raft, RaftMetrics, ServerState};
+use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
 use sandkeeper_failpoints::{Bug, planted};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::state_machine::StateMachine;
-use crate::raft_types::{Member, NodeId, TypeConfig};
 use crate::replica::{Replica, View};
 
 /// A term in which this node leads.
@@ -92,7 +92,7 @@ pub(super) async fn follow(
 
 /// Runs `work` once in each term in which this node leads, and drops it when that term ends. Returns at `stop`, or when
 /// Raft stops.
-pub(crate) async fn while_leading<F: Future>(
+pub async fn while_leading<F: Future>(
     mut leads: watch::Receiver<Option<LeaderTerm>>,
     stop: &CancellationToken,
     work: impl Fn(u64) -> F,

@@ -2,10 +2,10 @@
 
 use std::sync::OnceLock;
 
+use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_statemachine::CLUSTER_VERSION;
 
 use super::fatal::FatalFault;
-use crate::raft_types::{Member, NodeId};
 
 /// This node's data directory belongs to a different cluster than its peer.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,7 +33,7 @@ pub struct LocalNode {
     pub reads_version: u32,
     cluster_id: OnceLock<String>,
     /// Why it must stop.
-    pub(crate) fatal: FatalFault,
+    pub fatal: FatalFault,
 }
 
 impl LocalNode {
@@ -96,7 +96,7 @@ impl LocalNode {
 }
 
 /// The newest cluster version that a peer can read, given the version that it reports.
-pub(crate) fn readable_version(reported: u32) -> u32 {
+pub fn readable_version(reported: u32) -> u32 {
     // Peers report their version from version 3 on.
     if reported == 0 { 2 } else { reported }
 }

@@ -1,9 +1,8 @@
 //! The Raft messages whose released encoding differs from openraft's. Nodes of all releases exchange them during an upgrade.
 
 use openraft::raft::{StreamAppendError, VoteRequest};
+use sandkeeper_control_log::raft_types::{LogId, TypeConfig, Vote};
 use serde::{Deserialize, Serialize};
-
-use crate::raft_types::{LogId, TypeConfig, Vote};
 
 /// The response to an append. It has no conflict hint, so a leader finds the end of a follower's log by bisection.
 pub(super) type WireAppendResult = Result<Option<LogId>, StreamAppendError<TypeConfig>>;

@@ -16,7 +16,7 @@
 
 mod admission;
 pub mod bootstrap;
-pub(crate) mod codec;
+pub mod codec;
 #[cfg(debug_assertions)]
 mod corruption;
 pub mod digests;
@@ -24,28 +24,26 @@ mod fatal;
 mod folding;
 #[cfg(test)]
 mod fuzz;
-pub(crate) mod history;
+pub mod history;
 mod leadership;
 mod local_node;
 mod messages;
 mod network;
 pub mod node;
-pub(crate) mod page_service;
+pub mod page_service;
 pub mod peer_service;
 pub mod peers;
 mod reads;
 mod replay;
-pub(crate) mod snapshots;
+pub mod snapshots;
 mod state_machine;
 mod transfer;
 
 #[cfg(test)]
 mod tests;
 
-pub use leadership::LeaderTerm;
-pub(crate) use leadership::while_leading;
-pub(crate) use local_node::readable_version;
-pub use local_node::{LocalNode, OtherCluster};
+pub use leadership::{LeaderTerm, while_leading};
+pub use local_node::{LocalNode, OtherCluster, readable_version};
 pub use node::RaftNode;
 pub use node::membership::MembershipError;
 pub use node::standing::REMOVED;
@@ -56,6 +54,7 @@ pub use crate::replica;
 
 #[doc(hidden)]
 pub mod types {
+    pub use sandkeeper_control_log::raft_types::*;
+
     pub use super::snapshots::Snapshot;
-    pub use crate::raft_types::*;
 }

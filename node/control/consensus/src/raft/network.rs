@@ -27,13 +27,14 @@ use tonic::{Code, Response, Status};
 mod append;
 mod snapshot;
 
+use append::Exchange;
+use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig, Vote};
+use sandkeeper_control_log::storage::snapshot::SnapshotFile;
+
 use super::codec;
 use super::fatal::PanicGuard;
 use super::messages::WireVoteRequest;
 use super::peers::{PeerClient, Peers, reason};
-use crate::raft_types::{Member, NodeId, TypeConfig, Vote};
-use crate::storage::snapshot::SnapshotFile;
-use append::Exchange;
 
 type AppendAnswers<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 

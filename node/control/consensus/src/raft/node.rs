@@ -8,6 +8,12 @@ use std::time::Duration;
 
 use openraft::{Raft, SnapshotPolicy};
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
+use sandkeeper_control_log::storage::identity::NodeIdentity;
+use sandkeeper_control_log::storage::log::LogStore;
+use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotStore};
+use sandkeeper_control_log::storage::space::DiskSpace;
+use sandkeeper_control_log::storage::{StorageError, describe};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -25,14 +31,8 @@ use super::state_machine::{Observers, StateMachine};
 use crate::config::Config;
 use crate::history::index::{self, SubjectIndex};
 use crate::history::{Elsewhere, History, Recorder};
-use crate::raft_types::{Member, NodeId, TypeConfig};
 use crate::replica::{Replica, View};
 use crate::security::{NodeSecurity, SecurityError};
-use crate::storage::identity::NodeIdentity;
-use crate::storage::log::LogStore;
-use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
-use crate::storage::space::DiskSpace;
-use crate::storage::{StorageError, describe};
 
 mod confirm;
 mod copy_check;
@@ -303,12 +303,12 @@ impl RaftNode {
     }
 
     /// The history's index by subject.
-    pub(crate) fn index(&self) -> &SubjectIndex {
+    pub fn index(&self) -> &SubjectIndex {
         &self.inner.index
     }
 
     /// The other members, as sources of history.
-    pub(crate) fn others(&self) -> &Arc<OtherNodes> {
+    pub fn others(&self) -> &Arc<OtherNodes> {
         &self.inner.others
     }
 
@@ -336,7 +336,7 @@ impl RaftNode {
     }
 
     /// Keeps this node from changing the membership until the guard is dropped.
-    pub(crate) async fn freeze_membership(&self) -> tokio::sync::MutexGuard<'_, ()> {
+    pub async fn freeze_membership(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.inner.membership.lock().await
     }
 
@@ -346,12 +346,12 @@ impl RaftNode {
     }
 
     /// The id of [`Self::leader`].
-    pub(crate) fn leader_id(&self) -> Option<NodeId> {
+    pub fn leader_id(&self) -> Option<NodeId> {
         leadership::with_known_leader(&self.inner.raft, |id, _| id)
     }
 
     /// Returns when the known leader differs from `known`. Never returns once Raft has stopped.
-    pub(crate) async fn other_leader_than(&self, known: Option<NodeId>) {
+    pub async fn other_leader_than(&self, known: Option<NodeId>) {
         leadership::other_leader_than(&self.inner.raft, known).await;
     }
 

@@ -8,7 +8,7 @@ use sandkeeper_proto::v1::{ListSandboxesRequest, ListSandboxesResponse};
 use tonic::{Request, Response, Status};
 
 /// Reads list pages from the views that this node holds.
-pub(crate) trait PageReader: Send + Sync + 'static {
+pub trait PageReader: Send + Sync + 'static {
     /// Returns the page after the request's token.
     fn read(
         &self,

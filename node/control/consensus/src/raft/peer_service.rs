@@ -10,6 +10,8 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
+use sandkeeper_control_ingress::ingress::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
+use sandkeeper_control_log::raft_types::TypeConfig;
 use sandkeeper_proto::internal::page_service_server::PageServiceServer;
 use sandkeeper_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use sandkeeper_proto::internal::{
@@ -38,8 +40,6 @@ use super::page_service::{PageApi, PageReader};
 use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, names_cluster, sender};
 use super::transfer::{self, Announcement, TransferError};
 use crate::config::DEFAULT_UPLOAD_TIMEOUT;
-use crate::ingress::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
-use crate::raft_types::TypeConfig;
 use crate::replica::WaitError;
 use crate::security::Port;
 
@@ -108,12 +108,12 @@ impl PeerApi {
     }
 
     /// Uses the node's upload timeout and metrics.
-    pub(crate) fn with_bounds(self, upload_timeout: Duration, counters: Counters) -> Self {
+    pub fn with_bounds(self, upload_timeout: Duration, counters: Counters) -> Self {
         Self { ingress: ingress(upload_timeout, counters), ..self }
     }
 
     /// Also serves the pages of lists that began on this node.
-    pub(crate) fn with_pages(self, pages: Arc<dyn PageReader>) -> Self {
+    pub fn with_pages(self, pages: Arc<dyn PageReader>) -> Self {
         Self { pages: Some(pages), ..self }
     }
 

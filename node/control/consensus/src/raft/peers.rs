@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_proto::internal::page_service_client::PageServiceClient;
 use sandkeeper_proto::internal::peer_service_client::PeerServiceClient;
 use sandkeeper_transport::tls::Dialer;
@@ -22,7 +23,6 @@ use tonic::{Code, Request, Status};
 
 use super::codec::MAX_MESSAGE_BYTES;
 use super::local_node::LocalNode;
-use crate::raft_types::{Member, NodeId};
 
 const CLUSTER_ID: &str = "sandkeeper-cluster-id";
 const FROM_NODE: &str = "sandkeeper-from-node";
@@ -114,7 +114,7 @@ impl Peers {
     }
 
     /// A client for the list pages that the member `to` holds.
-    pub(crate) fn page_client(
+    pub fn page_client(
         &self,
         address: &str,
         to: NodeId,
@@ -281,7 +281,7 @@ fn number(metadata: &MetadataMap, key: &str) -> Result<Option<u64>, Status> {
 }
 
 /// Why a call to a peer failed, in few words: for progress lines and messages.
-pub(crate) fn reason(status: &Status) -> String {
+pub fn reason(status: &Status) -> String {
     let mut source = std::error::Error::source(status);
     let mut deepest = None;
     while let Some(error) = source {

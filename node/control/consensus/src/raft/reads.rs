@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{LinearizerOption, Raft};
+use sandkeeper_control_log::raft_types::{LogId, TypeConfig};
 use sandkeeper_proto::internal::ReadIndexRequest;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -20,7 +21,6 @@ use super::fatal::FatalFault;
 use super::leadership::{known_leader, other_leader_than};
 use super::peers::{Peers, reason};
 use super::state_machine::StateMachine;
-use crate::raft_types::{LogId, TypeConfig};
 use crate::replica::{Replica, View, WaitError};
 
 /// How long one round may take. A leader that can't reach a quorum for this long is likely no leader any more.

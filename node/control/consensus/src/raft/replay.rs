@@ -10,6 +10,8 @@ use std::time::Duration;
 use futures::executor::block_on;
 use openraft::storage::RaftLogStorage as _;
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::raft_types::LogEntry;
+use sandkeeper_control_log::storage::log::{LogReader, LogStore};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::Instant;
@@ -17,8 +19,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::folding::decoded;
 use super::state_machine::StateMachine;
-use crate::raft_types::LogEntry;
-use crate::storage::log::{LogReader, LogStore};
 
 /// Entries that are left to openraft. Each may have hundreds of events, and costs several times as much there.
 const LEFT: u64 = 16;

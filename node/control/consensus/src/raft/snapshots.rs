@@ -12,6 +12,10 @@ use openraft::RaftSnapshotBuilder;
 use openraft::alias::SnapshotOf;
 use parking_lot::Mutex;
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::raft_types::{SnapshotMeta, TypeConfig};
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::snapshot::{MAX_HEADER_BYTES, SnapshotFile, SnapshotStore};
+use sandkeeper_control_log::storage::space::{DiskSpace, Size};
 use sandkeeper_statemachine::{
     Digest, Impossible, MAX_CHUNK_BYTES, Revision, SnapshotPiece, State, TAGGED_FIELDS_SINCE,
 };
@@ -19,11 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::{Digests, digests_of};
-use crate::raft_types::{SnapshotMeta, TypeConfig};
 use crate::replica::View;
-use crate::storage::describe;
-use crate::storage::snapshot::{MAX_HEADER_BYTES, SnapshotFile, SnapshotStore};
-use crate::storage::space::{DiskSpace, Size};
 
 /// A snapshot: openraft's metadata and the file.
 pub type Snapshot = SnapshotOf<TypeConfig, SnapshotFile>;
@@ -50,16 +50,16 @@ type EncodedPiece = (usize, io::Result<Vec<u8>>);
 
 /// The header of a snapshot. Fields are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SnapshotHeader {
+pub struct SnapshotHeader {
     version: u16,
     /// openraft's metadata: the last log id and the membership.
-    pub(crate) meta: SnapshotMeta,
+    pub meta: SnapshotMeta,
     /// The revision of the state.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
     history_digest: Digest,
     state_digest: Digest,
     /// Where the log holds which revision.
-    pub(crate) checkpoints: Vec<Checkpoint>,
+    pub checkpoints: Vec<Checkpoint>,
 }
 
 impl SnapshotHeader {
@@ -89,7 +89,7 @@ impl SnapshotHeader {
     ///
     /// # Errors
     /// If it is not a header of this version.
-    pub(crate) fn read(file: &SnapshotFile) -> io::Result<Self> {
+    pub fn read(file: &SnapshotFile) -> io::Result<Self> {
         let config = bincode::config::standard().with_limit::<MAX_HEADER_BYTES>();
         let bytes = file.header();
         match bincode::serde::decode_from_slice::<Self, _>(bytes, config) {
@@ -114,7 +114,7 @@ impl SnapshotHeader {
     }
 
     /// Revision and digests of its state.
-    pub(crate) fn digests(&self) -> Digests {
+    pub fn digests(&self) -> Digests {
         Digests { revision: self.revision, history: self.history_digest, state: self.state_digest }
     }
 
@@ -136,7 +136,7 @@ fn bad(file: &SnapshotFile, what: impl Into<String>) -> io::Error {
 ///
 /// # Errors
 /// If the snapshot is invalid. The error has the location.
-pub(crate) fn load(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
+pub fn load(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
     let (header, state) = load_bare(file)?;
     let state = whole(state).map_err(|error| bad(file, error.to_string()))?;
     Ok((header, state))
@@ -240,11 +240,7 @@ fn read_piece(input: &mut impl Read) -> io::Result<Option<Vec<u8>>> {
 ///
 /// # Errors
 /// If nothing is applied yet, or I/O fails.
-pub(crate) fn write(
-    store: &SnapshotStore,
-    view: &View,
-    checkpoints: &Checkpoints,
-) -> io::Result<SnapshotFile> {
+pub fn write(store: &SnapshotStore, view: &View, checkpoints: &Checkpoints) -> io::Result<SnapshotFile> {
     let applied = view.applied.ok_or_else(|| io::Error::other("no entry has been applied yet"))?;
     let header = SnapshotHeader::of(view, checkpoints);
     let mut writer = store.create(applied.into(), &header.encode())?;
@@ -259,7 +255,7 @@ pub(crate) fn write(
 
 /// The newest snapshot, and how much was applied since it was made.
 #[derive(Clone, Default)]
-pub(crate) struct SnapshotState {
+pub struct SnapshotState {
     inner: Arc<Inner>,
 }
 
@@ -358,12 +354,7 @@ pub struct SnapshotBuilder {
 }
 
 impl SnapshotBuilder {
-    pub(crate) fn new(
-        view: View,
-        checkpoints: Checkpoints,
-        store: SnapshotStore,
-        state: SnapshotState,
-    ) -> Self {
+    pub fn new(view: View, checkpoints: Checkpoints, store: SnapshotStore, state: SnapshotState) -> Self {
         state.inner.building.store(true, Ordering::Release);
         let applied_bytes = state.inner.applied_bytes.load(Ordering::Relaxed);
         Self { view, checkpoints, applied_bytes, store, state }
@@ -396,8 +387,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_control_log::raft_types::{LogId, StoredMembership};
+
     use super::*;
-    use crate::raft_types::{LogId, StoredMembership};
 
     #[test]
     fn an_early_error_in_a_long_snapshot_is_reported_while_others_read() {

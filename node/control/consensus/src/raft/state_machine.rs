@@ -15,6 +15,11 @@ use futures::{Stream, StreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::raft_types::{
+    Applied, LogEntry, LogId, SnapshotMeta, StoredMembership, TypeConfig,
+};
+use sandkeeper_control_log::storage::log::LogReader;
+use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotStore};
 use sandkeeper_statemachine::State;
 use tokio::task::yield_now;
 
@@ -24,10 +29,7 @@ use super::local_node::LocalNode;
 use super::snapshots::{Snapshot, SnapshotBuilder, SnapshotHeader, SnapshotState, load, load_bare, whole};
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::{AppliedEntry, FEED_BYTES, Recorder, digests_of};
-use crate::raft_types::{Applied, LogEntry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::replica::{Publisher, Replica, View};
-use crate::storage::log::LogReader;
-use crate::storage::snapshot::{SnapshotFile, SnapshotStore};
 
 /// The most entries applied before a notification. Bounds how long a proposer waits for other entries.
 const BATCH_ENTRIES: usize = 64;

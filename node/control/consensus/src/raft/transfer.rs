@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::raft_types::{LogId, SnapshotMeta, Vote};
+use sandkeeper_control_log::storage::snapshot::{
+    ReceiveError, SnapshotFile, SnapshotReceiver, SnapshotStore,
+};
+use sandkeeper_control_log::storage::{StorageError, describe};
 use sandkeeper_proto::internal::SnapshotChunk;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
 
 use super::codec;
-use super::snapshots::Snapshot;
-use super::snapshots::load;
-use crate::raft_types::{LogId, SnapshotMeta, Vote};
-use crate::storage::snapshot::{ReceiveError, SnapshotFile, SnapshotReceiver, SnapshotStore};
-use crate::storage::{StorageError, describe};
+use super::snapshots::{Snapshot, load};
 
 /// The transfer fails if the sender is idle this long. It can be resumed.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(1);

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::storage::StorageError;
-use crate::storage::files::{create_directory, failed, write_atomically};
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::files::{create_directory, failed, write_atomically};
 
 const FILE: &str = "secured";
 const NOTE: &str = "This node belongs to a secured cluster and starts only with --tls-dir.\n";
@@ -13,7 +13,7 @@ pub(super) fn exists(data_dir: &Path) -> Result<bool, StorageError> {
     path.try_exists().map_err(failed("read", &path))
 }
 
-pub(crate) fn write(data_dir: &Path) -> Result<(), StorageError> {
+pub fn write(data_dir: &Path) -> Result<(), StorageError> {
     create_directory(data_dir)?;
     write_atomically(&data_dir.join(FILE), NOTE.as_bytes())
 }

@@ -3,7 +3,7 @@
 //! Architecture invariant: a node that was secured once never accepts plain text again, whatever its flags.
 
 mod certificates;
-pub(crate) mod marker;
+pub mod marker;
 mod ports;
 
 use std::fmt;
@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::storage::{StorageError, describe};
 use sandkeeper_pki::CertificateInfo;
 use sandkeeper_statemachine::{SECURITY_SINCE, State, Timestamp};
 use sandkeeper_transport::tls::Credentials;
@@ -23,7 +24,6 @@ use tracing::{info, warn};
 pub use self::ports::Port;
 use crate::config::Config;
 use crate::replica::Replica;
-use crate::storage::{StorageError, describe};
 
 /// The least time between two checks of the state for a new mode or new revocations.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -98,7 +98,7 @@ impl NodeSecurity {
         self.0.secured.load(Ordering::Acquire)
     }
 
-    pub(crate) fn listens_beyond_loopback(&self) -> bool {
+    pub fn listens_beyond_loopback(&self) -> bool {
         self.0.beyond_loopback
     }
 
@@ -113,7 +113,7 @@ impl NodeSecurity {
     }
 
     /// When this node's certificate or one of its CAs expires, in Unix nanoseconds. 0 if it has no certificate.
-    pub(crate) fn expire_time(&self) -> i64 {
+    pub fn expire_time(&self) -> i64 {
         let since_epoch =
             self.credentials().and_then(|own| own.expires().duration_since(std::time::UNIX_EPOCH).ok());
         since_epoch.map_or(0, |time| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX))

@@ -60,7 +60,7 @@ impl NodeSecurity {
     }
 
     /// Accepts the connections of `port`.
-    pub(crate) fn acceptor(&self, port: Port) -> Acceptor {
+    pub fn acceptor(&self, port: Port) -> Acceptor {
         let this = self.clone();
         Acceptor::new(self.credentials().cloned())
             .with_policy(self.policy(port))

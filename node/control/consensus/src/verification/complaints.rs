@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sandkeeper_control_log::raft_types::NodeId;
 use sandkeeper_statemachine::Revision;
 use tokio::time::Instant;
-
-use crate::raft_types::NodeId;
 
 /// The interval at which a lasting digest mismatch is logged again.
 const REMINDER: Duration = Duration::from_mins(1);

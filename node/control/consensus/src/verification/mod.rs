@@ -22,12 +22,12 @@ mod complaints;
 mod verdict;
 
 use complaints::Complaints;
+use sandkeeper_control_log::raft_types::{NodeId, StoredMembership, name_of};
 use verdict::{Answer, Verdict, dissenters, judge};
 
 use crate::history::{Digests, digests_of};
 use crate::metrics::Metrics;
 use crate::raft::RaftNode;
-use crate::raft_types::{NodeId, StoredMembership, name_of};
 
 /// The interval between comparisons. With the response timeout, it stops a diverged node within a second.
 /// Each comparison costs one small call per peer, whatever the write rate.

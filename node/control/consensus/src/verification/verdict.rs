@@ -1,7 +1,8 @@
 //! Judges the digests of several nodes at one revision. Pure.
 
+use sandkeeper_control_log::raft_types::NodeId;
+
 use crate::history::Digests;
-use crate::raft_types::NodeId;
 
 /// The digests of another voter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

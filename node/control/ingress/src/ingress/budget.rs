@@ -6,19 +6,26 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 use sandkeeper_statemachine::Label;
+use tokio_util::sync::CancellationToken;
 
 /// Holders without a namespace, such as operators and agents, are not evicted from this fraction of a budget.
 const RESERVE: usize = 8;
 
 /// Something that can give up what it holds.
-pub(crate) trait Holder: Send + Sync {
+pub trait Holder: Send + Sync {
     /// Frees what the holder was charged for, and fails its work.
     fn evict(&self);
 }
 
+impl Holder for CancellationToken {
+    fn evict(&self) {
+        self.cancel();
+    }
+}
+
 /// A bound on the sum of all [`Charge`]s.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub struct Budget {
     capacity: usize,
     charges: Mutex<Charges>,
 }
@@ -53,21 +60,21 @@ struct Held {
 }
 
 impl Budget {
-    pub(crate) fn new(capacity: usize) -> Arc<Self> {
+    pub fn new(capacity: usize) -> Arc<Self> {
         Arc::new(Self { capacity, charges: Mutex::default() })
     }
 
-    pub(crate) fn capacity(&self) -> usize {
+    pub fn capacity(&self) -> usize {
         self.capacity
     }
 
     /// A charge of zero for `holder`.
-    pub(crate) fn charge(self: &Arc<Self>, holder: Weak<dyn Holder>) -> Charge {
+    pub fn charge(self: &Arc<Self>, holder: Weak<dyn Holder>) -> Charge {
         Charge { budget: Arc::clone(self), holder, namespace: None, ticket: 0, amount: 0 }
     }
 
     /// Evicts holders until the rest fit. The caller must not hold a lock that [`Holder::evict`] takes.
-    pub(crate) fn enforce(&self) {
+    pub fn enforce(&self) {
         while let Some(oldest) = self.pop_excess() {
             if let Some(holder) = oldest.upgrade() {
                 holder.evict();
@@ -95,7 +102,7 @@ impl Budget {
 }
 
 /// One holder's part of a [`Budget`]. Its age counts from when it last rose from zero.
-pub(crate) struct Charge {
+pub struct Charge {
     budget: Arc<Budget>,
     holder: Weak<dyn Holder>,
     namespace: Option<Label>,
@@ -105,13 +112,13 @@ pub(crate) struct Charge {
 
 impl Charge {
     /// Sets the amount to zero, and counts later amounts against `namespace`.
-    pub(crate) fn restart_in(&mut self, namespace: &Label) {
+    pub fn restart_in(&mut self, namespace: &Label) {
         self.set(0);
         self.namespace = Some(namespace.clone());
     }
 
     /// Changes the amount. Returns whether the budget is exceeded, so that [`Budget::enforce`] is due.
-    pub(crate) fn set(&mut self, amount: usize) -> bool {
+    pub fn set(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return false;
         }

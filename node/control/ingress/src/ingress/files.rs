@@ -14,39 +14,39 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// The lowest open file limit that leaves enough for clients and agents.
-pub(crate) const LEAST_FILES: RawFd = 2 * Reserve::API.0;
+pub const LEAST_FILES: RawFd = 2 * Reserve::API.0;
 
 /// How many descriptors of a reserve may hold connections that only get an error.
 const EXCESS_FILES: RawFd = 24;
 
 /// How many files this process may have open.
-pub(crate) fn open_files() -> io::Result<RawFd> {
+pub fn open_files() -> io::Result<RawFd> {
     let (most, _) = getrlimit(Resource::RLIMIT_NOFILE)?;
     Ok(RawFd::try_from(most).unwrap_or(RawFd::MAX))
 }
 
 /// A number of connections: one in `parts` of the open file limit, but no more than `most`.
-pub(crate) fn share_of_files(parts: usize, most: usize) -> usize {
+pub fn share_of_files(parts: usize, most: usize) -> usize {
     open_files().map_or(most, |files| most.min(files as usize / parts))
 }
 
 /// How many file descriptors a port leaves free. Health checks and peers still connect when clients no longer can.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Reserve(RawFd);
+pub struct Reserve(RawFd);
 
 impl Reserve {
-    pub(crate) const API: Self = Self(256);
-    pub(crate) const HTTP: Self = Self(224);
-    pub(crate) const PEER: Self = Self(192);
+    pub const API: Self = Self(256);
+    pub const HTTP: Self = Self(224);
+    pub const PEER: Self = Self(192);
 
     /// The sockets that `listener` accepts and that fit. The others are closed.
-    pub(crate) fn incoming(self, listener: TcpListener) -> impl Stream<Item = io::Result<TcpStream>> {
+    pub fn incoming(self, listener: TcpListener) -> impl Stream<Item = io::Result<TcpStream>> {
         sandkeeper_transport::incoming(listener).try_filter(move |socket| ready(self.admits(socket)))
     }
 
     /// Like [`Self::incoming`]. The second stream has a few of the sockets that do not fit, so that their clients can
     /// be told why.
-    pub(crate) fn incoming_and_excess(
+    pub fn incoming_and_excess(
         self,
         listener: TcpListener,
     ) -> (impl Stream<Item = io::Result<TcpStream>>, impl Stream<Item = io::Result<TcpStream>>) {
@@ -62,7 +62,7 @@ impl Reserve {
     }
 
     /// Whether a new connection may stay open. A new socket gets the lowest free number.
-    pub(crate) fn admits(self, socket: &TcpStream) -> bool {
+    pub fn admits(self, socket: &TcpStream) -> bool {
         let Ok(open_files) = open_files() else { return true };
         let fits = socket.as_raw_fd() < open_files - self.0;
         if !fits {

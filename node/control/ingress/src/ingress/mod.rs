@@ -31,14 +31,14 @@ use sandkeeper_statemachine::Label;
 use sandkeeper_transport::shares::{Full, Permit};
 use tonic::body::Body;
 
-pub(crate) use self::budget::{Budget, Holder};
-pub(crate) use self::files::{LEAST_FILES, Reserve, open_files, share_of_files};
+pub use self::budget::{Budget, Holder};
+pub use self::files::{LEAST_FILES, Reserve, open_files, share_of_files};
 use self::methods::Shape;
 use self::port::Port;
-pub(crate) use self::port::{Bounds, Counters};
+pub use self::port::{Bounds, Counters};
 use self::receiver::Receiver;
-pub(crate) use self::rejection::exhausted;
-pub(crate) use self::socket::Guarded;
+pub use self::rejection::exhausted;
+pub use self::socket::Guarded;
 use self::socket::{Accepted, Protocol};
 use crate::rpcs::is_public;
 
@@ -47,32 +47,32 @@ const HEADER_OVERHEAD_BYTES: usize = 128;
 
 /// The bounds of one port. Clones share the budgets.
 #[derive(Clone)]
-pub(crate) struct Ingress(Arc<Port>);
+pub struct Ingress(Arc<Port>);
 
 impl Ingress {
-    pub(crate) fn new(bounds: Bounds, counters: Counters) -> Self {
+    pub fn new(bounds: Bounds, counters: Counters) -> Self {
         Self(Arc::new(Port::new(bounds, counters)))
     }
 
     /// A function that bounds connections to a gRPC port. Their requests must pass through [`Self::request`].
-    pub(crate) fn grpc_sockets<S>(&self) -> impl Fn(S) -> Guarded<S> + use<S> {
+    pub fn grpc_sockets<S>(&self) -> impl Fn(S) -> Guarded<S> + use<S> {
         let port = Arc::clone(&self.0);
         move |socket| Guarded::new(socket, Protocol::Http2, &port)
     }
 
     /// Like [`Self::grpc_sockets`], for connections beyond the open file limit. They are closed after a moment.
-    pub(crate) fn excess_sockets<S>(&self) -> impl Fn(S) -> Guarded<S> + use<S> {
+    pub fn excess_sockets<S>(&self) -> impl Fn(S) -> Guarded<S> + use<S> {
         let port = Arc::clone(&self.0);
         move |socket| Guarded::new(socket, Protocol::Excess, &port)
     }
 
     /// Bounds a connection to the HTTP port.
-    pub(crate) fn http_socket<S>(&self, socket: S) -> Guarded<S> {
+    pub fn http_socket<S>(&self, socket: S) -> Guarded<S> {
         Guarded::new(socket, Protocol::Http1, &self.0)
     }
 
     /// Bounds the body of a gRPC request, and adds the socket's `ConnectionInfo` to its extensions.
-    pub(crate) fn request(&self, request: Request<Body>) -> Request<Body> {
+    pub fn request(&self, request: Request<Body>) -> Request<Body> {
         let (mut head, body) = request.into_parts();
         let connection =
             head.extensions.get::<Accepted>().cloned().map(|Accepted { info, connection, .. }| {
@@ -92,14 +92,14 @@ impl Ingress {
 }
 
 /// Exempts the connection of an authorized request from eviction.
-pub(crate) fn trust(extensions: &Extensions) {
+pub fn trust(extensions: &Extensions) {
     if let Some(accepted) = extensions.get::<Accepted>() {
         accepted.connection.trust();
     }
 }
 
 /// Like [`trust`], if `permit` returns one. The connection holds it until it is closed.
-pub(crate) fn trust_within(
+pub fn trust_within(
     extensions: &Extensions,
     permit: impl FnOnce() -> Result<Permit, Full>,
 ) -> Result<(), Full> {
@@ -107,12 +107,12 @@ pub(crate) fn trust_within(
 }
 
 /// Whether the connection of a request is beyond the open file limit, so that the request must be rejected.
-pub(crate) fn is_excess(extensions: &Extensions) -> bool {
+pub fn is_excess(extensions: &Extensions) -> bool {
     extensions.get::<Accepted>().is_some_and(|accepted| accepted.is_excess)
 }
 
 /// Charges what a request buffers to a namespace, from now on.
-pub(crate) fn charge_to(extensions: &Extensions, namespace: &Label) {
+pub fn charge_to(extensions: &Extensions, namespace: &Label) {
     if let Some(charges) = extensions.get::<upload::Charges>() {
         charges.move_to(namespace);
     }

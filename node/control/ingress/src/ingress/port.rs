@@ -17,14 +17,14 @@ const PUBLIC_BYTES: usize = 16 * 1024 * 1024;
 
 /// How often the bounds were enforced.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Counters {
+pub struct Counters {
     pub(super) uploads_timed_out: Counter,
     pub(super) uploads_evicted: Counter,
     pub(super) connections_dropped: Counter,
 }
 
 impl Counters {
-    pub(crate) fn register(&self, to: &mut Registry) {
+    pub fn register(&self, to: &mut Registry) {
         let Self { uploads_timed_out, uploads_evicted, connections_dropped } = self.clone();
         to.register("uploads_timed_out", "Calls whose request did not arrive in time", uploads_timed_out);
         to.register(
@@ -42,15 +42,15 @@ impl Counters {
 
 /// What differs between ports.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Bounds {
+pub struct Bounds {
     /// How long a client may take to send one message.
-    pub(crate) timeout: Duration,
+    pub timeout: Duration,
     /// The largest gRPC message, or the largest HTTP/1 request.
-    pub(crate) max_message_bytes: usize,
+    pub max_message_bytes: usize,
     /// What HTTP/2 buffers for a stream that nobody reads.
-    pub(crate) stream_window: usize,
+    pub stream_window: usize,
     /// The most connections that have not made an authorized call.
-    pub(crate) untrusted_connections: usize,
+    pub untrusted_connections: usize,
 }
 
 pub(super) struct Port {

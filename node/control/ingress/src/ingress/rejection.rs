@@ -10,7 +10,7 @@ use tonic_types::{ErrorDetails, StatusExt};
 const RETRY_EVICTED: Duration = Duration::from_secs(1);
 
 /// RESOURCE_EXHAUSTED with a reason and a retry hint.
-pub(crate) fn exhausted(reason: &str, message: impl Into<String>, retry_after: Duration) -> Status {
+pub fn exhausted(reason: &str, message: impl Into<String>, retry_after: Duration) -> Status {
     let mut details = error_info(reason);
     details.set_retry_info(Some(retry_after));
     Status::with_error_details(Code::ResourceExhausted, message, details)

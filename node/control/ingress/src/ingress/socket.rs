@@ -32,7 +32,7 @@ pub(super) enum Protocol {
 }
 
 /// An accepted socket within the bounds of its port.
-pub(crate) struct Guarded<S> {
+pub struct Guarded<S> {
     socket: S,
     protocol: Protocol,
     port: Arc<Port>,
@@ -149,7 +149,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
 
 /// What tonic adds to the extensions of every request.
 #[derive(Clone)]
-pub(crate) struct Accepted {
+pub struct Accepted {
     pub(super) info: ConnectionInfo,
     pub(super) connection: Arc<Connection>,
     pub(super) is_excess: bool,

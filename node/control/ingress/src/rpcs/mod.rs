@@ -21,17 +21,17 @@ static BY_PATH: LazyLock<HashMap<&str, Rpc>> = LazyLock::new(|| {
     rpc::ALL.iter().chain(&standard).map(|rpc| (rpc.path, *rpc)).collect()
 });
 
-pub(crate) fn find(path: &str) -> Option<&'static Rpc> {
+pub fn find(path: &str) -> Option<&'static Rpc> {
     BY_PATH.get(path)
 }
 
 /// Whether anybody may call `path`, also in a secured cluster.
-pub(crate) fn is_public(path: &str) -> bool {
+pub fn is_public(path: &str) -> bool {
     path.starts_with("/grpc.")
         || find(path).and_then(|rpc| rpc.rule).is_some_and(|rule| rule.callers.contains(&Callers::Anybody))
 }
 
-pub(crate) fn limit(path: &str) -> Limit {
+pub fn limit(path: &str) -> Limit {
     find(path).and_then(|rpc| rpc.rule).map_or(Limit::Other, |rule| rule.limit)
 }
 

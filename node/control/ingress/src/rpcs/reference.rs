@@ -148,7 +148,7 @@ fn reference() -> String {
          streams. The column Callers applies to a [secured cluster](../operate/access.md), where a gateway that acts for a namespace\n\
          is a user. The column Limit names the [per-user limit](limits.md) that a call counts towards, if it is not the ordinary one.\n\n\
          The page is generated from the `.proto` files. After you change one, regenerate it:\n\n\
-         ```sh\n{UPDATE}=1 cargo test -p sandkeeper-control --lib reference\n```\n\n## Services\n"
+         ```sh\n{UPDATE}=1 cargo test -p sandkeeper-control-ingress --lib reference\n```\n\n## Services\n"
     );
     for (comments, file) in &files {
         file.services().for_each(|found| service(&mut page, comments, &found));
@@ -164,7 +164,7 @@ fn reference() -> String {
 #[test]
 fn the_grpc_reference_is_current() {
     let (path, page) =
-        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/grpc.md"), reference());
+        (Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/grpc.md"), reference());
     if std::env::var_os(UPDATE).is_some() {
         fs::write(&path, &page).unwrap();
     }

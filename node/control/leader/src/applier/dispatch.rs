@@ -3,6 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_control_consensus::history::History;
+use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
+use sandkeeper_control_consensus::raft::LeaderTerm;
+use sandkeeper_control_consensus::replica::{Replica, WaitError};
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{
     AccessEvent, AgentId, EgressEvent, Event, EventKind, SandboxId, SnapshotEvent, VolumeEvent, VolumeId,
@@ -12,10 +16,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::history::History;
-use crate::metrics::{Metrics, OneLabel};
-use crate::raft::LeaderTerm;
-use crate::replica::{Replica, WaitError};
 use crate::sessions::Sessions;
 use crate::waiters::Waiters;
 
@@ -26,22 +26,22 @@ const READ_BYTES: usize = 1024 * 1024;
 const IDLE: Duration = Duration::from_secs(60);
 
 /// The tasks to wake.
-pub(crate) struct Wakes {
+pub struct Wakes {
     /// The agents' workers. They exist only while this node leads, and each starts with a full reconciliation.
-    pub(crate) sessions: Sessions,
+    pub sessions: Sessions,
     /// Whether this node leads.
-    pub(crate) leads: watch::Receiver<Option<LeaderTerm>>,
+    pub leads: watch::Receiver<Option<LeaderTerm>>,
     /// Callers that wait for a sandbox.
-    pub(crate) waiters: Waiters,
+    pub waiters: Waiters,
     /// Callers that wait for a checkpoint.
-    pub(crate) volume_waiters: Waiters<VolumeId>,
+    pub volume_waiters: Waiters<VolumeId>,
     /// Counts ended sandboxes, checkpoints and broken pins.
-    pub(crate) metrics: Arc<Metrics>,
+    pub metrics: Arc<Metrics>,
 }
 
 /// Follows this node's history until stopped. If a snapshot interrupts the history, wakes every task so that it rereads
 /// the state.
-pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: CancellationToken) {
+pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: CancellationToken) {
     let mut at = replica.revision();
     loop {
         let newer = history.wait_newer(at, Instant::now() + IDLE);
@@ -79,7 +79,7 @@ pub(crate) async fn run(history: History, replica: Replica, wakes: Wakes, stop: 
                     history.topics.announce(applied);
                     applied.count_as_work().await;
                 }
-                entries.last().map_or(at, crate::history::AppliedEntry::last_revision)
+                entries.last().map_or(at, sandkeeper_control_consensus::history::AppliedEntry::last_revision)
             }
             Err(error) => {
                 debug!(%error, "the applier's event feed was interrupted; reconciling all sandboxes");
@@ -203,13 +203,13 @@ mod tests {
 
     use futures::FutureExt;
     use futures::future::BoxFuture;
+    use sandkeeper_control_consensus::history::Recorder;
+    use sandkeeper_control_consensus::history::fold::{LogSource, SourceError};
+    use sandkeeper_control_consensus::replica::Publisher;
+    use sandkeeper_control_log::raft_types::LogEntry;
     use tokio::time::timeout;
 
     use super::*;
-    use crate::history::Recorder;
-    use crate::history::fold::{LogSource, SourceError};
-    use crate::raft_types::LogEntry;
-    use crate::replica::Publisher;
 
     struct EmptyLog;
 

@@ -103,9 +103,9 @@ mod tests {
         AccessCommand, Actor, CLUSTER_VERSION, Command, EgressChange, EgressCommand, EgressHeader, Labels,
         NewSecret, SandboxOptions, SharedSpec,
     };
+    use test_lives::world::World;
 
     use super::*;
-    use test_lives::world::World;
 
     fn run(world: &mut World, command: EgressCommand) {
         world.run(Command::Access(Box::new(AccessCommand::Egress(command))), Actor::Leader);

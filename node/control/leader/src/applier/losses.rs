@@ -4,6 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_consensus::raft::LeaderTerm;
+use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_statemachine::{Actor, AgentId, AgentStatus, Command, Request, State, Timestamp};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -13,11 +17,7 @@ use tracing::{info, warn};
 use super::recovery::Recovery;
 use super::silence::LastHeard;
 use crate::commands::Commands;
-use crate::metrics::Metrics;
-use crate::raft::LeaderTerm;
-use crate::replica::Replica;
 use crate::sessions::Sessions;
-use crate::wall_clock::wall;
 
 /// How often sessions are checked.
 const LOOK: Duration = Duration::from_millis(250);
@@ -123,8 +123,9 @@ fn forgotten(state: &State, now: Timestamp) -> Vec<&AgentId> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use test_lives::world::{World, agent, incarnation};
+
+    use super::*;
 
     #[test]
     fn an_agent_that_is_long_lost_and_holds_nothing_is_forgotten() {

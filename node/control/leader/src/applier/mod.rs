@@ -21,4 +21,4 @@ mod wire;
 mod worker;
 
 pub use reconcile::{AgentView, Sent, SentKind, Step, reconcile};
-pub(crate) use worker::{Verdict, Worker, WorkerContext};
+pub use worker::{Verdict, Worker, WorkerContext};

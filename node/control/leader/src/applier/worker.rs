@@ -18,8 +18,13 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use sandkeeper_control_consensus::clock::LeaderClock;
+use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_consensus::raft::LeaderTerm;
+use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_proto::v1::{self, server_message::Body};
+use sandkeeper_proto::v1::server_message::Body;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, AgentStatus, Capabilities, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
 };
@@ -38,12 +43,8 @@ use self::volumes::VolumeSync;
 use super::egress_plan::Planner;
 use super::reconcile::{Actual, AgentView, Sent, SentKind, Step, reconcile};
 use super::wire;
-use crate::clock::LeaderClock;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
-use crate::metrics::Metrics;
-use crate::raft::LeaderTerm;
-use crate::replica::Replica;
 use crate::secrets::Secrets;
 use crate::sessions::{CopyIndex, Marked, Session, Turns};
 
@@ -52,7 +53,7 @@ const FEW: usize = 64;
 
 /// A worker's verdict on its agent.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub enum Verdict {
     /// Continue.
     Fine,
     /// The agent is rejected in its current form.
@@ -60,25 +61,25 @@ pub(crate) enum Verdict {
 }
 
 /// What a worker needs from the rest of the node.
-pub(crate) struct WorkerContext {
-    pub(crate) commands: Commands,
-    pub(crate) metrics: Arc<Metrics>,
+pub struct WorkerContext {
+    pub commands: Commands,
+    pub metrics: Arc<Metrics>,
     /// The clock of the worker's term.
-    pub(crate) clock: LeaderClock,
-    pub(crate) knowledge: LeaderKnowledge,
-    pub(crate) turns: Turns,
+    pub clock: LeaderClock,
+    pub knowledge: LeaderKnowledge,
+    pub turns: Turns,
     /// How long an agent may be silent before it is lost.
-    pub(crate) lost_after: Duration,
+    pub lost_after: Duration,
     /// How long an orphan may stay on an agent.
-    pub(crate) orphan_grace: Duration,
+    pub orphan_grace: Duration,
     /// How often agents checkpoint attached volumes.
-    pub(crate) checkpoint_interval: Duration,
-    pub(crate) copies: CopyIndex,
-    pub(crate) secrets: Secrets,
+    pub checkpoint_interval: Duration,
+    pub copies: CopyIndex,
+    pub secrets: Secrets,
 }
 
 /// Reconciles one agent with the state, for one session and term.
-pub(crate) struct Worker {
+pub struct Worker {
     term: Term,
     session: Arc<Session>,
     commands: Commands,
@@ -134,7 +135,7 @@ pub(crate) struct Worker {
 }
 
 impl Worker {
-    pub(crate) fn new(term: Term, session: Arc<Session>, context: WorkerContext, sequence: u64) -> Self {
+    pub fn new(term: Term, session: Arc<Session>, context: WorkerContext, sequence: u64) -> Self {
         let WorkerContext { commands, metrics, clock, knowledge, turns, lost_after, orphan_grace, .. } =
             context;
         let volumes = session.supports_volumes().then(|| {
@@ -181,12 +182,12 @@ impl Worker {
     }
 
     /// Whether this node still leads in the worker's term.
-    pub(crate) fn leads(&self, leads: &watch::Receiver<Option<LeaderTerm>>) -> bool {
+    pub fn leads(&self, leads: &watch::Receiver<Option<LeaderTerm>>) -> bool {
         *leads.borrow() == Some(LeaderTerm { term: self.term }) || planted(Bug::ApplierOnFollower)
     }
 
     /// Whether commands wait for capacity in the outbox.
-    pub(crate) fn waits_for_outbox(&self) -> bool {
+    pub fn waits_for_outbox(&self) -> bool {
         !self.wants_outbox.is_empty() || self.plan_waits_for_outbox()
     }
 
@@ -204,7 +205,7 @@ impl Worker {
     }
 
     /// Reconciles as many waiting sandboxes as the outbox has capacity for.
-    pub(crate) fn go_on(&mut self, replica: &Replica) {
+    pub fn go_on(&mut self, replica: &Replica) {
         if self.plan_waits_for_outbox() {
             self.sync_volumes_now(replica);
         }
@@ -215,13 +216,13 @@ impl Worker {
     }
 
     /// The sequence number of the session's last command. The worker of a later term continues from it.
-    pub(crate) fn sequence(&self) -> u64 {
+    pub fn sequence(&self) -> u64 {
         self.sequence
     }
 
     /// Ensures that this incarnation is registered and that this term has an inventory. Called on each heartbeat, when
     /// one is late, and when the agent's record may have changed.
-    pub(crate) fn look_after(&mut self, replica: &Replica) {
+    pub fn look_after(&mut self, replica: &Replica) {
         let may_be_late =
             self.sent_at.len() + self.orphans.len() + self.undecided.len() + self.unconfirmed.len();
         self.with_state(replica, may_be_late, Self::look_after_in);
@@ -274,7 +275,7 @@ impl Worker {
     }
 
     /// Reconciles the marked items.
-    pub(crate) fn look_at(&mut self, marked: Marked, replica: &Replica) {
+    pub fn look_at(&mut self, marked: Marked, replica: &Replica) {
         if marked.all {
             let state = replica.state();
             self.look_after_in(&state);

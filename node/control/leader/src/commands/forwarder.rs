@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use futures::stream::{BoxStream, FuturesUnordered, StreamExt};
+use sandkeeper_control_consensus::raft::codec;
+use sandkeeper_control_consensus::raft::peer_service::Forwarder;
 use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::{Rejection, Request};
 use sandkeeper_telemetry::trace::{Span, SpanKind};
@@ -15,8 +17,6 @@ use tonic::{Status, Streaming};
 
 use super::{FORWARD_SPAN, Forwarded, dropped};
 use crate::decider::{MAX_QUEUED_COMMANDS, QueueSender};
-use crate::raft::codec;
-use crate::raft::peer_service::Forwarder;
 
 /// The longest that a command waits here, whatever the sender's deadline.
 const MAX_DEADLINE: Duration = Duration::from_secs(24 * 3600);

@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use parking_lot::Mutex;
+use sandkeeper_control_consensus::raft::codec;
+use sandkeeper_control_consensus::raft::peers::Peers;
+use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::Request;
 use sandkeeper_telemetry::trace::{Span, SpanKind};
@@ -19,9 +22,6 @@ use tracing::{debug, warn};
 
 use super::{FORWARD_SPAN, Forwarded};
 use crate::decider::{MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK, QUIET_BACKLOG, QUIET_RESERVE, Share, Shares};
-use crate::raft::codec;
-use crate::raft::peers::Peers;
-use crate::raft_types::{Member, NodeId};
 
 /// How long the leader may take to open the stream.
 const OPENING: Duration = Duration::from_secs(2);
@@ -193,12 +193,12 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
     use std::task::Poll;
 
+    use sandkeeper_control_consensus::raft::LocalNode;
     use sandkeeper_statemachine::{Actor, Command, SandboxName, SandboxRef, Target};
     use tokio::net::TcpListener;
     use tokio::task::unconstrained;
 
     use super::*;
-    use crate::raft::LocalNode;
 
     #[tokio::test]
     async fn creates_leave_queue_capacity_for_other_commands_and_namespaces() {

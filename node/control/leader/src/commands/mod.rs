@@ -7,6 +7,10 @@ mod link;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use forwarder::CommandForwarder;
+use link::Link;
+use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_control_log::storage::space::LowDisks;
 use sandkeeper_statemachine::{Outcome, Rejection, Request, RequestId, Term, check_cluster_version};
 use sandkeeper_telemetry::trace::Span;
 use serde::{Deserialize, Serialize};
@@ -14,12 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-pub use forwarder::CommandForwarder;
-use link::Link;
-
 use crate::decider::{Answer, Full, QueueSender, Refusal, Undecided};
-use crate::raft::RaftNode;
-use crate::storage::space::LowDisks;
 
 /// The first backoff before an undecided command is retried. A leadership transfer takes only milliseconds.
 const FIRST_PAUSE: Duration = Duration::from_millis(1);
@@ -248,7 +247,7 @@ impl Commands {
 }
 
 /// How a caller can learn the outcome of a request.
-pub(crate) fn how_to_repeat(id: &RequestId) -> String {
+pub fn how_to_repeat(id: &RequestId) -> String {
     match id {
         RequestId::Stream { sequence, .. } => format!("send the create with sequence {sequence} again"),
         _ => format!("send the same request with request_id {id}"),

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use sandkeeper_control_log::raft_types::Applied;
 use sandkeeper_statemachine::{Outcome, Revision};
 use sandkeeper_telemetry::trace::Span;
 use tokio::sync::oneshot;
 
 use super::{Answer, Refusal, Undecided};
-use crate::raft_types::Applied;
 
 /// Responses that are held until the entry that they depend on is applied.
 #[derive(Default)]

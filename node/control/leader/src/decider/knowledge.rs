@@ -56,12 +56,12 @@ impl LeaderKnowledge {
     }
 
     /// Records that an agent has a session with this node.
-    pub(crate) fn connect(&self, agent: &AgentId, reporter: ReporterId) {
+    pub fn connect(&self, agent: &AgentId, reporter: ReporterId) {
         self.connected.write().insert(agent.clone(), reporter);
     }
 
     /// Records the end of a session, unless the agent has a newer one.
-    pub(crate) fn disconnect(&self, agent: &AgentId, reporter: ReporterId) {
+    pub fn disconnect(&self, agent: &AgentId, reporter: ReporterId) {
         let mut connected = self.connected.write();
         if connected.get(agent) == Some(&reporter) {
             connected.remove(agent);
@@ -75,7 +75,7 @@ impl LeaderKnowledge {
     }
 
     /// Records whether an agent finds the volume store unavailable, unless the agent has a newer session.
-    pub(crate) fn set_store_outage(&self, agent: &AgentId, reporter: ReporterId, error: Option<String>) {
+    pub fn set_store_outage(&self, agent: &AgentId, reporter: ReporterId, error: Option<String>) {
         let connected = self.connected.read();
         if connected.get(agent) == Some(&reporter) {
             self.store.write().set_outage(agent, error);

@@ -32,23 +32,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, OptionFuture};
-use futures::stream::{FuturesOrdered, StreamExt};
-use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_statemachine::{
-    AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, State, Term,
-};
-use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
-use tracing::{error, info, warn};
-use uuid::Uuid;
-
-use crate::clock::{Clocks, LeaderClock};
-use crate::metrics::Metrics;
-use crate::raft_types::{Applied, EntryData};
-use crate::storage::space::{DiskSpace, LowDisks};
 use batch::Batch;
 use batching_delay::BatchingDelay;
+use futures::future::{BoxFuture, OptionFuture};
+use futures::stream::{FuturesOrdered, StreamExt};
 pub use knowledge::LeaderKnowledge;
 pub use queue::{
     CommandQueue, Full, MAX_QUEUED_BYTES, MAX_QUEUED_COMMANDS, MAX_QUEUED_NEW_WORK, QueueSender, Queued,
@@ -56,13 +43,25 @@ pub use queue::{
 };
 pub(crate) use queue::{QUIET_BACKLOG, QUIET_RESERVE};
 pub use reporter::ReporterId;
+use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
+use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_log::raft_types::{Applied, EntryData};
+use sandkeeper_control_log::storage::space::{DiskSpace, LowDisks};
+use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_statemachine::{
+    AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, State, Term,
+};
 pub(crate) use shares::{Share, Shares};
 pub use supervisor::supervise;
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+use tracing::{error, info, warn};
+use uuid::Uuid;
 #[doc(hidden)]
 pub use {DeciderContext as Surroundings, ReporterId as Teller};
 
-/// The most entries in flight. Two keep both disk and CPU busy. More help only when the network is far slower than the
-/// disk, and make each failure more expensive. See also [`CommandQueue::take`].
+/// The most entries in flight. Several keep the CPU, the disks and the network busy at once, but each makes a failure
+/// more expensive. See also [`CommandQueue::take`].
 const MAX_IN_FLIGHT: usize = 4;
 
 /// The most commands per entry: a few milliseconds of work, so that no response waits long for the others.

@@ -260,9 +260,9 @@ impl Drop for CommandQueue {
 mod tests {
     use futures::FutureExt;
     use sandkeeper_statemachine::{Command, SandboxName, SandboxRef, Target};
+    use test_lives::world::{create_request, principal};
 
     use super::*;
-    use test_lives::world::{create_request, principal};
 
     fn terminate() -> Command {
         let web = SandboxName { namespace: "a".parse().unwrap(), name: "web".parse().unwrap() };

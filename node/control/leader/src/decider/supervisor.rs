@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt};
+use sandkeeper_control_consensus::raft::LeaderTerm;
+use sandkeeper_control_consensus::raft::node::RaftNode;
+use sandkeeper_control_log::raft_types::EntryData;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::Term;
 use tokio::sync::watch;
@@ -12,9 +15,6 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::{CommandQueue, Consensus, DeciderContext, Fate, Undecided, run};
-use crate::raft::LeaderTerm;
-use crate::raft::node::RaftNode;
-use crate::raft_types::EntryData;
 
 /// An entry that is not applied by then has lost its quorum, or the disk hangs. The callers have given up by then.
 const PROPOSAL_DEADLINE: Duration = Duration::from_secs(30);

@@ -17,7 +17,7 @@ fn qualified(name: &str) -> String {
 
 impl Keys {
     /// Encrypts the value of a named secret.
-    pub(crate) fn seal_named(&self, namespace: &Label, request: &str, name: &str, value: &str) -> String {
+    pub fn seal_named(&self, namespace: &Label, request: &str, name: &str, value: &str) -> String {
         self.seal(namespace.as_str(), request, &qualified(name), value)
     }
 

@@ -13,20 +13,20 @@ const NAME: &str = "ssh host key";
 
 impl Secrets {
     /// The seed in its stored form: encrypted if this node has a key.
-    pub(crate) fn seal_host_key(&self, seed: [u8; 32]) -> SshHostKey {
+    pub fn seal_host_key(&self, seed: [u8; 32]) -> SshHostKey {
         self.keys().map_or(SshHostKey::Plain(seed), |keys| {
             SshHostKey::Sealed(keys.seal(NAMESPACE, "", NAME, &STANDARD.encode(seed)))
         })
     }
 
     /// The seed encrypted with the current key, if it is encrypted with another one. Sealing is deterministic.
-    pub(crate) fn reseal_host_key(&self, key: &SshHostKey) -> Option<SshHostKey> {
+    pub fn reseal_host_key(&self, key: &SshHostKey) -> Option<SshHostKey> {
         let resealed = self.seal_host_key(self.open_host_key(key).ok()?);
         (matches!(key, SshHostKey::Sealed(_)) && resealed != *key).then_some(resealed)
     }
 
     /// The seed, or why it cannot be decrypted.
-    pub(crate) fn open_host_key(&self, key: &SshHostKey) -> Result<[u8; 32], String> {
+    pub fn open_host_key(&self, key: &SshHostKey) -> Result<[u8; 32], String> {
         let sealed = match key {
             SshHostKey::Plain(seed) => return Ok(*seed),
             SshHostKey::Sealed(sealed) => sealed,

@@ -21,7 +21,7 @@ const SALT_BYTES: usize = 16;
 const BLOCK_BYTES: usize = 64;
 
 /// The keys of a key file. The first one encrypts, and all decrypt.
-pub(crate) struct Keys {
+pub struct Keys {
     first: Key,
     older: Vec<Key>,
 }
@@ -76,7 +76,7 @@ impl Keys {
     }
 
     /// Encrypts a value without NUL. The same arguments give the same text.
-    pub(crate) fn seal(&self, namespace: &str, request: &str, name: &str, value: &str) -> String {
+    pub fn seal(&self, namespace: &str, request: &str, name: &str, value: &str) -> String {
         let key = &self.first;
         let mac = hmac::sign(&key.salts, &joined(&[namespace, request, name, value]));
         let salt = &mac.as_ref()[..SALT_BYTES];
@@ -124,7 +124,7 @@ impl Key {
 }
 
 /// Whether a text has the form of a sealed value.
-pub(crate) fn is_sealed(text: &str) -> bool {
+pub fn is_sealed(text: &str) -> bool {
     split(text).is_some()
 }
 

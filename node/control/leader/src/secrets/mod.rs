@@ -17,16 +17,15 @@ use std::time::Duration;
 
 use parking_lot::RwLock;
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_consensus::config::Config;
 use sandkeeper_pki::files::SECRETS_KEY;
 use sandkeeper_statemachine::SandboxSpec;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-pub(crate) use self::keys::Keys;
 use self::keys::OpenError;
-pub(crate) use self::keys::is_sealed;
-use crate::config::Config;
+pub use self::keys::{Keys, is_sealed};
 
 /// How often the key file is read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,7 +54,7 @@ pub struct Secrets {
 
 impl Secrets {
     /// Reads the key file. Only the default file may be missing.
-    pub(crate) async fn load(config: &Config) -> Result<Self, KeyFileError> {
+    pub async fn load(config: &Config) -> Result<Self, KeyFileError> {
         let default = || config.tls_dir.as_ref().map(|dir| dir.join(SECRETS_KEY));
         let file = config.secrets_key_file.clone().or_else(default);
         let secrets = Self { node: config.name.as_str().into(), file, keys: Arc::default() };
@@ -76,7 +75,7 @@ impl Secrets {
     }
 
     /// Follows changes of the key file until `stop`. An unusable file leaves the previous keys in place.
-    pub(crate) async fn reload(self, stop: CancellationToken) {
+    pub async fn reload(self, stop: CancellationToken) {
         let mut logged = None;
         let follow = async {
             while self.file.is_some() {
@@ -106,22 +105,22 @@ impl Secrets {
         Ok(())
     }
 
-    pub(crate) fn keys(&self) -> Option<Arc<Keys>> {
+    pub fn keys(&self) -> Option<Arc<Keys>> {
         self.keys.read().clone()
     }
 
     /// The id of the key that encrypts. Empty if there is none.
-    pub(crate) fn key_id(&self) -> String {
+    pub fn key_id(&self) -> String {
         self.keys().and_then(|keys| keys.ids().next().map(str::to_owned)).unwrap_or_default()
     }
 
     /// Decrypts one secret. None: this node lacks its key, or it is damaged.
-    pub(crate) fn open(&self, namespace: &str, name: &str, sealed: &str) -> Option<String> {
+    pub fn open(&self, namespace: &str, name: &str, sealed: &str) -> Option<String> {
         self.keys()?.open(namespace, name, sealed).ok()
     }
 
     /// Decrypts all secrets of a sandbox. The error is the reason why it cannot start.
-    pub(crate) fn open_all(&self, spec: &SandboxSpec) -> Result<BTreeMap<String, String>, String> {
+    pub fn open_all(&self, spec: &SandboxSpec) -> Result<BTreeMap<String, String>, String> {
         let Some(secrets) = &spec.template.secrets else { return Ok(BTreeMap::new()) };
         let (keys, node) = (self.keys(), &self.node);
         let add = "add it to the secrets key file of every control node, then restart the sandbox";

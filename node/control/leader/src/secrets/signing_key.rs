@@ -12,14 +12,14 @@ const NAME: &str = "gateway signing key";
 impl Secrets {
     /// A key in its stored form, which is deterministic. It is never stored as plain text, because a backup would then
     /// give access to sandboxes.
-    pub(crate) fn seal_signing_key(&self, key: &[u8]) -> Result<String, String> {
+    pub fn seal_signing_key(&self, key: &[u8]) -> Result<String, String> {
         let sealed = self.keys().map(|keys| keys.seal(NO_NAMESPACE, "", NAME, &STANDARD.encode(key)));
         sealed
             .ok_or_else(|| format!("cannot store the {NAME}: control node {} has no secrets key", self.node))
     }
 
     /// The key, or why it cannot be decrypted.
-    pub(crate) fn open_signing_key(&self, sealed: &str) -> Result<Vec<u8>, String> {
+    pub fn open_signing_key(&self, sealed: &str) -> Result<Vec<u8>, String> {
         let text = self.open_or_explain(NO_NAMESPACE, NAME, sealed);
         text.and_then(|text| STANDARD.decode(text).map_err(|error| error.to_string()))
             .map_err(|why| format!("cannot decrypt the {NAME}: {why}"))

@@ -7,21 +7,14 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt, poll};
+use sandkeeper_control_ingress::ingress::Budget;
 use sandkeeper_statemachine::Label;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::ingress::{Budget, Holder};
-
 /// The backlogged tunnels of a node. Beyond the limit, the namespace with the most loses its oldest.
 #[derive(Clone, Debug)]
 pub(super) struct Backlog(Arc<Budget>);
-
-impl Holder for CancellationToken {
-    fn evict(&self) {
-        self.cancel();
-    }
-}
 
 impl Backlog {
     pub(super) fn new(max_tunnels: usize) -> Self {

@@ -11,7 +11,7 @@ use super::dirty::Dirty;
 
 /// The workers to wake for each volume. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CopyIndex {
+pub struct CopyIndex {
     inner: Arc<Mutex<Index>>,
 }
 

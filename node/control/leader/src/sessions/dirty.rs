@@ -17,7 +17,7 @@ pub struct Dirty {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Marked {
+pub struct Marked {
     pub(crate) all: bool,
     /// The volume plan may have changed.
     pub(crate) volumes: bool,
@@ -48,7 +48,7 @@ impl Dirty {
     }
 
     /// Waits until something is marked, and takes it.
-    pub(crate) async fn take(&self) -> Marked {
+    pub async fn take(&self) -> Marked {
         loop {
             let taken = std::mem::take(&mut *self.marked.lock());
             if taken.all || taken.volumes || !taken.sandboxes.is_empty() {

@@ -13,28 +13,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use copies::{CopyIndex, CopySubscription};
+use departed::Departed;
+pub use dirty::Dirty;
+pub(crate) use dirty::Marked;
 use parking_lot::Mutex;
+pub use pings::Pings;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{AgentId, AgentSpec, Capabilities, Incarnation};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
-
-pub(crate) use copies::{CopyIndex, CopySubscription};
-use departed::Departed;
-pub use dirty::Dirty;
-pub(crate) use dirty::Marked;
-pub(crate) use pings::Pings;
-pub use tunnels::MAX_TUNNELS;
 use tunnels::Tunnels;
-pub(crate) use tunnels::{FromAgent, NotOpened, Relayed, Tunnel};
+pub use tunnels::{FromAgent, MAX_TUNNELS, NotOpened, Relayed, Tunnel};
 pub(crate) use turns::LONGEST_TURN;
 pub use turns::Turns;
-pub(crate) use volumes::{VolumeActivities, VolumeActivity};
+use uuid::Uuid;
+pub use volumes::{VolumeActivities, VolumeActivity};
 
 /// The capacity of one agent's outbox. Reconciliation pauses while it is full.
-pub(crate) const OUTBOX: usize = 1_024;
+pub const OUTBOX: usize = 1_024;
 
 /// The part of a session that is shared with other tasks.
 #[derive(Debug)]
@@ -48,23 +46,23 @@ pub struct Session {
     /// Whether the agent has proven its id with a certificate.
     pub certified: bool,
     /// The random id of the agent's process. Empty for an agent that does not respond to pings.
-    pub(crate) process_id: String,
-    pub(crate) pings: Pings,
-    pub(crate) outbox: mpsc::Sender<Result<v1::ServerMessage, tonic::Status>>,
-    pub(crate) dirty: Arc<Dirty>,
-    pub(crate) ended: CancellationToken,
-    pub(crate) heard: Mutex<Instant>,
-    pub(crate) volumes: VolumeActivities,
+    pub process_id: String,
+    pub pings: Pings,
+    pub outbox: mpsc::Sender<Result<v1::ServerMessage, tonic::Status>>,
+    pub dirty: Arc<Dirty>,
+    pub ended: CancellationToken,
+    pub heard: Mutex<Instant>,
+    pub volumes: VolumeActivities,
 }
 
 impl Session {
     /// When the agent last sent a message.
-    pub(crate) fn last_heard(&self) -> Instant {
+    pub fn last_heard(&self) -> Instant {
         *self.heard.lock()
     }
 
     /// Whether the agent has declared the capability.
-    pub(crate) fn supports_volumes(&self) -> bool {
+    pub fn supports_volumes(&self) -> bool {
         self.spec
             .capabilities
             .as_ref()
@@ -72,27 +70,27 @@ impl Session {
     }
 
     /// Whether the session is open, and the agent has sent a message within `alive`.
-    pub(crate) fn is_alive(&self, alive: Duration) -> bool {
+    pub fn is_alive(&self, alive: Duration) -> bool {
         !self.ended.is_cancelled() && self.last_heard().elapsed() < alive
     }
 
-    pub(crate) fn responds_to_pings(&self) -> bool {
+    pub fn responds_to_pings(&self) -> bool {
         !self.process_id.is_empty()
     }
 
     /// Pings the agent. Returns `None` if the session ends or the deadline passes first.
-    pub(crate) async fn ping(&self, sandbox_id: String, deadline: Instant) -> Option<v1::Pong> {
+    pub async fn ping(&self, sandbox_id: String, deadline: Instant) -> Option<v1::Pong> {
         self.ended.run_until_cancelled(self.pings.send(&self.outbox, sandbox_id, deadline)).await.flatten()
     }
 
-    pub(crate) fn hear(&self) {
+    pub fn hear(&self) {
         *self.heard.lock() = Instant::now();
     }
 }
 
 /// Why a hello opens no session.
 #[derive(Clone, Debug)]
-pub(crate) enum NotEntered {
+pub enum NotEntered {
     /// The same agent has a newer session.
     Older,
     /// An agent with the same id and another ledger has this session.
@@ -107,12 +105,12 @@ pub struct Sessions {
     by_agent: Arc<Mutex<BTreeMap<AgentId, Arc<Session>>>>,
     /// When the agents of closed sessions were last heard from.
     departed: Arc<Mutex<Departed>>,
-    pub(crate) tunnels: Tunnels,
-    pub(crate) copies: CopyIndex,
+    pub tunnels: Tunnels,
+    pub copies: CopyIndex,
 }
 
 impl Sessions {
-    pub(crate) fn new(max_tunnels: usize) -> Self {
+    pub fn new(max_tunnels: usize) -> Self {
         Self { tunnels: Tunnels::new(max_tunnels), ..Self::default() }
     }
 
@@ -127,12 +125,12 @@ impl Sessions {
     }
 
     /// What an agent last reported to this node about a volume or snapshot.
-    pub(crate) fn volume_activity(&self, agent: &AgentId, id: Uuid) -> Option<VolumeActivity> {
+    pub fn volume_activity(&self, agent: &AgentId, id: Uuid) -> Option<VolumeActivity> {
         self.get(agent)?.volumes.get(id)
     }
 
     /// How many volume transfers of the connected agents have failed in their last attempt.
-    pub(crate) fn failing_transfers(&self) -> usize {
+    pub fn failing_transfers(&self) -> usize {
         self.all().iter().map(|session| session.volumes.failing()).sum()
     }
 
@@ -148,7 +146,7 @@ impl Sessions {
     }
 
     /// All sessions.
-    pub(crate) fn all(&self) -> Vec<Arc<Session>> {
+    pub fn all(&self) -> Vec<Arc<Session>> {
         self.by_agent.lock().values().cloned().collect()
     }
 
@@ -166,7 +164,7 @@ impl Sessions {
     /// # Errors
     /// If the agent has a newer session (a hello can be late when two addresses lead to one node), or another process
     /// is alive under its id.
-    pub(crate) fn enter(&self, session: Arc<Session>, alive: Duration) -> Result<(), NotEntered> {
+    pub fn enter(&self, session: Arc<Session>, alive: Duration) -> Result<(), NotEntered> {
         let mut sessions = self.by_agent.lock();
         if let Some(old) = sessions.get(&session.spec.agent_id) {
             let (was, is) = (old.spec.incarnation, session.spec.incarnation);
@@ -191,12 +189,12 @@ impl Sessions {
     }
 
     /// Records a hello from an agent that was not given a session.
-    pub(crate) fn heard(&self, spec: &AgentSpec) {
+    pub fn heard(&self, spec: &AgentSpec) {
         self.departed.lock().note(&spec.agent_id, spec.incarnation, Instant::now());
     }
 
     /// Takes a session out, unless a newer one has taken its place.
-    pub(crate) fn leave(&self, session: &Arc<Session>) {
+    pub fn leave(&self, session: &Arc<Session>) {
         // Record it before the removal, so that it is always visible in one of the two places.
         self.note_departed(session);
         session.ended.cancel();
@@ -220,7 +218,7 @@ impl Sessions {
     }
 
     /// Asks an agent to open a tunnel to a sandbox.
-    pub(crate) async fn open_tunnel(
+    pub async fn open_tunnel(
         &self,
         agent: &AgentId,
         sandbox_id: String,

@@ -3,7 +3,8 @@
 use std::collections::HashMap;
 
 use parking_lot::Mutex;
-use sandkeeper_proto::v1::{self, server_message::Body};
+use sandkeeper_proto::v1::server_message::Body;
+use sandkeeper_proto::v1::{self};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
 
@@ -12,7 +13,7 @@ const MAX_PENDING: usize = 4_096;
 
 /// The pings of one session that await a response.
 #[derive(Debug, Default)]
-pub(crate) struct Pings(Mutex<Pending>);
+pub struct Pings(Mutex<Pending>);
 
 #[derive(Debug, Default)]
 struct Pending {
@@ -52,7 +53,7 @@ impl Pings {
     }
 
     /// Passes a response to the task that waits for it, if there still is one.
-    pub(crate) fn receive(&self, pong: v1::Pong) {
+    pub fn receive(&self, pong: v1::Pong) {
         if let Some(waiter) = self.0.lock().waiters.remove(&pong.id) {
             let _ = waiter.send(pong);
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use parking_lot::Mutex;
+use sandkeeper_control_ingress::ingress::open_files;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_statemachine::{AgentId, Label};
@@ -18,7 +19,6 @@ use uuid::Uuid;
 
 use super::Session;
 use super::backlog::Backlog;
-use crate::ingress::open_files;
 
 /// The default limit on the tunnels of one node. Each has two connections.
 pub const MAX_TUNNELS: usize = DEFAULT_MAX_TUNNELS;
@@ -27,12 +27,12 @@ pub const MAX_TUNNELS: usize = DEFAULT_MAX_TUNNELS;
 const AHEAD: usize = 4;
 
 /// One item from the agent. A failure is the last item.
-pub(crate) type FromAgent = Result<Relayed, v1::TunnelFailure>;
+pub type FromAgent = Result<Relayed, v1::TunnelFailure>;
 
 /// What a tunnel carries from the agent.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a box would cost an allocation for each piece of output")]
-pub(crate) enum Relayed {
+pub enum Relayed {
     /// Output of a command, or log data without a position.
     Output(Output),
     /// Log data with its position.
@@ -41,16 +41,16 @@ pub(crate) enum Relayed {
 
 /// The client's end of a tunnel. When it is dropped, the agent stops what it started for the tunnel.
 #[derive(Debug)]
-pub(crate) struct Tunnel {
-    pub(crate) up: mpsc::Receiver<FromAgent>,
-    pub(crate) down: mpsc::Sender<v1::ExecInput>,
+pub struct Tunnel {
+    pub up: mpsc::Receiver<FromAgent>,
+    pub down: mpsc::Sender<v1::ExecInput>,
     /// Cancelled when this is dropped, or by whoever finds that the caller has gone.
-    pub(crate) end: CancellationToken,
+    pub end: CancellationToken,
     _guard: DropGuard,
 }
 
 impl Tunnel {
-    pub(crate) fn new(up: mpsc::Receiver<FromAgent>, down: mpsc::Sender<v1::ExecInput>) -> Self {
+    pub fn new(up: mpsc::Receiver<FromAgent>, down: mpsc::Sender<v1::ExecInput>) -> Self {
         let end = CancellationToken::new();
         Self { up, down, _guard: end.clone().drop_guard(), end }
     }
@@ -58,7 +58,7 @@ impl Tunnel {
 
 /// The agent's end of a tunnel that waits for its agent to dial in.
 #[derive(Debug)]
-pub(crate) struct Expected {
+pub struct Expected {
     /// The agent that was asked for the tunnel.
     agent: AgentId,
     /// Whether that agent's session has a certificate.
@@ -74,7 +74,7 @@ pub(crate) struct Expected {
 
 /// Why there is no tunnel.
 #[derive(Debug)]
-pub(crate) enum NotOpened {
+pub enum NotOpened {
     /// This node has no tunnel left for the caller.
     TooMany(Full),
     /// The agent is not connected or does not respond. Holds a message for the user.
@@ -83,11 +83,11 @@ pub(crate) enum NotOpened {
 
 /// The tunnels of this node.
 #[derive(Clone, Debug)]
-pub(crate) struct Tunnels {
+pub struct Tunnels {
     /// The tunnels that were requested but not yet dialled.
     expected: Arc<Mutex<BTreeMap<String, Expected>>>,
     /// Also counts the streams that are forwarded to other nodes.
-    pub(crate) pool: Pool,
+    pub pool: Pool,
     backlog: Backlog,
 }
 
@@ -161,7 +161,7 @@ impl Tunnels {
 
     /// Takes the agent's end of a tunnel. `None` if the tunnel is not expected, or if `may_join` rejects its agent and
     /// whether that agent's session has a certificate. The tunnel then keeps waiting.
-    pub(crate) fn dialled(
+    pub fn dialled(
         &self,
         tunnel_id: &str,
         may_join: impl FnOnce(&AgentId, bool) -> bool,
@@ -174,7 +174,7 @@ impl Tunnels {
 
 impl Expected {
     /// Returns the stream to the agent, and the task that relays the agent's output to the client.
-    pub(crate) fn join(
+    pub fn join(
         self,
         inbound: Streaming<v1::TunnelUp>,
         stop: CancellationToken,

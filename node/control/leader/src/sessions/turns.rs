@@ -57,7 +57,7 @@ impl Turns {
     }
 
     /// A random reconnect delay in milliseconds, if the queue is full.
-    pub(crate) fn come_back_in(&self) -> Option<u32> {
+    pub fn come_back_in(&self) -> Option<u32> {
         (self.waiting() >= MAX_WAITING).then(|| rand::rng().random_range(COME_BACK))
     }
 }

@@ -13,21 +13,21 @@ const MAX_ERROR_BYTES: usize = 512;
 
 /// The newest report of one agent.
 #[derive(Debug, Default)]
-pub(crate) struct VolumeActivities {
+pub struct VolumeActivities {
     by_id: Mutex<HashMap<Uuid, VolumeActivity>>,
 }
 
 /// The status of a volume, a ready pool or a salvage upload on one agent.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct VolumeActivity {
-    pub(crate) used_bytes: Option<u64>,
-    pub(crate) transfer: Option<v1::Transfer>,
-    pub(crate) prepared_clones: u32,
+pub struct VolumeActivity {
+    pub used_bytes: Option<u64>,
+    pub transfer: Option<v1::Transfer>,
+    pub prepared_clones: u32,
 }
 
 impl VolumeActivities {
     /// Replaces the report. Activities without a valid id are dropped.
-    pub(crate) fn replace(&self, status: v1::VolumeStatus) {
+    pub fn replace(&self, status: v1::VolumeStatus) {
         let activities = status.activities.into_iter().take(MAX_ACTIVITIES).filter_map(|activity| {
             let v1::VolumeActivity { id, used_bytes, transfer, prepared_clones } = activity;
             let transfer = transfer.map(|transfer| {
@@ -40,13 +40,13 @@ impl VolumeActivities {
     }
 
     /// The status of the volume or snapshot with this id.
-    pub(crate) fn get(&self, id: Uuid) -> Option<VolumeActivity> {
+    pub fn get(&self, id: Uuid) -> Option<VolumeActivity> {
         self.by_id.lock().get(&id).cloned()
     }
 
     /// The error of an upload that has found the store unavailable. Other errors, such as a freeze that takes too
     /// long, need not affect a final checkpoint.
-    pub(crate) fn store_outage(&self) -> Option<String> {
+    pub fn store_outage(&self) -> Option<String> {
         let activities = self.by_id.lock();
         let transfers = activities.values().filter_map(|activity| activity.transfer.as_ref());
         let uploads = transfers.filter(|transfer| transfer.direction() == v1::TransferDirection::Upload);

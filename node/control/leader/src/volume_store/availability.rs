@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::select_ok;
+use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_statemachine::State;
 use sandkeeper_store::{Store, StoreUrl};
 use tokio::time::{Instant, sleep, timeout};
@@ -11,7 +12,6 @@ use uuid::Uuid;
 
 use super::mark::identity;
 use super::{RECHECK, StoreTasks};
-use crate::replica::WaitError;
 
 /// The delay between checks.
 const INTERVAL: Duration = Duration::from_secs(1);

@@ -1,6 +1,7 @@
 //! The leader's work on blobs: removing unused records, and copying a restored cluster's blobs under its own id.
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_statemachine::{Actor, BlobAction, CatalogAction, Label, State, Term};
 use sandkeeper_store::Store;
 use tokio::time::{Instant, sleep};
@@ -8,7 +9,6 @@ use tracing::{error, info, warn};
 
 use super::collect::collectable;
 use super::{Failure, READ_DEADLINE, RECHECK, StoreTasks};
-use crate::replica::WaitError;
 use crate::wire::{blob_ref, catalog_request};
 
 /// The most collections in each namespace before a pause. Each removes up to a thousand items.

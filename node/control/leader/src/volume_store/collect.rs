@@ -3,6 +3,7 @@
 use std::error::Error;
 use std::time::{Duration, UNIX_EPOCH};
 
+use sandkeeper_control_consensus::clock::LeaderClock;
 use sandkeeper_statemachine::{State, Term};
 use sandkeeper_store::{Collection, Roots, Store};
 use tokio::time::{Instant, sleep};
@@ -10,7 +11,6 @@ use tracing::{debug, error, info};
 use uuid::Uuid;
 
 use super::{READ_DEADLINE, StoreTasks, referenced};
-use crate::clock::LeaderClock;
 
 /// The longest delay before a new leader's first run. A full interval could starve collection if leaders change often.
 const FIRST_RUN: Duration = Duration::from_secs(60);
@@ -86,9 +86,9 @@ impl StoreTasks {
 #[cfg(test)]
 mod tests {
     use sandkeeper_statemachine::{Actor, Command};
+    use test_lives::world::World;
 
     use super::*;
-    use test_lives::world::World;
 
     #[test]
     fn a_restored_cluster_collects_only_once_confirmed_and_under_its_own_id() {

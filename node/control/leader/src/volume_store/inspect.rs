@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::error::Error;
 use std::time::Duration;
 
+use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_statemachine::{Actor, Command, Request, State, VolumeCommand};
 use sandkeeper_store::{Progress, Store, Verifier};
 use tokio::time::Instant;
@@ -11,7 +12,6 @@ use tracing::error;
 use uuid::Uuid;
 
 use crate::commands::Commands;
-use crate::raft::RaftNode;
 use crate::wire::stored;
 
 /// How long a command, and the read after it, may take.
@@ -20,11 +20,11 @@ const DEADLINE: Duration = Duration::from_secs(10);
 const ATTEMPTS: usize = 5;
 
 /// Why a check or a search could not be made.
-pub(crate) type Failure = Box<dyn Error + Send + Sync>;
+pub type Failure = Box<dyn Error + Send + Sync>;
 
 /// The result of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Finding {
+pub enum Finding {
     NoCheckpoint,
     Whole,
     Damaged(String),
@@ -33,7 +33,7 @@ pub(crate) enum Finding {
 }
 
 /// Checks volumes and snapshots one after another. Objects that they share are examined once.
-pub(crate) struct Inspector {
+pub struct Inspector {
     raft: RaftNode,
     commands: Commands,
     store: Store,
@@ -48,7 +48,7 @@ impl Inspector {
     /// Opens the recorded store. `reads` selects the packs whose data is verified; see [`Verifier::reading`].
     ///
     /// The store must have the cluster's marker, because every object is missing from the wrong store.
-    pub(crate) async fn open(
+    pub async fn open(
         raft: &RaftNode,
         commands: &Commands,
         recorder: Option<Actor>,
@@ -70,12 +70,12 @@ impl Inspector {
         })
     }
 
-    pub(crate) fn store(&self) -> &Store {
+    pub fn store(&self) -> &Store {
         &self.store
     }
 
     /// Lists the store once, in preparation for checking all of `state`.
-    pub(crate) async fn list(&mut self, state: &State) -> Result<(), Failure> {
+    pub async fn list(&mut self, state: &State) -> Result<(), Failure> {
         let targets = state.referenced_checkpoints().filter_map(|checkpoint| stored(checkpoint).target());
         let clusters: BTreeSet<_> = targets.map(|target| target.cluster).collect();
         for cluster in clusters {
@@ -85,7 +85,7 @@ impl Inspector {
     }
 
     /// Checks the current checkpoint of the volume or snapshot with this id.
-    pub(crate) async fn inspect(&mut self, id: Uuid) -> Result<Finding, Failure> {
+    pub async fn inspect(&mut self, id: Uuid) -> Result<Finding, Failure> {
         let (mut finding, mut checked) = (Finding::NoCheckpoint, None);
         for _ in 0..ATTEMPTS {
             let state = self.raft.replica().state();
@@ -132,7 +132,7 @@ impl Inspector {
     }
 
     /// Submits a command, and waits until this replica has applied it.
-    pub(crate) async fn record(&self, command: VolumeCommand) -> Result<(), Failure> {
+    pub async fn record(&self, command: VolumeCommand) -> Result<(), Failure> {
         let Some(actor) = self.recorder.clone() else { return Ok(()) };
         let request = Request { actor, id: None, command: Command::Volume(Box::new(command)) };
         let deadline = Instant::now() + DEADLINE;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sandkeeper_async::Backoff;
+use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_statemachine::State;
 use sandkeeper_store::{Store, StoreUrl};
 use tokio::time::Instant;
@@ -10,7 +11,6 @@ use tracing::{error, warn};
 use uuid::Uuid;
 
 use super::{Failure, RECHECK, StoreTasks};
-use crate::replica::WaitError;
 
 /// The first retries are quick and silent, because this node may still be creating a directory store.
 const FIRST_RETRY: Duration = Duration::from_millis(25);

@@ -14,19 +14,19 @@ mod search;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_control_consensus::clock::Clocks;
+use sandkeeper_control_consensus::config::Config;
+use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_consensus::raft::{RaftNode, while_leading};
 use sandkeeper_statemachine::State;
 use sandkeeper_store::{CheckpointRef, Store};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
-pub(crate) use self::inspect::{Failure, Finding, Inspector};
-use crate::clock::Clocks;
+pub use self::inspect::{Failure, Finding, Inspector};
 use crate::commands::Commands;
-use crate::config::Config;
 use crate::decider::LeaderKnowledge;
-use crate::metrics::Metrics;
-use crate::raft::{RaftNode, while_leading};
 use crate::wire::stored;
 
 /// How long a linearizable read may take.
@@ -38,18 +38,18 @@ const RETRY: Duration = Duration::from_millis(200);
 const RECHECK: Duration = Duration::from_secs(60);
 
 /// What the tasks need from the rest of the node.
-pub(crate) struct StoreTasks {
-    pub(crate) raft: RaftNode,
-    pub(crate) commands: Commands,
-    pub(crate) clocks: Clocks,
-    pub(crate) metrics: Arc<Metrics>,
-    pub(crate) config: Config,
-    pub(crate) knowledge: LeaderKnowledge,
+pub struct StoreTasks {
+    pub raft: RaftNode,
+    pub commands: Commands,
+    pub clocks: Clocks,
+    pub metrics: Arc<Metrics>,
+    pub config: Config,
+    pub knowledge: LeaderKnowledge,
 }
 
 impl StoreTasks {
     /// Checks this node's store once, and runs the leader's tasks in each term in which the node leads, until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) {
+    pub async fn run(self, stop: CancellationToken) {
         let leading = while_leading(self.raft.leadership(), &stop, |term| self.lead(term));
         tokio::join!(stop.run_until_cancelled(Box::pin(self.check())), leading);
     }

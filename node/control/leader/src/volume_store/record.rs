@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_statemachine::{Actor, Command, Rejection, Request, Term, VOLUMES_SINCE, VolumeCommand};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error, info, warn};
 
 use super::{RECHECK, RETRY, StoreTasks};
 use crate::commands::SubmitError;
-use crate::replica::WaitError;
 
 /// How long a decision may take, and the length of one wait for the cluster version.
 const DEADLINE: Duration = Duration::from_secs(10);

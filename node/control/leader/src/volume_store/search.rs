@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sandkeeper_async::Backoff;
+use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_statemachine::{
     Actor, Capabilities, Checkpoint, Command, REPAIRS_SINCE, Rejection, Request, State, Term, Timestamp,
     VolumeCommand, VolumeKind, VolumeName, VolumeSnapshot,
@@ -14,7 +15,6 @@ use uuid::Uuid;
 
 use super::{Failure, READ_DEADLINE, RECHECK, StoreTasks};
 use crate::commands::SubmitError;
-use crate::replica::WaitError;
 
 /// The name of the marker that says that the search after the confirmation is complete. Without it, each new leader
 /// would bring back the snapshots that an operator has deleted.

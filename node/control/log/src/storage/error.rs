@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 
 /// The advice for a disk that has lost or corrupted data.
-pub(crate) const REPLACE: &str = "this node cannot continue with this data, but the other nodes have a full copy: \
+pub const REPLACE: &str = "this node cannot continue with this data, but the other nodes have a full copy: \
      remove it from the cluster, clear its data directory and let it join again (see docs/operate/membership.md)";
 
 /// A fault of this node's storage.

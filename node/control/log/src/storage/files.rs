@@ -13,7 +13,7 @@ const PRIVATE_DIRECTORY: u32 = 0o700;
 const SHARED: u32 = 0o077;
 
 /// Makes a [`StorageError`] of an `io::Error`: `.map_err(failed("open", path))`.
-pub(crate) fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
+pub fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StorageError {
     move |source| StorageError::Io { action, path: path.to_owned(), source }
 }
 
@@ -24,13 +24,13 @@ pub(super) fn sync_directory(directory: &Path) -> Result<(), StorageError> {
 }
 
 /// Makes a file (or directory) durable, contents and length.
-pub(crate) fn sync_file(path: &Path) -> Result<(), StorageError> {
+pub fn sync_file(path: &Path) -> Result<(), StorageError> {
     let file = File::open(path).map_err(failed("open", path))?;
     file.sync_all().map_err(failed("fsync", path))
 }
 
 /// Options for writing a file. If they create it, only its owner can access it.
-pub(crate) fn private_file() -> OpenOptions {
+pub fn private_file() -> OpenOptions {
     let mut options = OpenOptions::new();
     options.write(true).mode(PRIVATE_FILE);
     options
@@ -52,7 +52,7 @@ pub(super) fn make_entries_private(directory: &Path) {
 
 /// Logs a warning if other users can look into a data directory that an earlier release created. Its mode is left
 /// alone, because its owner may have shared it on purpose.
-pub(crate) fn warn_if_shared(data_dir: &Path) {
+pub fn warn_if_shared(data_dir: &Path) {
     let is_shared = |path: &Path| path.metadata().is_ok_and(|found| found.permissions().mode() & SHARED != 0);
     if is_shared(data_dir) && is_shared(&data_dir.join("snapshots")) {
         let data_dir = data_dir.display();
@@ -61,7 +61,7 @@ pub(crate) fn warn_if_shared(data_dir: &Path) {
 }
 
 /// Creates a private directory durably. Missing parents get the default mode, because others may share them.
-pub(crate) fn create_directory(directory: &Path) -> Result<(), StorageError> {
+pub fn create_directory(directory: &Path) -> Result<(), StorageError> {
     if !directory.exists() {
         let parents = directory.parent().map_or(Ok(()), fs::create_dir_all);
         let created = parents
@@ -73,7 +73,7 @@ pub(crate) fn create_directory(directory: &Path) -> Result<(), StorageError> {
 }
 
 /// Replaces a small file: afterwards it holds the old bytes or the new ones, never a mixture.
-pub(crate) fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
+pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), StorageError> {
     let temporary = path.with_extension("tmp");
     let mut file =
         private_file().create(true).truncate(true).open(&temporary).map_err(failed("create", &temporary))?;

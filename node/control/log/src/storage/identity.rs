@@ -12,17 +12,17 @@ use super::files::{create_directory, failed, write_atomically};
 use crate::raft_types::NodeId;
 
 /// Its name in the data directory.
-pub(crate) const FILE: &str = "node.toml";
+pub const FILE: &str = "node.toml";
 /// Version 2 adds a checksum. Version 1 is still readable.
 const FORMAT_VERSION: u64 = 2;
 const WITHOUT_CHECKSUM: u64 = 1;
 const NOTE: &str = "# Written by sandkeeper. It belongs to this data directory: don't edit it, don't copy it to another node.\n";
 
 /// The content of the file while `cluster recover` moves data. It is not valid TOML, so earlier releases refuse it too.
-pub(crate) const RECOVERING: &str = "`sandkeeper cluster recover` was interrupted; run it again to finish\n";
+pub const RECOVERING: &str = "`sandkeeper cluster recover` was interrupted; run it again to finish\n";
 
 /// Whether a recovery of `data_dir` has begun to move data, and has not finished.
-pub(crate) fn is_recovering(data_dir: &Path) -> bool {
+pub fn is_recovering(data_dir: &Path) -> bool {
     fs::read_to_string(data_dir.join(FILE)).is_ok_and(|text| text == RECOVERING)
 }
 

@@ -21,12 +21,11 @@
 //! [`EntryData`]: crate::raft_types::EntryData
 
 mod error;
-pub(crate) mod files;
+pub mod files;
 pub mod identity;
 pub mod lock;
 pub mod log;
 pub mod snapshot;
 pub mod space;
 
-pub(crate) use error::REPLACE;
-pub use error::{StorageError, describe};
+pub use error::{REPLACE, StorageError, describe};

@@ -4,11 +4,10 @@
 //! space for terminations, agent reports, housekeeping, membership changes and snapshots. See
 //! `docs/develop/decisions/018-full-and-hung-disks.md`.
 
-use std::fmt;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
@@ -145,7 +144,7 @@ impl DiskSpace {
     }
 
     /// Records the number of voters, and the other voters whose disks are low.
-    pub(crate) fn note_others(&self, voters: usize, low: Vec<LowNode>) {
+    pub fn note_others(&self, voters: usize, low: Vec<LowNode>) {
         *self.inner.others.lock() = Others { voters, low };
     }
 
@@ -216,7 +215,7 @@ impl fmt::Display for Nodes<'_> {
 }
 
 /// A number of bytes, displayed with a unit.
-pub(crate) struct Size(pub u64);
+pub struct Size(pub u64);
 
 impl fmt::Display for Size {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

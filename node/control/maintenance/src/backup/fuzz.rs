@@ -4,14 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use openraft::Membership;
+use sandkeeper_control_consensus::history::checkpoints::Checkpoints;
+use sandkeeper_control_consensus::raft::snapshots::write;
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_log::raft_types::{LogId, Member, StoredMembership};
+use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use test_fuzz::fuzz;
 use test_lives::world::World;
-
-use crate::history::checkpoints::Checkpoints;
-use crate::raft::snapshots::write;
-use crate::raft_types::{LogId, Member, StoredMembership};
-use crate::replica::View;
-use crate::storage::snapshot::SnapshotStore;
 
 /// A backup is a snapshot file.
 #[test]

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _, Read, Write as _};
 use std::os::fd::AsFd as _;
 use std::path::Path;
 
-use crate::storage::snapshot::MAGIC;
+use sandkeeper_control_log::storage::snapshot::MAGIC;
 
 /// The name for standard input.
 const STDIN: &str = "-";

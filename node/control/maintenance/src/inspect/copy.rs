@@ -5,13 +5,13 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::log::check::{END, JOURNAL, META, journal_begins};
+use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
 use super::InspectError;
-use crate::storage::StorageError;
-use crate::storage::log::check::{END, JOURNAL, META, journal_begins};
-use crate::storage::snapshot::SnapshotStore;
 
 const LOG: &str = "log";
 const SNAPSHOTS: &str = "snapshots";

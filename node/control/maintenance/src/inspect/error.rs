@@ -1,14 +1,12 @@
 //! Why a data directory can't be inspected.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::log::HistoryError;
 use sandkeeper_statemachine::Revision;
 use tokio::task::JoinError;
-
-use crate::storage::StorageError;
-use crate::storage::log::HistoryError;
 
 /// Why a state can't be shown.
 #[derive(Debug, thiserror::Error)]

@@ -3,13 +3,13 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use openraft::EntryPayload;
+use sandkeeper_control_log::raft_types::{LogEntry, LogId, StoredMembership};
+use sandkeeper_control_log::storage::log::LogReader;
 use sandkeeper_statemachine::{Entry, Revision, State};
 use tokio::task::yield_now;
 use tokio_util::sync::CancellationToken;
 
 use super::{InspectError, error};
-use crate::raft_types::{LogEntry, LogId, StoredMembership};
-use crate::storage::log::LogReader;
 
 /// The bytes of log read at a time. Corruption hides at most this many bytes before it.
 pub(super) const READ_BYTES: usize = 256 * 1024;

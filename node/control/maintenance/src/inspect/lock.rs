@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::InspectError;
 
-/// The file that [`DataDirLock`](crate::storage::lock::DataDirLock) locks.
+/// The file that [`DataDirLock`](sandkeeper_control_log::storage::lock::DataDirLock) locks.
 const FILE: &str = "LOCK";
 
 /// Keeps a node from starting in the data directory, but allows other readers. It writes nothing, so a read-only mount

@@ -35,13 +35,12 @@ pub(crate) use copy::copy_directory;
 pub use error::InspectError;
 use fold::Folded;
 pub(crate) use lock::ReadLock;
+use sandkeeper_control_log::storage::identity::NodeIdentity;
+use sandkeeper_control_log::storage::log::{LogOptions, LogReader, LogStore};
+use sandkeeper_control_log::storage::snapshot::SnapshotId;
 use snapshots::Snapshots;
 pub use verify::{Problem, Verification, VerifiedFiles, VerifyProgress, verify};
 pub(crate) use whole_log::WholeLog;
-
-use crate::storage::identity::NodeIdentity;
-use crate::storage::log::{LogOptions, LogReader, LogStore};
-use crate::storage::snapshot::SnapshotId;
 
 /// What is in a data directory.
 #[derive(Clone, Debug)]

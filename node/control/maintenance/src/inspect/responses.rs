@@ -1,11 +1,11 @@
 //! The results of an inspection as API messages, so that scripts find the same fields as in a node's responses.
 
+use sandkeeper_control_api::api::convert;
+use sandkeeper_control_log::raft_types::{NodeId, StoredMembership};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::Label;
 
 use super::Inspection;
-use crate::api::convert;
-use crate::raft_types::{NodeId, StoredMembership};
 
 impl Inspection {
     /// The agents' capacity, as `GetCapacity` returns it. No agent has a session.

@@ -1,15 +1,15 @@
 //! The snapshots of a data directory, and the starting state for replay.
 
+use sandkeeper_control_consensus::raft::snapshots::{SnapshotHeader, load};
+use sandkeeper_control_log::raft_types::StoredMembership;
+use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotId};
+use sandkeeper_control_log::storage::{StorageError, describe};
 use sandkeeper_statemachine::{Revision, State};
 use tokio_util::sync::CancellationToken;
 
 use super::copy::Copy;
 use super::fold::Folded;
 use super::{InspectError, InspectedSnapshot};
-use crate::raft::snapshots::{SnapshotHeader, load};
-use crate::raft_types::StoredMembership;
-use crate::storage::snapshot::{SnapshotFile, SnapshotId};
-use crate::storage::{StorageError, describe};
 
 /// The snapshots found in a data directory.
 pub(super) struct Snapshots {

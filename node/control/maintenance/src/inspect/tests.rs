@@ -4,22 +4,21 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use openraft::RaftSnapshotBuilder as _;
 use openraft::storage::RaftLogStorageExt as _;
-use openraft::{EntryPayload, Membership};
+use openraft::{EntryPayload, Membership, RaftSnapshotBuilder as _};
+use sandkeeper_control_consensus::history::checkpoints::Checkpoints;
+use sandkeeper_control_consensus::raft::snapshots::{SnapshotBuilder, SnapshotState};
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId, Member, StoredMembership};
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::lock::DataDirLock;
+use sandkeeper_control_log::storage::log::HistoryStart;
+use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Entry, ReportedState};
+use test_lives::world::World;
 
 use super::*;
-use crate::history::checkpoints::Checkpoints;
-use crate::raft::snapshots::{SnapshotBuilder, SnapshotState};
-use crate::raft_types::{EntryData, LogEntry, LogId, Member, StoredMembership};
-use crate::replica::View;
-use crate::storage::describe;
-use crate::storage::lock::DataDirLock;
-use crate::storage::log::HistoryStart;
-use crate::storage::snapshot::SnapshotStore;
-use test_lives::world::World;
 
 /// The data directory of a stopped node, and the states that the node had applied.
 struct Left {

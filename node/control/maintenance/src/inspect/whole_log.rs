@@ -3,17 +3,17 @@
 use std::path::Path;
 
 use openraft::storage::RaftLogStorage as _;
+use sandkeeper_control_consensus::history::checkpoints::{Checkpoint, Checkpoints};
+use sandkeeper_control_consensus::raft::snapshots::load;
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_log::raft_types::{LogEntry, StoredMembership};
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use sandkeeper_statemachine::State;
 use tokio_util::sync::CancellationToken;
 
 use super::copy::Copy;
 use super::fold::{Folded, READ_BYTES};
 use super::{InspectError, InspectedLog, error, examine, has_logged};
-use crate::history::checkpoints::{Checkpoint, Checkpoints};
-use crate::raft::snapshots::load;
-use crate::raft_types::{LogEntry, StoredMembership};
-use crate::replica::View;
-use crate::storage::log::{LogOptions, LogStore};
 
 /// The newest snapshot with the whole log applied to it.
 pub(crate) struct WholeLog {

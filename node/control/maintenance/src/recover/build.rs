@@ -5,6 +5,12 @@ use std::path::Path;
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+use sandkeeper_control_consensus::raft::snapshots;
+use sandkeeper_control_consensus::security::marker;
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId, Vote};
+use sandkeeper_control_log::storage::identity::NodeIdentity;
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
+use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_statemachine::Timestamp;
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
@@ -13,12 +19,6 @@ use uuid::Uuid;
 use super::RecoverError;
 use crate::backup::{going_on_as, only_voter};
 use crate::inspect::{InspectError, WholeLog, copy_directory};
-use crate::raft::snapshots;
-use crate::raft_types::{EntryData, LogEntry, LogId, Vote};
-use crate::security::marker;
-use crate::storage::identity::NodeIdentity;
-use crate::storage::log::{LogOptions, LogStore};
-use crate::storage::snapshot::SnapshotStore;
 
 /// Copies the log of `from` to `to`, and adds entries for the new cluster ID and for this node as the only voter.
 pub(super) fn write(

@@ -12,6 +12,10 @@ mod switch;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_control_log::raft_types::{NodeId, name_of};
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::identity::{self, NodeIdentity};
+use sandkeeper_control_log::storage::lock::DataDirLock;
 use sandkeeper_statemachine::Revision;
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
@@ -19,10 +23,6 @@ use tokio_util::sync::CancellationToken;
 use self::switch::Switch;
 use crate::backup::BackupError;
 use crate::inspect::{InspectError, Problem, ReadLock, VerifyProgress, WholeLog, verify};
-use crate::raft_types::{NodeId, name_of};
-use crate::storage::StorageError;
-use crate::storage::identity::{self, NodeIdentity};
-use crate::storage::lock::DataDirLock;
 
 /// Why a data directory was not recovered.
 #[derive(Debug, thiserror::Error)]

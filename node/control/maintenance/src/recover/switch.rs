@@ -11,12 +11,13 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::files::{create_directory, failed, sync_file, write_atomically};
+use sandkeeper_control_log::storage::identity::{FILE as IDENTITY, RECOVERING};
+use sandkeeper_control_log::storage::lock::DataDirLock;
+
 use super::RecoverError;
 use crate::backup::give_to_owner;
-use crate::storage::StorageError;
-use crate::storage::files::{create_directory, failed, sync_file, write_atomically};
-use crate::storage::identity::{FILE as IDENTITY, RECOVERING};
-use crate::storage::lock::DataDirLock;
 
 /// The directory that receives the original data. It is a complete data directory.
 pub(super) const ORIGINAL: &str = "before-recovery";
@@ -155,8 +156,9 @@ fn sync_tree(path: &Path) -> Result<(), StorageError> {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_control_log::storage::identity::{NodeIdentity, is_recovering};
+
     use super::*;
-    use crate::storage::identity::{NodeIdentity, is_recovering};
 
     fn fill(directory: &Path, text: &str) {
         for name in ["log", "snapshots", "index"] {

@@ -5,11 +5,12 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::spec::{Check, Probe, SandboxSpec};
+use sandkeeper_agent_base::table::StartFailure;
+
 use super::{fresh_state, incarnation};
-use crate::capacity::Capacity;
 use crate::plan::*;
-use crate::spec::{Check, Probe, SandboxSpec};
-use crate::table::StartFailure;
 
 struct Script {
     state: State,
@@ -182,7 +183,9 @@ impl Script {
                 heard: None,
                 idle_timeout: None,
             };
-            self.state.table.put(Sandbox::creating(order).in_phase(crate::table::Phase::Running));
+            self.state
+                .table
+                .put(Sandbox::creating(order).in_phase(sandkeeper_agent_base::table::Phase::Running));
             return;
         }
         if line.words[0] == "table" {

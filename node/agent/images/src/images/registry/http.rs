@@ -5,12 +5,12 @@ use std::time::Duration;
 use reqwest::header::{AUTHORIZATION, LOCATION};
 use reqwest::redirect::Policy;
 use reqwest::{Client, Request, Response};
+use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_async::blocking;
 use tokio::sync::OnceCell;
 use url::{Host, Url};
 
 use super::error::RegistryError;
-use crate::causes::with_causes;
 
 /// The timeouts for connecting and for each read.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -67,7 +67,7 @@ impl Http {
 }
 
 fn new_client(loopback: bool) -> Result<Client, RegistryError> {
-    let builder = crate::http_client::builder()
+    let builder = sandkeeper_agent_base::http_client::builder()
         .connect_timeout(CONNECT_TIMEOUT)
         .read_timeout(READ_TIMEOUT)
         .redirect(Policy::none());

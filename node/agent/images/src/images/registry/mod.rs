@@ -17,6 +17,9 @@ mod tests;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+pub use config::{InvalidMirror, Mirror, RegistryConfig};
+pub use credentials::docker_login;
+pub(super) use error::RegistryError;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
 use reqwest::header::{ACCEPT, HeaderMap, HeaderValue, RANGE};
@@ -29,10 +32,6 @@ pub(super) use self::retries::Retries;
 use self::session::Session;
 use super::ImageName;
 use super::manifest::{self, ACCEPTED, MAX_DOCUMENT};
-
-pub use config::{InvalidMirror, Mirror, RegistryConfig};
-pub use credentials::docker_login;
-pub(super) use error::RegistryError;
 
 /// One source of one image: its registry, or a mirror of it.
 pub(super) struct Registry {

@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use nix::sys::statvfs::statvfs;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_volumes::Reserve;
 use uuid::Uuid;
 
 use super::error::RootImageError;
 use super::mount;
-use crate::causes::with_causes;
-use crate::files::{self, Durability, FileFault};
 use crate::images::free_space::{LEFT_TO_OTHERS, MIB, kept_free};
 
 const IMAGE: &str = "image";

@@ -1,12 +1,13 @@
 //! The errors of root images.
 
-use crate::causes::with_causes;
-use crate::files::FileFault;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::FileFault;
+
 use crate::images::{ContainerdFault, ImageError};
 
 /// Why a root image is unavailable on this host.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum RootImageError {
+pub enum RootImageError {
     #[error("mkfs.erofs is not installed; install it (Debian: apt-get install erofs-utils)")]
     ToolMissing,
     #[error("cannot build the root image: {0}")]

@@ -21,15 +21,14 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use self::cache::{Cache, Key};
+pub(crate) use self::error::RootImageError;
 use self::mount::Snapshot;
 use super::store::Store;
 use super::{ContainerdFault, Image, Images, lease_time, prepare_snapshot};
 
-pub(crate) use self::error::RootImageError;
-
 /// The root images of one agent. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct RootImages {
+pub struct RootImages {
     images: Images,
     cache: Cache,
     tool: String,
@@ -39,7 +38,7 @@ pub(crate) struct RootImages {
 
 impl Images {
     /// Opens the root images in an agent's data directory, and removes the remains of interrupted builds.
-    pub(crate) async fn root_images(&self, data_dir: &Path) -> Result<RootImages, RootImageError> {
+    pub async fn root_images(&self, data_dir: &Path) -> Result<RootImages, RootImageError> {
         let dir = data_dir.join("root-images");
         let opened = blocking(move || -> Result<_, RootImageError> {
             let cache = Cache::open(dir)?;
@@ -54,19 +53,14 @@ impl Images {
 
 impl RootImages {
     /// The builder and its version, such as `erofs-1.5`. Another version may build different bytes.
-    pub(crate) fn tool(&self) -> &str {
+    pub fn tool(&self) -> &str {
         &self.tool
     }
 
     /// Creates `link` as a hard link to the root image of `image`, which is built if necessary. Returns its digest.
     ///
     /// `link` must be in the agent's data directory. The root image is not evicted while the link exists.
-    pub(crate) async fn link(
-        &self,
-        namespace: &str,
-        image: &Image,
-        link: &Path,
-    ) -> Result<String, RootImageError> {
+    pub async fn link(&self, namespace: &str, image: &Image, link: &Path) -> Result<String, RootImageError> {
         let key = Key::new(&image.chain_id, &self.tool);
         let lock = self.lock(&key).await;
         let (cache, wanted, to) = (self.cache.clone(), key.clone(), link.to_owned());

@@ -6,9 +6,9 @@ use std::path::Path;
 use containerd_api::types::Mount;
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, umount2};
+use sandkeeper_agent_base::overlay::with_own_directory;
 
 use crate::images::store::local::Layers;
-use crate::overlay::with_own_directory;
 
 /// The option of an overlay that lists its layers.
 const LAYERS: &str = "lowerdir=";

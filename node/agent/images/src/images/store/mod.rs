@@ -11,6 +11,7 @@ use std::path::PathBuf;
 use containerd_api::services::images::v1::Image as Record;
 use containerd_api::types::Descriptor;
 use jiff::SignedDuration;
+use sandkeeper_agent_base::userns::IdMap;
 use uuid::Uuid;
 
 pub(super) use self::types::{Committed, Expected, Layer, Opened, PULLED, UnpackError, updated};
@@ -20,7 +21,6 @@ use super::manifest::{self, Document};
 use super::name::ImageName;
 use super::progress::{Progress, Stage};
 use super::scope::Scope;
-use crate::userns::IdMap;
 
 /// An image store.
 #[derive(Clone, Debug)]

@@ -3,9 +3,10 @@
 use std::fs;
 use std::process::Command;
 
+use sandkeeper_agent_base::causes::with_causes;
+
 use super::root::archive;
 use super::*;
-use crate::causes::with_causes;
 
 pub(super) async fn import(dir: &Path, name: &str, archive: &[u8]) -> (Images, Result<Arc<Image>, String>) {
     let (images, file) = (open(dir), tempfile::NamedTempFile::new().unwrap());

@@ -99,7 +99,7 @@ fn egress_rules_narrow_the_agents_policy_and_outlive_the_agent() {
         assert_eq!(receive(&server), "allowed");
 
         // Rules change in both directions while the sandboxes run.
-        let only_world = crate::spec::EgressPlan::of_networks(&[Ipv4Net::from(WORLD).into()]);
+        let only_world = sandkeeper_agent_base::spec::EgressPlan::of_networks(&[Ipv4Net::from(WORLD).into()]);
         for (id, from) in [("free", &free), ("none", &none)] {
             agent.networks.set_egress(id, 1, &only_world).await.unwrap();
             connects(from, WORLD).await.unwrap();
@@ -131,7 +131,7 @@ fn an_idle_connection_delivers_nothing_once_it_is_forbidden() {
         let (mut server, _) = listener.accept().unwrap();
 
         for (allowed, expected) in [(WORLD, Ok(1)), (ALLOWED, Err(io::ErrorKind::ConnectionReset))] {
-            let plan = crate::spec::EgressPlan::of_networks(&[Ipv4Net::from(allowed).into()]);
+            let plan = sandkeeper_agent_base::spec::EgressPlan::of_networks(&[Ipv4Net::from(allowed).into()]);
             agent.networks.set_egress("a", 0, &plan).await.unwrap();
             server.write_all(b"x").unwrap();
             assert_eq!(client.read(&mut [0]).map_err(|error| error.kind()), expected);

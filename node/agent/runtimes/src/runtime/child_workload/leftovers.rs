@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_shim::shim::freezer::Freezer;
+use sandkeeper_agent_shim::shim::{SandboxDir, ShimProcess, ShimSpec, kill_marked};
 use sandkeeper_async::{Backoff, blocking};
 
 use super::{RuntimeFault, Shims};
-use crate::files::FileFault;
-use crate::shim::freezer::Freezer;
-use crate::shim::{SandboxDir, ShimProcess, ShimSpec, kill_marked};
 
 /// The initial and maximum polling intervals for killed processes.
 const PAUSE: Duration = Duration::from_millis(5);

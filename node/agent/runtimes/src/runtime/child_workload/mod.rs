@@ -1,4 +1,4 @@
-//! What the runtimes `process`, `oci` and `qemu` share: each workload is a child of a shim ([`crate::shim`]).
+//! What the runtimes `process`, `oci` and `qemu` share: each workload is a child of a shim ([`sandkeeper_agent_shim::shim`]).
 //!
 //! ```text
 //! DATA/sandboxes/<sandbox_id>/   spec.json, and what every guard has ([`super::shim_client`])
@@ -20,6 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::logs::Clock;
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::shim::enter::Host;
+use sandkeeper_agent_shim::shim::{self, ShimSpec};
 use sandkeeper_async::blocking;
 use tokio::process::Command;
 use tokio::sync::mpsc;
@@ -32,14 +39,7 @@ use super::shim_client::{self, Guarded, Guards, Start, Traces};
 use super::stats::{Scans, Subject};
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, RuntimeFault, SandboxVolumes};
-use crate::causes::with_causes;
 use crate::config::{AgentConfig, RuntimeConfig};
-use crate::ended::Ended;
-use crate::files::FileFault;
-use crate::logs::Clock;
-use crate::shim::cgroup::Hierarchy;
-use crate::shim::enter::Host;
-use crate::shim::{self, ShimSpec};
 
 /// How often the sizes of the logs are checked. This is the precision of their timestamps.
 const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
@@ -225,7 +225,7 @@ async fn note_times(shims: Arc<Shims>) {
 
 /// Checks in a child process whether namespaces can be created.
 async fn probe(program: &Path) -> Result<(), String> {
-    if !crate::userns::is_root() {
+    if !sandkeeper_agent_base::userns::is_root() {
         return Err("the agent is not running as root".to_owned());
     }
     let mut command = Command::new(program);

@@ -4,6 +4,10 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::table::{Order, Phase};
+use sandkeeper_agent_shim::shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
 use sandkeeper_async::blocking;
 use sandkeeper_vm::client::Client;
 use sandkeeper_vm::runner::End;
@@ -11,11 +15,7 @@ use tokio::net::unix::pipe;
 use tokio::time::{Instant, timeout_at};
 
 use super::{Guarded, Recovered, RuntimeFault, Shims, remove, vm_record};
-use crate::ended::Ended;
-use crate::files::FileFault;
 use crate::runtime::shim_client::{self, GuardHandle};
-use crate::shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
-use crate::table::{Order, Phase};
 
 /// How long recovery waits for all containers and virtual machines that are starting. Other leases run meanwhile.
 const STARTING_WAIT: Duration = Duration::from_secs(3);

@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::shim::container::Flavor;
 use sandkeeper_async::blocking;
 use tokio::time::timeout;
 
 use super::{RuntimeFault, Shims, leftovers};
-use crate::files::{self, FileFault};
 use crate::runtime::shim_client::remove_sandbox_dir;
-use crate::shim::cgroup::Group;
-use crate::shim::container::Flavor;
 
 /// The time beyond the grace period for the shim to kill, reap and record the exit. Then it is killed too.
 const SHIM_MARGIN: Duration = Duration::from_secs(5);

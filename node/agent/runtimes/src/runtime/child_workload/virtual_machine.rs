@@ -3,15 +3,15 @@
 use std::io::ErrorKind;
 
 use nix::sys::signal::Signal;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::spec::SavedMemory;
+use sandkeeper_agent_shim::shim::{ExitRecord, HOST_SHUT_DOWN, Outcome, SandboxDir};
 use sandkeeper_async::blocking;
 use sandkeeper_vm::runner::{End, Record};
 
 use super::RuntimeFault;
-use crate::ended::Ended;
-use crate::files::FileFault;
 use crate::runtime::shim_client::describe;
-use crate::shim::{ExitRecord, HOST_SHUT_DOWN, Outcome, SandboxDir};
-use crate::spec::SavedMemory;
 
 /// Reads the runner's record. One that a power cut has damaged counts as empty, so the machine counts as not saved.
 pub(in crate::runtime) async fn vm_record(dir: SandboxDir) -> Result<Record, RuntimeFault> {

@@ -9,9 +9,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use oci_spec::image::{Arch, Os};
+use sandkeeper_agent_images::images::Image;
 use sandkeeper_async::blocking;
-
-use crate::images::Image;
 
 /// The kernel's list of emulators.
 const BINFMT: &str = "/proc/sys/fs/binfmt_misc";
@@ -82,10 +81,10 @@ fn has_program(layers: Vec<PathBuf>, types: &[u16]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_agent_images::images::ImageName;
     use serde_json::json;
 
     use super::*;
-    use crate::images::ImageName;
 
     #[tokio::test]
     async fn an_image_is_rejected_only_if_its_configuration_and_its_programs_are_foreign() {

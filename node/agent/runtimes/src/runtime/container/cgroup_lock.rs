@@ -13,11 +13,10 @@ use std::time::Duration;
 
 use procfs::ProcessCGroup;
 use procfs::process::{MountInfo, Process};
+use sandkeeper_agent_shim::shim::cgroup::{Controller, Hierarchy};
 use sandkeeper_async::blocking;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
-
-use crate::shim::cgroup::{Controller, Hierarchy};
 
 /// The interval between moves. It is less than a grace period, which is at least two kernel ticks (8 ms at 250 Hz).
 const PAUSE: Duration = Duration::from_millis(5);

@@ -14,14 +14,13 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use containerd_api::types::Mount;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, Durability};
+use sandkeeper_agent_images::images::ImageName;
+use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use serde::{Deserialize, Serialize};
-
-use crate::causes::with_causes;
-use crate::files::{self, Durability};
-use crate::images::ImageName;
-use crate::shim::{read_record, write_record};
 
 const IMAGE: &str = "image.json";
 const UPPER: &str = "upper";

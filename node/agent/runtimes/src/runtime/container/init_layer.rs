@@ -10,6 +10,10 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, bundle_in};
+use sandkeeper_agent_images::images::Image;
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::trust::BUNDLE;
 use sandkeeper_supervisor::{Tmpfs, passwd};
@@ -17,12 +21,8 @@ use sandkeeper_supervisor::{Tmpfs, passwd};
 use super::layers::{locate, path_of, read_file};
 use super::mounts::scratch_size;
 use super::user::User;
-use crate::causes::with_causes;
-use crate::files::{self, FileFault};
-use crate::images::Image;
 use crate::network::Attached;
 use crate::runtime::images::{hosts, image_variables, image_volumes, user_name};
-use crate::spec::{NetworkMode, SandboxSpec, bundle_in};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The target of `/etc/mtab`.

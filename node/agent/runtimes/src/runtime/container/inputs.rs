@@ -6,16 +6,16 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind, VolumeSpec};
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::{Image, Images};
 use sandkeeper_async::blocking;
 
 use super::disk::Disk;
 use super::user::User;
-use crate::images::{Image, Images};
 use crate::runtime::images::{StartError, ensure, ensure_pinned, pin};
 use crate::runtime::volumes::{MountFailure, MountedVolume, SandboxVolumes};
 use crate::runtime::waiting::Waiting;
-use crate::spec::{SandboxSpec, VolumeKind, VolumeSpec};
-use crate::userns::IdMap;
 
 /// What a container is made from.
 #[derive(Debug)]

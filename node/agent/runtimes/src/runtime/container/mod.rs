@@ -16,8 +16,9 @@ pub(super) mod user;
 
 use std::collections::BTreeMap;
 
+use sandkeeper_agent_base::spec::SandboxSpec;
+
 use crate::config::{DEFAULT_CLASS, class_names};
-use crate::spec::SandboxSpec;
 
 /// The sandbox label that selects its runtime class.
 pub(super) const RUNTIME_CLASS: &str = "runtime-class";

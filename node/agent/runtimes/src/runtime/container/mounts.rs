@@ -4,12 +4,12 @@ use std::path::{Path, PathBuf};
 
 use oci_spec::OciSpecError;
 use oci_spec::runtime::{Mount, MountBuilder, get_default_mounts};
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_supervisor::Tmpfs;
 
 use super::user::User;
 use crate::runtime::volumes::MountedVolume;
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::userns::IdMap;
 
 /// The size of a memory-backed file system of a sandbox that has no memory limit.
 const DEFAULT_TMPFS_BYTES: u64 = 1 << 30;

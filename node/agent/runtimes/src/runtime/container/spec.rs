@@ -13,14 +13,14 @@ use oci_spec::runtime::{
     PosixRlimitBuilder, PosixRlimitType, Process, ProcessBuilder, RootBuilder, Spec, SpecBuilder,
     get_default_maskedpaths, get_default_namespaces, get_default_readonly_paths,
 };
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
+use sandkeeper_agent_shim::shim::cgroup::cpu_quota;
 
 use super::mounts;
 use super::user::User;
 use crate::runtime::images::{command_line, environment, working_dir};
 use crate::runtime::volumes::MountedVolume;
-use crate::shim::cgroup::cpu_quota;
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
 
 /// The capabilities of container root: Docker's default, without CAP_MKNOD (creating devices) and CAP_NET_RAW (forging
 /// packets).
@@ -179,7 +179,8 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
         .rlimits([
             limit(PosixRlimitType::RlimitNofile, parts.open_files).hard(max_open_files).build()?,
             limit(PosixRlimitType::RlimitCore, 0).build()?,
-            limit(PosixRlimitType::RlimitSigpending, crate::shim::timers_of_sandboxes()).build()?,
+            limit(PosixRlimitType::RlimitSigpending, sandkeeper_agent_shim::shim::timers_of_sandboxes())
+                .build()?,
         ])
         .oom_score_adj(oom_score())
         .no_new_privileges(!sandbox.allow_setuid)

@@ -5,18 +5,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_shim::shim::SandboxDir;
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use test_containerd::{Archive, BUSYBOX};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::config::{AgentConfig, ContainerdConfig};
-use crate::ended::Ended;
 use crate::runtime::shim_client::Guards;
 use crate::runtime::{Exited, Runtime};
-use crate::shim::SandboxDir;
-use crate::shim::cgroup::Hierarchy;
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::table::Order;
 
 /// A runtime for containers with its images, in a temporary directory. Dropping it kills the containers.
 pub(in crate::runtime) trait Engine: Sized {

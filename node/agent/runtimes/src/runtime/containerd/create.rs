@@ -14,6 +14,13 @@ use containerd_api::types::Mount;
 use jiff::Timestamp;
 use prost::{Message, Name};
 use prost_types::Any;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::{Image, prepare_snapshot, writable_layer};
+use sandkeeper_agent_shim::shim::{self, GuardSpec, Instructions, TaskRecord};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use tonic::Code;
@@ -23,10 +30,7 @@ use super::{
     CreateError, RUNC, RuntimeFault, Shared, call, mount_visibility, record, remove, stop_signal,
     wait_for_containerd,
 };
-use crate::causes::with_causes;
 use crate::config::is_shim;
-use crate::files::FileFault;
-use crate::images::{Image, prepare_snapshot, writable_layer};
 use crate::network::Attached;
 use crate::runtime::container::architecture;
 use crate::runtime::container::disk::Disk;
@@ -37,10 +41,6 @@ use crate::runtime::container::supervisor::start::StartReport;
 use crate::runtime::container::user::User;
 use crate::runtime::images::{CREATE, StartError, image_volumes, user_name};
 use crate::runtime::shim_client::{self, Start};
-use crate::shim::{self, GuardSpec, Instructions, TaskRecord};
-use crate::spec::SandboxSpec;
-use crate::table::Order;
-use crate::userns::IdMap;
 
 /// The type URL of an OCI runtime spec.
 const SPEC_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Spec";
@@ -305,7 +305,7 @@ pub(super) fn guard_spec(shared: &Shared, id: &str, stop_signal: i32) -> GuardSp
         log_bytes: shared.config.log_bytes,
         groups: shared.hierarchy.memory_groups(id),
         containerd: shared.config.address.clone(),
-        namespace: crate::images::NAMESPACE.to_owned(),
+        namespace: sandkeeper_agent_images::images::NAMESPACE.to_owned(),
         stop_signal,
         by_containerd: false,
     }

@@ -20,6 +20,8 @@ use containerd_api::v1::types::Status as TaskStatus;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use prost_types::Any;
+use sandkeeper_agent_images::images::ContainerdFault;
+use sandkeeper_agent_shim::shim::enter::{Host, Order, Task};
 use sandkeeper_async::blocking;
 use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -31,14 +33,12 @@ use uuid::Uuid;
 
 use super::fifos::{Fifos, Stdin};
 use super::{RUNC, Shared, call};
-use crate::images::ContainerdFault;
 use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::user::User;
 use crate::runtime::exec::{
     Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, start_copy,
 };
 use crate::runtime::shim_client;
-use crate::shim::enter::{Host, Order, Task};
 
 /// The type URL of an OCI process spec.
 const PROCESS_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Process";
@@ -430,7 +430,7 @@ async fn clear(shared: &Shared, id: String, exec_id: String, dir: PathBuf) {
             return;
         }
     }
-    if let Err(fault) = blocking(move || crate::files::remove(Path::new(&dir))).await {
+    if let Err(fault) = blocking(move || sandkeeper_agent_base::files::remove(Path::new(&dir))).await {
         tracing::debug!(%fault, "cannot remove a command's files; they will be removed with its sandbox");
     }
 }

@@ -4,11 +4,11 @@ use std::{fs, io};
 
 use containerd_api::services::tasks::v1::{PauseTaskRequest, ResumeTaskRequest};
 use containerd_api::v1::types::Status;
+use sandkeeper_agent_shim::shim::SandboxDir;
+use sandkeeper_agent_shim::shim::freezer::{self, Freezer};
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shared, call, recover};
-use crate::shim::SandboxDir;
-use crate::shim::freezer::{self, Freezer};
 
 pub(super) async fn set_frozen(shared: &Shared, id: &str, frozen: bool) -> Result<(), RuntimeFault> {
     shared.guards.announce_frozen(id, frozen);

@@ -16,12 +16,12 @@ use std::time::{Duration, Instant};
 use procfs::process::{Process, all_processes};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_images::images::NAMESPACE;
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shared};
-use crate::boottime::BootTime;
-use crate::files::{self, FileFault};
-use crate::images::NAMESPACE;
 use crate::runtime::shim_client;
 
 /// The directory of the records, in the data directory.

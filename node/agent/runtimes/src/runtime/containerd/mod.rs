@@ -1,4 +1,4 @@
-//! The runtime `containerd`: each sandbox is a container, under a guard ([`crate::shim`]).
+//! The runtime `containerd`: each sandbox is a container, under a guard ([`sandkeeper_agent_shim::shim`]).
 //!
 //! ```text
 //! containerd, namespace `sandkeeper`     a container, its task and its snapshot, each called by the sandbox's id
@@ -35,6 +35,14 @@ use containerd_api::services::containers::v1::{Container, GetContainerRequest, U
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::{Mutex, MutexGuard};
 use prost_types::FieldMask;
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images};
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
 use tokio::sync::mpsc;
@@ -53,15 +61,7 @@ use super::stats::{Counters, Meter, Scans};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes};
-use crate::boottime::BootTime;
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
-use crate::ended::Ended;
-use crate::files::FileFault;
-use crate::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images};
-use crate::shim::cgroup::Hierarchy;
-use crate::spec::SandboxSpec;
-use crate::table::Order;
-use crate::userns::IdMap;
 
 /// The containerd shim of the default class.
 const RUNC: &str = "io.containerd.runc.v2";

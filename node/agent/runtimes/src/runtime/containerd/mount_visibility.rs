@@ -5,10 +5,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_agent_base::netns;
 use sandkeeper_async::blocking;
 use tokio::net::UnixStream;
-
-use crate::netns;
 
 /// containerd's process id, and its root directory as the agent sees it.
 async fn containerd_root(address: &Path) -> Option<(i32, PathBuf)> {

@@ -7,9 +7,8 @@ use std::time::SystemTime;
 
 use containerd_api::services::containers::v1::Container;
 use prost_types::Any;
-
-use crate::boottime::BootTime;
-use crate::spec::{SandboxSpec, is_usable_id};
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::spec::{SandboxSpec, is_usable_id};
 
 /// The owning agent. A container without this label is unmanaged.
 pub(super) const AGENT: &str = "sandkeeper/agent";

@@ -10,6 +10,13 @@ use containerd_api::services::snapshots::v1::ListSnapshotsRequest;
 use containerd_api::services::tasks::v1::{GetRequest, ListTasksRequest};
 use containerd_api::v1::types::{Process, Status};
 use nix::sys::signal::Signal;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::table::{Order, Phase};
+use sandkeeper_agent_images::images::{self, ContainerdFault};
+use sandkeeper_agent_shim::shim::{
+    self, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess,
+};
 use sandkeeper_async::blocking;
 use tokio::net::unix::pipe;
 use tonic::{Code, Response};
@@ -17,13 +24,8 @@ use tonic::{Code, Response};
 use super::create::{attach_guard, guard_spec};
 use super::record::{self, Record};
 use super::{Recovered, RuntimeFault, Shared, call, exec, remove};
-use crate::ended::Ended;
-use crate::files::{self, FileFault};
-use crate::images::{self, ContainerdFault};
 use crate::runtime::exec::ExecError;
 use crate::runtime::shim_client::{self, GuardHandle, Guarded, Start, Traces};
-use crate::shim::{self, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess};
-use crate::table::{Order, Phase};
 
 /// The attempts, and the delay between them, to query a task whose state is unknown.
 const LOOKS: u32 = 10;

@@ -8,13 +8,13 @@ use containerd_api::services::snapshots::v1::RemoveSnapshotRequest;
 use containerd_api::services::tasks::v1::{DeleteTaskRequest, GetRequest, KillRequest};
 use containerd_api::v1::types::Status;
 use nix::sys::signal::Signal;
+use sandkeeper_agent_base::files;
+use sandkeeper_agent_images::images::ContainerdFault;
 use sandkeeper_async::blocking;
 use tokio::time::{Instant, timeout};
 use tonic::Code;
 
 use super::{RuntimeFault, Shared, call, leaked_shims, record};
-use crate::files;
-use crate::images::ContainerdFault;
 use crate::runtime::shim_client::remove_sandbox_dir;
 
 /// The time beyond the grace period for the guard to kill, fetch the exit status and record it. Then the agent
@@ -63,7 +63,9 @@ pub(super) async fn clear(shared: &Arc<Shared>, sandbox_id: &str) -> Result<(), 
     shared.supervisors.forget(sandbox_id);
     let (shared, id) = (Arc::clone(shared), sandbox_id.to_owned());
     blocking(move || {
-        crate::logs::files(&shared.guards.log(&id)).iter().try_for_each(|file| files::remove(file))?;
+        sandkeeper_agent_base::logs::files(&shared.guards.log(&id))
+            .iter()
+            .try_for_each(|file| files::remove(file))?;
         Ok(remove_sandbox_dir(&shared.guards.dir(&id))?)
     })
     .await

@@ -1,6 +1,7 @@
 //! The statistics of a container.
 
 use containerd_api::services::snapshots::v1::UsageRequest;
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use tokio::time::timeout;
@@ -8,7 +9,6 @@ use tokio::time::timeout;
 use super::Shared;
 use crate::runtime::exec::ExecError;
 use crate::runtime::stats::{SCAN_LIMIT, Subject, measure, volumes};
-use crate::spec::{SandboxSpec, VolumeKind};
 
 pub(super) async fn subject(shared: &Shared, sandbox_id: &str) -> Result<Subject, ExecError> {
     let dir = shared.guards.dir(sandbox_id);

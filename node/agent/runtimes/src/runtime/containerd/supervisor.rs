@@ -1,7 +1,7 @@
 //! Gives containers a supervisor, and connects to it.
 //!
 //! The supervisor listens on the container's own tmpfs. The agent opens that socket through `/proc/PID/root`. Where that
-//! finds none, it has containerd run a relay ([`crate::shim::supervisor`]), which also starts a supervisor if there is none.
+//! finds none, it has containerd run a relay ([`sandkeeper_agent_shim::shim::supervisor`]), which also starts a supervisor if there is none.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -12,13 +12,14 @@ use containerd_api::services::tasks::v1::GetRequest;
 use containerd_api::v1::types::Status;
 use oci_spec::image::Os;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_images::images::{self, Image};
+use sandkeeper_agent_shim::shim::enter::Host;
 use sandkeeper_async::blocking;
 use serde_json::Value;
 use tokio_util::sync::CancellationToken;
 
 use super::{RuntimeFault, Shared, call, exec};
-use crate::causes::with_causes;
-use crate::images::{self, Image};
 use crate::runtime::container::supervisor::program::Copies;
 use crate::runtime::container::supervisor::{RELAY_GRACE, open_socket, spec};
 use crate::runtime::exec::{Exec, ExecError};
@@ -26,7 +27,6 @@ use crate::runtime::images::StartError;
 use crate::runtime::liveness::Liveness;
 use crate::runtime::shim_client::Guards;
 use crate::runtime::supervisor::{self, Channel, OomKills, oom_counters};
-use crate::shim::enter::Host;
 
 /// The label that names a container's copy of the program. Containers of release 0.1.0 and adopted ones lack it.
 const LABEL: &str = "sandkeeper/supervisor";

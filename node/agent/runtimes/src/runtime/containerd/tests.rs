@@ -8,13 +8,13 @@ mod volumes;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
+use sandkeeper_agent_base::spec::NetworkMode;
+use sandkeeper_agent_base::table::Phase;
 use test_containerd::{BUSYBOX, Containerd};
 use tokio::time::timeout;
 
 use super::*;
 use crate::runtime::container::testing::{self, *};
-use crate::spec::NetworkMode;
-use crate::table::Phase;
 
 type Agent = testing::Agent<Containerd>;
 
@@ -57,7 +57,8 @@ impl Engine for Containerd {
     ) -> ContainerdRuntime {
         let config =
             ContainerdConfig { address: self.address(), guard_program: Some(guard_program()), ..config };
-        let agent = AgentConfig { runtime: crate::RuntimeConfig::Containerd(config.clone()), ..agent };
+        let agent =
+            AgentConfig { runtime: crate::config::RuntimeConfig::Containerd(config.clone()), ..agent };
         ContainerdRuntime::open(&agent, config, exits).await.unwrap()
     }
 

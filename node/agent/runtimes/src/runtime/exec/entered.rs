@@ -1,4 +1,4 @@
-//! The agent's side of [`crate::shim::enter`].
+//! The agent's side of [`sandkeeper_agent_shim::shim::enter`].
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead};
@@ -7,6 +7,8 @@ use std::os::unix::net::{UnixListener, UnixStream as StdSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_shim::shim;
+use sandkeeper_agent_shim::shim::enter::{Order, Report};
 use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;
@@ -16,8 +18,6 @@ use tokio::time::timeout;
 
 use super::{Exec, ExecEnd, ExecError};
 use crate::runtime::shim_client::{ForkClient, nothing};
-use crate::shim;
-use crate::shim::enter::{Order, Report};
 
 /// The longest that a start may take before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(10);

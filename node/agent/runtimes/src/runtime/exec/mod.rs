@@ -7,11 +7,10 @@ use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
 
+pub(super) use entered::{start_copy, start_supervisor};
+pub(crate) use sandkeeper_agent_shim::shim::enter::FilesTask;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
-
-pub(crate) use crate::shim::enter::FilesTask;
-pub(super) use entered::{start_copy, start_supervisor};
 
 /// The most queued signals and resizes of a command.
 pub(super) const REQUESTS: usize = 16;

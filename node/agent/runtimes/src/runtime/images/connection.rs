@@ -4,9 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use containerd_api::Client;
+use sandkeeper_agent_images::images::{ContainerdFault, NAMESPACE};
 use tonic::{Response, Status};
 
-use crate::images::{ContainerdFault, NAMESPACE};
 use crate::runtime::RuntimeFault;
 
 /// How long an agent waits for containerd, which may be starting too.

@@ -7,6 +7,9 @@ mod workload;
 
 use std::sync::Arc;
 
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_images::images::{Image, ImageError, ImageName, Images};
 use sandkeeper_telemetry::trace::{Span, SpanKind};
 
 pub(super) use self::connection::{call, connect, wait_for_containerd};
@@ -17,9 +20,6 @@ pub(super) use self::workload::{
 };
 use super::SandboxVolumes;
 use super::waiting::Waiting;
-use crate::causes::with_causes;
-use crate::images::{Image, ImageError, ImageName, Images};
-use crate::spec::SandboxSpec;
 
 /// The image `name`, pulled if necessary. Fails once the start is given up.
 pub(super) async fn ensure(
@@ -102,11 +102,11 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
+    use sandkeeper_agent_base::spec::SandboxSpec;
+    use sandkeeper_agent_images::images::{ContainerdFault, ImagesConfig, UNPACK};
     use tonic::Status;
 
     use super::*;
-    use crate::images::{ContainerdFault, ImagesConfig, UNPACK};
-    use crate::spec::SandboxSpec;
 
     #[test]
     fn host_errors_are_not_attributed_to_the_sandbox() {

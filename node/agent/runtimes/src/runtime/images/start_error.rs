@@ -1,10 +1,10 @@
 //! Why a sandbox with an image did not start, and whether the sandbox or the host is at fault.
 
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_images::images::{ContainerdFault, UNPACK};
 use tonic::Code;
 
-use crate::causes::with_causes;
-use crate::files::FileFault;
-use crate::images::{ContainerdFault, UNPACK};
 use crate::runtime::CreateError;
 
 /// The action of containerd that stores the sandbox's spec and labels.

@@ -4,11 +4,10 @@ use std::collections::{BTreeSet, HashSet};
 use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
+use sandkeeper_agent_base::spec::{SandboxSpec, is_reserved};
+use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, ID_VARIABLE};
 use sandkeeper_supervisor::PAUSE;
 use sandkeeper_supervisor::trust::BUNDLE;
-
-use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE};
-use crate::spec::{SandboxSpec, is_reserved};
 
 /// The search path, unless the image or the caller sets one.
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -1,9 +1,9 @@
 //! Freezes and thaws a process sandbox or a container.
 
+use sandkeeper_agent_shim::shim::freezer;
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shims};
-use crate::shim::freezer;
 
 /// A shim of release 0.1.0 never thaws its sandbox. It has no version 1 freezer either, so its SIGKILL still works.
 pub(super) async fn set_frozen(shims: &Shims, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {

@@ -1,5 +1,5 @@
 //! The runtimes `process` and `oci`: sandboxes that the agent starts on the host's kernel, each under a shim
-//! ([`crate::shim`]). They differ only in how a sandbox starts and how its supervisor is reached, so one agent can have both.
+//! ([`sandkeeper_agent_shim::shim`]). They differ only in how a sandbox starts and how its supervisor is reached, so one agent can have both.
 //!
 //! [`super::child_workload`] describes the directories. A process sandbox adds `supervisor.sock`.
 
@@ -12,6 +12,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::logs::Clock;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_images::images::Images;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
@@ -25,10 +29,6 @@ use super::stats::{Counters, Meter};
 use super::supervisor::Channel;
 use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
-use crate::images::Images;
-use crate::logs::Clock;
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::table::Order;
 
 /// The runtime of one agent.
 #[derive(Debug)]

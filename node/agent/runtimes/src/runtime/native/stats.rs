@@ -1,12 +1,12 @@
 //! The statistics of a process sandbox or a container.
 
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 
 use super::Shims;
 use crate::runtime::exec::ExecError;
 use crate::runtime::stats::{directory_bytes, measure, volumes};
-use crate::spec::{SandboxSpec, VolumeKind};
 
 pub(super) async fn stats(shims: &Shims, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {
     let sandbox_id = &sandbox.sandbox_id;

@@ -16,19 +16,19 @@ use std::time::Instant;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
 use procfs::process::all_processes;
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::lease::LeaseTerms;
+use sandkeeper_agent_base::ledger::Ledger;
+use sandkeeper_agent_base::spec::VolumeKind;
+use sandkeeper_agent_base::table::Phase;
+use sandkeeper_agent_shim::shim;
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::boottime::BootTime;
-use crate::ended::Ended;
-use crate::lease::LeaseTerms;
-use crate::ledger::Ledger;
-use crate::shim;
-use crate::shim::cgroup::Hierarchy;
-use crate::spec::VolumeKind;
-use crate::table::Phase;
 
 /// No test waits longer for anything.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -3,11 +3,10 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
 use serde_json::{Value, json};
-
-use crate::shim::cgroup::Group;
-use crate::shim::container::{ContainerSpec, Flavor};
-use crate::userns::IdMap;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 

@@ -10,6 +10,11 @@ use std::sync::Arc;
 
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::files::{self, Durability};
+use sandkeeper_agent_base::spec::NetworkMode;
+use sandkeeper_agent_shim::shim::enter::Host;
+use sandkeeper_agent_shim::shim::supervisor::{DIAL, RELAY};
+use sandkeeper_agent_shim::shim::{self, SandboxDir, ShimProcess};
 use sandkeeper_async::blocking;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest, copy};
@@ -17,16 +22,11 @@ use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::files::{self, Durability};
 use crate::runtime::child_workload::Shims;
 use crate::runtime::container::supervisor::{RELAY_GRACE, open_socket, program, spec};
 use crate::runtime::exec::ExecError;
 use crate::runtime::shim_client::nothing;
 use crate::runtime::supervisor::{Channel, OomKills, cannot_reach, oom_counters};
-use crate::shim::enter::Host;
-use crate::shim::supervisor::{DIAL, RELAY};
-use crate::shim::{self, SandboxDir, ShimProcess};
-use crate::spec::NetworkMode;
 
 /// Held while the description of a relay is written, which concurrent tasks would all do.
 static DESCRIBING: Mutex<()> = Mutex::new(());

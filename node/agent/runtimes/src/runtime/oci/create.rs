@@ -8,15 +8,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::overlay::Overlay;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::Layers;
+use sandkeeper_agent_shim::shim::cgroup::{self, Group, Hierarchy};
+use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
+use sandkeeper_agent_shim::shim::{
+    GENERATION_VARIABLE, ID_VARIABLE, Instructions, SandboxDir, ShimSpec, VERSION,
+};
 use sandkeeper_async::blocking;
 use serde_json::Value;
 
 use super::Containers;
 use super::bundle::{self, Setup};
-use crate::causes::with_causes;
-use crate::files::FileFault;
-use crate::images::Layers;
-use crate::overlay::Overlay;
 use crate::runtime::CreateError;
 use crate::runtime::container::inputs::{self, Inputs, Sources};
 use crate::runtime::container::spec::{Parts, oci_spec};
@@ -25,12 +33,6 @@ use crate::runtime::container::user::User;
 use crate::runtime::container::{architecture, class_of, init_layer, supervisor};
 use crate::runtime::images::{StartError, image_volumes, start_error, stop_signal};
 use crate::runtime::shim_client::{self, create_empty_dir};
-use crate::shim::cgroup::{self, Group, Hierarchy};
-use crate::shim::container::{ContainerSpec, Flavor};
-use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE, Instructions, SandboxDir, ShimSpec, VERSION};
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::table::Order;
-use crate::userns::IdMap;
 
 /// How long a new container has the CPU before the next one's network is prepared.
 const REPLENISH_DELAY: Duration = Duration::from_millis(30);

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use sandkeeper_agent_base::files::find_program;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::shim;
+use sandkeeper_agent_shim::shim::container::{Flavor, OciProgram};
+
 use crate::config::{DEFAULT_CLASS, is_shim};
-use crate::files::find_program;
-use crate::shim;
-use crate::shim::container::{Flavor, OciProgram};
-use crate::userns::IdMap;
 
 /// What containers get on a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,6 +23,10 @@ use std::sync::{Arc, OnceLock};
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::userns::{IdMap, is_rootless};
+use sandkeeper_agent_images::images::{Images, Slots};
+use sandkeeper_agent_shim::shim::container::{Flavor, OciProgram, check_host};
 use sandkeeper_async::blocking;
 use tokio::sync::Semaphore;
 
@@ -37,10 +41,6 @@ use super::container::spec::Host;
 use super::container::supervisor::program::Copies;
 use super::container::{class_of, seccomp};
 use crate::config::{AgentConfig, OciConfig};
-use crate::images::{Images, Slots};
-use crate::shim::container::{Flavor, OciProgram, check_host};
-use crate::spec::{NetworkMode, SandboxSpec};
-use crate::userns::{IdMap, is_rootless};
 
 /// The most containers that are set up at once, for each CPU. More would only contend for the kernel's locks.
 const STARTS_PER_CPU: usize = 8;

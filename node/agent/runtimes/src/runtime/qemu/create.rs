@@ -4,6 +4,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_images::images::Image;
+use sandkeeper_agent_shim::shim::{
+    GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VERSION, VolumeMounts,
+};
 use sandkeeper_async::blocking;
 use sandkeeper_vm::memory::Key;
 use sandkeeper_vm::runner::{self, Disk, End, StartError, Tap};
@@ -11,17 +19,11 @@ use sandkeeper_vm::{protocol, qemu};
 
 use super::machine_files::{self, MEMORY_IMAGE, Manifest, PROGRAM_DISK, SCRATCH_DISK};
 use super::{QemuRuntime, guest, host};
-use crate::causes::with_causes;
-use crate::files::FileFault;
-use crate::images::Image;
 use crate::network::TAP;
 use crate::runtime::child_workload::vm_record;
 use crate::runtime::shim_client::{self, Start, create_empty_dir};
 use crate::runtime::volumes::{self, RawDisk, VmVolumes};
 use crate::runtime::{CreateError, images};
-use crate::shim::{GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VERSION, VolumeMounts};
-use crate::spec::{SandboxSpec, VolumeKind};
-use crate::table::Order;
 
 /// Begins the reason if an intact memory image was consumed by a start that then failed. The leader keeps a golden
 /// snapshot in that case.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use oci_spec::image::ImageConfiguration;
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_supervisor::PAUSE;
 use sandkeeper_supervisor::trust::Trust;
 use sandkeeper_vm::protocol::{Identity, Network, Spec, Volume};
@@ -10,7 +11,6 @@ use sandkeeper_vm::protocol::{Identity, Network, Spec, Volume};
 use crate::config::QemuConfig;
 use crate::network::GuestNetwork;
 use crate::runtime::images;
-use crate::spec::{SandboxSpec, VolumeKind};
 
 /// The RAM of a sandbox that has no memory limit.
 const DEFAULT_RAM_BYTES: u64 = 512 << 20;
@@ -94,10 +94,10 @@ pub(super) fn spec(
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_agent_base::spec::VolumeSpec;
     use serde_json::json;
 
     use super::*;
-    use crate::spec::VolumeSpec;
 
     #[test]
     fn the_guest_gets_the_defaults_of_its_image() {

@@ -5,15 +5,15 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::{env, fs, io};
 
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_base::spec::SavedMemory;
+use sandkeeper_agent_base::userns::FIRST_HOST_ID;
+use sandkeeper_agent_images::images;
 use sandkeeper_vm::boot::{self, Kernel};
 use sandkeeper_vm::qemu::{Machine, Qemu};
 
-use crate::causes::with_causes;
 use crate::config::QemuConfig;
-use crate::files::{self, Durability, FileFault};
-use crate::images;
-use crate::spec::SavedMemory;
-use crate::userns::FIRST_HOST_ID;
 
 /// The user ids of virtual machines. Distributions assign none of them, and those of containers follow.
 const USER_IDS: std::ops::Range<u32> = 1_900_000_000..FIRST_HOST_ID;

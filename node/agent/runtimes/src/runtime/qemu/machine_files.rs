@@ -14,13 +14,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_proto::v1::DiskUsage;
 use sandkeeper_vm::protocol::Volume;
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, Durability, FileFault};
 use crate::runtime::CreateError;
-use crate::shim::{read_record, write_record};
 
 const MANIFEST: &str = "machine.json";
 pub(super) const PROGRAM_DISK: &str = "program.img";

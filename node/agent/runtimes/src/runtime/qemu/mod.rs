@@ -20,6 +20,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::logs::Clock;
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, VolumeKind};
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::{Images, RootImages};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
 use sandkeeper_vm::client::{self, Client};
@@ -37,12 +43,6 @@ use super::{
     CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats,
 };
 use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
-use crate::files::{self, FileFault};
-use crate::images::{Images, RootImages};
-use crate::logs::Clock;
-use crate::spec::{NetworkMode, SandboxSpec, VolumeKind};
-use crate::table::Order;
-use crate::userns::IdMap;
 
 /// How long a guest with volumes has to write its changes before it is asked to stop.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,15 +1,13 @@
 //! Creates sandbox directories, and removes them atomically.
 
-use std::fs;
-use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
+use std::{fs, io};
 
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
-
-use crate::files::{self, FileFault};
-use crate::shim::{Instructions, SandboxDir};
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_shim::shim::{Instructions, SandboxDir};
 
 /// The prefix of directories that are about to be deleted. No sandbox id starts with a dot.
 const GONE: &str = ".gone-";

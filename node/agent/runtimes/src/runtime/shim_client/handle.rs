@@ -9,16 +9,16 @@ use std::time::Duration;
 use nix::fcntl::OFlag;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_shim::shim::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, VERSION};
 use sandkeeper_async::blocking;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 
 use super::{Exited, Guarded, Guards, RuntimeFault};
-use crate::causes::with_causes;
-use crate::ended::Ended;
-use crate::files::FileFault;
 use crate::runtime::liveness::Liveness;
-use crate::shim::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, VERSION};
 
 /// The delay before a failed step after a sandbox's exit is retried.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);

@@ -1,15 +1,14 @@
 //! Removes leftovers of unknown sandboxes, such as after a crash or outside interference.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
-use std::fs;
 use std::path::Path;
 use std::sync::Arc;
+use std::{fmt, fs};
 
+use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_async::blocking;
 
 use super::{Guarded, Guards};
-use crate::files::FileFault;
 use crate::runtime::RuntimeFault;
 
 /// The kinds of resources found, by sandbox id.
@@ -57,7 +56,7 @@ impl fmt::Display for Swept {
 pub(in crate::runtime) async fn sweep<G: Guarded>(shared: &Arc<G>) -> Result<Swept, RuntimeFault> {
     if let Err(fault) = shared.guards().networks.repair().await {
         tracing::error!(
-            fault = crate::causes::with_causes(&fault),
+            fault = sandkeeper_agent_base::causes::with_causes(&fault),
             "cannot repair the agent's network; will retry"
         );
     }
@@ -116,7 +115,7 @@ pub(in crate::runtime) fn note(
     for entry in fs::read_dir(dir).map_err(FileFault::of("list", dir))? {
         let name = entry.map_err(FileFault::of("list", dir))?.file_name().to_string_lossy().into_owned();
         let id = endings.iter().find_map(|ending| name.strip_suffix(ending));
-        if let Some(id) = id.filter(|id| crate::spec::is_usable_id(id)) {
+        if let Some(id) = id.filter(|id| sandkeeper_agent_base::spec::is_usable_id(id)) {
             traces.entry(id.to_owned()).or_default().insert(kind);
         }
     }

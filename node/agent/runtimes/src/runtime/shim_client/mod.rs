@@ -1,4 +1,4 @@
-//! What the runtimes with real workloads share. Each sandbox has a guard ([`crate::shim`]), a small process that
+//! What the runtimes with real workloads share. Each sandbox has a guard ([`sandkeeper_agent_shim::shim`]), a small process that
 //! survives the agent. Agent and guard share state only through these files:
 //!
 //! ```text
@@ -24,6 +24,15 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use parking_lot::{Mutex, MutexGuard};
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::ended::Ended;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::lease::{LeaseFlusher, LeaseTerms};
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::table::{Order, Phase};
+use sandkeeper_agent_base::userns::IdMap;
+pub(super) use sandkeeper_agent_shim::shim::fork_client::{ForkClient, nothing};
+use sandkeeper_agent_shim::shim::{Instructions, SandboxDir};
 use sandkeeper_async::blocking;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -37,26 +46,16 @@ pub(super) use self::handle::{
 pub use self::janitor::Swept;
 pub(super) use self::janitor::{Traces, note, sweep};
 pub(super) use self::start::Start;
-pub(super) use crate::shim::fork_client::{ForkClient, nothing};
-
 use super::{CreateError, Exited, Recovered, RuntimeFault};
-use crate::boottime::BootTime;
 use crate::config::{AgentConfig, RuntimeConfig};
-use crate::ended::Ended;
-use crate::files::FileFault;
-use crate::lease::{LeaseFlusher, LeaseTerms};
 use crate::network::{Attached, Networks};
-use crate::shim::{Instructions, SandboxDir};
-use crate::spec::SandboxSpec;
-use crate::table::{Order, Phase};
-use crate::userns::IdMap;
 
 /// How long a start or a lease change waits for acknowledgements to be written. That normally takes milliseconds.
 const LEASE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// The guards of one agent's sandboxes.
 #[derive(Debug)]
-pub(crate) struct Guards {
+pub struct Guards {
     /// An absolute path, because guards and workloads have other working directories.
     pub(super) data_dir: PathBuf,
     /// The id of the host's current boot.

@@ -9,14 +9,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_shim::shim::fork_client::{self, ForkClient};
+use sandkeeper_agent_shim::shim::{Instructions, Outcome, SandboxDir, ShimProcess};
 use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::unix::pipe;
 
 use super::{GuardHandle, Guarded, handle};
-use crate::files::FileFault;
-use crate::shim::fork_client::{self, ForkClient};
-use crate::shim::{Instructions, Outcome, SandboxDir, ShimProcess};
 
 /// The longest that a start may take before it counts as failed.
 const START_DEADLINE: Duration = Duration::from_secs(30);

@@ -26,7 +26,7 @@ impl Groups {
             Err(ProcError::NotFound(_)) => Vec::new(),
             Err(error) => return Err(io::Error::other(error)),
         };
-        let mounts = crate::shim::cgroup::mounts()?;
+        let mounts = sandkeeper_agent_shim::shim::cgroup::mounts()?;
         let directory = |group: &ProcessCGroup| {
             let own = own_group(&group.pathname, sandbox_id)?;
             let mut serving = mounts.iter().filter(|mount| serves(mount, group));

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use tokio::time::timeout;
 
 use crate::runtime::volumes::SandboxVolumes;
-use crate::spec::{SandboxSpec, VolumeKind};
 
 /// The longest scan of a directory tree, and the longest wait for another one.
 pub(in crate::runtime) const SCAN_LIMIT: Duration = Duration::from_secs(2);

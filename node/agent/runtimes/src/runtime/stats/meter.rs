@@ -5,6 +5,8 @@ use std::io::{self, Seek as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_shim::shim::runner::protocol::Limits;
 use sandkeeper_async::blocking;
 
 use super::cgroups::Groups;
@@ -12,8 +14,6 @@ use super::{Subject, processes};
 use crate::config::DEFAULT_CLASS;
 use crate::runtime::container::RUNTIME_CLASS;
 use crate::runtime::exec::ExecError;
-use crate::shim::runner::protocol::Limits;
-use crate::spec::SandboxSpec;
 
 /// A measurement in progress.
 pub struct Meter {

@@ -10,6 +10,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 
@@ -18,8 +20,6 @@ pub use self::counters::Counters;
 pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
 pub use self::meter::{Meter, Used};
 use super::exec::ExecError;
-use crate::shim::{ShimProcess, ShimSpec};
-use crate::spec::SandboxSpec;
 
 /// The CPU usage is the average over this time.
 const CPU_INTERVAL: Duration = Duration::from_millis(250);

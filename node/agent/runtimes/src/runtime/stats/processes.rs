@@ -4,9 +4,9 @@ use std::io;
 use std::time::Duration;
 
 use procfs::process::{Process, Stat};
+use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec, members};
 
 use super::Sample;
-use crate::shim::{ShimProcess, ShimSpec, members};
 
 /// Pages that processes share are counted for each of them. Blocks.
 pub(super) fn sample(spec: &ShimSpec, shim: ShimProcess) -> io::Result<Sample> {

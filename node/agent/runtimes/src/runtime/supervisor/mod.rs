@@ -12,13 +12,12 @@ pub(super) mod testing;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
-use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream as StdStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use std::{fmt, io};
 
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};

@@ -4,10 +4,9 @@ use std::fs;
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
+use sandkeeper_agent_shim::shim::cgroup::Group;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{ProcessLimit, ProcessUsage};
-
-use crate::shim::cgroup::Group;
 
 /// The files in which these control groups count out-of-memory kills, in either version.
 pub(in crate::runtime) fn oom_counters(groups: &[Group]) -> Vec<PathBuf> {

@@ -2,11 +2,12 @@
 
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
+use sandkeeper_agent_base::spec::{HOME, VolumeSpec};
+use sandkeeper_agent_base::userns::FIRST_HOST_ID;
+
 use super::*;
 use crate::runtime::supervisor::testing::run_in;
 use crate::runtime::volumes::testing::{Leader, shut_down};
-use crate::spec::{HOME, VolumeSpec};
-use crate::userns::FIRST_HOST_ID;
 
 with_every_engine! {
     "needs root, a loop device, containerd and crun":

@@ -177,7 +177,7 @@ async fn a_full_log_is_rotated<E: Engine>() {
     agent.runtime.create(order("a", "seq 1 60000")).await.unwrap();
     assert_eq!(agent.exit("a").await.exit_code, Some(0));
     let log = agent.runtime.log("a").unwrap();
-    let (new, old) = (fs::read(&log).unwrap(), fs::read(crate::logs::older(&log)).unwrap());
+    let (new, old) = (fs::read(&log).unwrap(), fs::read(sandkeeper_agent_base::logs::older(&log)).unwrap());
     assert!(
         new.ends_with(b"\n59999\n60000\n") && old.len() >= 100_000 && old.len() < 200_000,
         "{}",

@@ -28,6 +28,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Instant;
 
+use sandkeeper_agent_base::spec::NetworkMode;
 use serde_json::json;
 use test_containerd::{Archive, Containerd};
 
@@ -36,4 +37,3 @@ use super::container::RUNTIME_CLASS;
 use super::container::testing::*;
 use super::*;
 use crate::config::ContainerdConfig;
-use crate::spec::NetworkMode;

@@ -1,16 +1,16 @@
 //! The runtime `oci` as an engine, and what only it has.
 
 use nix::sys::signal::Signal;
+use sandkeeper_agent_images::images::{ImagesConfig, Progress};
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::shim::{Outcome, SandboxDir};
 use tokio::sync::mpsc;
 
 use super::*;
 use crate::config::{AgentConfig, OciConfig, RuntimeConfig};
-use crate::images::{ImagesConfig, Progress};
 use crate::runtime::native::NativeRuntime;
 use crate::runtime::shim_client::Guards;
 use crate::runtime::supervisor::testing::run_in;
-use crate::shim::cgroup::Hierarchy;
-use crate::shim::{Outcome, SandboxDir};
 
 /// With crun, or else with runc.
 pub struct Oci<const RUNC: bool>(tempfile::TempDir);

@@ -1,9 +1,10 @@
 //! Containers with real volumes.
 
+use sandkeeper_agent_base::spec::{HOME, VolumeSpec};
+
 use super::*;
 use crate::runtime::supervisor::testing::{read_files, run, run_in};
 use crate::runtime::volumes::testing::{Leader, shut_down};
-use crate::spec::{HOME, VolumeSpec};
 
 /// An engine that sees the mounts in the agent's data directory.
 fn sharing<E: Engine>() -> (E, PathBuf) {

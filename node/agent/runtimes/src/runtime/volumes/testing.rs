@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use sandkeeper_agent_base::spec::{HOME, VolumeKind, VolumeSpec};
 use sandkeeper_proto::v1;
 use test_disks::Leftovers;
 use uuid::Uuid;
 
 use super::DIRECTORY;
 use crate::runtime::Runtime;
-use crate::spec::{HOME, VolumeKind, VolumeSpec};
 
 /// The size of every volume.
 const SIZE: u64 = 32 << 20;

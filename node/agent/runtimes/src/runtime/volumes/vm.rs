@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::{try_join, try_join_all};
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind, VolumeSpec};
 use sandkeeper_volumes::{MountError, Volumes};
 
 use super::{SandboxVolumes, outcome};
 use crate::runtime::CreateError;
 use crate::runtime::waiting::Waiting;
-use crate::spec::{SandboxSpec, VolumeKind, VolumeSpec};
 
 /// The volumes of one virtual machine. Only root can follow these paths.
 #[derive(Clone, Debug, Default)]

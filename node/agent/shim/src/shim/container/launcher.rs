@@ -15,13 +15,13 @@ use std::process::Command;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{dup2_stderr, dup2_stdout};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use sandkeeper_agent_base::{netns, overlay};
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
 use crate::shim::children::detach_from_parent;
 use crate::shim::container_spec::{ContainerSpec, Flavor};
 use crate::shim::watch::there;
 use crate::shim::{SandboxDir, ShimSpec, StageError};
-use crate::{netns, overlay};
 
 /// The OCI runtime's files in the sandbox's directory.
 const PID: &str = "runtime.pid";

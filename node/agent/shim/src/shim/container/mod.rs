@@ -23,11 +23,11 @@ use nix::sys::signal::Signal;
 use rustix::process::WaitOptions;
 
 pub(super) use self::launcher::relay;
-pub(crate) use self::probe::check_host;
+pub use self::probe::check_host;
 pub(super) use self::probe::probe;
 use super::cgroup::Group;
 use super::children::{clear, kill_children, next_ended};
-pub(crate) use super::container_spec::{ContainerSpec, Flavor, OciProgram};
+pub use super::container_spec::{ContainerSpec, Flavor, OciProgram};
 use super::guard::listens;
 use super::oom::OomWatch;
 use super::thawing::{self, Thawing};

@@ -4,15 +4,15 @@ use std::path::Path;
 use std::{fs, io};
 
 use nix::sched::{CloneFlags, unshare};
+use sandkeeper_agent_base::files;
+use sandkeeper_agent_base::overlay::{Overlay, with_own_directory};
+use sandkeeper_agent_base::userns::{ROOTLESS_IDS, is_rootless};
 
-use crate::files;
-use crate::overlay::{Overlay, with_own_directory};
 use crate::shim::cgroup::Hierarchy;
 use crate::shim::{StageError, rootless};
-use crate::userns::{ROOTLESS_IDS, is_rootless};
 
 /// Tries the namespaces, and an overlay below `dir`. Blocks.
-pub(crate) fn check_host(dir: &Path) -> io::Result<()> {
+pub fn check_host(dir: &Path) -> io::Result<()> {
     with_own_directory(|| Ok(unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWNET)?)).map_err(
         |error| {
             io::Error::other(format!(

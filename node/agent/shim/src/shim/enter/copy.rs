@@ -6,10 +6,10 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 
 use nix::sys::signal::{SigSet, Signal};
+use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_archive::{ArchiveError, Place, pack, unpack};
 
 use super::FilesTask;
-use crate::causes::with_causes;
 
 /// The buffer size in bytes, which is a pipe's capacity.
 const BUFFER: usize = 64 * 1024;

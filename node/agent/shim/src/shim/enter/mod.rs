@@ -15,6 +15,6 @@ mod inside;
 mod outside;
 mod protocol;
 
-pub(crate) use host::Host;
+pub use host::Host;
 pub(super) use outside::run as run_outside;
-pub(crate) use protocol::{FilesTask, Order, Report, Task};
+pub use protocol::{FilesTask, Order, Report, Task};

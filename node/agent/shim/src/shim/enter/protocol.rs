@@ -4,11 +4,11 @@ use std::io::Write;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
+use sandkeeper_agent_base::spec::Environment;
 use serde::{Deserialize, Serialize};
 
 use super::Host;
 use crate::shim::cgroup::Group;
-use crate::spec::Environment;
 
 /// A task, and the sandbox to run it in.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -1,8 +1,7 @@
 //! The cgroup freezer. In version 1, a frozen process does not die of SIGKILL until it is thawed.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use procfs::process::{MountInfo, Process};
 
@@ -13,7 +12,7 @@ const FREEZE: &str = "cgroup.freeze";
 
 /// A control group that can freeze its processes, including those of nested groups.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Freezer {
+pub enum Freezer {
     V1(PathBuf),
     V2(PathBuf),
 }
@@ -27,12 +26,12 @@ impl Freezer {
     }
 
     /// The freezer among a sandbox's groups.
-    pub(crate) fn among(groups: &[Group]) -> Option<Self> {
+    pub fn among(groups: &[Group]) -> Option<Self> {
         groups.iter().find_map(|group| Self::at(&group.path))
     }
 
     /// The freezer that contains this process and is named after its container. Version 1 is preferred, as by runc.
-    pub(crate) fn of_container(pid: i32, container_id: &str) -> Option<Self> {
+    pub fn of_container(pid: i32, container_id: &str) -> Option<Self> {
         let groups = Process::new(pid).and_then(|process| process.cgroups()).ok()?.0;
         let mounts = Process::myself().and_then(|process| process.mountinfo()).ok()?.0;
         let v1 = groups.iter().find(|group| group.controllers.iter().any(|name| name == "freezer"));
@@ -72,7 +71,7 @@ impl Freezer {
     }
 
     /// Thaws the processes. A group that has been removed is not an error.
-    pub(crate) fn thaw(&self) -> io::Result<()> {
+    pub fn thaw(&self) -> io::Result<()> {
         absent_is_good(match self {
             Self::V1(path) => fs::write(path.join(FREEZER_STATE), THAWED),
             Self::V2(path) => fs::write(path.join(FREEZE), "0"),

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use sandkeeper_async::Backoff;
 
-pub(crate) use self::cgroup::Freezer;
+pub use self::cgroup::Freezer;
 use super::files::{SandboxDir, ShimProcess, ShimSpec};
 
 /// How long a freeze may take. A process that waits for a device cannot be frozen until the wait ends.
@@ -21,7 +21,7 @@ const LONGEST_PAUSE: Duration = Duration::from_millis(50);
 
 /// Freezes a process sandbox: with its control group if it has a freezer, and otherwise with SIGSTOP. After an error,
 /// some processes may be frozen.
-pub(crate) fn freeze(spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
+pub fn freeze(spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
     if let Some(freezer) = Freezer::among(&spec.groups) {
         freezer.freeze()?;
         return wait_until(|| freezer.is_frozen());
@@ -31,7 +31,7 @@ pub(crate) fn freeze(spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
 }
 
 /// Thaws a process sandbox. Does nothing if it is not frozen.
-pub(crate) fn thaw(dir: &SandboxDir, spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
+pub fn thaw(dir: &SandboxDir, spec: &ShimSpec, shim: ShimProcess) -> io::Result<()> {
     match Freezer::among(&spec.groups) {
         Some(freezer) => freezer.thaw(),
         None if dir.is_marked_frozen() => {
@@ -42,7 +42,7 @@ pub(crate) fn thaw(dir: &SandboxDir, spec: &ShimSpec, shim: ShimProcess) -> io::
 }
 
 /// Sends SIGSTOP or SIGCONT to the processes in a control group.
-pub(crate) fn set_stopped(group: &Path, stopped: bool) -> io::Result<()> {
+pub fn set_stopped(group: &Path, stopped: bool) -> io::Result<()> {
     if !stopped {
         return signals::of_group(group).map(|members| signals::continue_all(&members));
     }

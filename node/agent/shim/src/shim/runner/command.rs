@@ -14,10 +14,10 @@ use nix::sys::signal::SigSet;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdin, dup2_stdout, setsid};
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
+use sandkeeper_agent_base::boottime::BootTime;
 
 use super::filter::RunFilter;
 use super::protocol::{JURY_PATHS, Run, Setup};
-use crate::boottime::BootTime;
 use crate::shim::timers_of_sandboxes;
 
 /// The first descriptor of a checker's files. Shell scripts use the low numbers themselves.

@@ -15,12 +15,12 @@ use nix::unistd::Pid;
 use procfs::process::all_processes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::WaitOptions;
+use sandkeeper_agent_base::boottime::BootTime;
 
 use super::command::{self, Started};
 use super::filter::RunFilter;
 use super::protocol::{Action, FILES_BYTES, Limits, Report, Setup};
 use super::{files, root};
-use crate::boottime::BootTime;
 use crate::shim::children::next_ended;
 use crate::shim::socket::send;
 use crate::shim::{Outcome, StageError};

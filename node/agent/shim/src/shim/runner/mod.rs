@@ -12,7 +12,7 @@ mod command;
 mod files;
 mod filter;
 mod init;
-pub(crate) mod protocol;
+pub mod protocol;
 mod root;
 
 use std::fs::{self, File};

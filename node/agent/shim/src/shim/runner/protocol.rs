@@ -15,41 +15,41 @@ use crate::shim::Outcome;
 use crate::shim::enter::Host;
 
 /// The size of a runner's files, including those that its compiler leaves. The decider reserves this much memory.
-pub(crate) const FILES_BYTES: u64 = 256 << 20;
+pub const FILES_BYTES: u64 = 256 << 20;
 /// The paths at which a checker or an interactor finds the files that follow its standard streams.
-pub(crate) const JURY_PATHS: [&str; 3] = ["/dev/shm/input", "/dev/shm/output", "/dev/shm/answer"];
+pub const JURY_PATHS: [&str; 3] = ["/dev/shm/input", "/dev/shm/output", "/dev/shm/answer"];
 
 /// What all runs of a runner share.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Setup {
+pub struct Setup {
     /// The first process of the job's sandbox.
-    pub(crate) sandbox: Host,
+    pub sandbox: Host,
     /// The sandbox has a user namespace that the agent is not in.
-    pub(crate) joins_users: bool,
+    pub joins_users: bool,
     /// The runner is root only in a user namespace.
-    pub(crate) is_unprivileged: bool,
+    pub is_unprivileged: bool,
     /// Each run gets a network of its own, with only loopback.
-    pub(crate) is_offline: bool,
-    pub(crate) user: User,
-    pub(crate) envs: BTreeMap<String, String>,
-    pub(crate) working_dir: PathBuf,
+    pub is_offline: bool,
+    pub user: User,
+    pub envs: BTreeMap<String, String>,
+    pub working_dir: PathBuf,
     /// The paths that the sandbox hides.
-    pub(crate) masked: Vec<PathBuf>,
-    pub(crate) open_files: u64,
+    pub masked: Vec<PathBuf>,
+    pub open_files: u64,
     /// The agent's limit for a sandbox.
-    pub(crate) processes: u64,
-    pub(crate) seccomp: LinuxSeccomp,
+    pub processes: u64,
+    pub seccomp: LinuxSeccomp,
 }
 
 /// Its files are its socket, the member lists of its control groups, and then those of the action.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Request {
-    pub(crate) groups: usize,
-    pub(crate) action: Action,
+pub struct Request {
+    pub groups: usize,
+    pub action: Action,
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Action {
+pub enum Action {
     /// Creates the working directory, and then each [`NewFile`] that arrives on the socket.
     Write,
     /// Its files are the standard streams, and optionally those of [`JURY_PATHS`]. It is killed when the agent shuts the
@@ -59,41 +59,41 @@ pub(crate) enum Action {
 
 /// It is sent with its content.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct NewFile {
-    pub(crate) path: String,
-    pub(crate) executable: bool,
+pub struct NewFile {
+    pub path: String,
+    pub executable: bool,
 }
 
 /// One run of a command.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub(crate) struct Run {
-    pub(crate) command: Vec<String>,
-    pub(crate) limits: Limits,
+pub struct Run {
+    pub command: Vec<String>,
+    pub limits: Limits,
     /// Later runs see its changes to the files.
-    pub(crate) keeps_files: bool,
-    pub(crate) cpu: Option<usize>,
-    pub(crate) collect: Vec<String>,
+    pub keeps_files: bool,
+    pub cpu: Option<usize>,
+    pub collect: Vec<String>,
 }
 
 /// Sizes are in bytes.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
-pub(crate) struct Limits {
-    pub(crate) wall_time: Duration,
-    pub(crate) cpu_time: Option<Duration>,
-    pub(crate) memory: u64,
-    pub(crate) stack: u64,
-    pub(crate) processes: u64,
-    pub(crate) file_size: Option<u64>,
-    pub(crate) output: Option<u64>,
+pub struct Limits {
+    pub wall_time: Duration,
+    pub cpu_time: Option<Duration>,
+    pub memory: u64,
+    pub stack: u64,
+    pub processes: u64,
+    pub file_size: Option<u64>,
+    pub output: Option<u64>,
 }
 
 /// How a run has ended. Control groups, if there are any, have better figures for CPU and memory.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct Report {
-    pub(crate) outcome: Outcome,
-    pub(crate) wall_time: Duration,
-    pub(crate) cpu_time: Duration,
-    pub(crate) peak_memory: u64,
+pub struct Report {
+    pub outcome: Outcome,
+    pub wall_time: Duration,
+    pub cpu_time: Duration,
+    pub peak_memory: u64,
 }
 
 impl From<Outcome> for Report {

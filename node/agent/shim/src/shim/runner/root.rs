@@ -20,10 +20,10 @@ use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, fsconfig_create, fsconfig_set_string, fsmount,
     fsopen, mount_bind, mount_bind_recursive, move_mount,
 };
+use sandkeeper_agent_base::overlay::{bind_read_only, unshare_mounts};
 use sandkeeper_supervisor::trust::BUNDLE;
 
 use super::protocol::{FILES_BYTES, Setup};
-use crate::overlay::{bind_read_only, unshare_mounts};
 
 const DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"];
 const LINKS: [(&str, &str); 4] =

@@ -20,7 +20,7 @@ const RENAMED: &str = "SANDKEEPER_GUEST_ENV_";
 const INTERPRETED: [&str; 6] = ["LD_", "GLIBC_", "MALLOC_", "MIMALLOC_", "RUST_", "SANDKEEPER_GUEST_"];
 
 /// Returns the whole environment of a supervisor.
-pub(crate) fn encode(mut config: Config) -> BTreeMap<String, String> {
+pub fn encode(mut config: Config) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
     for (name, value) in std::mem::take(&mut config.envs) {
         // The allocator ignores case.
@@ -38,7 +38,7 @@ pub(crate) fn encode(mut config: Config) -> BTreeMap<String, String> {
 }
 
 /// Reverses [`encode`].
-pub(crate) fn decode(variables: impl Iterator<Item = (OsString, OsString)>) -> io::Result<Config> {
+pub fn decode(variables: impl Iterator<Item = (OsString, OsString)>) -> io::Result<Config> {
     let text = |text: OsString| text.to_string_lossy().into_owned();
     let mut variables: BTreeMap<_, _> = variables.map(|(name, value)| (text(name), text(value))).collect();
     let mut config: Config = serde_json::from_str(&variables.remove(CONFIG).unwrap_or_default())?;

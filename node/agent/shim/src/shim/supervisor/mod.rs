@@ -20,28 +20,28 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout, setsid};
 use sandkeeper_supervisor::{Config, StartError};
 
-pub(crate) use self::environment::{decode, encode};
+pub use self::environment::{decode, encode};
 use super::StageError;
 use super::socket::given_socket;
 
 /// The stage that runs the workload, as process 1 of a container.
-pub(crate) const INIT: &str = "init";
+pub const INIT: &str = "init";
 /// The stage that leaves a supervisor in the background. Its standard input is the listening socket.
 pub(crate) const SIDE: &str = "side";
 /// The stage that connects its standard streams to the supervisor of a container.
-pub(crate) const RELAY: &str = "relay";
+pub const RELAY: &str = "relay";
 /// The stage that connects its standard streams to a loopback port. It first reads the port as two bytes, and writes one
 /// byte once it is connected.
-pub(crate) const DIAL: &str = "dial";
+pub const DIAL: &str = "dial";
 /// The supervisor's socket in a container. `/dev` is the container's own tmpfs, also if its root is read-only.
-pub(crate) const SOCKET: &str = "/dev/.sandkeeper.sock";
+pub const SOCKET: &str = "/dev/.sandkeeper.sock";
 
 /// The line that [`INIT`] writes to standard error once the workload runs.
-pub(crate) const STARTED: &str = "started";
+pub const STARTED: &str = "started";
 /// Begins the line instead if the workload's program does not exist. The reason follows.
-pub(crate) const NOT_FOUND: &str = "not-found";
+pub const NOT_FOUND: &str = "not-found";
 /// Begins the line instead if the workload cannot start for another reason, which follows.
-pub(crate) const FAILED: &str = "failed";
+pub const FAILED: &str = "failed";
 /// Above the number of tunnels that a sandbox may have.
 const BACKLOG: i32 = 128;
 

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_consensus::config::Config;
 use sandkeeper_pki::{Authority, CertificateInfo, Identity, Kind, Profile, files, request_key_digest};
-use sandkeeper_proto::v1::{self, certificate_service_server::CertificateService};
+use sandkeeper_proto::v1::certificate_service_server::CertificateService;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{AccessCommand, AgentId, Command, Digest, Outcome, Rejection, Role, Timestamp};
 use sandkeeper_transport::ConnectionInfo;
 use sandkeeper_transport::tls::Credentials;
@@ -19,21 +21,20 @@ use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::invalid;
 use crate::api::status::{Answer, fault, rejected};
-use crate::config::Config;
 
 /// The most calls that read the issuer's files at once. Anybody may call `GetTrust`.
 const CONCURRENT_READS: usize = 4;
 
 /// A node's settings for issuing certificates.
 #[derive(Debug)]
-pub(crate) struct Issuing {
+pub struct Issuing {
     lifetime: Duration,
     secrets_key_file: Option<PathBuf>,
     reads: Semaphore,
 }
 
 impl Issuing {
-    pub(crate) fn new(config: &Config) -> Self {
+    pub fn new(config: &Config) -> Self {
         let secrets_key_file = config.secrets_key_file.clone();
         Self { lifetime: config.certificate_ttl, secrets_key_file, reads: Semaphore::new(CONCURRENT_READS) }
     }

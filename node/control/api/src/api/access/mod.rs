@@ -6,8 +6,10 @@ mod signing_key;
 pub(super) mod ssh_key;
 
 use futures::future::join_all;
+use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_pki::{Identity, Kind};
-use sandkeeper_proto::v1::{self, access_service_server::AccessService};
+use sandkeeper_proto::v1::access_service_server::AccessService;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     AccessCommand, CallerId, Command, Credential, DERIVED_ACCESS_SINCE, Label, Outcome, Rejection, Role,
     SandboxId, State, Token, TokenState,
@@ -19,7 +21,6 @@ use super::convert::{Fields, access, invalid, quota};
 use super::status::{Answer, fault, rejected};
 use super::{Api, Read};
 use crate::access::Caller;
-use crate::wall_clock::wall;
 
 impl Api {
     /// Submits a command, and returns its outcome with a state that includes it.
@@ -236,7 +237,11 @@ impl AccessService for Api {
 pub(super) fn certificate_expiry<T>(request: &Request<T>) -> Option<i64> {
     let certificate =
         request.extensions().get::<sandkeeper_transport::ConnectionInfo>()?.certificate.as_ref()?;
-    certificate.not_after.duration_since(std::time::UNIX_EPOCH).ok().map(crate::wall_clock::nanos)
+    certificate
+        .not_after
+        .duration_since(std::time::UNIX_EPOCH)
+        .ok()
+        .map(sandkeeper_control_consensus::wall_clock::nanos)
 }
 
 /// The caller of a request, as `WhoAmI` reports it.

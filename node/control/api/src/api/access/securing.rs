@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use futures::future::join_all;
-use sandkeeper_proto::v1::{self, cluster_service_client::ClusterServiceClient};
+use sandkeeper_control_consensus::raft::peers::reason;
+use sandkeeper_control_log::raft_types::Member;
+use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::Rejection;
 use sandkeeper_transport::tls::Dialer;
 use sandkeeper_transport::{ConnectionInfo, Keepalive, endpoint};
@@ -13,8 +16,6 @@ use tonic::{Request, Status};
 use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::status::rejected;
-use crate::raft::peers::reason;
-use crate::raft_types::Member;
 
 /// How long a member may take to report its status.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,5 +1,6 @@
 //! Keeps a gateway's signing key with its token, so that what the gateway has issued survives a rotation.
 
+use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{AccessCommand, Credential, Rejection};
 use tonic::Status;
@@ -8,7 +9,6 @@ use crate::api::call::Call;
 use crate::api::convert::invalid;
 use crate::api::status::{rejected, unavailable};
 use crate::api::{Api, Read};
-use crate::wall_clock::wall;
 
 const KEY_BYTES: usize = 32;
 

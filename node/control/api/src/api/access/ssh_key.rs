@@ -1,7 +1,9 @@
 //! `SshKeyService`.
 
 use sandkeeper_async::try_blocking;
-use sandkeeper_proto::v1::{self, ssh_key_service_server::SshKeyService};
+use sandkeeper_control_consensus::wall_clock::wall;
+use sandkeeper_proto::v1::ssh_key_service_server::SshKeyService;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     AccessCommand, DERIVED_ACCESS_SINCE, Digest, Label, Rejection, SshCommand, SshPublicKey, Timestamp,
 };
@@ -9,13 +11,11 @@ use tonic::{Request, Response, Status};
 
 use super::certificate_expiry;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
-use crate::api::convert::Fields;
-use crate::api::convert::ssh_key as convert;
 use crate::api::convert::ssh_key::KeyQuery;
+use crate::api::convert::{Fields, ssh_key as convert};
 use crate::api::status::{Answer, rejected, unavailable};
 use crate::api::{Api, Read};
 use crate::ssh_key::{SIGNATURE_DOMAIN, is_signed};
-use crate::wall_clock::wall;
 
 impl Api {
     /// Submits a command, and returns a state that includes it.

@@ -7,6 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use futures::{StreamExt, stream};
 use prost::Message;
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_consensus::replica::View;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::build_service_server::BuildService;
 use sandkeeper_proto::v1::exec_task::Task;
@@ -24,7 +25,6 @@ use crate::api::convert::build::{self as convert, BuildQuery};
 use crate::api::convert::image::NewBlob;
 use crate::api::convert::{MAX_REQUEST_BYTES, invalid};
 use crate::api::status::{Answer, fault, rejected, shutting_down};
-use crate::replica::View;
 
 /// The name under which a build's secrets are encrypted.
 const SECRETS: &str = "build secrets";

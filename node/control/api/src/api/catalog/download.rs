@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
+use sandkeeper_control_leader::wire::blob_ref;
 use sandkeeper_statemachine::{
     Actor, BlobAction, BlobDigest, CatalogAction, Label, Rejection, State, StoredBlob,
 };
@@ -12,7 +13,6 @@ use tonic::{Code, Status};
 use super::store_unavailable;
 use crate::api::Api;
 use crate::api::status::{Problem, rejected};
-use crate::wire::blob_ref;
 
 /// The parts that one download reads at a time.
 const CONCURRENT_PARTS: usize = 3;

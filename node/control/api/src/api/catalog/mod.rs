@@ -12,6 +12,7 @@ mod upload;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_control_leader::wire::catalog_request;
 use sandkeeper_statemachine::{Actor, CatalogAction, Label, Rejection, State};
 use sandkeeper_store::Store;
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
@@ -21,7 +22,6 @@ use tonic::{Code, Status};
 use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::status::{Problem, rejected};
-use crate::wire::catalog_request;
 
 /// The transfers of one node in each direction, of which one namespace gets 56. Each holds up to 10 MiB.
 const MAX_TRANSFERS: usize = 128;

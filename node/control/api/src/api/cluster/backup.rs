@@ -2,6 +2,9 @@
 
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
+use sandkeeper_control_consensus::raft::snapshots::SnapshotHeader;
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::snapshot::SnapshotFile;
 use sandkeeper_proto::v1;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -9,9 +12,6 @@ use tonic::Status;
 use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::status::{fault, shutting_down};
-use crate::raft::snapshots::SnapshotHeader;
-use crate::storage::describe;
-use crate::storage::snapshot::SnapshotFile;
 
 /// The maximum message size. Clients accept 4 MiB, but smaller chunks limit the memory of concurrent backups.
 const CHUNK_BYTES: usize = 256 * 1024;

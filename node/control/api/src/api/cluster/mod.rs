@@ -6,6 +6,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_control_consensus::history::Digests;
+use sandkeeper_control_consensus::raft::digests::NoDigests;
+use sandkeeper_control_consensus::raft::node::{NodeStatus, Role};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::cluster_service_server::ClusterService;
 use sandkeeper_statemachine::{Revision, State};
@@ -19,9 +22,6 @@ use super::convert::{cluster as convert, invalid};
 use super::scope::Scope;
 use super::status::{Answer, Problem, membership, rejected, unavailable};
 use super::volume::verify::inherited;
-use crate::history::Digests;
-use crate::raft::digests::NoDigests;
-use crate::raft::node::{NodeStatus, Role};
 
 /// A membership change waits for the new node to catch up.
 const ADMIN_DEADLINE: Duration = Duration::from_mins(2);
@@ -72,7 +72,7 @@ impl Api {
     }
 
     /// Takes a snapshot that contains everything applied so far.
-    pub(crate) async fn snapshot(&self, deadline: Instant) -> Result<u64, Status> {
+    pub async fn snapshot(&self, deadline: Instant) -> Result<u64, Status> {
         let raft = &self.parts().raft;
         let wanted = raft.status().applied.map(|id| id.index());
         raft.trigger_snapshot().await.map_err(|error| membership(&error))?;
@@ -162,7 +162,7 @@ impl ClusterService for Api {
         let parts = self.parts();
         let status = self.node_status();
         let leader = status.members.iter().find(|member| Some(member.node_id) == status.leader);
-        let index = |id: Option<crate::raft_types::LogId>| id.map_or(0, |id| id.index());
+        let index = |id: Option<sandkeeper_control_log::raft_types::LogId>| id.map_or(0, |id| id.index());
         let cluster = parts.raft.replica().state().cluster();
         let version = cluster.map_or(0, |cluster| cluster.version.into());
         let usage = parts.raft.disk_space().room();

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_control_consensus::history::Digests;
+use sandkeeper_control_consensus::raft::node::{MemberStatus, NodeStatus, Role};
+use sandkeeper_control_log::raft_types::NodeId;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::Restored;
-
-use crate::history::Digests;
-use crate::raft::node::{MemberStatus, NodeStatus, Role};
-use crate::raft_types::NodeId;
 
 /// Encodes a member. `skews` has how far each clock is ahead, as known to this node.
 pub(crate) fn member(

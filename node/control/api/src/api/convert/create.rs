@@ -3,8 +3,11 @@
 use std::collections::BTreeMap;
 
 use prost_types::Duration as WireDuration;
+use sandkeeper_control_leader::secrets::is_sealed;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
+/// The default delay before a LOST sandbox is recreated, in seconds. It outlasts a machine's reboot.
+pub use sandkeeper_statemachine::limits::DEFAULT_RECOVERY_TIMEOUT_SECONDS;
 use sandkeeper_statemachine::limits::{MAX_DURATION_NANOS, check_create};
 use sandkeeper_statemachine::{
     Actor, Command, CreateSandbox, Expiry, FailurePolicy, FromTemplate, Mode, NetworkMode, Rejection,
@@ -13,10 +16,6 @@ use sandkeeper_statemachine::{
 
 use super::lifecycle::{lifecycle, nanos_of};
 use super::{Fields, Retention, network, options, volume_request};
-use crate::secrets::is_sealed;
-
-/// The default delay before a LOST sandbox is recreated, in seconds. It outlasts a machine's reboot.
-pub use sandkeeper_statemachine::limits::DEFAULT_RECOVERY_TIMEOUT_SECONDS;
 /// The default time that a create waits for capacity, in nanoseconds: one hour.
 pub const DEFAULT_CAPACITY_TIMEOUT_NANOS: i64 = 3600 * NANOS_PER_SECOND;
 

@@ -1,5 +1,8 @@
 //! Encodes and filters events.
 
+use sandkeeper_control_consensus::history::index::{namespace_of_kind, volume_of};
+use sandkeeper_control_consensus::history::topics::{Topic, namespace_of};
+use sandkeeper_control_leader::wire::allocated;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AccessEvent, AgentId, CatalogChange, EgressEvent, Event, EventKind, Item, ItemKey, JobEvent, Label,
@@ -7,9 +10,6 @@ use sandkeeper_statemachine::{
 };
 
 use super::{Fields, sandbox, volume_event};
-use crate::history::index::{namespace_of_kind, volume_of};
-use crate::history::topics::{Topic, namespace_of};
-use crate::wire::allocated;
 
 /// Selects the events that match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -1,5 +1,6 @@
 //! Agents and capacity.
 
+use sandkeeper_control_leader::wire::incarnation;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_TEXT_BYTES;
 use sandkeeper_statemachine::{
@@ -10,7 +11,6 @@ use sandkeeper_statemachine::{
 use super::create::duration;
 use super::target::agent_id;
 use super::{Fields, Retention, invalid, network};
-use crate::wire::incarnation;
 
 /// Decodes a cordon.
 ///
@@ -132,7 +132,7 @@ pub(crate) fn capacity(capacity: Capacity, disk_bytes: u64) -> v1::Capacity {
 }
 
 /// Encodes agents of this state. `connection_id` returns the id of an agent's session with this node, if any.
-pub(crate) fn agents<'a>(
+pub fn agents<'a>(
     state: &'a State,
     agents: impl IntoIterator<Item = &'a Agent>,
     connection_id: impl Fn(&AgentId) -> Option<String>,
@@ -183,7 +183,11 @@ fn agent(
         lost_since: agent.lost_since.map_or(0, |time| time.0),
         recovery_paused,
         drain: None,
-        networks: spec.networks.iter().map(|mode| crate::wire::mode(*mode).into()).collect(),
+        networks: spec
+            .networks
+            .iter()
+            .map(|mode| sandkeeper_control_leader::wire::mode(*mode).into())
+            .collect(),
         port_range: Some(network::port_range(spec.port_range)),
         capabilities: Some(v1::Capabilities {
             features: capabilities.features.iter().map(ToString::to_string).collect(),
@@ -193,7 +197,7 @@ fn agent(
 }
 
 /// Encodes the total capacity of all agents, without the header and the agent list.
-pub(crate) fn fleet(state: &State) -> v1::GetCapacityResponse {
+pub fn fleet(state: &State) -> v1::GetCapacityResponse {
     let (fleet, disk) = (state.capacity(), state.disk_capacity());
     v1::GetCapacityResponse {
         total: Some(capacity(fleet.total, disk.total)),

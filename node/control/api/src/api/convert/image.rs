@@ -1,5 +1,6 @@
 //! Blobs and cluster images: decoding their requests, encoding them, and pages of them.
 
+use sandkeeper_control_leader::wire::catalog_request;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Actor, BlobDigest, CallerId, CatalogAction, FoundImage, ImageContent, ImageName, Label, MAX_BLOBS,
@@ -10,7 +11,6 @@ use smol_str::SmolStr;
 use super::job::nanos_or;
 use super::paging::{PageSizes, Paging};
 use super::{Fields, Retention};
-use crate::wire::catalog_request;
 
 const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 500 };
 const MAX_ALIAS_BYTES: usize = 200;

@@ -4,6 +4,7 @@ use std::mem::take;
 
 use prost::Message;
 use prost_types::Duration as WireDuration;
+use sandkeeper_control_leader::wire::{PAUSE, duration};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Actor, Blob, Command, Job, JobCommand, JobFile, JobInput, JobProgress, JobResult, Payload, Phase,
@@ -12,7 +13,6 @@ use sandkeeper_statemachine::{
 
 use super::lifecycle::nanos_of;
 use super::{Fields, Retention, create, job_options};
-use crate::wire::{PAUSE, duration};
 
 const DEFAULT_RETENTION: i64 = 3_600_000_000_000;
 const VERDICTS: [(Verdict, v1::JobStatus); 5] = [

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use prost_types::Duration as WireDuration;
+use sandkeeper_control_leader::wire::duration;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_TEXT_BYTES, check_program};
 use sandkeeper_statemachine::{
@@ -13,7 +14,6 @@ use sandkeeper_statemachine::{
 
 use super::Fields;
 use super::lifecycle::nanos_of;
-use crate::wire::duration;
 
 const SECOND: i64 = 1_000_000_000;
 const MIB: u64 = 1 << 20;

@@ -1,11 +1,12 @@
 //! The lifecycle settings of sandboxes.
 
 use prost_types::Duration as WireDuration;
-use sandkeeper_proto::v1::{self, probe::Check as WireCheck};
+use sandkeeper_control_leader::wire::NANOS_PER_SECOND;
+use sandkeeper_proto::v1::probe::Check as WireCheck;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{Check, Lifecycle, Probe};
 
 use super::Fields;
-use crate::wire::NANOS_PER_SECOND;
 
 /// The default interval and timeout of a probe, in nanoseconds. It matches the Kubernetes probe timeout.
 const DEFAULT_PROBE_NANOS: i64 = NANOS_PER_SECOND;

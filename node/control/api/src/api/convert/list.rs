@@ -91,8 +91,9 @@ pub(crate) fn checksum(wire: &v1::ListSandboxesRequest) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use test_lives::world::World;
+
+    use super::*;
 
     fn request() -> v1::ListSandboxesRequest {
         v1::ListSandboxesRequest::default()

@@ -14,7 +14,7 @@ pub(crate) mod egress;
 pub(crate) mod event;
 pub(crate) mod exec;
 mod fields;
-pub(crate) mod fleet;
+pub mod fleet;
 pub(crate) mod image;
 pub(crate) mod job;
 mod job_options;
@@ -26,26 +26,25 @@ pub(crate) mod network;
 mod options;
 mod paging;
 pub(crate) mod quota;
-pub(crate) mod sandbox;
+pub mod sandbox;
 pub(crate) mod sandbox_request;
 pub(crate) mod ssh_key;
 pub(crate) mod target;
 pub(crate) mod template;
 #[cfg(test)]
 mod tests;
-pub(crate) mod volume;
+pub mod volume;
 mod volume_event;
 pub(crate) mod volume_list;
 pub(crate) mod volume_request;
 
 use std::time::Duration;
 
+pub(crate) use fields::Fields;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::Violation;
 use sandkeeper_statemachine::{CallerId, Rejection, RequestId, Revision};
 use uuid::Uuid;
-
-pub(crate) use fields::Fields;
 
 /// The maximum request size in bytes. A request and the events that it causes must fit into one log entry.
 pub const MAX_REQUEST_BYTES: usize = 1024 * 1024;

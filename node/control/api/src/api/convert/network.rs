@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_control_leader::wire::{mode, mode_of};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Network, PortRange};
 
 use super::Fields;
-use crate::wire::{mode, mode_of};
 
 /// Decodes the network settings of a sandbox.
 pub(super) fn wanted(fields: &mut Fields, mode: i32, host_ports: &BTreeMap<i32, i32>) -> Network {

@@ -1,11 +1,11 @@
 //! The optional behaviour of a sandbox: init, setuid, egress, idle policy and expiry policy.
 
+use sandkeeper_control_leader::wire::{NANOS_PER_SECOND, duration};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{EgressChange, ExpiryPolicy, IdleAction, IdlePolicy, SandboxOptions};
 
 use super::lifecycle::{nanos_of, time};
 use super::{Fields, egress};
-use crate::wire::{NANOS_PER_SECOND, duration};
 
 /// The `resume_ttl` of a request that has no `ttl` either.
 const DEFAULT_RESUME_TTL: i64 = 300 * NANOS_PER_SECOND;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_control_leader::wire::{allocated, duration, egress, resources, wire_options, wire_probe};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AgentId, FailurePolicy, Mode, Phase, Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxOptions,
@@ -10,7 +11,6 @@ use sandkeeper_statemachine::{
 use sandkeeper_transport::address::join_host_port;
 
 use super::{Fields, network, options, volume};
-use crate::wire::{allocated, duration, egress, resources, wire_options, wire_probe};
 
 /// Decodes a list of phases, and records invalid ones in `fields`.
 pub(super) fn phases(fields: &mut Fields, wire: &[i32]) -> Vec<v1::Phase> {
@@ -80,7 +80,7 @@ pub(crate) fn agent_of(sandbox: &Sandbox) -> Option<&AgentId> {
 }
 
 /// Encodes a sandbox. `agents` provides its agent's address.
-pub(crate) fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
+pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
     let status = &sandbox.status;
     let asked = of_spec(&sandbox.id, &sandbox.spec, sandbox.created);
     let allocation = sandbox.allocation(status.generation);
@@ -275,7 +275,7 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
             .map(|mount| volume::mount(mount, &spec.name.namespace))
             .collect(),
         options: wire_options(spec.template.options()),
-        image_digest: crate::wire::image_digest(&spec.template),
+        image_digest: sandkeeper_control_leader::wire::image_digest(&spec.template),
         phase: 0,
         agent_id: String::new(),
         generation: 0,

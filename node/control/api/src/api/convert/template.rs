@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use prost::Message;
-use sandkeeper_proto::v1::{self, create_sandbox_request::Expiry as WireExpiry};
+use sandkeeper_control_leader::wire::{duration, egress, resources, wire_options, wire_probe};
+use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, Command, Expiry, InstanceSpec, MemorySnapshot, NamedTemplate, OwnedVolume, PoolStatus, Rejection,
     Request, RequestId, State, TemplateAction, TemplateCommand, TemplateName, TemplateSpec, TextMap,
@@ -15,7 +17,6 @@ use uuid::Uuid;
 use super::paging::{PageSizes, Paging};
 use super::sandbox::wire_failure_policy;
 use super::{Fields, Retention, create, network, non_zero, options};
-use crate::wire::{duration, egress, resources, wire_options, wire_probe};
 
 const PAGE_SIZES: PageSizes = PageSizes { default: 100, max: 500 };
 /// A page ends with the template that exceeds this size, so that it fits gRPC's default limit of 4 MiB.
@@ -155,7 +156,7 @@ pub(crate) fn template(template: &NamedTemplate, pool: PoolStatus) -> v1::Templa
         warm_max: template.warm.max,
         create_timestamp: template.created.0,
         revision: template.revision,
-        image_digest: crate::wire::image_digest(&template.spec.instance.template),
+        image_digest: sandkeeper_control_leader::wire::image_digest(&template.spec.instance.template),
         pool: Some(v1::WarmPoolStatus {
             target: pool.target,
             ready: pool.ready,

@@ -1,13 +1,12 @@
 //! Encodes volumes and volume snapshots, as far as the replicated state knows them.
 
+use sandkeeper_control_leader::wire::{checkpoint, stored, volume_kind};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Checkpoint, Label, Mount, SnapshotName, SnapshotOrigin, State, Volume, VolumeId, VolumeName,
     VolumeSnapshot,
 };
 use uuid::Uuid;
-
-use crate::wire::{checkpoint, stored, volume_kind};
 
 fn text(value: Option<&impl ToString>) -> String {
     value.map(ToString::to_string).unwrap_or_default()
@@ -25,7 +24,7 @@ pub(crate) fn named_volume(id: VolumeId, name: &VolumeName) -> v1::Volume {
 }
 
 /// Encodes a volume. `state` has its holder and the store.
-pub(crate) fn volume(volume: &Volume, state: &State) -> v1::Volume {
+pub fn volume(volume: &Volume, state: &State) -> v1::Volume {
     let holder = volume.holder.as_ref().and_then(|id| state.sandbox(id));
     v1::Volume {
         size_bytes: volume.size_bytes,
@@ -85,7 +84,7 @@ pub(super) fn with_origin(
 }
 
 /// Encodes a snapshot.
-pub(crate) fn snapshot(snapshot: &VolumeSnapshot) -> v1::VolumeSnapshot {
+pub fn snapshot(snapshot: &VolumeSnapshot) -> v1::VolumeSnapshot {
     let named = named_snapshot(snapshot.id, &snapshot.name);
     v1::VolumeSnapshot {
         create_timestamp: snapshot.created.0,

@@ -1,12 +1,12 @@
 //! Encodes events about volumes and volume snapshots.
 
+use sandkeeper_control_leader::wire::checkpoint;
 use sandkeeper_proto::v1::{self, EventType};
 use sandkeeper_statemachine::{
     CheckpointChange, Event, EventKind, SnapshotEvent, VolumeEvent, VolumeSubject,
 };
 
 use super::volume::{named_snapshot, named_volume, with_origin};
-use crate::wire::checkpoint;
 
 pub(super) fn volume_event_type(event: &VolumeEvent) -> EventType {
     match event {

@@ -84,9 +84,9 @@ impl SnapshotQuery {
 #[cfg(test)]
 mod tests {
     use sandkeeper_statemachine::VolumeCommand;
+    use test_lives::world::World;
 
     use super::*;
-    use test_lives::world::World;
 
     /// Each namespace has the volumes and snapshots `0` and `z`. `default` also has two pinned homes.
     fn world() -> World {

@@ -2,6 +2,7 @@
 
 mod confirm;
 
+use sandkeeper_control_leader::wire::egress_rules;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::egress_service_server::EgressService;
 use sandkeeper_proto::v1::exec_task::Task;
@@ -16,7 +17,6 @@ use super::convert::target::only_sandbox_ref;
 use super::convert::{Fields, egress as convert};
 use super::status::{Answer, rejected};
 use super::{Api, Read};
-use crate::wire::egress_rules;
 
 impl Api {
     /// Submits a command, and returns a state that includes it.

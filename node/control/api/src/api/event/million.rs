@@ -7,20 +7,20 @@ use std::time::{Duration, Instant};
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use rand::RngExt as _;
+use sandkeeper_control_consensus::history::checkpoints::Checkpoint;
+use sandkeeper_control_consensus::history::index::{self, SubjectIndex};
+use sandkeeper_control_consensus::history::{AppliedEntry, FEED_BYTES, History, Recorder, digests_of};
+use sandkeeper_control_consensus::replica::{Publisher, View};
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use sandkeeper_statemachine::{
     Actor, AgentId, Entry, Event, EventKind, Header, Revision, SandboxId, SandboxName, State, Subject,
     Timestamp,
 };
+use test_lives::filler::{bytes_in, filler};
 
 use crate::api::Searcher;
 use crate::api::convert::event::Filter;
-use crate::history::checkpoints::Checkpoint;
-use crate::history::index::{self, SubjectIndex};
-use crate::history::{AppliedEntry, FEED_BYTES, History, Recorder, digests_of};
-use crate::raft_types::{EntryData, LogEntry, LogId, StoredMembership};
-use crate::replica::{Publisher, View};
-use crate::storage::log::{LogOptions, LogStore};
-use test_lives::filler::{bytes_in, filler};
 
 const EVENTS: u64 = 1_000_000;
 const EVENTS_OF_ONE: u64 = 5;

@@ -1,5 +1,7 @@
 //! `EventService`.
 
+#[cfg(test)]
+mod million;
 pub(super) mod scan;
 pub(super) mod watch;
 
@@ -7,6 +9,7 @@ use futures::stream::BoxStream;
 use sandkeeper_proto::encoded::event_service_server::EventService;
 use sandkeeper_proto::{encoded, v1};
 use sandkeeper_statemachine::VOLUMES_SINCE;
+use scan::list_limit;
 use tonic::{Request, Response, Status};
 
 use super::Api;
@@ -14,7 +17,6 @@ use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::event::{Filter, filter};
 use super::scope::{Namespaced, Scope};
 use super::status::{history as history_status, rejected};
-use scan::list_limit;
 
 #[sandkeeper_macros::service]
 impl EventService for Api {

@@ -9,6 +9,13 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use sandkeeper_control_consensus::history::index::{Key, SubjectIndex};
+use sandkeeper_control_consensus::history::search::{Ended, Search, Sink};
+use sandkeeper_control_consensus::history::{History, HistoryError};
+use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_control_consensus::raft::history::OtherNodes;
+use sandkeeper_control_consensus::raft::peer_service::EventFinder;
+use sandkeeper_control_consensus::raft::peers::reason;
 use sandkeeper_proto::internal::{FindEventsRequest, FindEventsResponse};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Event, Label, Rejection, Revision, SandboxId, SandboxName, Timestamp};
@@ -20,13 +27,6 @@ use tonic::Status;
 use crate::api::convert::event::{Filter, event};
 use crate::api::convert::invalid;
 use crate::api::status::{history as history_status, rejected};
-use crate::history::index::{Key, SubjectIndex};
-use crate::history::search::{Ended, Search, Sink};
-use crate::history::{History, HistoryError};
-use crate::raft::RaftNode;
-use crate::raft::history::OtherNodes;
-use crate::raft::peer_service::EventFinder;
-use crate::raft::peers::reason;
 
 /// The default number of events in a list.
 pub const DEFAULT_LIMIT: u32 = 1_000;
@@ -288,10 +288,10 @@ async fn elsewhere(
 #[cfg(test)]
 mod tests {
     use sandkeeper_statemachine::VolumeCommand;
+    use test_lives::world::World;
 
     use super::*;
     use crate::api::testing::WorldExt as _;
-    use test_lives::world::World;
 
     fn soon() -> Instant {
         Instant::now() + Duration::from_secs(30)

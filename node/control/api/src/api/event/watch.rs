@@ -14,6 +14,10 @@ use bytes::{Bytes, BytesMut};
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use prost::Message;
+use sandkeeper_control_consensus::history::topics::Topic;
+use sandkeeper_control_consensus::history::{AppliedEntry, History, HistoryError};
+use sandkeeper_control_consensus::metrics::Metrics;
+use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::encoded::WatchEventsResponse;
 use sandkeeper_statemachine::{EventKind, Revision};
@@ -28,10 +32,6 @@ use crate::api::convert::event::{Filter, event};
 use crate::api::scope::Scope;
 use crate::api::status::{Problem, history as history_status, shutting_down, unavailable};
 use crate::api::{Api, DEFAULT_DEADLINE};
-use crate::history::topics::Topic;
-use crate::history::{AppliedEntry, History, HistoryError};
-use crate::metrics::Metrics;
-use crate::replica::WaitError;
 
 /// The maximum number of watchers per node, bounded by its memory and connections.
 pub const MAX_WATCHERS: usize = 4_096;
@@ -349,10 +349,10 @@ fn encode(applied: &AppliedEntry) -> Vec<Bytes> {
 #[cfg(test)]
 mod tests {
     use sandkeeper_proto::v1;
+    use test_lives::world::World;
 
     use super::*;
     use crate::api::testing::WorldExt as _;
-    use test_lives::world::World;
 
     fn decoded(events: &[Bytes]) -> Vec<v1::Event> {
         events.iter().map(|event| v1::Event::decode(event.clone()).unwrap()).collect()
@@ -431,7 +431,7 @@ mod tests {
         assert_eq!((bookmark.revision, bookmark.events.len(), bookmark.node.as_str()), (last, 0, "n1"));
         world.create_strong("next");
         let applied = world.applied().last().unwrap().clone();
-        recorder.applied(applied, crate::history::digests_of(&world.state));
+        recorder.applied(applied, sandkeeper_control_consensus::history::digests_of(&world.state));
         world.publish(&publisher);
         let news = loop {
             let message = messages.recv().await.unwrap();
@@ -455,7 +455,8 @@ mod tests {
         let entries = all.last_chunk::<4>().unwrap();
         let (topic, seen) = (Topic::Name("web".parse().unwrap()), entries[0].last_revision());
         for (announced, is_woken) in [(&[1][..], false), (&[1, 2, 3], true), (&[1, 3], true)] {
-            let (topics, deadline) = (crate::history::topics::Topics::default(), Instant::now() + BOOKMARK);
+            let (topics, deadline) =
+                (sandkeeper_control_consensus::history::topics::Topics::default(), Instant::now() + BOOKMARK);
             topics.announce(&entries[0]);
             let announce = async {
                 for index in announced {

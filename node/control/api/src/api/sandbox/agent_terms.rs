@@ -5,11 +5,11 @@
 use std::time::Duration;
 
 use sandkeeper_async::Backoff;
+use sandkeeper_control_leader::sessions::Session;
 use sandkeeper_statemachine::{KEPT_SETTINGS_SINCE, Phase, Revision, Sandbox, SandboxId};
 use tokio::time::{Instant, sleep};
 
 use crate::api::Api;
-use crate::sessions::Session;
 
 /// The longest time that an update waits for the agent.
 const TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,5 +1,6 @@
 //! `BatchCreateSandboxes`: all or nothing.
 
+use sandkeeper_control_consensus::replica::WaitError;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{BatchSandbox, Outcome, SandboxName};
 use tonic::Status;
@@ -8,7 +9,6 @@ use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::convert::{many, sandbox as convert};
 use crate::api::status::{fault, rejected, wait};
-use crate::replica::WaitError;
 
 impl Api {
     /// Creates all sandboxes of a batch, or none.

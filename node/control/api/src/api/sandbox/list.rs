@@ -7,6 +7,7 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use prost::Message;
+use sandkeeper_control_consensus::raft::page_service::PageReader;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Sandbox, SandboxId, State};
 use tokio::runtime::Handle;
@@ -19,7 +20,6 @@ use crate::api::convert::list::{Filter, checksum, page_size};
 use crate::api::convert::sandbox as convert;
 use crate::api::status::{Problem, rejected, shutting_down};
 use crate::api::{Api, Read};
-use crate::raft::page_service::PageReader;
 
 /// A page ends with the sandbox that exceeds this size. gRPC clients accept 4 MiB by default.
 pub(in crate::api) const MAX_PAGE_BYTES: usize = 3 * 1024 * 1024;
@@ -150,10 +150,10 @@ impl Api {
 }
 
 /// Serves pages to other nodes.
-pub(crate) struct PeerPages {
-    pub(crate) api: Api,
+pub struct PeerPages {
+    pub api: Api,
     /// The API's threads. Peer calls arrive on Raft's threads, which a scan must not occupy.
-    pub(crate) threads: Handle,
+    pub threads: Handle,
 }
 
 impl PageReader for PeerPages {
@@ -172,8 +172,9 @@ impl PageReader for PeerPages {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use test_lives::world::World;
+
+    use super::*;
 
     #[tokio::test]
     async fn pages_join_to_the_whole_list() {

@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_leader::commands::how_to_repeat;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Phase, Rejection, RequestKey, RequestResult, Revision, Sandbox, SandboxRef, State,
@@ -14,8 +16,6 @@ use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::convert::{sandbox as convert, sandbox_request};
 use crate::api::status::{Problem, rejected};
-use crate::commands::how_to_repeat;
-use crate::replica::View;
 
 /// The outcome of a STRONG create.
 #[derive(Debug, PartialEq, Eq)]
@@ -192,10 +192,10 @@ fn still(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
 #[cfg(test)]
 mod tests {
     use sandkeeper_statemachine::{Actor, Command, ReportedState, Timestamp, VOLUMES_SINCE};
+    use test_lives::world::World;
 
     use super::*;
     use crate::api::convert::target::find;
-    use test_lives::world::World;
 
     #[test]
     fn a_strong_create_is_followed_to_its_end() {

@@ -112,7 +112,7 @@ impl Scope {
             audit::note(|subject| subject.is_hidden = true);
             return Err(Rejection::SandboxNotFound(found.id.to_string()));
         }
-        crate::traces::set_sandbox(&Span::current(), found);
+        sandkeeper_control_leader::traces::set_sandbox(&Span::current(), found);
         Ok(found)
     }
 

@@ -7,6 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use health::{public_descriptors, report_health, set_all};
+use sandkeeper_control_consensus::security::Port;
+use sandkeeper_control_ingress::ingress::{Bounds, Ingress, Reserve, share_of_files};
+use sandkeeper_control_leader::traces;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
 use sandkeeper_proto::v1::access_service_server::AccessServiceServer;
@@ -38,11 +42,7 @@ use tower::util::{MapRequestLayer, MapResponseLayer};
 
 use super::{Api, oversized, status};
 use crate::access::AccessLayer;
-use crate::ingress::{Bounds, Ingress, Reserve, share_of_files};
 use crate::limits::Limits;
-use crate::security::Port;
-use crate::traces;
-use health::{public_descriptors, report_health, set_all};
 
 /// The most concurrent streams of one connection.
 pub const MAX_STREAMS: u32 = 1_024;

@@ -4,11 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_control_leader::secrets::Secrets;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_statemachine::SandboxSpec;
-
-use crate::secrets::Secrets;
 
 /// The task with the sandbox's variables below its own. The error says which secret cannot be decrypted.
 pub(super) fn with_variables(

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{StreamExt, stream};
+use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_sandbox_request::Message;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
@@ -27,7 +28,6 @@ use crate::access::FORWARDED_KEY;
 use crate::api::Api;
 use crate::api::call::FOR_OPERATOR;
 use crate::api::status::{Problem, shutting_down, unavailable};
-use crate::sessions::{Relayed, Tunnel};
 
 /// How long the other nodes may take to report whether they have a session with the agent.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use prost::Message;
+use sandkeeper_control_leader::sessions::Relayed;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
@@ -16,7 +17,6 @@ use crate::api::call::Call;
 use crate::api::convert::invalid;
 use crate::api::convert::target::only_sandbox_ref;
 use crate::api::status::{Problem, rejected};
-use crate::sessions::Relayed;
 
 type Logs = BoxStream<'static, Result<v1::StreamLogsResponse, Status>>;
 

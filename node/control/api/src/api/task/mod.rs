@@ -16,6 +16,8 @@ mod wake;
 
 use std::time::Duration;
 
+use failure::failed;
+use sandkeeper_control_leader::sessions::Relayed;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -24,6 +26,7 @@ use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_statemachine::{AgentId, Phase, Sandbox, State, check_not_warm};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
+use tunnel::Route;
 
 use self::running::EXEC_BROKEN;
 pub(super) use self::running::{RunningTask, TaskInput, TaskOutputs, broken};
@@ -34,9 +37,6 @@ use super::convert::target::only_sandbox_ref;
 use super::scope::Namespaced;
 use super::status::{Problem, rejected};
 use crate::access::audit;
-use crate::sessions::Relayed;
-use failure::failed;
-use tunnel::Route;
 
 /// How long a caller may take to send the first message of a stream.
 const FIRST_MESSAGE: Duration = Duration::from_secs(10);

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
 use prost::Message as _;
+use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -15,7 +16,6 @@ use tonic::{Code, Status, Streaming};
 use crate::api::oversized;
 use crate::api::status::Problem;
 use crate::api::task::tunnel::relay;
-use crate::sessions::{Relayed, Tunnel};
 
 /// The maximum bytes of in-flight input to a task: a little less than its agent can buffer.
 const INPUT_CAPACITY: usize = 2 * 1024 * 1024 - 4096;

@@ -6,6 +6,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::{StreamExt as _, stream};
+use sandkeeper_control_consensus::replica::View;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, SandboxEnd};
 use sandkeeper_statemachine::{Phase, Sandbox};
@@ -13,7 +14,6 @@ use tokio::time::Instant;
 
 use super::TaskOutputs;
 use crate::api::Api;
-use crate::replica::View;
 
 /// The exit codes for SIGHUP, SIGKILL and SIGTERM, with which a sandbox ends its processes.
 const KILLED: [i32; 3] = [129, 137, 143];

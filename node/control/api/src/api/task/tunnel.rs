@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use sandkeeper_control_leader::sessions::{FromAgent, NotOpened, Relayed, Tunnel};
 use sandkeeper_proto::v1::open_tunnel;
 use sandkeeper_statemachine::{AgentId, AgentStatus, Sandbox, State};
 use tokio::time::{Instant, sleep};
@@ -15,7 +16,6 @@ use super::failure::failed;
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::status::{Problem, shutting_down, unavailable};
-use crate::sessions::{FromAgent, NotOpened, Relayed, Tunnel};
 
 /// The reason when this node has no session with the agent.
 pub const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";

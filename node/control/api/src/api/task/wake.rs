@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use sandkeeper_control_consensus::replica::View;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Actor, Phase, Rejection, Sandbox, SandboxRef, State, Suspension};
 use tokio::time::Instant;
@@ -17,7 +18,6 @@ use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::convert::sandbox_request;
 use crate::api::status::rejected;
-use crate::replica::View;
 
 /// The wait for a starting sandbox ends this long before the deadline, so that the caller learns its phase.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);

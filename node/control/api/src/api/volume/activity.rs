@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_leader::sessions::VolumeActivity;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Phase, Sandbox, State, Volume, VolumeSnapshot};
 
 use crate::api::Api;
 use crate::api::convert::volume as convert;
-use crate::replica::View;
-use crate::sessions::VolumeActivity;
 
 const MIB: u64 = 1 << 20;
 

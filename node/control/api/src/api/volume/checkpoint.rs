@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_control_consensus::replica::View;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     AgentId, AgentStatus, Command, Outcome, Rejection, Request, State, Volume, VolumeCommand, VolumeName,
@@ -14,7 +15,6 @@ use super::dry_run::to_checkpoint;
 use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::status::{Problem, fault, rejected};
-use crate::replica::View;
 
 /// How often a wait checks the agent and its transfer. An event about the volume wakes it at once.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -171,9 +171,9 @@ fn ended(state: &State, requested: &Volume) -> Option<Ended> {
 #[cfg(test)]
 mod tests {
     use sandkeeper_statemachine::{Actor, ReportedState};
+    use test_lives::world::{World, agent, incarnation};
 
     use super::*;
-    use test_lives::world::{World, agent, incarnation};
 
     #[test]
     fn a_request_ends_with_its_checkpoint_its_pin_or_its_agent() {

@@ -10,13 +10,13 @@ use sandkeeper_proto::v1::volume_service_server::VolumeService;
 use sandkeeper_statemachine::{Outcome, Rejection, Request as CoreRequest, Volume};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
+use verify::ResultStream;
 
 use super::Api;
 use super::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE};
 use super::convert::volume_list::{SnapshotQuery, VolumeQuery};
 use super::convert::volume_request as convert;
 use super::status::{self, Answer, Problem, fault, rejected};
-use verify::ResultStream;
 
 /// The header and the volume of a response.
 type Changed = (Option<v1::ResponseHeader>, Option<v1::Volume>);

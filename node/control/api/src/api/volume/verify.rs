@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use futures::{FutureExt, StreamExt, future::BoxFuture};
+use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
+use sandkeeper_control_leader::volume_store::{Failure, Finding, Inspector};
+use sandkeeper_control_leader::wire::stored;
 use sandkeeper_proto::v1::{self, CheckpointHealth};
 use sandkeeper_statemachine::{Actor, REPAIRS_SINCE, Reference, Rejection, State, Volume, VolumeCommand};
 use sandkeeper_store::{Progress, is_stored_by};
@@ -18,8 +21,6 @@ use crate::api::call::Call;
 use crate::api::convert::volume::inherited_from;
 use crate::api::convert::volume_request::to_verify;
 use crate::api::status::{Problem, rejected};
-use crate::volume_store::{Failure, Finding, Inspector};
-use crate::wire::stored;
 
 /// The most of these calls that one node serves at a time.
 pub(in crate::api) const MAX_CALLS: usize = 4;

@@ -4,14 +4,14 @@ use std::io;
 use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::files::failed;
 use sandkeeper_statemachine::Revision;
 use tokio::time::{Instant, sleep};
 
 use super::SubjectIndex;
 use super::section::Open;
 use crate::history::{History, HistoryError};
-use crate::storage::StorageError;
-use crate::storage::files::failed;
 
 /// Encoded entries that are read at a time, bytes.
 const READ_BYTES: usize = 256 * 1024;
@@ -25,7 +25,7 @@ const GATHERS: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// If this node's disk fails.
-pub(crate) async fn run(history: History, index: SubjectIndex) -> Result<(), StorageError> {
+pub async fn run(history: History, index: SubjectIndex) -> Result<(), StorageError> {
     let mut oldest = 0;
     let mut look = Instant::now();
     loop {

@@ -1,11 +1,12 @@
 //! Fuzzes the stored sections of the history index.
 
 use std::fs;
+
 use test_fuzz::fuzz;
+use test_lives::world::World;
 
 use super::*;
 use crate::history::AppliedEntry;
-use test_lives::world::World;
 
 #[test]
 fn fuzz_index_section() {

@@ -9,7 +9,7 @@ use sandkeeper_statemachine::{
 const LONGEST: usize = 3 * 8 + 16 + 2 * MAX_LABEL_BYTES;
 
 /// The volume in whose history an event appears. The creation of a snapshot appears in that of its origin.
-pub(crate) fn volume_of(event: &Event) -> Option<&VolumeName> {
+pub fn volume_of(event: &Event) -> Option<&VolumeName> {
     match (event.header.subject.volume.as_deref()?, &event.kind) {
         (VolumeSubject::Volume(_, name), _) => Some(name),
         (_, EventKind::VolumeSnapshot(event)) if let SnapshotEvent::Created { origin, .. } = &**event => {
@@ -20,7 +20,7 @@ pub(crate) fn volume_of(event: &Event) -> Option<&VolumeName> {
 }
 
 /// The namespace of an event about a template, a catalog, an SSH key, a secret or a policy, whose header names none.
-pub(crate) fn namespace_of_kind(event: &Event) -> Option<&Label> {
+pub fn namespace_of_kind(event: &Event) -> Option<&Label> {
     match &event.kind {
         EventKind::Template(event) => Some(&event.name.namespace),
         EventKind::Catalog(event) => Some(&event.namespace),
@@ -32,10 +32,10 @@ pub(crate) fn namespace_of_kind(event: &Event) -> Option<&Label> {
 
 /// A 64-bit hash of a subject. Collisions are possible.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Key(pub(super) u64);
+pub struct Key(pub(super) u64);
 
 impl Key {
-    pub(crate) fn sandbox(id: &SandboxId) -> Self {
+    pub fn sandbox(id: &SandboxId) -> Self {
         let bytes: &[u8] = match id {
             SandboxId::Fast(bytes) => bytes,
             SandboxId::Strong(uuid) => uuid.as_bytes(),
@@ -45,12 +45,12 @@ impl Key {
     }
 
     /// All sandboxes that ever had this name.
-    pub(crate) fn name(namespace: &Label, name: &Label) -> Self {
+    pub fn name(namespace: &Label, name: &Label) -> Self {
         Self::of(&[b"name", namespace.as_str().as_bytes(), name.as_str().as_bytes()])
     }
 
     /// All volumes that ever had this name.
-    pub(crate) fn volume(namespace: &Label, base: &Label, kind: VolumeKind) -> Self {
+    pub fn volume(namespace: &Label, base: &Label, kind: VolumeKind) -> Self {
         let word: &[u8] = match kind {
             VolumeKind::Named => b"volume",
             VolumeKind::Home => b"home",
@@ -60,16 +60,16 @@ impl Key {
         Self::of(&[word, namespace.as_str().as_bytes(), base.as_str().as_bytes()])
     }
 
-    pub(crate) fn agent(id: &AgentId) -> Self {
+    pub fn agent(id: &AgentId) -> Self {
         Self::of(&[b"agent", id.as_str().as_bytes()])
     }
 
-    pub(crate) fn namespace(namespace: &Label) -> Self {
+    pub fn namespace(namespace: &Label) -> Self {
         Self::of(&[b"namespace", namespace.as_str().as_bytes()])
     }
 
     /// All changes to tokens, revocations, quotas, SSH keys and the security mode.
-    pub(crate) fn access() -> Self {
+    pub fn access() -> Self {
         Self::of(&[b"access"])
     }
 
@@ -107,8 +107,7 @@ impl Key {
     }
 
     /// The keys of an event.
-    #[cfg(test)]
-    pub(crate) fn of_event(event: &Event) -> impl Iterator<Item = Self> {
+    pub fn of_event(event: &Event) -> impl Iterator<Item = Self> {
         let subject = &event.header.subject;
         let of_sandbox = subject.sandbox.as_ref().map(Self::of_sandbox);
         of_sandbox

@@ -22,17 +22,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
+pub use builder::run;
+pub use key::{Key, namespace_of_kind, volume_of};
 use parking_lot::RwLock;
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::files::{create_directory, failed};
 use sandkeeper_statemachine::Revision;
-
-pub(crate) use builder::run;
-pub(crate) use key::{Key, namespace_of_kind, volume_of};
-pub(crate) use section::check as check_section;
+pub use section::check as check_section;
 use section::{Corrupt, Open, Section};
 
 use crate::history::AppliedEntry;
-use crate::storage::StorageError;
-use crate::storage::files::{create_directory, failed};
 
 /// Events per section. The in-memory section has up to five 16-byte positions per event: 5 MiB.
 pub(crate) const SECTION_EVENTS: u64 = 65_536;
@@ -41,25 +40,25 @@ const MAX_PLACES: usize = 8_192;
 
 /// Where an event is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub struct Place {
     /// Its revision.
-    pub(crate) revision: Revision,
+    pub revision: Revision,
     /// The index of the log entry that holds it.
     pub(crate) index: u64,
 }
 
 /// What a lookup found.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Places {
+pub struct Places {
     /// Newest first.
-    pub(crate) places: Vec<Place>,
+    pub places: Vec<Place>,
     /// The positions are complete from this revision up to where the lookup began.
-    pub(crate) from: Revision,
+    pub from: Revision,
 }
 
 /// The sections. A clone is another handle.
 #[derive(Clone)]
-pub(crate) struct SubjectIndex {
+pub struct SubjectIndex {
     directory: PathBuf,
     sections: Arc<RwLock<Sections>>,
 }
@@ -85,7 +84,7 @@ impl SubjectIndex {
     ///
     /// # Errors
     /// On an I/O error.
-    pub(crate) fn open(directory: &Path) -> Result<Self, StorageError> {
+    pub fn open(directory: &Path) -> Result<Self, StorageError> {
         create_directory(directory)?;
         let mut closed = BTreeMap::<Revision, Arc<Section>>::new();
         for entry in fs::read_dir(directory).map_err(failed("list", directory))? {
@@ -107,7 +106,7 @@ impl SubjectIndex {
     ///
     /// # Errors
     /// On an I/O error.
-    pub(crate) fn lookup(&self, key: Key, upto: Revision) -> Result<Option<Places>, StorageError> {
+    pub fn lookup(&self, key: Key, upto: Revision) -> Result<Option<Places>, StorageError> {
         let mut found = Places { places: Vec::new(), from: upto + 1 };
         if let Some(open) = self.sections.read().open.as_ref().filter(|open| open.covers(upto)) {
             open.places(key, upto, &mut found.places);
@@ -134,7 +133,7 @@ impl SubjectIndex {
     }
 
     /// The newest revision before `revision` that a section covers; 0 if there is none.
-    pub(crate) fn covered_before(&self, revision: Revision) -> Revision {
+    pub fn covered_before(&self, revision: Revision) -> Revision {
         let sections = self.sections.read();
         let open = sections.open.as_ref().map(|open| open.next() - 1).filter(|last| *last < revision);
         let closed = sections.closed.range(..revision).next_back();
@@ -160,7 +159,7 @@ impl SubjectIndex {
     }
 
     /// Adds entries to the newest section; begins it if there is none.
-    pub(crate) fn append(&self, entries: &[AppliedEntry]) {
+    pub fn append(&self, entries: &[AppliedEntry]) {
         let mut sections = self.sections.write();
         for applied in entries {
             sections.open.get_or_insert_with(|| Open::new(applied)).add(applied);
@@ -177,7 +176,7 @@ impl SubjectIndex {
     }
 
     /// Builds and writes sections of at least `events` events. It blocks.
-    pub(crate) fn fill(&self, applied: &[AppliedEntry], events: u64) -> Result<(), StorageError> {
+    pub fn fill(&self, applied: &[AppliedEntry], events: u64) -> Result<(), StorageError> {
         let mut open: Option<Open> = None;
         for entry in applied {
             let section = open.get_or_insert_with(|| Open::new(entry));

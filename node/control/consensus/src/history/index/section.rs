@@ -22,13 +22,13 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf as _, BufMut as _};
 use prost::encoding::{decode_varint, encode_varint};
+use sandkeeper_control_log::storage::files::{failed, private_file};
+use sandkeeper_control_log::storage::{StorageError, describe};
 use sandkeeper_statemachine::{Revision, SandboxId, SandboxName};
 
 use super::key::Key;
 use super::{Place, SECTION_EVENTS};
 use crate::history::AppliedEntry;
-use crate::storage::files::{failed, private_file};
-use crate::storage::{StorageError, describe};
 
 const MAGIC: [u8; 4] = *b"SKHX";
 const FORMAT_VERSION: u8 = 1;
@@ -313,7 +313,7 @@ impl Section {
 }
 
 /// Verifies a file and returns its number of positions.
-pub(crate) fn check(path: &Path) -> Result<u64, String> {
+pub fn check(path: &Path) -> Result<u64, String> {
     Section::open(path).and_then(|section| section.check()).map_err(|corrupt| match corrupt {
         Corrupt::Damaged(what) => what,
         Corrupt::Fault(fault) => describe(&fault),

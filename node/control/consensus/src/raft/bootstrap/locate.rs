@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_control_log::raft_types::{Member, NodeId};
 use tokio::time::sleep;
 
 use super::{BootstrapError, Progress, ROUND_PAUSE};
@@ -16,7 +17,6 @@ use crate::raft::node::RaftNode;
 use crate::raft::node::describe::expect_node;
 use crate::raft::node::joining::report_copy;
 use crate::raft::node::lookup::describe_all;
-use crate::raft_types::{Member, NodeId};
 
 /// The pause between two checks of the other members.
 const PAUSE: Duration = Duration::from_secs(1);

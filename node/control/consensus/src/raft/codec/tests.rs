@@ -3,10 +3,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use openraft::Membership;
 use openraft::raft::{StreamAppendError, VoteRequest};
 use proptest::prelude::*;
+use sandkeeper_control_log::raft_types::Member;
 
 use super::*;
 use crate::raft::messages::{WireAppendResult, WireVoteRequest};
-use crate::raft_types::Member;
 
 fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(term.into(), index)

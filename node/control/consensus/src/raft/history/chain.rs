@@ -1,11 +1,11 @@
 //! The proof that fetched entries are this node's history.
 
 use openraft::EntryPayload;
+use sandkeeper_control_log::raft_types::LogEntry;
 use sandkeeper_statemachine::chain;
 
 use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::fold::{SourceError, revision_after};
-use crate::raft_types::LogEntry;
 
 /// Follows the digest chain from a position that a peer claims. If it ends in a digest of this node's own state, the
 /// claimed digest and every effective entry are authentic, because the hash is collision resistant.
@@ -61,11 +61,11 @@ impl Chain {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_control_log::raft_types::{EntryData, LogId};
     use sandkeeper_statemachine::State;
+    use test_lives::filler::filler;
 
     use super::*;
-    use crate::raft_types::{EntryData, LogId};
-    use test_lives::filler::filler;
 
     fn entry(index: u64, term: u64, base: u64, decided: u64, count: usize) -> LogEntry {
         let data = EntryData::new(filler(base, decided, count));

@@ -5,23 +5,22 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use sandkeeper_control_log::raft_types::{Member, NodeId};
+use sandkeeper_control_log::storage::log::LogReader;
 use sandkeeper_proto::internal::ReadHistoryRequest;
 use sandkeeper_statemachine::Revision;
 use tokio::time::timeout;
 
-use crate::history::fold;
-use crate::history::{AppliedEntry, Elsewhere, HistoryError};
+use crate::history::{AppliedEntry, Elsewhere, HistoryError, fold};
 use crate::raft::codec;
 use crate::raft::peers::{PeerClient, Peers, reason};
-use crate::raft_types::{Member, NodeId};
 use crate::replica::Replica;
-use crate::storage::log::LogReader;
 
 /// The timeout for a peer, which reads about a megabyte from its disk.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The other cluster members, as sources of history.
-pub(crate) struct OtherNodes {
+pub struct OtherNodes {
     peers: Arc<Peers>,
     replica: Replica,
     log: LogReader,
@@ -35,7 +34,7 @@ impl OtherNodes {
     }
 
     /// The other members, starting with the last one that had the requested history.
-    pub(crate) fn all(&self) -> Vec<(NodeId, Member)> {
+    pub fn all(&self) -> Vec<(NodeId, Member)> {
         let this = self.peers.local().node_id;
         let last = *self.last.lock();
         let view = self.replica.view();
@@ -46,7 +45,7 @@ impl OtherNodes {
     }
 
     /// A client of a member.
-    pub(crate) fn client(&self, id: NodeId, member: &Member) -> Result<PeerClient, String> {
+    pub fn client(&self, id: NodeId, member: &Member) -> Result<PeerClient, String> {
         self.peers.client(&member.peer_address, Some(id)).map_err(|error| error.to_string())
     }
 
@@ -62,7 +61,7 @@ impl OtherNodes {
 
     /// The error for history that no peer returned: compacted, unless this node is still fetching and a silent peer may
     /// have it.
-    pub(crate) fn nowhere(&self, oldest: Revision, silent: &[String]) -> HistoryError {
+    pub fn nowhere(&self, oldest: Revision, silent: &[String]) -> HistoryError {
         if silent.is_empty() || !self.is_cut() {
             HistoryError::Compacted { oldest }
         } else {

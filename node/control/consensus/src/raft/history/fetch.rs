@@ -5,6 +5,10 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use sandkeeper_async::try_blocking;
+use sandkeeper_control_log::raft_types::{LogEntry, Member, NodeId};
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::log::{FetchedLog, LogStore};
+use sandkeeper_control_log::storage::space::DiskSpace;
 use sandkeeper_proto::internal::{HistoryEntriesRequest, HistoryStartRequest, HistoryStartResponse};
 use sandkeeper_statemachine::{DIGEST_FORM, Digest};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -16,10 +20,6 @@ use crate::history::checkpoints::{Checkpoint, Checkpoints};
 use crate::history::fold::SourceError;
 use crate::raft::codec;
 use crate::raft::peers::reason;
-use crate::raft_types::{LogEntry, Member, NodeId};
-use crate::storage::StorageError;
-use crate::storage::log::{FetchedLog, LogStore};
-use crate::storage::space::DiskSpace;
 
 /// The timeout for a peer's response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);

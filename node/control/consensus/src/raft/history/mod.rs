@@ -17,7 +17,7 @@ mod fetch;
 mod progress;
 mod retention;
 
-pub(crate) use elsewhere::OtherNodes;
+pub use elsewhere::OtherNodes;
 pub use progress::Fetching;
 pub(super) use progress::Progress;
 pub(super) use retention::RetentionTask;

@@ -10,6 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::Raft;
+use sandkeeper_control_log::raft_types::{NodeId, TypeConfig};
+use sandkeeper_control_log::storage::StorageError;
+use sandkeeper_control_log::storage::log::LogStore;
+use sandkeeper_control_log::storage::space::DiskSpace;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -19,10 +23,6 @@ use super::progress::Progress;
 use crate::history::{History, Recorder};
 use crate::raft::snapshots::SnapshotState;
 use crate::raft::state_machine::StateMachine;
-use crate::raft_types::{NodeId, TypeConfig};
-use crate::storage::StorageError;
-use crate::storage::log::LogStore;
-use crate::storage::space::DiskSpace;
 
 /// The polling interval. Each check is a few comparisons.
 const LOOK: Duration = Duration::from_millis(500);

@@ -8,6 +8,7 @@ use futures::{Stream, StreamExt, stream};
 use openraft::RPCTypes;
 use openraft::errors::{RPCError, Unreachable};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
+use sandkeeper_control_log::raft_types::TypeConfig;
 use sandkeeper_proto::internal::RaftMessage;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -17,7 +18,6 @@ use tonic::Streaming;
 use super::{AppendAnswers, PeerLink};
 use crate::raft::codec;
 use crate::raft::messages::WireAppendResult;
-use crate::raft_types::TypeConfig;
 
 /// How long opening a stream may take, connecting included.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);

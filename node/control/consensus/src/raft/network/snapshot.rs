@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use openraft::RPCTypes;
-use openraft::StorageError;
 use openraft::alias::SnapshotOf;
 use openraft::errors::{ErrorSource, RPCError, StreamingError};
 use openraft::impls::BoxedErrorSource;
 use openraft::raft::SnapshotResponse;
+use openraft::{RPCTypes, StorageError};
+use sandkeeper_control_log::raft_types::{TypeConfig, Vote};
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::snapshot::SnapshotFile;
 use sandkeeper_proto::internal::{SnapshotChunk, SnapshotOffsetRequest};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -17,9 +19,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::PeerLink;
 use crate::raft::codec;
 use crate::raft::transfer::{Announcement, TransferHead};
-use crate::raft_types::{TypeConfig, Vote};
-use crate::storage::describe;
-use crate::storage::snapshot::SnapshotFile;
 
 /// Bytes in one message.
 const CHUNK_BYTES: usize = 1024 * 1024;

@@ -1,8 +1,9 @@
 //! Confirming with a quorum that this node leads in a term.
 
+use sandkeeper_control_log::raft_types::LogId;
+
 use super::RaftNode;
 use crate::raft::reads::ReadError;
-use crate::raft_types::LogId;
 
 impl RaftNode {
     /// Succeeds if a quorum confirms this node as the leader of `term` after this call.

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use openraft::errors::Fatal;
+use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::Status;
@@ -14,7 +15,6 @@ use tonic::Status;
 use super::RaftNode;
 use super::joining::report_copy;
 use super::lookup::describe_all;
-use crate::raft_types::{Member, NodeId, TypeConfig};
 
 /// How long a peer's message waits for the check. That covers a node that has not moved.
 const MESSAGE_WAIT: Duration = Duration::from_secs(1);

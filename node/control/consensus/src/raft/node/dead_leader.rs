@@ -18,6 +18,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::raft::TransferLeaderRequest;
 use rand::RngExt;
+use sandkeeper_control_log::raft_types::{NodeId, TypeConfig, Vote};
 use sandkeeper_proto::internal::DescribeRequest;
 use sandkeeper_transport::refuses_connections;
 use tokio::time::{Instant, sleep, timeout};
@@ -25,7 +26,6 @@ use tracing::info;
 
 use super::RaftNode;
 use crate::raft::leadership::term_of;
-use crate::raft_types::{NodeId, TypeConfig, Vote};
 
 /// The initial length of a node's turn. It exceeds a pre-vote and a vote with two fsyncs, so campaigns rarely overlap.
 const TURN: Duration = Duration::from_millis(30);

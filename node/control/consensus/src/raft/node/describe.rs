@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use openraft::errors::Fatal;
+use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
 use sandkeeper_proto::internal::{DescribeRequest, DescribeResponse};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::RaftNode;
 use crate::raft::peers::{InvalidAddress, PeerClient, reason};
-use crate::raft_types::{Member, NodeId, TypeConfig};
 
 /// The timeout of a `Describe` call.
 pub(in crate::raft) const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -38,7 +38,7 @@ impl RaftNode {
     }
 
     /// Asks a member over the shared connection. Fails if another node responds.
-    pub(crate) async fn describe_member(&self, id: NodeId, member: &Member) -> Described {
+    pub async fn describe_member(&self, id: NodeId, member: &Member) -> Described {
         expect_node(id, self.describe_at_address_of(id, member).await)
     }
 

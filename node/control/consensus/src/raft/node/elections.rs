@@ -14,10 +14,10 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;
 use openraft::{Instant as _, ServerState};
 use rand::RngExt;
+use sandkeeper_control_log::raft_types::{TypeConfig, Vote};
 use tokio::time::{Instant, sleep_until};
 
 use super::{RaftNode, dead_leader};
-use crate::raft_types::{TypeConfig, Vote};
 
 /// The election timeout divided by this is the minimum first wait. The wait is random, up to twice that, so campaigns
 /// rarely overlap. A vote takes two fsyncs, typically a few milliseconds.

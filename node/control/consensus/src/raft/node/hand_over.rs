@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
+use sandkeeper_control_log::raft_types::NodeId;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RaftNode;
 use super::membership::{Attempted, MAX_LAG, MembershipError};
 use crate::raft::leadership::metrics;
-use crate::raft_types::NodeId;
 
 /// How long a transfer waits for its target to apply what the leader has applied. Writes continue meanwhile.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_proto::internal::DescribeResponse;
 
 use super::RaftNode;
 use super::membership::MembershipError;
 use crate::raft::admission::check_claim;
 use crate::raft::local_node::readable_version;
-use crate::raft_types::{Member, NodeId};
 
 /// Logs that two processes have one node id, and returns the error message for the copy.
 pub(in crate::raft) fn report_copy(name: &str, running: &str, copy: &str) -> String {

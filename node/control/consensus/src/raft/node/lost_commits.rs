@@ -7,9 +7,9 @@
 
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::AppendEntriesRequest;
+use sandkeeper_control_log::raft_types::{LogId, TypeConfig};
 
 use super::RaftNode;
-use crate::raft_types::{LogId, TypeConfig};
 
 impl RaftNode {
     /// Whether Raft may see this append. If not, the node stops.

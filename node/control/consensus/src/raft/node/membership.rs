@@ -8,6 +8,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
+use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
 use sandkeeper_proto::internal::ChangeMembershipRequest;
 use sandkeeper_proto::internal::change_membership_request::Change;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -16,7 +17,6 @@ use tonic::{Code, Request, Status};
 
 use super::RaftNode;
 use crate::raft::peers::reason;
-use crate::raft_types::{Member, NodeId, TypeConfig};
 
 /// A learner is promoted to voter once it lags by at most this many entries.
 pub(in crate::raft) const MAX_LAG: u64 = 1000;
@@ -203,7 +203,7 @@ impl RaftNode {
     }
 
     /// Whether no snapshot goes as far as this index, and none is being made.
-    pub(crate) fn lacks_snapshot(&self, index: Option<u64>) -> bool {
+    pub fn lacks_snapshot(&self, index: Option<u64>) -> bool {
         let snapshots = &self.inner.snapshots;
         // Read first: a finished snapshot is recorded before the flag is cleared.
         let is_building = snapshots.is_building();

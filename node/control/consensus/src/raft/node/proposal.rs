@@ -6,10 +6,10 @@ use openraft::alias::OneshotReceiverOf;
 use openraft::errors::{ClientWriteError, ForwardToLeader};
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
+use sandkeeper_control_log::raft_types::{Applied, EntryData, Member, NodeId, TypeConfig};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::RaftNode;
-use crate::raft_types::{Applied, EntryData, Member, NodeId, TypeConfig};
 
 /// How long openraft may take to accept a proposal into its queue. It holds tens of thousands.
 const ENQUEUE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_control_log::raft_types::StoredMembership;
 use sandkeeper_proto::internal::DescribeResponse;
 use tokio::time::{Instant, sleep};
 
@@ -10,7 +11,6 @@ use super::RaftNode;
 use super::standing::REMOVED;
 use crate::raft::leadership::metrics;
 use crate::raft::local_node::LocalNode;
-use crate::raft_types::StoredMembership;
 
 /// How often peers are asked which membership they have applied. Calls on a removed node stall until it finds out.
 const LOOK: Duration = Duration::from_millis(500);
@@ -69,8 +69,9 @@ pub(in crate::raft) fn is_missing<'a>(
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_control_log::raft_types::Member;
+
     use super::*;
-    use crate::raft_types::Member;
 
     fn response(membership_index: u64, member_ids: &[u64]) -> DescribeResponse {
         let (cluster_id, member_ids) = ("c".to_owned(), member_ids.to_vec());

@@ -1,5 +1,9 @@
 //! Serves this node's history to its peers.
 
+#[cfg(test)]
+use sandkeeper_control_log::raft_types::LogEntry;
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::log::HistoryError as LogError;
 use sandkeeper_proto::internal::{
     HistoryEntriesRequest, HistoryEntriesResponse, HistoryStartRequest, HistoryStartResponse,
     ReadHistoryRequest, ReadHistoryResponse,
@@ -10,10 +14,6 @@ use tonic::Status;
 use super::RaftNode;
 use crate::history::HistoryError;
 use crate::raft::codec::{self, APPEND_TARGET_BYTES};
-#[cfg(test)]
-use crate::raft_types::LogEntry;
-use crate::storage::describe;
-use crate::storage::log::HistoryError as LogError;
 
 /// A test hook that alters the entries sent to peers.
 #[cfg(test)]

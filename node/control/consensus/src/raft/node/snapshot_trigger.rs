@@ -4,13 +4,13 @@
 use std::time::Duration;
 
 use openraft::Raft;
+use sandkeeper_control_log::raft_types::TypeConfig;
+use sandkeeper_control_log::storage::space::DiskSpace;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::snapshots::SnapshotState;
 use crate::raft::state_machine::StateMachine;
-use crate::raft_types::TypeConfig;
-use crate::storage::space::DiskSpace;
 
 /// openraft can lose a trigger (#1829). It is repeated if no snapshot has begun after this time.
 const REPEAT_AFTER: Duration = Duration::from_secs(5);

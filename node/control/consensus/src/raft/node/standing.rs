@@ -31,12 +31,12 @@ impl RaftNode {
     }
 
     /// Why this node is outside the cluster, if it is.
-    pub(crate) fn outside(&self) -> Option<&'static str> {
+    pub fn outside(&self) -> Option<&'static str> {
         self.inner.standing.borrow().refusal()
     }
 
     /// Returns the reason once this node is outside the cluster. Its state may then not advance, so waits must end.
-    pub(crate) async fn until_outside(&self) -> &'static str {
+    pub async fn until_outside(&self) -> &'static str {
         let mut standing = self.inner.standing.subscribe();
         loop {
             if let Some(refusal) = standing.borrow_and_update().refusal() {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use openraft::{Instant as _, ServerState};
+use sandkeeper_control_log::raft_types::{LogId, Member, NodeId};
 use sandkeeper_statemachine::Revision;
 
 use super::RaftNode;
 use crate::history::{Digests, digests_of};
 use crate::raft::history::Fetching;
 use crate::raft::leadership::metrics;
-use crate::raft_types::{LogId, Member, NodeId};
 
 /// A node's role in its Raft group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

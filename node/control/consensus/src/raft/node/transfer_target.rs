@@ -6,9 +6,8 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_control_log::raft_types::Vote;
 use tokio::time::Instant;
-
-use crate::raft_types::Vote;
 
 /// The last leadership transfer to another node that this node knows of.
 #[derive(Debug)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::stream;
 use openraft::raft::VoteRequest;
+use sandkeeper_control_log::raft_types::{TypeConfig, Vote};
 use sandkeeper_proto::internal::RaftMessage;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
@@ -12,7 +13,6 @@ use tonic::Code;
 
 use super::rig::{Site, all_equal, cluster, leader, write};
 use crate::raft::codec;
-use crate::raft_types::{TypeConfig, Vote};
 
 /// Replaces the contents of the directory `to`.
 fn copy(from: &Path, to: &Path) {

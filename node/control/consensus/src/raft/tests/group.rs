@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use sandkeeper_control_log::raft_types::{Applied, EntryData};
+use sandkeeper_proto::internal::{DescribeRequest, DigestRequest};
+use test_lives::filler::filler;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tonic::Code;
@@ -12,9 +15,6 @@ use super::rig::{Running, Site, all_equal, cluster, eventually, leader, soon, wr
 use crate::config::Config;
 use crate::raft::bootstrap::{Entered, enter};
 use crate::raft::node::{ProposeError, Role};
-use crate::raft_types::{Applied, EntryData};
-use sandkeeper_proto::internal::{DescribeRequest, DigestRequest};
-use test_lives::filler::filler;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_write_and_read_and_are_equal() {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry};
 use sandkeeper_proto::internal::{HistoryEntriesRequest, HistoryStartRequest};
 use sandkeeper_statemachine::Entry;
 use tonic::{Code, Status};
@@ -13,7 +14,6 @@ use super::rig::{Running, Site, all_equal, cluster, eventually, leader, soon, wr
 use super::snapshots::snapshot_and_purge;
 use crate::history::HistoryError;
 use crate::raft::node::RaftNode;
-use crate::raft_types::{EntryData, LogEntry};
 
 /// The revisions that a node returns starting at `from`, from any source.
 async fn revisions(node: &RaftNode, from: u64) -> Result<Vec<u64>, HistoryError> {

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use openraft::{EntryPayload, Membership};
+use sandkeeper_control_log::raft_types::{NodeId, StoredMembership};
 
 use super::rig::{Running, Site, add_learner, cluster, eventually, leader, soon};
 use crate::raft::bootstrap::announce_addresses;
-use crate::raft_types::{NodeId, StoredMembership};
 
 fn id_of(running: &Running) -> NodeId {
     running.node.local().node_id

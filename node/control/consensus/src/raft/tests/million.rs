@@ -11,13 +11,13 @@ use std::time::{Duration, Instant};
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId};
+use sandkeeper_control_log::storage::log::{HistoryStart, LogOptions, LogStore};
 use sandkeeper_statemachine::Revision;
+use test_lives::filler::bytes_in;
 use test_lives::{Lives, Population, TERM};
 
 use super::rig::{Running, Site, cluster, eventually, fill_log, leader};
-use crate::raft_types::{EntryData, LogEntry, LogId};
-use crate::storage::log::{HistoryStart, LogOptions, LogStore};
-use test_lives::filler::bytes_in;
 
 const SNAPSHOTS: usize = 5;
 

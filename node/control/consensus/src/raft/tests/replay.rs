@@ -2,12 +2,12 @@
 
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId};
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use test_lives::{Lives, Population, TERM};
 
 use super::rig::{Running, Site, cluster, eventually, fill_log};
-use crate::raft_types::{EntryData, LogEntry, LogId};
-use crate::storage::describe;
-use crate::storage::log::{LogOptions, LogStore};
 
 /// More entries than are left to openraft, and more than fit in one piece.
 const ENTRIES: u64 = 12_000;

@@ -1,6 +1,8 @@
 //! Snapshots: made, loaded at a restart, sent to a node that is too far behind.
 
 use openraft::storage::RaftLogStorage as _;
+use sandkeeper_control_log::raft_types::{LogId, Vote};
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use sandkeeper_proto::internal::{SnapshotChunk, SnapshotOffsetRequest};
 use tonic::Code;
 
@@ -9,8 +11,6 @@ use crate::config::Config;
 use crate::history::HistoryError;
 use crate::raft::codec;
 use crate::raft::transfer::{Announcement, TransferHead};
-use crate::raft_types::{LogId, Vote};
-use crate::storage::log::{LogOptions, LogStore};
 
 /// So few that a node that was down finds its missing entries purged.
 const RETAINED: u64 = 20;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use openraft::raft::TransferLeaderRequest;
+use sandkeeper_control_log::raft_types::{TypeConfig, Vote};
 use sandkeeper_proto::internal::RaftMessage;
 use tokio::time::{Instant, sleep};
 
 use super::rig::{all_equal, cluster, eventually, leader, write};
 use crate::raft::codec;
-use crate::raft_types::{TypeConfig, Vote};
 
 /// Long enough that an election that begins too early also ends too early, even on a busy machine.
 const ELECTION: Duration = Duration::from_secs(4);

@@ -2,8 +2,7 @@
 
 use openraft::alias::LeaderIdOf;
 use openraft::vote::RaftLeaderId;
-
-use crate::raft_types::{LogId, TypeConfig, Vote};
+use sandkeeper_control_log::raft_types::{LogId, TypeConfig, Vote};
 
 /// `decided_term` identifies a decider only if each term has one leader. Votes for different nodes in one term must
 /// therefore be unordered, and a log id must consist of only the term and the index.

@@ -1,7 +1,10 @@
 //! A snapshot whose state does not match the history. Only debug builds can create one.
 
+use sandkeeper_control_log::raft_types::{LogId, StoredMembership, Vote};
+use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_proto::internal::SnapshotChunk;
 use sandkeeper_statemachine::State;
+use test_lives::world::World;
 use tonic::Code;
 
 use super::rig::Site;
@@ -9,10 +12,7 @@ use crate::history::checkpoints::Checkpoints;
 use crate::raft::codec;
 use crate::raft::snapshots::{self, SnapshotHeader};
 use crate::raft::transfer::{Announcement, TransferHead};
-use crate::raft_types::{LogId, StoredMembership, Vote};
 use crate::replica::View;
-use crate::storage::snapshot::SnapshotStore;
-use test_lives::world::World;
 
 /// A node that accepted this snapshot could never start again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -21,7 +21,7 @@ async fn a_snapshot_of_a_corrupt_state_is_refused() {
     world.create_strong("web");
     let mut state = State::new();
     for applied in &world.entries {
-        state.apply(&applied, applied.term);
+        state.apply(&applied, applied.decided_term);
     }
     state.corrupt_one_record().unwrap();
     let view =

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use sandkeeper_proto::v1;
+use test_lives::world::{World, agent};
 use uuid::Uuid;
 
 use crate::applier::volumes::Inventory;
 use crate::applier::wire::{create_command, heard};
-use test_lives::world::{World, agent};
 
 #[test]
 fn fuzz_agent_reports() {

@@ -2,10 +2,10 @@
 
 use sandkeeper_proto::v1::CopyAction;
 use sandkeeper_statemachine::{Actor, CheckpointOffer, Command, VolumeName};
+use test_lives::world::{World, agent};
 
 use super::inventory::MAX_COPIES;
 use super::*;
-use test_lives::world::{World, agent};
 
 const COPY: Uuid = Uuid::from_u128(0xc0);
 

@@ -1,14 +1,15 @@
 //! Acknowledges heartbeats, on which AUTO_RECREATE leases depend (see `docs/concepts/guarantees.md`).
 
-use sandkeeper_proto::v1::{self, server_message::Body};
+use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_proto::v1::server_message::Body;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::State;
 
 use super::{Finished, Worker};
-use crate::replica::Replica;
 
 impl Worker {
     /// Records a heartbeat. [`Self::look_after`] acknowledges it.
-    pub(crate) fn beat(&mut self, number: u64) {
+    pub fn beat(&mut self, number: u64) {
         self.heartbeat = self.heartbeat.max(number);
     }
 

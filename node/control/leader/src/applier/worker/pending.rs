@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use futures::{FutureExt as _, StreamExt as _};
+use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_statemachine::SandboxId;
 use tokio::sync::OwnedSemaphorePermit;
 use tracing::debug;
@@ -10,7 +11,6 @@ use uuid::Uuid;
 
 use super::{Verdict, Worker};
 use crate::commands::SubmitError;
-use crate::replica::Replica;
 
 /// The most reports of one agent that are in flight to the decider.
 pub(super) const MAX_REPORTS: usize = 512;
@@ -38,7 +38,7 @@ impl Worker {
     }
 
     /// Waits for a task to finish, and handles it with any others that have. Stays pending while there is no task. Cancel safe.
-    pub(crate) async fn next_finished(&mut self, replica: &Replica) -> Verdict {
+    pub async fn next_finished(&mut self, replica: &Replica) -> Verdict {
         let Some(all) = self.pending.by_ref().ready_chunks(AT_ONCE).next().await else {
             return std::future::pending().await;
         };

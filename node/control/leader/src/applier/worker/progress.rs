@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{AgentId, SandboxId};
 
 use crate::decider::LeaderKnowledge;
-use crate::replica::Replica;
 
 /// One agent's progress reports. Dropping this value discards them.
 pub(super) struct Progress {

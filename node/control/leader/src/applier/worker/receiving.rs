@@ -1,5 +1,6 @@
 //! What a worker receives: its agent's inventories, reports and refusals.
 
+use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{AgentId, ReportedState, SandboxId};
@@ -13,11 +14,10 @@ use super::turn::Turn;
 use super::unknown::Unknown;
 use crate::applier::reconcile::AgentView;
 use crate::applier::wire;
-use crate::replica::Replica;
 
 impl Worker {
     /// Handles a message from the agent. Messages for other terms are ignored.
-    pub(crate) fn hear(&mut self, body: v1::agent_message::Body, replica: &Replica) {
+    pub fn hear(&mut self, body: v1::agent_message::Body, replica: &Replica) {
         use v1::agent_message::Body as Message;
         match body {
             Message::Inventory(inventory) if inventory.term == self.term => {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use sandkeeper_proto::v1::{self, server_message::Body};
+use sandkeeper_control_consensus::metrics::CallLabels;
+use sandkeeper_proto::v1::server_message::Body;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, Command, Generation, Report, ReportedState, Request, Sandbox, SandboxId, State, Timestamp,
 };
@@ -14,7 +16,6 @@ use super::activity::{SuspensionTerms, needs_probing};
 use super::pending::{Finished, MAX_REPORTS};
 use crate::applier::reconcile::{Sent, SentKind};
 use crate::applier::wire;
-use crate::metrics::CallLabels;
 
 /// A command that an agent has not answered after this time is sent again; the wait doubles up to [`MAX_RETRY`].
 pub(super) const RETRY: Duration = Duration::from_secs(2);

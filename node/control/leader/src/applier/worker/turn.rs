@@ -1,10 +1,10 @@
 //! Registering an agent and reading its inventory, when it is its turn ([`Turns`](crate::sessions::Turns)).
 
+use sandkeeper_control_consensus::replica::Replica;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::{Finished, Worker};
-use crate::replica::Replica;
 use crate::sessions::LONGEST_TURN;
 
 /// Whether it is this agent's turn.

@@ -4,7 +4,9 @@ use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
 use std::time::Duration;
 
-use sandkeeper_proto::v1::{self, server_message::Body};
+use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_proto::v1::server_message::Body;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{Actor, Command, Request, Revision, State, VOLUMES_SINCE, VolumeCommand};
 use sandkeeper_store::{CheckpointRef, Store};
 use tokio::time::Instant;
@@ -15,7 +17,6 @@ use super::Worker;
 use super::pending::Finished;
 use super::sending::{MAX_RETRY, REPORT_DEADLINE, RETRY};
 use crate::applier::volumes::{Inventory, plan, proposals};
-use crate::replica::Replica;
 use crate::sessions::CopySubscription;
 use crate::wire::stored;
 

@@ -18,41 +18,41 @@ use crate::raft_types::{LogEntry, LogId};
 use crate::storage::StorageError;
 
 /// The name of the directory of the records that are not entries.
-pub(crate) const META: &str = databases::META;
+pub const META: &str = databases::META;
 /// The name of the file that records what was durable.
-pub(crate) const END: &str = end::NAME;
+pub const END: &str = end::NAME;
 /// The name of the file that holds all entries of the newest database.
-pub(crate) const JOURNAL: &str = journal::NAME;
+pub const JOURNAL: &str = journal::NAME;
 
 /// The first index of the database with this directory name; `None` for any other name.
-pub(crate) fn first_of(name: &str) -> Option<u64> {
+pub fn first_of(name: &str) -> Option<u64> {
     databases::first_of(name)
 }
 
 /// A log's recorded metadata.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Recorded {
+pub struct Recorded {
     /// Index and, if that is recorded, term of an entry that was durable.
-    pub(crate) durable: Option<(u64, Option<u64>)>,
+    pub durable: Option<(u64, Option<u64>)>,
     /// The last log id that was known to be committed.
-    pub(crate) committed: Option<LogId>,
+    pub committed: Option<LogId>,
     /// Where the history begins, if not where the log began.
-    pub(crate) history: Option<HistoryStart>,
+    pub history: Option<HistoryStart>,
     /// The last purged log id.
-    pub(crate) purged: Option<LogId>,
+    pub purged: Option<LogId>,
     /// Where the journal starts. Databases from there on are ignored. `None` for an older format without a journal.
     journal: Option<JournalStart>,
 }
 
 impl Recorded {
     /// The first index in the journal.
-    pub(crate) fn journal_begins(&self) -> Option<u64> {
+    pub fn journal_begins(&self) -> Option<u64> {
         self.journal.map(|start| start.first)
     }
 }
 
 /// Reads `meta/` and `end` in the log directory `root`. Needs no other files.
-pub(crate) fn records(root: &Path, log_is_empty: bool, fault: &mut dyn FnMut(StorageError)) -> Recorded {
+pub fn records(root: &Path, log_is_empty: bool, fault: &mut dyn FnMut(StorageError)) -> Recorded {
     let mut found = |read: Result<Option<EndRecord>, StorageError>| {
         read.unwrap_or_else(|error| {
             fault(error);
@@ -85,19 +85,19 @@ pub(crate) fn records(root: &Path, log_is_empty: bool, fault: &mut dyn FnMut(Sto
 }
 
 /// The first index in the journal of the log directory `root`, if it can be read.
-pub(crate) fn journal_begins(root: &Path) -> Option<u64> {
+pub fn journal_begins(root: &Path) -> Option<u64> {
     end::read(root).ok()??.record.journal.map(|start| start.first)
 }
 
 /// What the journal in a log directory holds.
-pub(crate) struct ReadJournal {
-    pub(crate) entries: Vec<LogEntry>,
+pub struct ReadJournal {
+    pub entries: Vec<LogEntry>,
     /// Why it ends where it does, or what is wrong with it.
-    pub(crate) end: Result<String, StorageError>,
+    pub end: Result<String, StorageError>,
 }
 
 /// Reads the journal in the log directory `root`; None if there is none. `databases`: those in the real directory.
-pub(crate) fn read_journal(
+pub fn read_journal(
     root: &Path,
     recorded: &Recorded,
     mut databases: impl Iterator<Item = u64>,
@@ -116,7 +116,7 @@ pub(crate) fn read_journal(
 
 /// Reports every entry of the database in `dir`, and every read error. Returns the index of an incomplete last entry,
 /// whose write a crash may have interrupted.
-pub(crate) fn read_database(
+pub fn read_database(
     dir: &Path,
     first: u64,
     each: &mut dyn FnMut(Result<LogEntry, StorageError>),
@@ -141,6 +141,6 @@ pub(crate) fn read_database(
 }
 
 /// Checks the `places` file of the database in `dir`, if it has one.
-pub(crate) fn places(dir: &Path) -> Option<Result<u64, String>> {
+pub fn places(dir: &Path) -> Option<Result<u64, String>> {
     super::places::exist(dir).then(|| Places::check(dir))
 }

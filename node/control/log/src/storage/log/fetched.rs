@@ -1,10 +1,9 @@
 //! History fetched from a peer. It is stored as ordinary log databases in a separate directory until it is verified. A
 //! start removes that directory, so crash leftovers are never used.
 
-use std::fmt;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fmt, fs};
 
 use super::block::BlockBuilder;
 use super::database::Database;

@@ -24,7 +24,7 @@
 
 mod assembler;
 mod block;
-pub(crate) mod check;
+pub mod check;
 mod database;
 mod databases;
 mod end;

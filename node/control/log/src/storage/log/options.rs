@@ -1,9 +1,8 @@
 //! Log store settings, and fault injection hooks for tests.
 
-use std::fmt;
 use std::fs::File;
-use std::io;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use sandkeeper_failpoints::{Bug, planted};
 
@@ -18,7 +17,7 @@ pub struct LogOptions {
     /// their length on the leader, which also decodes them.
     pub tail_cache_bytes: usize,
     /// Unused in production.
-    pub(crate) hooks: Hooks,
+    pub hooks: Hooks,
 }
 
 impl Default for LogOptions {
@@ -53,9 +52,9 @@ type AtStep = dyn Fn(Step) -> io::Result<()> + Send + Sync;
 
 /// Hooks with which tests simulate the disk.
 #[derive(Clone, Default)]
-pub(crate) struct Hooks {
+pub struct Hooks {
     /// Instead of `File::sync_data`.
-    pub(crate) sync_data: Option<Arc<SyncData>>,
+    pub sync_data: Option<Arc<SyncData>>,
     /// Called at each [`Step`]; an error there ends the store, as a crash would.
     pub(crate) at_step: Option<Arc<AtStep>>,
 }

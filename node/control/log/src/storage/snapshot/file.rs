@@ -33,12 +33,12 @@ struct Inner {
 
 impl SnapshotFile {
     /// Opens a file and verifies its beginning and that it has an end. The body is verified when it is read.
-    pub(crate) fn open(path: &Path) -> Result<Self, StorageError> {
+    pub fn open(path: &Path) -> Result<Self, StorageError> {
         Self::from_file(File::open(path).map_err(failed("open", path))?, path)
     }
 
     /// Like [`Self::open`], for a regular file that is already open. `path` names it in messages.
-    pub(crate) fn from_file(file: File, path: &Path) -> Result<Self, StorageError> {
+    pub fn from_file(file: File, path: &Path) -> Result<Self, StorageError> {
         let length = file.metadata().map_err(failed("read the length of", path))?.len();
         let corrupt = |offset: u64, what: &str| StorageError::CorruptFile {
             path: path.to_owned(),

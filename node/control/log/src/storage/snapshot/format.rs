@@ -24,7 +24,7 @@ pub(super) const FIXED_BYTES: usize = 32;
 /// Bytes of the end.
 pub(super) const END_BYTES: usize = 4 + 8 + 32;
 
-pub(crate) const MAGIC: [u8; 6] = *b"SKSNAP";
+pub const MAGIC: [u8; 6] = *b"SKSNAP";
 
 /// The decoded fixed-size prefix.
 pub(super) struct Fixed {

@@ -15,8 +15,7 @@ mod store;
 mod write;
 
 pub use file::{SnapshotBody, SnapshotFile};
-pub(crate) use format::MAGIC;
-pub use format::{CHUNK_BYTES, MAX_HEADER_BYTES};
+pub use format::{CHUNK_BYTES, MAGIC, MAX_HEADER_BYTES};
 pub use id::SnapshotId;
 pub use receive::{ReceiveError, SnapshotReceiver};
 pub use store::SnapshotStore;

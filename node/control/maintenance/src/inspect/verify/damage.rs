@@ -1,7 +1,7 @@
 //! Applies random damage of every kind to a node's data directory, then reads everything as a node does. Either the
 //! damage is detected, or the data read equals the data written.
 //!
-//! `SANDKEEPER_DAMAGES=500 cargo test -p sandkeeper-control --lib whatever_is_damaged_anywhere -- --nocapture`;
+//! `SANDKEEPER_DAMAGES=500 cargo test -p sandkeeper-control-maintenance --lib whatever_is_damaged_anywhere -- --nocapture`;
 //! `SANDKEEPER_DAMAGE_SEED` selects other cases. Each case runs in its own process with time and memory limits. A hang,
 //! an abort, an unbounded allocation or wrong data fails the test.
 

@@ -3,12 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use sandkeeper_control_log::storage::log::check::{self, ReadJournal, Recorded};
+
 use super::files::{Kind, Listing};
 use super::walk::Walk;
 use super::{Run, SoundSnapshot};
 use crate::inspect::InspectError;
 use crate::inspect::copy::{copy_if_there, list};
-use crate::storage::log::check::{self, ReadJournal, Recorded};
 
 impl Run {
     pub(super) fn log(

@@ -22,15 +22,15 @@ mod log;
 mod walk;
 
 use files::{Kind, Listing};
+use sandkeeper_control_consensus::history::index::check_section;
+use sandkeeper_control_consensus::raft::snapshots::{SnapshotHeader, load};
+use sandkeeper_control_log::storage::identity::NodeIdentity;
+use sandkeeper_control_log::storage::snapshot::SnapshotId;
+use sandkeeper_control_log::storage::{StorageError, describe};
 
 use super::copy::Copy;
 use super::lock::ReadLock;
 use super::{InspectError, absolute, error};
-use crate::history::index::check_section;
-use crate::raft::snapshots::{SnapshotHeader, load};
-use crate::storage::identity::NodeIdentity;
-use crate::storage::snapshot::SnapshotId;
-use crate::storage::{StorageError, describe};
 
 /// The progress of a verification, in bytes. Clones share it.
 #[derive(Clone, Debug, Default)]

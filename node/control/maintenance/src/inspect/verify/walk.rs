@@ -5,18 +5,18 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 
 use openraft::EntryPayload;
+use sandkeeper_control_consensus::history::checkpoints::Checkpoint;
+use sandkeeper_control_consensus::history::digests_of;
+use sandkeeper_control_consensus::history::fold::revision_after;
+use sandkeeper_control_consensus::raft::snapshots::load;
+use sandkeeper_control_log::raft_types::{LogEntry, LogId, StoredMembership};
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::log::check::Recorded;
+use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotId};
 use sandkeeper_statemachine::{Digest, Revision, State, chain};
 
 use super::SoundSnapshot;
-use crate::history::checkpoints::Checkpoint;
-use crate::history::digests_of;
-use crate::history::fold::revision_after;
 use crate::inspect::fold::Folded;
-use crate::raft::snapshots::load;
-use crate::raft_types::{LogEntry, LogId, StoredMembership};
-use crate::storage::describe;
-use crate::storage::log::check::Recorded;
-use crate::storage::snapshot::{SnapshotFile, SnapshotId};
 
 pub(super) struct Walk {
     begins: Option<u64>,

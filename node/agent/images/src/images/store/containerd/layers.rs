@@ -10,6 +10,7 @@ use containerd_api::services::snapshots::v1::{
     StatSnapshotRequest, UsageRequest,
 };
 use containerd_api::types::Mount;
+use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_async::blocking;
 use tonic::{Code, Response, Status};
 use uuid::Uuid;
@@ -17,10 +18,9 @@ use uuid::Uuid;
 use super::Store;
 use crate::images::error::{ContainerdFault, is_response};
 use crate::images::store::types::{Layer, UnpackError};
-use crate::userns::IdMap;
 
 /// The action of containerd that fails if a layer is malformed.
-pub(crate) const UNPACK: &str = "unpack a layer";
+pub const UNPACK: &str = "unpack a layer";
 
 impl Store {
     /// Whether a fully unpacked snapshot exists.
@@ -100,7 +100,7 @@ impl Store {
 ///
 /// A containerd that was killed during this call leaves a conflicting directory, which the failing call removes. A call
 /// without a response is not retried, because it may have created the snapshot.
-pub(crate) async fn prepare_snapshot(
+pub async fn prepare_snapshot(
     client: &Client,
     request: PrepareSnapshotRequest,
 ) -> Result<Response<PrepareSnapshotResponse>, Status> {
@@ -113,7 +113,7 @@ pub(crate) async fn prepare_snapshot(
 }
 
 /// The directory that receives the changes to an active snapshot of the overlayfs snapshotter.
-pub(crate) fn writable_layer(mounts: &[Mount]) -> Option<PathBuf> {
+pub fn writable_layer(mounts: &[Mount]) -> Option<PathBuf> {
     match mounts {
         // A snapshot without a parent needs no overlay.
         [mount] if mount.r#type == "bind" => Some(PathBuf::from(&mount.source)),

@@ -20,18 +20,18 @@ use containerd_api::services::leases::v1::{AddResourceRequest, CreateRequest, De
 use containerd_api::types::Descriptor;
 use jiff::{SignedDuration, Timestamp};
 use prost_types::FieldMask;
+use sandkeeper_agent_base::userns::IdMap;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-pub(crate) use self::layers::{UNPACK, prepare_snapshot, writable_layer};
+pub use self::layers::{UNPACK, prepare_snapshot, writable_layer};
 pub(in crate::images) use self::writer::Writer;
 use crate::images::error::ContainerdFault;
 use crate::images::manifest::MAX_DOCUMENT;
 use crate::images::scope::Scope;
-use crate::userns::IdMap;
 
 /// Streams all containers. With a few hundred specs, a single response would exceed the message size limit.
-pub(crate) async fn containers(client: &Client) -> Result<Vec<Container>, Status> {
+pub async fn containers(client: &Client) -> Result<Vec<Container>, Status> {
     let mut parts = client.containers().list_stream(ListContainersRequest::default()).await?.into_inner();
     let mut all = Vec::new();
     while let Some(part) = parts.message().await? {

@@ -19,11 +19,11 @@ use rustix::fs::{
     AtFlags, CWD, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags, lsetxattr, openat2, utimensat,
 };
 use rustix::io::Errno;
+use sandkeeper_agent_base::userns::IdMap;
 use tar::{Entry, EntryType};
 
 use self::headers::{Extensions, Headers};
 use super::found;
-use crate::userns::IdMap;
 
 const WHITEOUT: &[u8] = b".wh.";
 const OPAQUE: &str = ".wh..wh..opq";

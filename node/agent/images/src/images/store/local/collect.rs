@@ -8,10 +8,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use sandkeeper_agent_base::files;
 use uuid::Uuid;
 
 use super::{BLOBS, LAYERS, PARTIAL, Store, TMP, found, is_at};
-use crate::files;
 use crate::images::KEPT_FOR;
 
 impl Store {

@@ -10,6 +10,10 @@ use std::path::{Path, PathBuf};
 
 use flate2::bufread::MultiGzDecoder;
 use rustix::io::Errno;
+use sandkeeper_agent_base::files::{self, Durability};
+use sandkeeper_agent_base::overlay::Overlay;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_archive::Compression;
 use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
@@ -19,12 +23,8 @@ use uuid::Uuid;
 use super::apply::{Limits, apply};
 use super::read_ahead::ReadAhead;
 use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
-use crate::files::{self, Durability};
 use crate::images::manifest::Digesting;
 use crate::images::store::types::{Layer, UnpackError};
-use crate::overlay::Overlay;
-use crate::shim::{read_record, write_record};
-use crate::userns::IdMap;
 
 const RECORD: &str = "layer.json";
 const FILES: &str = "fs";
@@ -45,24 +45,24 @@ struct LayerRecord {
 
 /// The unpacked layers of an image, which stay until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Layers {
+pub struct Layers {
     /// The directories with their files, the uppermost first. Never empty.
-    pub(crate) lower: Vec<PathBuf>,
+    pub lower: Vec<PathBuf>,
     /// Another process keeps the layers by holding a shared `flock` on this path.
-    pub(crate) lock_path: PathBuf,
+    pub lock_path: PathBuf,
     ids: IdMap,
     _lock: File,
 }
 
 impl Layers {
     /// An overlay of these layers whose changes last.
-    pub(crate) fn overlay(&self, upper: PathBuf, work: PathBuf) -> Overlay {
+    pub fn overlay(&self, upper: PathBuf, work: PathBuf) -> Overlay {
         let rootless = matches!(self.ids, IdMap::Rootless(_));
         Overlay { lower: self.lower.clone(), upper, work, volatile: false, rootless, no_redirects: false }
     }
 
     /// Creates an empty writable layer in `dir`, which need not survive a crash of the host. Blocks.
-    pub(crate) fn scratch_overlay(&self, dir: &Path) -> io::Result<Overlay> {
+    pub fn scratch_overlay(&self, dir: &Path) -> io::Result<Overlay> {
         let (upper, work, root) = (dir.join(FILES), dir.join("work"), self.ids.host(0));
         fs::create_dir(&upper)?;
         fs::create_dir(&work)?;

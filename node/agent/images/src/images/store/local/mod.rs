@@ -30,18 +30,18 @@ use std::sync::Arc;
 
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
 
 pub(in crate::images) use self::apply::{Limits, apply};
-pub(crate) use self::layers::Layers;
+pub use self::layers::Layers;
 pub(in crate::images) use self::writer::Writer;
-use crate::files::{self, FileFault};
 use crate::images::error::ImageError;
 use crate::images::free_space::{LEFT_TO_OTHERS, MIB};
 use crate::images::manifest::{self, MAX_DOCUMENT};
 use crate::images::scope::Scope;
-use crate::userns::IdMap;
 
 const NAMES: &str = "names";
 const BLOBS: &str = "blobs";

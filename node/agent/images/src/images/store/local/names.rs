@@ -6,13 +6,13 @@ use std::{fs, io};
 
 use containerd_api::services::images::v1::Image as Record;
 use containerd_api::types::Descriptor;
+use sandkeeper_agent_base::files::Durability;
+use sandkeeper_agent_shim::shim::{read_record, write_record};
 use serde::{Deserialize, Serialize};
 
 use super::{NAMES, Store, found};
-use crate::files::Durability;
 use crate::images::manifest::{self, Document};
 use crate::images::store::types::PULLED;
-use crate::shim::{read_record, write_record};
 
 /// The file of a name.
 #[derive(Debug, Serialize, Deserialize)]

@@ -11,10 +11,10 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use sandkeeper_agent_shim::shim::enter::Host;
+use sandkeeper_agent_shim::shim::supervisor::SOCKET;
 
 use crate::runtime::supervisor;
-use crate::shim::enter::Host;
-use crate::shim::supervisor::SOCKET;
 
 /// How long a relay may take to exit after its input has closed, before it is signalled.
 pub(in crate::runtime) const RELAY_GRACE: Duration = Duration::from_secs(1);

@@ -11,10 +11,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_shim::shim;
 use sandkeeper_supervisor::program::{LOADER, PROGRAM, STATIC, Source};
-
-use crate::files::{self, FileFault};
-use crate::shim;
 
 /// Where a container sees its copy.
 pub(in crate::runtime) const MOUNT: &str = "/.sandkeeper";

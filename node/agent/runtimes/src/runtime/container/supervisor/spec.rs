@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use sandkeeper_agent_shim::shim::supervisor::{self, INIT, RELAY};
 use sandkeeper_supervisor::{Config, PAUSE, User};
 use serde_json::{Value, json};
 
@@ -9,7 +10,6 @@ use super::program::{MOUNT, command};
 use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::user::User as ImageUser;
 use crate::runtime::images;
-use crate::shim::supervisor::{self, INIT, RELAY};
 
 /// How far the workload's `oom_score_adj` is above the supervisor's, whose death would end the sandbox.
 const WORKLOAD_OOM_SCORE: i64 = 200;

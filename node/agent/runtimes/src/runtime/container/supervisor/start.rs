@@ -6,17 +6,17 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_shim::shim::SandboxDir;
+use sandkeeper_agent_shim::shim::supervisor::{FAILED, NOT_FOUND, STARTED};
 use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;
 use tokio::time::timeout;
 
-use crate::causes::with_causes;
 use crate::runtime::images::StartError;
 use crate::runtime::shim_client::make_fifo;
 use crate::runtime::supervisor::printable;
-use crate::shim::SandboxDir;
-use crate::shim::supervisor::{FAILED, NOT_FOUND, STARTED};
 
 /// How long the supervisor may take, also under a small CPU limit.
 const DEADLINE: Duration = Duration::from_secs(30);

@@ -1,9 +1,10 @@
 //! Frozen containers.
 
+use sandkeeper_agent_base::lease::LeaseTerms;
+use sandkeeper_agent_shim::shim::freezer::Freezer;
+use sandkeeper_agent_shim::shim::{Outcome, ShimProcess};
+
 use super::*;
-use crate::lease::LeaseTerms;
-use crate::shim::freezer::Freezer;
-use crate::shim::{Outcome, ShimProcess};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]

@@ -1,8 +1,9 @@
 //! Containers with real volumes.
 
+use sandkeeper_agent_base::spec::HOME;
+
 use super::*;
 use crate::runtime::volumes::testing::{Leader, shut_down};
-use crate::spec::HOME;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, a loop device and containerd"]

@@ -6,18 +6,20 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, VolumeKind, bundle_in};
+use sandkeeper_agent_base::table::Order;
+use sandkeeper_agent_shim::shim::{
+    Bind, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VolumeMounts,
+};
 use sandkeeper_async::blocking;
 
 pub(super) use self::supervisor::connect;
 use super::{CreateError, Shims};
 use crate::config::ProcessConfig;
-use crate::files::{self, FileFault};
 use crate::network::Attached;
 use crate::runtime::shim_client::{self, create_empty_dir};
 use crate::runtime::volumes::{self, MountedVolume};
-use crate::shim::{Bind, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VolumeMounts};
-use crate::spec::{NetworkMode, SandboxSpec, VolumeKind, bundle_in};
-use crate::table::Order;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 

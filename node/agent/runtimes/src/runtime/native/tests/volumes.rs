@@ -1,12 +1,12 @@
 //! Process sandboxes with real volumes.
 
+use sandkeeper_agent_base::spec::{HOME, VolumeSpec};
 use sandkeeper_proto::v1;
 use sandkeeper_store::{Store, StoreUrl};
 
 use super::*;
 use crate::runtime::supervisor::testing::{read_files, run, run_in};
 use crate::runtime::volumes::testing::{Leader, shut_down};
-use crate::spec::{HOME, VolumeSpec};
 
 fn with_volumes(id: &str, script: &str, volumes: &[VolumeSpec]) -> Order {
     let mut order = order(id, script);

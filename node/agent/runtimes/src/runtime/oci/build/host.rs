@@ -12,6 +12,10 @@ use std::time::Duration;
 use futures::TryStreamExt as _;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
+use sandkeeper_agent_base::overlay::Overlay;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::{Base, BuildStore, digest_of};
 use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, RootFs};
 use sandkeeper_proto::v1;
 use tokio::runtime::Handle;
@@ -19,12 +23,8 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::step::Step;
-use crate::images::{Base, BuildStore, digest_of};
-use crate::overlay::Overlay;
 use crate::runtime::container::init_layer;
 use crate::runtime::oci::Containers;
-use crate::spec::SandboxSpec;
-use crate::userns::IdMap;
 
 /// How long after the build's timeout its log can still be uploaded.
 const UPLOAD_GRACE: Duration = Duration::from_secs(20);

@@ -12,6 +12,10 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use nix::sys::statvfs::statvfs;
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::{BUILD_CACHE_SHARE, Slots};
 use sandkeeper_async::blocking;
 use sandkeeper_builder::{Cache, Log};
 use sandkeeper_proto::{text, v1};
@@ -19,10 +23,6 @@ use tokio::time::{Instant, timeout_at};
 
 use self::host::BuildHost;
 use super::Containers;
-use crate::files::FileFault;
-use crate::images::{BUILD_CACHE_SHARE, Slots};
-use crate::spec::SandboxSpec;
-use crate::userns::IdMap;
 
 /// The step cache and the files of running builds, in the agent's data directory.
 const DIRECTORY: &str = "builds";

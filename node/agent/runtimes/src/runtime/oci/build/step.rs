@@ -15,25 +15,26 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use oci_spec::image::Config;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files;
+use sandkeeper_agent_base::overlay::Overlay;
+use sandkeeper_agent_base::spec::{SandboxSpec, bundle_in, host_bundle};
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_images::images::{Image, Layers};
+use sandkeeper_agent_shim::download;
+use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
+use sandkeeper_agent_shim::shim::{self, Outcome, SandboxDir, ShimSpec};
 use sandkeeper_builder::{Command, Mount, MountSource};
 use sandkeeper_supervisor::trust::BUNDLE;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
-use crate::causes::with_causes;
-use crate::images::{Image, Layers};
-use crate::overlay::Overlay;
 use crate::runtime::CreateError;
 use crate::runtime::container::init_layer;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program;
 use crate::runtime::oci::Containers;
-use crate::shim::container::{ContainerSpec, Flavor};
-use crate::shim::{self, Outcome, SandboxDir, ShimSpec};
-use crate::spec::{SandboxSpec, bundle_in, host_bundle};
-use crate::userns::IdMap;
-use crate::{download, files};
 
 /// How often a running step's disk space, timeout and cancellation are checked.
 const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };

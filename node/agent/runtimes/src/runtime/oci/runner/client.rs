@@ -9,13 +9,15 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use sandkeeper_agent_shim::shim::runner::protocol::{
+    Action, FILES_BYTES, Limits, NewFile, Report, Request, Run, Setup,
+};
+use sandkeeper_agent_shim::shim::{Outcome, receive_any, send};
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
 use super::groups::{Parents, RunGroups};
 use crate::runtime::stats::Used;
-use crate::shim::runner::protocol::{Action, FILES_BYTES, Limits, NewFile, Report, Request, Run, Setup};
-use crate::shim::{Outcome, receive_any, send};
 
 /// How often a run's CPU time and cancellation are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);

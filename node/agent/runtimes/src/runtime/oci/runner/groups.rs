@@ -6,9 +6,10 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use sandkeeper_agent_shim::shim::cgroup::{Group, MEMORY_AND_SWAP, SWAP};
+use sandkeeper_agent_shim::shim::runner::protocol::Limits;
+
 use crate::runtime::stats::Groups;
-use crate::shim::cgroup::{Group, MEMORY_AND_SWAP, SWAP};
-use crate::shim::runner::protocol::Limits;
 
 /// The control files of both versions, in the order of writing.
 const SETTINGS: [(&str, Setting); 6] = [

@@ -1,4 +1,4 @@
-//! Starts the runners of a job with cases ([`crate::shim::runner`]). Everything here blocks.
+//! Starts the runners of a job with cases ([`sandkeeper_agent_shim::shim::runner`]). Everything here blocks.
 
 mod client;
 mod groups;
@@ -12,25 +12,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use oci_spec::runtime::Spec;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::overlay::open_read_only;
+use sandkeeper_agent_base::spec::NetworkMode;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::shim::container::Flavor;
+use sandkeeper_agent_shim::shim::enter::Host;
+use sandkeeper_agent_shim::shim::runner::protocol::{NewFile, Setup};
+use sandkeeper_agent_shim::shim::{self, supervisor};
 use sandkeeper_supervisor::program::PROGRAM;
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::client::{Measured, Runner, Sink};
 use self::groups::Parents;
 use super::Containers;
-use crate::causes::with_causes;
 use crate::config::DEFAULT_CLASS;
-use crate::overlay::open_read_only;
 use crate::runtime::CreateError;
 use crate::runtime::container::init_layer;
 use crate::runtime::container::user::User;
 use crate::runtime::shim_client::{ForkClient, nothing};
-use crate::shim::container::Flavor;
-use crate::shim::enter::Host;
-use crate::shim::runner::protocol::{NewFile, Setup};
-use crate::shim::{self, supervisor};
-use crate::spec::NetworkMode;
-use crate::userns::IdMap;
 
 /// The working directory of runs if that of their sandbox is the root.
 const DEFAULT_WORKING_DIR: &str = "/box";

@@ -4,12 +4,12 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Actor, Command, EventKind, Label, ReportedState, SandboxId, SandboxUpdate, State, Timestamp,
 };
+use test_lives::world::{World, agent};
 
 use super::{cpu, good, one};
 use crate::api::convert::event::Filter;
 use crate::api::convert::{event, fleet, sandbox};
 use crate::api::testing::WorldExt as _;
-use test_lives::world::{World, agent};
 
 #[test]
 fn endpoints_are_predicted_until_the_agent_reports_them() {

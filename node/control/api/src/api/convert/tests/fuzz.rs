@@ -5,6 +5,7 @@ use prost_types::{Duration as WireDuration, FieldMask};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{ImageName, Rejection, Request};
 use test_fuzz::{fuzz, fuzz_text};
+use test_lives::world::World;
 
 use super::{actor, cpu, good, one, templates};
 use crate::api::convert::volume_list::{SnapshotQuery, VolumeQuery};
@@ -12,7 +13,6 @@ use crate::api::convert::{
     build, create, event, exec, fleet, job, list, many, sandbox_request, template, volume_request,
 };
 use crate::api::testing::{RETENTION, WorldExt as _};
-use test_lives::world::World;
 
 /// Whether `bytes` are an `M` that `convert` accepts.
 fn converts<M: Message + Default, T>(bytes: &[u8], convert: impl FnOnce(M) -> Result<T, Rejection>) -> bool {

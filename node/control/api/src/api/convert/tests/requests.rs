@@ -8,12 +8,12 @@ use prost_types::{Duration as WireDuration, FieldMask};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::create_sandbox_request::Expiry as WireExpiry;
 use sandkeeper_statemachine::{Command, Expiry, Mode, Rejection, Request, SandboxRef, Timestamp};
+use test_lives::world::{World, agent};
 
 use super::{actor, cpu, good, one};
 use crate::api::convert::create::{DEFAULT_CAPACITY_TIMEOUT_NANOS, create};
 use crate::api::convert::{fleet, freshness, sandbox_request};
 use crate::api::testing::RETENTION;
-use test_lives::world::{World, agent};
 
 fn fields(refused: Result<Request, Rejection>) -> Vec<String> {
     match refused {

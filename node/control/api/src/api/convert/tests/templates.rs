@@ -1,15 +1,16 @@
 //! The conversion of templates.
 
 use prost_types::{Duration as WireDuration, FieldMask};
-use sandkeeper_proto::v1::{self, create_sandbox_request::Expiry};
+use sandkeeper_proto::v1::create_sandbox_request::Expiry;
+use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, CLUSTER_VERSION, Command, Rejection, Request, TemplateAction, Timestamp,
 };
+use test_lives::world::World;
 
 use super::{actor, cpu, one};
 use crate::api::convert::template::{self, TemplateQuery};
 use crate::api::testing::RETENTION;
-use test_lives::world::World;
 
 pub(super) fn create(
     namespace: &str,

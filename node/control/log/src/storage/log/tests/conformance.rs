@@ -4,18 +4,18 @@ use std::io::{self, Read as _, Write as _};
 use std::sync::Arc;
 
 use futures::{Stream, TryStreamExt as _};
-use openraft::RaftSnapshotBuilder;
-use openraft::StorageError;
 use openraft::entry::RaftPayload as _;
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{RaftSnapshotBuilder, StorageError};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
 use super::super::{LogOptions, LogStore};
-use crate::raft::snapshots::Snapshot;
 use crate::raft_types::{Applied, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::storage::snapshot::{SnapshotFile, SnapshotId, SnapshotStore};
+
+type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
 type State = (Option<LogId>, StoredMembership);
 

@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::{EntryPayload, Membership, RaftSnapshotBuilder as _, Vote};
+use sandkeeper_control_consensus::history::checkpoints::{Checkpoint, Checkpoints};
+use sandkeeper_control_consensus::history::feed::AppliedEntry;
+use sandkeeper_control_consensus::history::index::SubjectIndex;
+use sandkeeper_control_consensus::raft::snapshots::{SnapshotBuilder, SnapshotState};
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId, Member, StoredMembership};
+use sandkeeper_control_log::storage::identity::NodeIdentity;
+use sandkeeper_control_log::storage::lock::DataDirLock;
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
+use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_statemachine::{Entry, ReportedState, State};
+use test_lives::world::World;
 
 use super::{Outcome, copy};
-use crate::history::checkpoints::{Checkpoint, Checkpoints};
-use crate::history::feed::AppliedEntry;
-use crate::history::index::SubjectIndex;
-use crate::raft::snapshots::{SnapshotBuilder, SnapshotState};
-use crate::raft_types::{EntryData, LogEntry, LogId, Member, StoredMembership};
-use crate::replica::View;
-use crate::storage::identity::NodeIdentity;
-use crate::storage::lock::DataDirLock;
-use crate::storage::log::{LogOptions, LogStore};
-use crate::storage::snapshot::SnapshotStore;
-use test_lives::world::World;
 
 /// The size of a database, larger than a sled segment.
 const DATABASE_BYTES: u64 = 2_600_000;
@@ -97,7 +97,7 @@ pub(super) fn whose(identity: &NodeIdentity, vote: &str) -> String {
     format!("{} {} {:?} {vote}", identity.name, identity.node_id, identity.cluster_id)
 }
 
-fn vote() -> Vote<openraft::alias::LeaderIdOf<crate::raft_types::TypeConfig>> {
+fn vote() -> Vote<openraft::alias::LeaderIdOf<sandkeeper_control_log::raft_types::TypeConfig>> {
     Vote::new_committed(1, 7)
 }
 
@@ -131,7 +131,7 @@ fn entries() -> (Vec<LogEntry>, Vec<AppliedEntry>) {
                 events.into_vec(),
             ))));
         }
-        applied.push(AppliedEntry::new(entry.term, payloads.len() as u64, Arc::clone(entry)));
+        applied.push(AppliedEntry::new(entry.decided_term, payloads.len() as u64, Arc::clone(entry)));
         payloads.push(EntryPayload::Normal(EntryData::new(Entry::clone(entry))));
     }
     let log = (0..).zip(payloads).map(|(index, payload)| LogEntry { log_id: id(index), payload }).collect();

@@ -5,20 +5,20 @@ use std::path::Path;
 
 use openraft::storage::RaftLogStorage as _;
 use openraft::{EntryPayload, RaftLogReader as _};
+use sandkeeper_control_consensus::history::feed::AppliedEntry;
+use sandkeeper_control_consensus::history::index::{Key, Place, SubjectIndex};
+use sandkeeper_control_consensus::raft::snapshots::load;
+use sandkeeper_control_log::raft_types::{LogEntry, StoredMembership};
+use sandkeeper_control_log::storage::describe;
+use sandkeeper_control_log::storage::identity::NodeIdentity;
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
+use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_statemachine::State;
 use tokio_util::sync::CancellationToken;
 
 use super::directory::{digest_of_log, whose};
-use crate::history::feed::AppliedEntry;
-use crate::history::index::{Key, Place, SubjectIndex};
 use crate::inspect::fold::{Folded, fold};
 use crate::inspect::verify::{VerifyProgress, verify};
-use crate::raft::snapshots::load;
-use crate::raft_types::{LogEntry, StoredMembership};
-use crate::storage::describe;
-use crate::storage::identity::NodeIdentity;
-use crate::storage::log::{LogOptions, LogStore};
-use crate::storage::snapshot::SnapshotStore;
 
 pub(super) const DIRECTORY: &str = "SANDKEEPER_DAMAGED_FOLDER";
 

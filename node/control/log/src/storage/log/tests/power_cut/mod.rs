@@ -21,9 +21,10 @@ mod victim;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use oracle::{Op, Spec, State};
+
 use super::*;
 use crate::storage::describe;
-use oracle::{Op, Spec, State};
 
 /// A number from the environment, for long forms of the tests.
 fn number(variable: &str, default: u64) -> u64 {

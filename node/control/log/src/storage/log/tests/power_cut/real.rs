@@ -1,7 +1,7 @@
 //! Power cuts on real file systems.
 //!
 //! Needs root, loop devices, xfsprogs, e2fsprogs and strace, so it is not run by default:
-//! `cargo test -p sandkeeper-control power_cuts -- --ignored --nocapture`
+//! `cargo test -p sandkeeper-control-log power_cuts -- --ignored --nocapture`
 
 use std::time::{Duration, Instant};
 

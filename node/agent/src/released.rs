@@ -1,0 +1,28 @@
+//! The public items of the parts, at their released paths. All else that the parts export is internal.
+
+#![allow(missing_docs, reason = "the parts document these modules")]
+
+pub mod config {
+    pub use sandkeeper_agent_runtimes::config::{
+        AgentConfig, Capacity, ContainerdConfig, CpuLevel, DEFAULT_HEARTBEAT_INTERVAL, DEFAULT_POOL,
+        DEFAULT_PORT_RANGE, DEFAULT_PROCESSES, DEFAULT_SUBNET, DEFAULT_TERMINATE_GRACE, NetworkConfig,
+        OciConfig, ProcessConfig, QemuConfig, Reserve, RuntimeConfig, SimulatedConfig, TlsConfig,
+        TokenSource, VolumesConfig, default_agent_id,
+    };
+}
+
+pub mod images {
+    pub use sandkeeper_agent_images::images::{
+        ContainerdFault, DEFAULT_PULL_DEADLINE, DEFAULT_SNAPSHOTTER, DEFAULT_SOCKET, DIRECTORY, Image,
+        ImageError, ImageList, ImageName, Images, ImagesConfig, InvalidMirror, ListedImage, Mirror,
+        NAMESPACE, Progress, RegistryConfig, SavedBlob, SavedImages, Stage, docker_login,
+    };
+}
+
+pub mod shim {
+    pub use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, GUARD, ID_VARIABLE, SERVER, SHIM, run};
+
+    pub mod rootless {
+        pub use sandkeeper_agent_shim::shim::rootless::{enter, enter_for_images, remove_dir};
+    }
+}
