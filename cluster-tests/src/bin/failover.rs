@@ -2,7 +2,7 @@
 //! between kills.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --bin failover -- --kills 100 --writers 16
+//! cargo run --release -p cluster-tests --features tools --bin failover -- --kills 100 --writers 16
 //! ```
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 

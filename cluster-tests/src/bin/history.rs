@@ -1,7 +1,7 @@
 //! Measures history lookups in a long event log, before and after a restart. Exits with 1 if a lookup exceeds the limit.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --bin history -- --events 1000000
+//! cargo run --release -p cluster-tests --features tools --bin history -- --events 1000000
 //! ```
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 

@@ -2,7 +2,7 @@
 //! when they run. Exits with 1 if two runs overlap.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --bin recovery -- --rounds 100
+//! cargo run --release -p cluster-tests --features tools --bin recovery -- --rounds 100
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
 

@@ -2,7 +2,7 @@
 //! the tables of every node with their initial sizes. Exits with 1 if a table or a process has grown.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --bin soak -- --sandboxes 100000 --agents 50
+//! cargo run --release -p cluster-tests --features tools --bin soak -- --sandboxes 100000 --agents 50
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
 

@@ -1,7 +1,7 @@
 //! Measures starts and checkpoints of a home, beside `cp --sparse` and `tar` of the same data. Needs root.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --bin volume-bench
+//! cargo run --release -p cluster-tests --features tools --bin volume-bench
 //! ```
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 

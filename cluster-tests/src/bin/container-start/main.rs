@@ -1,7 +1,7 @@
 //! Measures container latency as users see it, alternating with containerd's client `ctr`, crun and bubblewrap.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --bin container-start
+//! cargo run --release -p cluster-tests --features tools --bin container-start
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
 

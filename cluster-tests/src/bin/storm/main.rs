@@ -1,8 +1,8 @@
 //! Measures how fast many agents reconnect after losing their sessions at once, and the latency of creates meanwhile.
 //!
 //! ```text
-//! cargo run --release -p cluster-tests --bin storm
-//! cargo run --release -p cluster-tests --bin storm -- --flood 512   # a flood of creates instead
+//! cargo run --release -p cluster-tests --features tools --bin storm
+//! cargo run --release -p cluster-tests --features tools --bin storm -- --flood 512   # a flood of creates instead
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
 
