@@ -5,7 +5,11 @@
 //! It owns the types of sandboxes, the ledger, the lease, log files and metrics. It touches the data directory, the boot
 //! clock, and the host's namespaces and mounts. It starts no sandbox, and calls no control node.
 
-#![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
+#![allow(
+    missing_docs,
+    clippy::missing_panics_doc,
+    reason = "only sibling crates use what is not re-exported"
+)]
 
 pub mod boottime;
 pub mod capacity;

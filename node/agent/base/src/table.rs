@@ -316,6 +316,7 @@ impl Table {
     }
 
     /// How many there are.
+    #[allow(clippy::len_without_is_empty, reason = "nothing would call it")]
     pub fn len(&self) -> usize {
         self.sandboxes.len()
     }

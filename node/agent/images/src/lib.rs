@@ -5,7 +5,11 @@
 //! It owns the agent's image store, or its images in containerd. It calls registries, and the blob and image services of
 //! the control nodes. It starts no sandbox.
 
-#![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
+#![allow(
+    missing_docs,
+    clippy::missing_panics_doc,
+    reason = "only sibling crates use what is not re-exported"
+)]
 
 pub mod cluster_client;
 pub mod images;

@@ -5,7 +5,11 @@
 //! It owns the agent's settings, the [`runtime::Runtime`] trait with its implementations, and the sandboxes' networks. It
 //! touches shims, images, volumes, containerd and QEMU, and dials the tunnels of tasks. It does not decide which sandboxes exist.
 
-#![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
+#![allow(
+    missing_docs,
+    clippy::missing_panics_doc,
+    reason = "only sibling crates use what is not re-exported"
+)]
 
 pub mod config;
 pub mod history;

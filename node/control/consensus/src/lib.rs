@@ -53,7 +53,11 @@
 //!
 //! Start with [`raft::RaftNode`].
 
-#![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
+#![allow(
+    missing_docs,
+    clippy::missing_panics_doc,
+    reason = "only sibling crates use what is not re-exported"
+)]
 
 pub mod clock;
 pub mod config;

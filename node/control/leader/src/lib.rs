@@ -46,7 +46,11 @@
 //! Silence proves nothing: a silent agent's sandboxes may still run. They are recreated elsewhere only after their lease
 //! has ended, which a process beside each sandbox enforces ([`applier::losses`]).
 
-#![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
+#![allow(
+    missing_docs,
+    clippy::missing_panics_doc,
+    reason = "only sibling crates use what is not re-exported"
+)]
 
 pub mod applier;
 pub mod commands;

@@ -44,7 +44,7 @@ pub struct Place {
     /// Its revision.
     pub revision: Revision,
     /// The index of the log entry that holds it.
-    pub(crate) index: u64,
+    pub index: u64,
 }
 
 /// What a lookup found.

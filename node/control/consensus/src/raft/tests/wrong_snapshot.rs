@@ -21,7 +21,7 @@ async fn a_snapshot_of_a_corrupt_state_is_refused() {
     world.create_strong("web");
     let mut state = State::new();
     for applied in &world.entries {
-        state.apply(&applied, applied.decided_term);
+        state.apply(applied, applied.decided_term);
     }
     state.corrupt_one_record().unwrap();
     let view =
