@@ -22,9 +22,9 @@ fn adapt(line: &str) -> String {
     let command = line.split_once(" # ").map_or(line, |(command, _comment)| command);
     let words: Vec<_> = command.split_whitespace().collect();
     match words[..] {
-        ["cargo", "run", "--release", "--", "dev", "--demo"] => {
-            let default = format!("default-members = [\"{PACKAGE}\"]");
-            assert!(read("Cargo.toml").contains(&default), "`cargo run` must select {PACKAGE}");
+        ["cargo", "demo"] => {
+            assert!(read(".cargo/config.toml").contains("demo = \"test --workspace --test demo --\""));
+            assert!(read(&format!("{PACKAGE}/tests/demo.rs")).contains("[\"dev\", \"--demo\"]"));
             format!("sandkeeper dev --demo --base-port {BASE_PORT}")
         }
         // This test is a part of that command.
