@@ -3,7 +3,7 @@
 Usage: generate.py RELEASE [EARLIER_RELEASE...]
 
 Each argument is a directory with rustdoc's JSON. What an earlier release had is left out.
-docs/develop/contributing.md has the commands.
+docs/develop/testing/compatibility.md has the commands.
 """
 
 import json
