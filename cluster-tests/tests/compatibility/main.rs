@@ -1,10 +1,12 @@
-//! Compatibility with release 0.1.0 and commit 6800da9c: their stored data opens, their interfaces keep working, and
+//! Compatibility with the earlier releases: their stored data opens, their interfaces keep working, and
 //! their clusters upgrade.
 //!
 //! The files in `released/` were taken from the releases. Never edit or regenerate them.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test reports")]
 
+mod catalog_data;
+mod catalog_fixture;
 mod cli;
 mod cluster_version;
 mod fixture;

@@ -31,6 +31,12 @@ fn manual_rolling_upgrade_from_the_second_release() {
     upgrade_from(release::SECOND);
 }
 
+#[test]
+#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
+fn manual_rolling_upgrade_from_the_third_release() {
+    upgrade_from(release::THIRD);
+}
+
 fn upgrade_from(release: Release) {
     // The builds may need the network.
     release.binary();
@@ -130,7 +136,7 @@ async fn upgrade(mut cluster: Cluster, from: Release) {
         check(&cluster, &format!("a{agent} upgraded")).await;
     }
 
-    assert!(version > from.cluster_version, "the cluster version did not rise");
+    assert_eq!(version, u64::from(sandkeeper_statemachine::CLUSTER_VERSION));
     if !lacks_volumes {
         for workload in &mut residents {
             workload.assert_checkpoint(&cluster).await;

@@ -171,7 +171,7 @@ fn remove_loss(expected: &mut Value, actual: &Value) {
 }
 
 /// Asserts that two JSON values are equal, except for fields that only `actual` has.
-fn assert_includes(path: &str, actual: &Value, released: &Value) {
+pub fn assert_includes(path: &str, actual: &Value, released: &Value) {
     match (actual, released) {
         // These objects are maps: an added key is changed data, not a new field.
         _ if [".labels", ".envs", ".agent_selector", ".host_ports"].iter().any(|map| path.ends_with(map)) => {
