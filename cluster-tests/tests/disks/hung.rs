@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, eventually, http_get, shell};
 use test_disks::{FileSystem, LoopDisk};
 
 use super::{Load, all_is_well, on_own_disk, term};
@@ -56,6 +56,25 @@ async fn a_follower_whose_disk_hangs_does_not_block_the_cluster() {
     cluster.wait_leader().await;
     assert!(term(&cluster, leader).await - before <= 2.0, "elections");
     all_is_well(&cluster, load).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices and fsfreeze"]
+async fn a_follower_whose_disk_hangs_does_not_count_towards_the_quorum() {
+    let disk = LoopDisk::new(FileSystem::Ext4, BYTES);
+    let (mut cluster, _data_dirs) = on_own_disk(&disk, &[]).await;
+    cluster.make_leader(1).await;
+    let frozen = disk.freeze();
+    cluster.client_of(&[1]).create(shell("unstored", "sleep 600")).await.unwrap();
+    says(&cluster, "log disk is stalled").await;
+    cluster.kill_node(2);
+    eventually("the leader is not ready", || async {
+        let (code, text) = http_get(&cluster.nodes[1].http, "/readyz").await?;
+        if code == 503 { Ok(()) } else { Err(text) }
+    })
+    .await;
+    drop(frozen);
+    cluster.wait_leader().await;
 }
 
 /// The node cannot flush its data, and does not wait for that.

@@ -3,7 +3,8 @@
 //! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-control`.
 //!
 //! It owns the API port: authentication, authorization, rate limits, the conversion of messages, and the relay of tasks.
-//! It reads the replica's views and the volume store, and changes the state only through the leader's commands.
+//! It also sends jobs and builds to agents. It reads the replica's views, stores blobs in the volume store, and asks Raft for
+//! membership changes, transfers and snapshots. It changes the state only through the leader's commands.
 
 #![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
 

@@ -150,7 +150,7 @@ pub fn encode_entries(entries: &[LogEntry]) -> Bytes {
 }
 
 /// The encoded size of the entries in bytes, excluding memberships.
-pub fn entries_bytes(entries: &[LogEntry]) -> usize {
+pub(super) fn entries_bytes(entries: &[LogEntry]) -> usize {
     entries.iter().map(|entry| ENTRY_HEAD_BYTES + payload_bytes(entry)).sum()
 }
 

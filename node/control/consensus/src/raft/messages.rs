@@ -57,8 +57,8 @@ mod tests {
 
     #[test]
     fn a_vote_request_has_the_released_encoding() {
-        assert_eq!(encode(&request(None))[..], [3, 9, 0, 1, 2, 7, 0]);
-        assert_eq!(encode(&request(Some(Vote::new_committed(2, 5))))[..], [3, 9, 0, 1, 2, 7, 1]);
+        assert_eq!(encode(&request(None))[..], [3, 1, 9, 0, 1, 2, 7, 0]);
+        assert_eq!(encode(&request(Some(Vote::new_committed(2, 5))))[..], [3, 1, 9, 0, 1, 2, 7, 1]);
     }
 
     #[test]

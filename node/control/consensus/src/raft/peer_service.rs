@@ -32,6 +32,7 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::{Request, Response, Status, Streaming};
 use tower::util::MapRequestLayer;
 
+use super::apply_backlog::ApplyBacklog;
 use super::codec::{self, CodecError, MAX_MESSAGE_BYTES};
 use super::messages::{WireAppendResult, WireVoteRequest};
 use super::node::RaftNode;
@@ -211,6 +212,11 @@ impl Drop for Ended {
     }
 }
 
+/// openraft would acknowledge heartbeats without the disk, and the leader would count on a node that stores nothing.
+fn check_disk(node: &RaftNode) -> Result<(), Status> {
+    if node.disk_hangs() { Err(Status::unavailable("this node's log disk is stalled")) } else { Ok(()) }
+}
+
 fn appends(
     incoming: Streaming<RaftMessage>,
     failure: Failure,
@@ -254,16 +260,17 @@ impl PeerService for PeerApi {
     async fn append(&self, request: Request<Streaming<RaftMessage>>) -> Answer<MessageStream> {
         sender(&request)?;
         self.node.admit_raft_message().await?;
-        if self.node.disk_hangs() {
-            return Err(Status::unavailable("this node's log disk is stalled"));
-        }
+        check_disk(&self.node)?;
         let failure = Failure::default();
         let requests = appends(request.into_inner(), failure.clone());
-        let requests =
-            stream::unfold((Box::pin(requests), self.node.clone()), |(mut requests, node)| async move {
-                let request = requests.next().await?;
-                node.keeps_commits(&request).await.then_some((request, (requests, node)))
-            });
+        let start = (Box::pin(requests), self.node.clone(), ApplyBacklog::default(), failure.clone());
+        let requests = stream::unfold(start, |mut state| async move {
+            let (requests, node, backlog, failure) = &mut state;
+            let request = requests.next().await?;
+            check_disk(node).map_err(|status| failure.set(status)).ok()?;
+            backlog.admit(&request, node.replica()).await;
+            node.keeps_commits(&request).await.then_some((request, state))
+        });
         let results = self.node.inner.raft.stream_append(requests);
         let ended = Ended(Arc::clone(&self.node.inner.appends_ended));
         let answers = results

@@ -107,9 +107,6 @@ impl Exchange {
 }
 
 /// Sends what `input` yields without waiting for answers, and yields the answers in order.
-///
-/// openraft backs off inside `input` after a peer was unreachable, so this connects only once the first append arrives.
-/// Otherwise a dead peer, whose port refuses at once, would be dialled thousands of times a second.
 pub(super) async fn pipeline<S>(
     link: &mut PeerLink,
     mut input: S,
@@ -139,8 +136,7 @@ where
     })))
 }
 
-/// Polling the responses drives both directions, so `input` is dropped together with them. openraft's request stream
-/// holds a lock while it waits, and would block the next session if it lived on in the connection's task.
+/// Polling the responses drives both directions, so `input` is dropped together with them.
 struct Pipeline<'s, S> {
     link: &'s PeerLink,
     /// None once it has ended.

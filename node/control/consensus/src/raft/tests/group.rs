@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use sandkeeper_control_log::raft_types::{Applied, EntryData};
+use openraft::raft::VoteRequest;
+use sandkeeper_control_log::raft_types::{Applied, EntryData, LogId, Vote};
 use sandkeeper_proto::internal::{DescribeRequest, DigestRequest};
 use test_lives::filler::filler;
 use tokio::net::TcpListener;
@@ -235,4 +236,19 @@ async fn a_dead_follower_is_dialled_at_intervals() {
     let redials = 10;
     assert!(dialled <= heartbeats + appends + redials, "{dialled} times in {took:?}");
     counts.abort();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_follower_votes_without_waiting_for_its_old_leader() {
+    let (sites, mut nodes) = cluster(3, |config| config.election = Duration::from_secs(80)).await;
+    all_equal(&nodes, write(&nodes, 1).await).await;
+    let at = leader(&nodes).await;
+    let (follower, candidate) = ((at + 1) % 3, nodes[(at + 2) % 3].node.local().node_id);
+    nodes.remove(follower).stop().await;
+    for node in nodes {
+        node.crash().await;
+    }
+    let restarted = sites[follower].start().await;
+    let request = VoteRequest::new(Vote::new(99, candidate), Some(LogId::new(98.into(), 99)));
+    assert!(restarted.node.inner.raft.pre_vote(request).await.unwrap().vote_granted);
 }

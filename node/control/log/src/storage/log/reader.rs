@@ -210,7 +210,7 @@ impl RaftLogReader<TypeConfig> for LogReader {
         Ok(if start < first { Vec::new() } else { entries })
     }
 
-    /// In pieces of [`READ_BYTES`], so that catching up on a long log doesn't take it into memory whole.
+    /// In pieces of [`READ_BYTES`], so that no single read takes long. openraft collects all of them.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
