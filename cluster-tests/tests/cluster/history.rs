@@ -142,7 +142,17 @@ async fn replace(cluster: &mut Cluster, load: &Load, old: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_full_history_survives_replacing_every_node() {
+    replace_every_node(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long form of a default test"]
 async fn the_full_history_survives_replacing_every_node_three_times() {
+    replace_every_node(3).await;
+}
+
+async fn replace_every_node(times: usize) {
     let flags = ["--catch-up-entries", "64", "--snapshot-log-bytes", "32KiB"];
     let options = ClusterOptions {
         slots: 512,
@@ -154,7 +164,7 @@ async fn the_full_history_survives_replacing_every_node_three_times() {
     let load = Load::start(cluster.client());
     load.goes_on(150).await;
     let mut first = None;
-    for _ in 0..3 {
+    for _ in 0..times {
         for old in cluster.running() {
             if first.is_none() {
                 first = Some(all_events(&cluster, old, revision_of(&cluster, old).await).await);
@@ -186,7 +196,7 @@ async fn the_full_history_survives_replacing_every_node_three_times() {
         let request = v1::ListEventsRequest { filter: Some(filter), limit: 5000, ..Default::default() };
         let listed = cluster.client_of(&[*index]).events(request).await.unwrap();
         let wanted: Vec<_> = histories[0].iter().filter(|event| event.name == "c0-0").cloned().collect();
-        assert!(!listed.truncated && wanted.len() > 20, "{} events", wanted.len());
+        assert!(!listed.truncated && wanted.len() >= 7 * times, "{} events", wanted.len());
         // The last of the load's sandboxes may have ended since the histories were read.
         let known: Vec<_> = listed.events.into_iter().filter(|event| event.revision <= last).collect();
         assert_eq!(known, wanted);

@@ -15,7 +15,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
-use cluster_tests::{Cluster, ClusterOptions, run_command};
+use cluster_tests::{Cluster, ClusterOptions, eventually, run_command};
 use serde_json::{Value, json};
 use test_containerd::Archive;
 
@@ -127,5 +127,10 @@ async fn populate(cluster: &mut Cluster) {
     }
     cluster.terminate_all().await;
     cluster.stop_agent(0);
-    cluster.cli("agents remove a0").await;
+    let cluster = &*cluster;
+    eventually("the agent is lost, and can be removed", || async {
+        let ended = cluster.try_cli("agents remove a0").await;
+        if ended.code == Some(0) { Ok(()) } else { Err(ended.stderr) }
+    })
+    .await;
 }

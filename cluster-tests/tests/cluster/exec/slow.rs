@@ -7,20 +7,28 @@ use sandkeeper_client::{ExecEvent, ExecTask, v1};
 
 use super::sandbox;
 
-const GIGABYTE: u64 = 1 << 30;
-
-/// A megabyte of each digit, repeated.
+/// A megabyte of each digit, repeated until there are `$0`.
 const COUNTING: &str =
-    "i=0; while [ $i -lt 1024 ]; do head -c 1048576 /dev/zero | tr '\\0' \"$((i % 10))\"; i=$((i + 1)); done";
+    "i=0; while [ $i -lt $0 ]; do head -c 1048576 /dev/zero | tr '\\0' \"$((i % 10))\"; i=$((i + 1)); done";
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_reader_gets_all_output_without_blocking_heartbeats() {
+    stall_and_read(128).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long form of a default test"]
 async fn a_stalled_reader_gets_a_gigabyte_without_blocking_heartbeats() {
+    stall_and_read(1024).await;
+}
+
+async fn stall_and_read(megabytes: u64) {
     let server_flags = vec!["--lost-after".into(), "2s".into()];
     let options = ClusterOptions { agents: 1, server_flags, ..ClusterOptions::default() };
     let cluster = Cluster::start_with(options).await;
     let node = cluster.client_of(&[cluster.wait_leader().await]);
     sandbox(&cluster, "web").await;
-    let command = ["sh", "-c", COUNTING].map(str::to_owned).to_vec();
+    let command = ["sh", "-c", COUNTING, &megabytes.to_string()].map(str::to_owned).to_vec();
     let command = v1::ExecCommand { command, ..v1::ExecCommand::default() };
     let (_input, mut output) = node.exec(by_name("web"), ExecTask::Command(command)).await.unwrap().split();
     let ExecEvent::Stdout(first) = output.next().await.unwrap() else { panic!("it writes") };
@@ -47,7 +55,7 @@ async fn a_stalled_reader_gets_a_gigabyte_without_blocking_heartbeats() {
                 read += bytes.len() as u64;
             }
             ExecEvent::Stderr(bytes) => panic!("{}", String::from_utf8_lossy(&bytes)),
-            ExecEvent::Exited(code) => break assert_eq!((code, read), (0, GIGABYTE)),
+            ExecEvent::Exited(code) => break assert_eq!((code, read), (0, megabytes << 20)),
         }
     }
 }

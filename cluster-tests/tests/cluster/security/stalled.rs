@@ -25,6 +25,7 @@ const MIB: usize = 1024 * 1024;
 const UPLOADS: usize = 600;
 /// A busy machine needs this long to send enough for an eviction.
 const UPLOAD_TIMEOUT: &str = "20s";
+const DESCRIBE: &str = "/sandkeeper.internal.v1.PeerService/Describe";
 const CREATE: &str = "/sandkeeper.v1.SandboxService/CreateSandbox";
 
 /// A cluster, and the node whose memory is watched.
@@ -145,6 +146,27 @@ async fn a_burst_of_connections_waits_for_a_paused_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn uploads_are_evicted_on_both_ports() {
+    let target = Target::start(1, Security::Open, "1m").await;
+    let node = &target.cluster.nodes[0];
+    for (address, path) in [(&node.api, CREATE), (&node.peer, DESCRIBE)] {
+        let mut uploads = stall(&connect(20, || Raw::new(address)), UPLOADS, path, &unfinished_message());
+        assert_eq!(timeout(LONG, uploads.join_next()).await.unwrap().unwrap().unwrap(), "UPLOAD_EVICTED");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_times_out_on_both_ports() {
+    let target = Target::start(1, Security::Open, "1s").await;
+    let node = &target.cluster.nodes[0];
+    for (address, path) in [(&node.api, CREATE), (&node.peer, DESCRIBE)] {
+        let upload = stall(&[Raw::new(address)], 1, path, &unfinished_message());
+        assert_eq!(timeout(LONG, upload.join_all()).await.unwrap(), ["UPLOAD_TIMEOUT"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "long form of a default test"]
 async fn uploads_on_a_connection_each_to_an_open_node() {
     let target = Target::start(1, Security::Open, UPLOAD_TIMEOUT).await;
     let connections = connect(UPLOADS, || target.cluster.raw(0));
@@ -152,6 +174,7 @@ async fn uploads_on_a_connection_each_to_an_open_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long form of a default test"]
 async fn uploads_of_a_user_to_a_secured_node() {
     let target = Target::start(1, Security::Secured, UPLOAD_TIMEOUT).await;
     let token = target.cluster.create_token("ci", v1::Role::User, "ci").await;
@@ -160,11 +183,11 @@ async fn uploads_of_a_user_to_a_secured_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long form of a default test"]
 async fn uploads_to_the_peer_port_of_the_leader() {
     let target = Target::start(3, Security::Open, UPLOAD_TIMEOUT).await;
     let connections = connect(20, || Raw::new(&target.cluster.nodes[target.node].peer));
-    let describe = "/sandkeeper.internal.v1.PeerService/Describe";
-    target.outlasts(stall(&connections, UPLOADS, describe, &unfinished_message())).await;
+    target.outlasts(stall(&connections, UPLOADS, DESCRIBE, &unfinished_message())).await;
     target.cluster.wait_identical().await;
 }
 

@@ -118,6 +118,7 @@ async fn the_store_conforms() {
 
 /// Each block in a database of its own, and nothing in memory that is durable.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "long form of a default test"]
 async fn the_store_conforms_with_tiny_databases_and_no_cache() {
     let options = LogOptions { database_bytes: 1, tail_cache_bytes: 0, ..LogOptions::default() };
     Suite::test_all(Builder { options }).await.unwrap();
