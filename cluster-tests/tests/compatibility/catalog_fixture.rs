@@ -17,7 +17,6 @@ use std::time::UNIX_EPOCH;
 
 use cluster_tests::{Cluster, ClusterOptions, eventually, run_command};
 use serde_json::{Value, json};
-use test_containerd::Archive;
 
 use crate::cli::{json, run, text};
 use crate::fixture_writer::pack;
@@ -33,6 +32,14 @@ pub const LISTINGS: [&str; 5] = [
 ];
 /// The value of the named secret `KEY`, and of the variable `VALUE` in the template `secretive`.
 pub const SECRET: &str = "sealed by 0.2.0";
+
+/// Writes `image.tar` with one text file into the directory `$0`, in the format of `docker save`.
+const WRITE_IMAGE: &str = r#"
+    cd "$0"; seq 2000 >data; tar --numeric-owner -cf layer.tar data
+    printf '{"architecture":"amd64","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:%s"]}}' \
+        $(sha256sum layer.tar | cut -c-64) >config.json
+    echo '[{"Config":"config.json","RepoTags":["localhost:1/app:1"],"Layers":["layer.tar"]}]' >manifest.json
+    tar -cf image.tar manifest.json config.json layer.tar"#;
 
 /// The checked-in archive.
 pub fn archive() -> PathBuf {
@@ -103,8 +110,7 @@ async fn manual_write_catalog_fixture() {
 
 async fn populate(cluster: &mut Cluster) {
     let folder = text(cluster.folder());
-    let image = Archive::scratch().named("localhost:1/app:1").with_file("data", &b"layer ".repeat(50_000));
-    image.write(&cluster.folder().join("image.tar"));
+    run("sh", &["-ec", WRITE_IMAGE, folder]).await;
     for line in [
         &format!("image import {folder}/image.tar --name app:1"),
         &format!("agent image import {folder}/image.tar --data-dir {folder}/agent"),
