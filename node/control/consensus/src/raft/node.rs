@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use openraft::{Raft, SnapshotPolicy};
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
@@ -143,7 +144,13 @@ impl RaftNode {
     ///
     /// # Errors
     /// If its disk is unreadable or its data is invalid.
-    pub async fn start(config: &Config, disk: Disk) -> Result<Self, StartError> {
+    #[inline(never)]
+    pub fn start(config: &Config, disk: Disk) -> BoxFuture<'_, Result<Self, StartError>> {
+        // Boxed, so that it is compiled in this crate, at this crate's level of optimization.
+        Box::pin(Self::open(config, disk))
+    }
+
+    async fn open(config: &Config, disk: Disk) -> Result<Self, StartError> {
         let member = Member {
             name: config.name.clone(),
             peer_address: config.advertise_peer.clone(),

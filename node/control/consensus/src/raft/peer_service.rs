@@ -131,7 +131,17 @@ impl PeerApi {
     ///
     /// # Errors
     /// If accepting connections fails for good.
-    pub async fn serve(
+    #[inline(never)]
+    pub fn serve(
+        self,
+        listener: TcpListener,
+        cancel: CancellationToken,
+    ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+        // Boxed, so that it is compiled in this crate, at this crate's level of optimization.
+        Box::pin(self.accept(listener, cancel))
+    }
+
+    async fn accept(
         self,
         listener: TcpListener,
         cancel: CancellationToken,

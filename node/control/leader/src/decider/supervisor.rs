@@ -26,7 +26,18 @@ const BARRIER: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(50);
 
 /// Runs deciders until it is stopped.
-pub async fn supervise(
+#[inline(never)]
+pub fn supervise(
+    raft: RaftNode,
+    queue: CommandQueue,
+    around: DeciderContext,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    // Boxed, so that it is compiled in this crate, at this crate's level of optimization.
+    Box::pin(decide_in_each_term(raft, queue, around, stop))
+}
+
+async fn decide_in_each_term(
     raft: RaftNode,
     mut queue: CommandQueue,
     around: DeciderContext,
