@@ -7,7 +7,6 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use sandkeeper_client::{ClientError, Code, UploadError, text};
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use crate::audit;
 
@@ -32,10 +31,11 @@ pub(crate) struct ApiError {
 }
 
 /// The body of every error response.
-#[derive(Serialize, ToSchema)]
-#[schema(as = Error, examples(json!({
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(as = Error, examples(json!({
     "code": 400, "reason": "INVALID_ARGUMENT", "message": "ttl: must be positive", "field": "ttl"
-})))]
+}))))]
 pub(crate) struct ErrorBody {
     /// The HTTP status code.
     code: u16,

@@ -10,9 +10,13 @@ use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+#[cfg(test)]
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
+#[cfg(test)]
 use utoipa::openapi::schema::{ObjectBuilder, SchemaType};
+#[cfg(test)]
 use utoipa::openapi::{RefOr, Required, Schema, Type};
+#[cfg(test)]
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
 use crate::admission::Admission;
@@ -169,6 +173,7 @@ impl<S: Send + Sync> FromRequestParts<S> for IdempotencyKey {
     }
 }
 
+#[cfg(test)]
 impl IntoParams for IdempotencyKey {
     fn into_params(_: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let parameter = ParameterBuilder::new()
@@ -228,6 +233,7 @@ impl<'de> Deserialize<'de> for Seconds {
     }
 }
 
+#[cfg(test)]
 impl PartialSchema for Seconds {
     fn schema() -> RefOr<Schema> {
         ObjectBuilder::new()
@@ -239,6 +245,7 @@ impl PartialSchema for Seconds {
     }
 }
 
+#[cfg(test)]
 impl ToSchema for Seconds {}
 
 #[cfg(test)]

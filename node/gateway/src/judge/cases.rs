@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use sandkeeper_client::v1;
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::values::{self, ByteSize, JobCommand, JobData};
 use crate::error::ApiError;
 use crate::extract::Seconds;
 
 /// Runs once, before the command, which sees the files that it leaves.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct JobCompile {
     command: JobCommand,
@@ -32,7 +32,8 @@ impl JobCompile {
 }
 
 /// One run of the command.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct JobCase {
     /// The command's standard input, or the interactor's input file.
@@ -51,7 +52,8 @@ impl JobCase {
 }
 
 /// `tokens`, the default, ignores the amount of white space. `lines` ignores it at the end of each line and of the text.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Comparison {
     Tokens,
@@ -71,7 +73,8 @@ impl From<Comparison> for v1::Comparison {
 
 /// A checker or an interactor, as in testlib. Exit code 0 accepts. 1, 2, 4, 7 and 8 mean a wrong answer. Anything else fails
 /// the job.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct JobProgram {
     /// The paths of the input, the output and the answer are appended to an array. A script has them in `$1` to `$3`.

@@ -17,33 +17,30 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use sandkeeper_client::{Client, v1};
 use serde::Deserialize;
-use utoipa::IntoParams;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 use uuid::Uuid;
 
-use self::request::{JobRequest, with_own_field_names};
+#[cfg(test)]
+use self::request::JobRequest;
+use self::request::with_own_field_names;
 use self::response::{Job, JobList, JobQueue};
 use crate::admission::Admission;
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Query};
 use crate::gateway::Gateway;
+use crate::rest::operation::{Operation, operations};
 
 /// How long a submit is retried, for example during an election.
 const SUBMIT_DEADLINE: Duration = Duration::from_secs(30);
 
-pub(crate) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(reserve))
-        .routes(routes!(list))
-        .routes(routes!(get, delete))
-        .routes(routes!(status))
+pub(crate) fn routes() -> Vec<Operation> {
+    operations![reserve_job, list_jobs, get_job, delete_job, get_job_queue]
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct JobQuery {
     /// The job's namespace. A new job's defaults to that of the token, or else `default`.
     namespace: Option<String>,
@@ -55,9 +52,10 @@ struct JobQuery {
     brief: bool,
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
     /// Lists the jobs of this namespace, or with `*`, of all. Defaults to that of the token, or else `default`.
     namespace: Option<String>,
@@ -71,17 +69,19 @@ struct ListQuery {
     limit: u32,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct DeleteQuery {
     /// The job's namespace.
     namespace: Option<String>,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct StatusQuery {
     /// Counts the jobs of this namespace, or with `*`, of all. Defaults to that of the token, or else `default`.
     namespace: Option<String>,
@@ -92,12 +92,12 @@ struct StatusQuery {
 /// Queue a job
 ///
 /// The job runs at most once, in a sandbox of its own, as soon as an agent has capacity.
-#[utoipa::path(
-    post, path = "/sandbox/reserve", tag = "jobs", operation_id = "reserve_job",
+#[cfg_attr(test, utoipa::path(
+    post, path = "/sandbox/reserve", tag = "jobs",
     params(JobQuery, IdempotencyKey), request_body = JobRequest,
     responses((status = 200, description = "The job is committed.", body = Job)),
-)]
-async fn reserve(
+))]
+async fn reserve_job(
     State(gateway): State<Gateway>,
     caller: Caller,
     Query(query): Query<JobQuery>,
@@ -136,12 +136,12 @@ async fn reserve(
 }
 
 /// List jobs
-#[utoipa::path(
-    get, path = "/sandbox/jobs", tag = "jobs", operation_id = "list_jobs",
+#[cfg_attr(test, utoipa::path(
+    get, path = "/sandbox/jobs", tag = "jobs",
     params(ListQuery),
     responses((status = 200, description = "One page of jobs.", body = JobList)),
-)]
-async fn list(caller: Caller, Query(query): Query<ListQuery>) -> Result<Json<JobList>, ApiError> {
+))]
+async fn list_jobs(caller: Caller, Query(query): Query<ListQuery>) -> Result<Json<JobList>, ApiError> {
     let ListQuery { namespace, tag, unfinished, offset, limit } = query;
     let namespace = selected_namespace(&caller, namespace.as_deref());
     let request = v1::ListJobsRequest { namespace, tag, unfinished, offset, limit, read: None };
@@ -149,12 +149,12 @@ async fn list(caller: Caller, Query(query): Query<ListQuery>) -> Result<Json<Job
 }
 
 /// Get a job
-#[utoipa::path(
-    get, path = "/sandbox/jobs/{id}", tag = "jobs", operation_id = "get_job",
+#[cfg_attr(test, utoipa::path(
+    get, path = "/sandbox/jobs/{id}", tag = "jobs",
     params(("id" = String, Path, description = "The job's id."), JobQuery),
     responses((status = 200, description = "The job, with its result if it has finished.", body = Job)),
-)]
-async fn get(
+))]
+async fn get_job(
     State(gateway): State<Gateway>,
     caller: Caller,
     Path(id): Path<String>,
@@ -176,12 +176,12 @@ async fn get(
 /// Delete a job
 ///
 /// A job that has not finished is cancelled.
-#[utoipa::path(
-    delete, path = "/sandbox/jobs/{id}", tag = "jobs", operation_id = "delete_job",
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/sandbox/jobs/{id}", tag = "jobs",
     params(("id" = String, Path, description = "The job's id."), DeleteQuery, IdempotencyKey),
     responses((status = 204, description = "The job and its result are deleted.")),
-)]
-async fn delete(
+))]
+async fn delete_job(
     caller: Caller,
     Path(id): Path<String>,
     Query(query): Query<DeleteQuery>,
@@ -202,12 +202,12 @@ async fn delete(
 }
 
 /// Count jobs and slots
-#[utoipa::path(
-    get, path = "/sandbox/status", tag = "jobs", operation_id = "get_job_queue",
+#[cfg_attr(test, utoipa::path(
+    get, path = "/sandbox/status", tag = "jobs",
     params(StatusQuery),
     responses((status = 200, description = "The counts, which are the same at every gateway.", body = JobQueue)),
-)]
-async fn status(caller: Caller, Query(query): Query<StatusQuery>) -> Result<Json<JobQueue>, ApiError> {
+))]
+async fn get_job_queue(caller: Caller, Query(query): Query<StatusQuery>) -> Result<Json<JobQueue>, ApiError> {
     let namespace = selected_namespace(&caller, query.namespace.as_deref());
     let request = v1::GetJobQueueRequest { namespace, pool: query.pool.unwrap_or_default(), read: None };
     Ok(Json(caller.client.job_queue(request).await?.into()))

@@ -5,7 +5,6 @@ use std::num::NonZeroU32;
 
 use sandkeeper_client::{ClientError, FieldViolation, split_template, v1};
 use serde::Deserialize;
-use utoipa::ToSchema;
 
 use super::cases::{Comparison, JobCase, JobCompile, JobProgram};
 use super::values::{self, ByteSize, JobCommand, JobData};
@@ -27,7 +26,8 @@ const RENAMED: [(&str, &str); 8] = [
 
 /// A new job. The body may have a fifth of the gateway's `max_body_memory`: 32 MiB by default. More than 512 KiB of data
 /// needs a volume store. `compile` and `cases` need the runtime `oci`.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct JobRequest {
     /// Runs the job in a sandbox of this template, which is `NAMESPACE/NAME` for a shared one.
@@ -49,7 +49,7 @@ pub(super) struct JobRequest {
     /// Defaults to the memory limit.
     stack_limit: Option<ByteSize>,
     /// Processes and threads. Defaults to the agent's limit, or to 256 with `compile` or `cases`.
-    #[schema(value_type = Option<u32>, minimum = 1)]
+    #[cfg_attr(test, schema(value_type = Option<u32>, minimum = 1))]
     process_limit: Option<NonZeroU32>,
     /// The size of each file that the command writes.
     file_size_limit: Option<ByteSize>,
@@ -97,7 +97,8 @@ pub(super) struct JobRequest {
 }
 
 /// Defaults to the template's network, and for an image to `none`, or with egress rules to `bridge`.
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum JobNetwork {
     None,

@@ -2,14 +2,14 @@
 
 use sandkeeper_client::v1;
 use serde::Serialize;
-use utoipa::ToSchema;
 
 use super::run::JobRun;
 use crate::rest::Time;
 
 /// A command that runs at most once. Until it has finished, its output is empty and its measurements are null. With
 /// cases, its measurements are the highest of any case.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Job {
     /// Also the id of the job's sandbox.
     id: String,
@@ -33,7 +33,8 @@ pub(super) struct Job {
 
 /// `exited` means within the limits, with any exit code, or that the cases were judged. `failed` means that the command
 /// could not be run, that a checker has failed, or that the result was lost.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum JobStatus {
     Waiting,
@@ -94,7 +95,8 @@ impl From<v1::Job> for Job {
 }
 
 /// The outcome of a case, or of a compiler.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct CaseResult {
     status: CaseStatus,
     /// The limit that was exceeded, the first difference, or a checker's comment. It may quote the expected output.
@@ -110,7 +112,8 @@ impl From<v1::CaseResult> for CaseResult {
 }
 
 /// `skipped` means that the compiler, an earlier case or the job has failed.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum CaseStatus {
     Accepted,
@@ -136,7 +139,8 @@ impl From<v1::CaseStatus> for CaseStatus {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct CaseSummary {
     /// The status of the first case that is not accepted, or else `accepted`.
     verdict: CaseStatus,
@@ -144,7 +148,8 @@ struct CaseSummary {
     total: u32,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct JobList {
     /// The newest first, without their outputs, files and cases.
     jobs: Vec<Job>,
@@ -159,7 +164,8 @@ impl From<v1::ListJobsResponse> for JobList {
 }
 
 /// The unfinished jobs and the slots for them.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct JobQueue {
     /// The slots that a job can take now.
     available_count: u64,

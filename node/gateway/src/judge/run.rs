@@ -7,28 +7,28 @@ use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use sandkeeper_client::{Bytes, v1};
 use serde::{Serialize, Serializer};
-use utoipa::ToSchema;
 
 use crate::extract::Seconds;
 
 /// The output and the measurements of a command.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct JobRun {
     /// The command's exit code, or 128 plus the number of the signal that killed it.
     exit_code: Option<i32>,
     /// The number of the signal that killed the command.
     signal: Option<i32>,
     /// Bytes that are not UTF-8 are replaced by U+FFFD.
-    #[schema(value_type = String)]
+    #[cfg_attr(test, schema(value_type = String))]
     stdout: Encoded,
-    #[schema(value_type = String)]
+    #[cfg_attr(test, schema(value_type = String))]
     stderr: Encoded,
     /// The exact bytes of `stdout`. Present only if they are not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     stdout_base64: Option<Encoded>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     stderr_base64: Option<Encoded>,
     /// The command wrote more than `stdout` has.
     stdout_truncated: bool,
@@ -43,13 +43,14 @@ pub(super) struct JobRun {
 }
 
 /// It has `text` if its content is UTF-8, and otherwise `base64`.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct CollectedFile {
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     text: Option<Encoded>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
+    #[cfg_attr(test, schema(value_type = Option<String>))]
     base64: Option<Encoded>,
     truncated: bool,
 }

@@ -9,7 +9,6 @@ use sandkeeper_client::{parse_size, v1};
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use utoipa::ToSchema;
 
 use crate::error::ApiError;
 
@@ -17,7 +16,8 @@ use crate::error::ApiError;
 const MIN_MEMORY_BYTES: u64 = 1 << 20;
 
 /// A script for `/bin/sh -c`, or a program and its arguments.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = "must be a shell command, or an array with a program and its arguments")]
 pub(super) enum JobCommand {
     Shell(String),
@@ -35,7 +35,8 @@ impl JobCommand {
 }
 
 /// Text, or an object that describes the data.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged)]
 pub(super) enum JobData {
     Text(String),
@@ -43,7 +44,8 @@ pub(super) enum JobData {
 }
 
 /// Exactly one of `text`, `base64` and `blob` is required.
-#[derive(Default, Serialize, Deserialize, ToSchema)]
+#[derive(Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct DescribedJobData {
     text: Option<String>,
@@ -133,7 +135,8 @@ fn whole_blob(field: &str, digest: String) -> Result<v1::BlobRange, ApiError> {
 }
 
 /// A number of bytes, or a size such as `256MiB`.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(untagged, expecting = r#"must be a number of bytes, or a size such as "256MiB""#)]
 pub(super) enum ByteSize {
     Count(u64),

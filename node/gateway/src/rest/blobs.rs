@@ -6,34 +6,34 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+#[cfg(test)]
 use super::files::FileContent;
+use super::operation::{Operation, operations};
 use crate::admission::Transfer;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
 use crate::transfer;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(upload_blob))
-        .routes(routes!(download_blob))
-        .routes(routes!(prune_blobs))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![upload_blob, download_blob, prune_blobs]
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Blob {
     digest: String,
     size_bytes: u64,
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct UploadQuery {
     /// Reject content that has another digest.
     #[serde(default)]
@@ -43,9 +43,9 @@ struct UploadQuery {
 /// Upload a blob
 ///
 /// The body is streamed. The blob is deleted after 6 hours, unless an image or a build refers to it.
-#[utoipa::path(post, path = "/v1/blobs", tag = "images", params(Namespace, UploadQuery),
+#[cfg_attr(test, utoipa::path(post, path = "/v1/blobs", tag = "images", params(Namespace, UploadQuery),
     request_body(content = FileContent, content_type = "application/octet-stream"),
-    responses((status = 201, body = Blob)))]
+    responses((status = 201, body = Blob))))]
 async fn upload_blob(
     call: Call<UploadQuery>,
     _transfer: Transfer,
@@ -67,9 +67,9 @@ async fn upload_blob(
 /// Download a blob
 ///
 /// The header `Range` may select one range of bytes. If the transfer fails midway, the response is aborted.
-#[utoipa::path(get, path = "/v1/blobs/{digest}", tag = "images", params(Namespace),
+#[cfg_attr(test, utoipa::path(get, path = "/v1/blobs/{digest}", tag = "images", params(Namespace),
     responses((status = 200, body = FileContent, content_type = "application/octet-stream"),
-        (status = 206, body = FileContent, content_type = "application/octet-stream")))]
+        (status = 206, body = FileContent, content_type = "application/octet-stream"))))]
 async fn download_blob(
     State(gateway): State<Gateway>,
     call: Call,
@@ -81,21 +81,23 @@ async fn download_blob(
     transfer::download_blob(&gateway, &headers, &call.caller.client, request).await
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Prune {
     /// Spares what was used more recently, such as the layers of a push in progress. Defaults to 10 minutes.
     older_than: Option<Seconds>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Pruned {
     freed_bytes: u64,
 }
 
 /// Delete unused blobs and finished builds before they expire
-#[utoipa::path(post, path = "/v1/blobs/prune", tag = "images", params(Namespace),
-    responses((status = 200, body = Pruned)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/blobs/prune", tag = "images", params(Namespace),
+    responses((status = 200, body = Pruned))))]
 async fn prune_blobs(call: Call, Json(prune): Json<Prune>) -> Result<Json<Pruned>, ApiError> {
     let request =
         v1::PruneImagesRequest { namespace: call.namespace, older_than: prune.older_than.map(Into::into) };

@@ -6,30 +6,26 @@ use axum::http::StatusCode;
 use ring::digest::{SHA256, digest};
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::spec::SandboxSpec;
 use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Seconds};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(start_build, list_builds))
-        .routes(routes!(get_build))
-        .routes(routes!(read_build_log))
-        .routes(routes!(cancel_build))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![start_build, list_builds, get_build, read_build_log, cancel_build]
 }
 
 enumeration! { BuildStatus { Waiting, Running, Succeeded, Failed } }
 enumeration! { BuildLogKind { Step, CachedStep, Output, Warning } }
 
 /// A build of an image. It is kept for 7 days.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Build {
     id: String,
     namespace: String,
@@ -48,7 +44,8 @@ struct Build {
     finish_time: Option<Time>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct BuildFailure {
     /// Viewers do not get it.
     message: String,
@@ -84,9 +81,10 @@ fn build_ref<Q>(call: &Call<Q>, build_id: String) -> v1::BuildRef {
 }
 
 /// A build needs a `dockerfile`, and at least one name in `images` or `templates`.
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
-#[schema(examples(json!({"dockerfile": "FROM python:3.13\nRUN pip install numpy", "images": ["app:1"]})))]
+#[cfg_attr(test, schema(examples(json!({"dockerfile": "FROM python:3.13\nRUN pip install numpy", "images": ["app:1"]}))))]
 struct NewBuild {
     /// The text of the Dockerfile.
     dockerfile: String,
@@ -119,7 +117,8 @@ struct NewBuild {
     labels: BTreeMap<String, String>,
 }
 
-#[derive(Serialize, Deserialize, ToSchema)]
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct RegistryLogin {
     username: String,
@@ -137,8 +136,8 @@ fn id_for(namespace: &str, key: &str) -> String {
 /// Start a build
 ///
 /// The response does not wait for the build. Read its log to follow it.
-#[utoipa::path(post, path = "/v1/builds", tag = "builds", params(Namespace, IdempotencyKey),
-    responses((status = 201, body = Build)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/builds", tag = "builds", params(Namespace, IdempotencyKey),
+    responses((status = 201, body = Build))))]
 async fn start_build(
     call: Call,
     IdempotencyKey(key): IdempotencyKey,
@@ -175,16 +174,18 @@ async fn start_build(
     Ok((StatusCode::CREATED, Json(started.build.unwrap_or_default().into())))
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
     /// At most 100, which is the default.
     page_size: u32,
     page_token: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct BuildPage {
     builds: Vec<Build>,
     /// Empty on the last page.
@@ -192,8 +193,8 @@ struct BuildPage {
 }
 
 /// List builds, the newest first
-#[utoipa::path(get, path = "/v1/builds", tag = "builds", params(Namespace, ListQuery),
-    responses((status = 200, body = BuildPage)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/builds", tag = "builds", params(Namespace, ListQuery),
+    responses((status = 200, body = BuildPage))))]
 async fn list_builds(call: Call<ListQuery>) -> Result<Json<BuildPage>, ApiError> {
     let (namespace, ListQuery { page_size, page_token }) = (call.namespace_filter(), call.query);
     let request = v1::ListBuildsRequest { namespace, page_size, page_token, ..Default::default() };
@@ -202,16 +203,17 @@ async fn list_builds(call: Call<ListQuery>) -> Result<Json<BuildPage>, ApiError>
 }
 
 /// Get a build
-#[utoipa::path(get, path = "/v1/builds/{build}", tag = "builds", params(Namespace),
-    responses((status = 200, body = Build)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/builds/{build}", tag = "builds", params(Namespace),
+    responses((status = 200, body = Build))))]
 async fn get_build(call: Call, Path(build): Path<String>) -> Result<Json<Build>, ApiError> {
     let found = call.client().get_build(build_ref(&call, build), v1::ReadOptions::default()).await?;
     Ok(Json(found.build.unwrap_or_default().into()))
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct LogQuery {
     /// The number of entries to skip.
     offset: u64,
@@ -219,7 +221,8 @@ struct LogQuery {
     wait: bool,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct BuildLog {
     build: Build,
     entries: Vec<BuildLogEntry>,
@@ -229,7 +232,8 @@ struct BuildLog {
     end: bool,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct BuildLogEntry {
     time: Time,
     /// Null for a message of the builder.
@@ -246,8 +250,8 @@ impl From<v1::BuildLogEntry> for BuildLogEntry {
 }
 
 /// Read the next part of a build's log
-#[utoipa::path(get, path = "/v1/builds/{build}/log", tag = "builds", params(Namespace, LogQuery),
-    responses((status = 200, body = BuildLog)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/builds/{build}/log", tag = "builds", params(Namespace, LogQuery),
+    responses((status = 200, body = BuildLog))))]
 async fn read_build_log(call: Call<LogQuery>, Path(build): Path<String>) -> Result<Json<BuildLog>, ApiError> {
     let LogQuery { offset, wait } = call.query;
     let request = v1::ReadBuildLogRequest { r#ref: Some(build_ref(&call, build)), offset, wait };
@@ -261,8 +265,8 @@ async fn read_build_log(call: Call<LogQuery>, Path(build): Path<String>) -> Resu
 }
 
 /// Fail a build, unless it has finished
-#[utoipa::path(post, path = "/v1/builds/{build}/cancel", tag = "builds", params(Namespace),
-    responses((status = 204)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/builds/{build}/cancel", tag = "builds", params(Namespace),
+    responses((status = 204))))]
 async fn cancel_build(call: Call, Path(build): Path<String>) -> Result<StatusCode, ApiError> {
     call.client().cancel_build(build_ref(&call, build)).await?;
     Ok(StatusCode::NO_CONTENT)

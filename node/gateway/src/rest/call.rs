@@ -7,7 +7,6 @@ use axum::http::request::Parts;
 use sandkeeper_client::{Client, v1};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
-use utoipa::IntoParams;
 use uuid::Uuid;
 
 use crate::auth::Caller;
@@ -18,8 +17,9 @@ use crate::gateway::Gateway;
 /// Longer than the 10 s for which a control node waits for a starting sandbox, so that the caller learns the cause.
 const AGENT_DEADLINE: Duration = Duration::from_secs(30);
 
-#[derive(Deserialize, IntoParams)]
-#[into_params(parameter_in = Query)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 pub(super) struct Namespace {
     /// Defaults to the token's namespace, or else `default`. In lists and events, `*` selects all that the token may read.
     namespace: Option<String>,

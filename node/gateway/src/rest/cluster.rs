@@ -7,11 +7,9 @@ use axum::http::HeaderMap;
 use futures::future::join_all;
 use sandkeeper_client::{Client, ClientError, Code, v1};
 use serde::Serialize;
-use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::call::NoQuery;
+use super::operation::{Operation, operations};
 use super::values::{Time, enumeration, lower_case};
 use crate::auth::{Caller, client_with_token, required_token};
 use crate::error::ApiError;
@@ -23,15 +21,16 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Under heavy writes, several revisions are tried until all members report digests for the same one.
 const VERIFY_TIMEOUT: Duration = Duration::from_mins(1);
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(whoami)).routes(routes!(get_cluster)).routes(routes!(verify_cluster))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![whoami, get_cluster, verify_cluster]
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Identity {
     /// The name of the token.
     name: String,
-    #[schema(examples("user"))]
+    #[cfg_attr(test, schema(examples("user")))]
     role: String,
     /// Empty if the token is not limited to a namespace.
     namespace: String,
@@ -42,7 +41,7 @@ struct Identity {
 }
 
 /// Describe the caller's token
-#[utoipa::path(get, path = "/v1/whoami", tag = "cluster", responses((status = 200, body = Identity)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/whoami", tag = "cluster", responses((status = 200, body = Identity))))]
 async fn whoami(caller: Caller, _query: Query<NoQuery>) -> Result<Json<Identity>, ApiError> {
     // The cached identity may outlast a revocation.
     let found = caller.client.who_am_i().await?;
@@ -58,7 +57,8 @@ async fn whoami(caller: Caller, _query: Query<NoQuery>) -> Result<Json<Identity>
 
 enumeration! { MemberRole { Voter, Learner } }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ClusterHealth {
     cluster_id: String,
     /// Whether `problems` is empty.
@@ -73,7 +73,8 @@ struct ClusterHealth {
     members: Vec<Member>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Problem {
     kind: ProblemKind,
     /// Empty if the problem concerns the whole cluster.
@@ -81,7 +82,8 @@ struct Problem {
     message: String,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum ProblemKind {
     NoQuorum,
@@ -93,7 +95,8 @@ enum ProblemKind {
 }
 
 /// A control node.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Member {
     name: String,
     node_id: String,
@@ -108,7 +111,8 @@ struct Member {
     status: Option<MemberStatus>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MemberStatus {
     version: String,
     term: u64,
@@ -129,7 +133,7 @@ struct MemberStatus {
 /// Get the health of the control nodes
 ///
 /// Asks every member for its status. This works without a quorum.
-#[utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses((status = 200, body = ClusterHealth)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster", tag = "cluster", responses((status = 200, body = ClusterHealth))))]
 async fn get_cluster(
     State(gateway): State<Gateway>,
     headers: HeaderMap,
@@ -259,7 +263,8 @@ fn problems(members: &[Member], has_quorum: bool, is_unconfirmed: bool) -> Vec<P
     problems
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Verification {
     /// The revision at which the members were compared.
     revision: u64,
@@ -268,7 +273,8 @@ struct Verification {
     members: Vec<MemberDigests>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct MemberDigests {
     name: String,
     revision: u64,
@@ -279,7 +285,7 @@ struct MemberDigests {
 }
 
 /// Compare the digests of all members at one revision
-#[utoipa::path(get, path = "/v1/cluster/verify", tag = "cluster", responses((status = 200, body = Verification)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/cluster/verify", tag = "cluster", responses((status = 200, body = Verification))))]
 async fn verify_cluster(caller: Caller, _query: Query<NoQuery>) -> Result<Json<Verification>, ApiError> {
     let v1::VerifyResponse { revision, identical, nodes } =
         caller.client.with_deadline(VERIFY_TIMEOUT).verify().await?;

@@ -8,11 +8,11 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use sandkeeper_client::{ExecEvent, ExecTask, v1};
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace, NoIdempotencyKey};
+#[cfg(test)]
+use super::call::Namespace;
+use super::call::{Call, NoIdempotencyKey};
+use super::operation::{Operation, operations};
 use super::output::{Encoding, ProcessUsage, Running};
 use super::sse::respond;
 use crate::admission::Admission;
@@ -26,16 +26,17 @@ const KILL_ALLOWANCE: Duration = Duration::from_secs(30);
 const DEFAULT_OUTPUT_BYTES: usize = 1024 * 1024;
 const MAX_OUTPUT_BYTES: usize = 4 * 1024 * 1024;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(run_command)).routes(routes!(stream_command))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![run_command, stream_command]
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"command": ["sh", "-c", "wc -c"], "stdin": "hello", "timeout": 10})))]
+#[cfg_attr(test, schema(examples(json!({"command": ["sh", "-c", "wc -c"], "stdin": "hello", "timeout": 10}))))]
 struct ExecRequest {
     /// The program and its arguments. No shell is involved.
-    #[schema(min_items = 1)]
+    #[cfg_attr(test, schema(min_items = 1))]
     command: Vec<String>,
     /// Added to the sandbox's variables.
     #[serde(default)]
@@ -51,13 +52,14 @@ struct ExecRequest {
     /// Kills the command and its descendants after this time. Defaults to 60 seconds, and in a stream to no limit.
     timeout: Option<Seconds>,
     /// How many bytes of stdout, and of stderr, are kept. Defaults to 1 MiB. Not allowed in a stream.
-    #[schema(maximum = 4_194_304)]
+    #[cfg_attr(test, schema(maximum = 4_194_304))]
     output_limit: Option<usize>,
     #[serde(default)]
     encoding: Encoding,
 }
 
-#[derive(Default, Serialize, ToSchema)]
+#[derive(Default, Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct CommandResult {
     /// The exit code, or 128 plus the number of the signal that killed the command.
     exit_code: i32,
@@ -92,8 +94,8 @@ async fn start(call: Call, sandbox: String, request: ExecRequest) -> Result<Runn
 /// Run a command to completion
 ///
 /// The status is 200 whatever the exit code is. The command is killed if the client disconnects.
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/exec", tag = "commands", params(Namespace),
-    responses((status = 200, body = CommandResult)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/exec", tag = "commands", params(Namespace),
+    responses((status = 200, body = CommandResult))))]
 async fn run_command(
     call: Call,
     admission: Admission,
@@ -145,8 +147,8 @@ async fn collect(
 ///
 /// The server-sent events `stdout` and `stderr` have the data `{"data": TEXT}`. The last event is `exit`, with
 /// `exit_code` and `usage`, or `error`, with an `Error`. The command is killed if the client disconnects.
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/exec/stream", tag = "commands", params(Namespace),
-    responses((status = 200, body = String, content_type = "text/event-stream")))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/exec/stream", tag = "commands", params(Namespace),
+    responses((status = 200, body = String, content_type = "text/event-stream"))))]
 async fn stream_command(
     State(gateway): State<Gateway>,
     call: Call,

@@ -2,28 +2,25 @@
 
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::spec::Egress;
 use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
 use crate::extract::{Json, Path};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(list_egress_policies))
-        .routes(routes!(set_egress_policy, delete_egress_policy))
-        .routes(routes!(get_egress_log))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![list_egress_policies, set_egress_policy, delete_egress_policy, get_egress_log]
 }
 
 /// A connection must be allowed, and must not be denied.
-#[derive(Default, Serialize, Deserialize, ToSchema)]
+#[derive(Default, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
-#[schema(examples(json!({"egress": {"allow": ["pypi.org", "*.github.com"]}, "deny": ["gist.github.com"]})))]
+#[cfg_attr(test, schema(examples(json!({"egress": {"allow": ["pypi.org", "*.github.com"]}, "deny": ["gist.github.com"]}))))]
 struct EgressRules {
     /// `null` allows everything.
     egress: Option<Egress>,
@@ -31,7 +28,8 @@ struct EgressRules {
     deny: Vec<String>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct EgressPolicy {
     namespace: String,
     rules: EgressRules,
@@ -44,13 +42,15 @@ impl From<v1::EgressPolicy> for EgressPolicy {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct EgressPolicyList {
     policies: Vec<EgressPolicy>,
 }
 
 /// The result of a change that applies to running sandboxes.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct EgressChange {
     /// Names the agents that have not confirmed the change in time.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,8 +64,8 @@ impl EgressChange {
 }
 
 /// List egress policies
-#[utoipa::path(get, path = "/v1/egress/policies", tag = "egress", params(Namespace),
-    responses((status = 200, body = EgressPolicyList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/egress/policies", tag = "egress", params(Namespace),
+    responses((status = 200, body = EgressPolicyList))))]
 async fn list_egress_policies(call: Call) -> Result<Json<EgressPolicyList>, ApiError> {
     let request = v1::ListEgressPoliciesRequest { namespace: call.namespace_filter(), read: None };
     Ok(Json(EgressPolicyList { policies: all(call.client().list_egress_policies(request).await?.policies) }))
@@ -74,8 +74,8 @@ async fn list_egress_policies(call: Call) -> Result<Json<EgressPolicyList>, ApiE
 /// Set the egress policy of a namespace
 ///
 /// For operators. It applies to running sandboxes too, and their own rules can only narrow it.
-#[utoipa::path(put, path = "/v1/egress/policy", tag = "egress", params(Namespace),
-    responses((status = 200, body = EgressChange)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/egress/policy", tag = "egress", params(Namespace),
+    responses((status = 200, body = EgressChange))))]
 async fn set_egress_policy(
     call: Call,
     Json(rules): Json<EgressRules>,
@@ -91,8 +91,8 @@ async fn set_egress_policy(
 /// Remove the egress policy of a namespace
 ///
 /// For operators.
-#[utoipa::path(delete, path = "/v1/egress/policy", tag = "egress", params(Namespace),
-    responses((status = 200, body = EgressChange)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/egress/policy", tag = "egress", params(Namespace),
+    responses((status = 200, body = EgressChange))))]
 async fn delete_egress_policy(call: Call) -> Result<Json<EgressChange>, ApiError> {
     change_policy(&call, None).await
 }
@@ -112,7 +112,8 @@ enumeration! {
 }
 
 /// What a sandbox has tried to reach since it or its agent started.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct EgressLog {
     /// At most 512, with the most recent last.
     entries: Vec<EgressLogEntry>,
@@ -123,7 +124,8 @@ struct EgressLog {
 }
 
 /// One decision and its repeats.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct EgressLogEntry {
     /// The time of the last repeat.
     time: Option<Time>,
@@ -153,8 +155,8 @@ impl From<v1::EgressLogEntry> for EgressLogEntry {
 }
 
 /// Read what a sandbox was allowed and refused to reach
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/egress/log", tag = "egress", params(Namespace),
-    responses((status = 200, body = EgressLog)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/egress/log", tag = "egress", params(Namespace),
+    responses((status = 200, body = EgressLog))))]
 async fn get_egress_log(call: Call, Path(sandbox): Path<String>) -> Result<Json<EgressLog>, ApiError> {
     let response = call.agent_client().egress_log(call.sandbox(sandbox)).await?;
     let v1::EgressLog { entries, dropped, recording } = response.log.unwrap_or_default();

@@ -6,30 +6,33 @@ use axum::response::{Response, sse};
 use futures::Stream;
 use sandkeeper_client::{Watch, v1};
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::sse::{LAST_EVENT_ID, respond, with_json};
 use super::values::{Time, all, items, lower_case};
-use crate::error::{ApiError, ErrorBody};
+use crate::error::ApiError;
+#[cfg(test)]
+use crate::error::ErrorBody;
 use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
 
 const TYPE_PREFIX: &str = "EVENT_TYPE_";
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(get_history)).routes(routes!(watch_events))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![get_history, watch_events]
 }
 
 /// One change to the cluster's state. Fields that do not apply to it are empty.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Event {
     /// The position in the history.
     revision: u64,
     time: Time,
-    #[schema(examples("sandbox_running"))]
+    #[cfg_attr(test, schema(examples("sandbox_running")))]
     r#type: String,
     /// Who caused the event.
     actor: String,
@@ -71,9 +74,10 @@ impl From<v1::Event> for Event {
     }
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct HistoryQuery {
     /// Return the newest events up to this number. Defaults to 1,000.
     limit: u32,
@@ -81,7 +85,8 @@ struct HistoryQuery {
     before_revision: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct History {
     /// Oldest first.
     events: Vec<Event>,
@@ -92,8 +97,8 @@ struct History {
 /// List the events of a sandbox
 ///
 /// A name selects every sandbox that has had it.
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/history", tag = "events", params(Namespace, HistoryQuery),
-    responses((status = 200, body = History)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/history", tag = "events", params(Namespace, HistoryQuery),
+    responses((status = 200, body = History))))]
 async fn get_history(
     call: Call<HistoryQuery>,
     Path(sandbox): Path<String>,
@@ -108,15 +113,16 @@ async fn get_history(
     Ok(Json(History { events: all(found.events), truncated: found.truncated }))
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct WatchQuery {
     /// The first revision to send. By default, only new events are sent. `Last-Event-ID` takes precedence.
     from_revision: u64,
     /// Event types, separated by commas.
     #[serde(rename = "type")]
-    #[param(example = "sandbox_running,sandbox_failed")]
+    #[cfg_attr(test, param(example = "sandbox_running,sandbox_failed"))]
     types: String,
     /// The name of a sandbox.
     name: String,
@@ -130,14 +136,14 @@ struct WatchQuery {
 /// Each server-sent event has an `Event` as its data. A message with only an `id` advances the position. Events about
 /// agents and the cluster belong to no namespace, and need `namespace=*`. A failure ends the stream with an event named
 /// `error`, whose data is an `Error`.
-#[utoipa::path(get, path = "/v1/events", tag = "events", params(
+#[cfg_attr(test, utoipa::path(get, path = "/v1/events", tag = "events", params(
     Namespace, WatchQuery,
     ("Last-Event-ID" = Option<String>, Header, nullable = false, description = "Resume after the message with this `id`, at any gateway."),
 ), responses(
     (status = 200, body = String, content_type = "text/event-stream"),
     (status = 410, body = ErrorBody, description = "The position was compacted, or the cluster was restored. \
         List the current state, and watch from its revision plus 1."),
-))]
+)))]
 async fn watch_events(
     State(gateway): State<Gateway>,
     call: Call<WatchQuery>,

@@ -6,11 +6,11 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace, NoIdempotencyKey};
+#[cfg(test)]
+use super::call::Namespace;
+use super::call::{Call, NoIdempotencyKey};
+use super::operation::{Operation, operations};
 use super::values::{Time, all, enumeration};
 use crate::admission::Transfer;
 use crate::error::ApiError;
@@ -18,19 +18,15 @@ use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
 use crate::transfer;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(read_file, write_file, remove_file))
-        .routes(routes!(stat_file))
-        .routes(routes!(list_files))
-        .routes(routes!(move_file))
-        .routes(routes!(make_directory))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![read_file, write_file, remove_file, stat_file, list_files, move_file, make_directory]
 }
 
 enumeration! { FileType { File, Directory, Symlink, Other } }
 
 /// Describes a file.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct FileInfo {
     /// The absolute path inside the sandbox.
     path: String,
@@ -38,7 +34,7 @@ struct FileInfo {
     r#type: Option<FileType>,
     size_bytes: u64,
     /// The permission bits, in octal.
-    #[schema(examples("0644"))]
+    #[cfg_attr(test, schema(examples("0644")))]
     mode: String,
     uid: u32,
     gid: u32,
@@ -88,16 +84,18 @@ fn parse_mode(mode: Option<&str>) -> Result<Option<u32>, ApiError> {
 }
 
 /// The bytes of a file.
-#[derive(ToSchema)]
+#[cfg(test)]
+#[derive(utoipa::ToSchema)]
 #[schema(value_type = String, format = Binary)]
 pub(super) struct FileContent(#[expect(dead_code, reason = "it only describes a streamed body")] Vec<u8>);
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ReadQuery {
     /// An absolute path, one relative to the sandbox's working directory, or one that begins with `~`.
-    #[param(example = "/tmp/notes.txt")]
+    #[cfg_attr(test, param(example = "/tmp/notes.txt"))]
     path: String,
     /// `USER`, `UID` or `UID:GID` in a container. Defaults to the user of the main command.
     #[serde(default)]
@@ -107,8 +105,8 @@ struct ReadQuery {
 /// Download a file
 ///
 /// If the transfer fails midway, the response is aborted.
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, ReadQuery),
-    responses((status = 200, body = FileContent, content_type = "application/octet-stream")))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, ReadQuery),
+    responses((status = 200, body = FileContent, content_type = "application/octet-stream"))))]
 async fn read_file(
     State(gateway): State<Gateway>,
     call: Call<ReadQuery>,
@@ -121,11 +119,12 @@ async fn read_file(
     transfer::download(&gateway, &headers, reader).await
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct WriteQuery {
-    #[param(example = "/tmp/notes.txt")]
+    #[cfg_attr(test, param(example = "/tmp/notes.txt"))]
     path: String,
     #[serde(default)]
     user: String,
@@ -143,9 +142,9 @@ struct WriteQuery {
 ///
 /// The body is streamed, and has no size limit. Unless the request appends, the file is replaced only when all of it has
 /// arrived.
-#[utoipa::path(put, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, WriteQuery),
+#[cfg_attr(test, utoipa::path(put, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, WriteQuery),
     request_body(content = FileContent, content_type = "application/octet-stream"),
-    responses((status = 200, body = FileInfo)))]
+    responses((status = 200, body = FileInfo))))]
 async fn write_file(
     call: Call<WriteQuery>,
     _transfer: Transfer,
@@ -173,11 +172,12 @@ async fn write_file(
     Ok(Json(written?.into()))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct RemoveQuery {
-    #[param(example = "/tmp/notes.txt")]
+    #[cfg_attr(test, param(example = "/tmp/notes.txt"))]
     path: String,
     #[serde(default)]
     user: String,
@@ -187,8 +187,8 @@ struct RemoveQuery {
 }
 
 /// Remove a file or directory
-#[utoipa::path(delete, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, RemoveQuery),
-    responses((status = 204)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/sandboxes/{sandbox}/files", tag = "files", params(Namespace, RemoveQuery),
+    responses((status = 204))))]
 async fn remove_file(
     call: Call<RemoveQuery>,
     Path(sandbox): Path<String>,
@@ -199,11 +199,12 @@ async fn remove_file(
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct StatQuery {
-    #[param(example = "/tmp")]
+    #[cfg_attr(test, param(example = "/tmp"))]
     path: String,
     #[serde(default)]
     user: String,
@@ -213,19 +214,20 @@ struct StatQuery {
 }
 
 /// Describe a file
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files/stat", tag = "files", params(Namespace, StatQuery),
-    responses((status = 200, body = FileInfo)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files/stat", tag = "files", params(Namespace, StatQuery),
+    responses((status = 200, body = FileInfo))))]
 async fn stat_file(call: Call<StatQuery>, Path(sandbox): Path<String>) -> Result<Json<FileInfo>, ApiError> {
     let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
     let request = v1::StatFileRequest { file, follow_links: call.query.follow_links };
     Ok(info(call.agent_client().stat_file(request).await?.file))
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
-    #[param(example = "/tmp")]
+    #[cfg_attr(test, param(example = "/tmp"))]
     path: String,
     #[serde(default)]
     user: String,
@@ -234,7 +236,8 @@ struct ListQuery {
     depth: u32,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct FileList {
     files: Vec<FileInfo>,
     /// The list has reached its limit of 100,000 entries.
@@ -242,8 +245,8 @@ struct FileList {
 }
 
 /// List a directory
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files/list", tag = "files", params(Namespace, ListQuery),
-    responses((status = 200, body = FileList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/files/list", tag = "files", params(Namespace, ListQuery),
+    responses((status = 200, body = FileList))))]
 async fn list_files(call: Call<ListQuery>, Path(sandbox): Path<String>) -> Result<Json<FileList>, ApiError> {
     let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
     let found =
@@ -251,9 +254,10 @@ async fn list_files(call: Call<ListQuery>, Path(sandbox): Path<String>) -> Resul
     Ok(Json(FileList { files: all(found.files), truncated: found.truncated }))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"path": "/tmp/notes.txt", "destination": "/tmp/old/notes.txt", "parents": true})))]
+#[cfg_attr(test, schema(examples(json!({"path": "/tmp/notes.txt", "destination": "/tmp/old/notes.txt", "parents": true}))))]
 struct FileMove {
     path: String,
     /// An existing file or empty directory there is replaced.
@@ -266,8 +270,8 @@ struct FileMove {
 }
 
 /// Move or rename a file or directory
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/files/move", tag = "files", params(Namespace),
-    responses((status = 200, body = FileInfo)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/files/move", tag = "files", params(Namespace),
+    responses((status = 200, body = FileInfo))))]
 async fn move_file(
     call: Call,
     Path(sandbox): Path<String>,
@@ -279,9 +283,10 @@ async fn move_file(
     Ok(info(call.agent_client().move_file(request).await?.file))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"path": "/tmp/a/b", "mode": "0700", "parents": true})))]
+#[cfg_attr(test, schema(examples(json!({"path": "/tmp/a/b", "mode": "0700", "parents": true}))))]
 struct NewDirectory {
     path: String,
     #[serde(default)]
@@ -294,8 +299,8 @@ struct NewDirectory {
 }
 
 /// Create a directory
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/files/mkdir", tag = "files", params(Namespace),
-    responses((status = 200, body = FileInfo)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/files/mkdir", tag = "files", params(Namespace),
+    responses((status = 200, body = FileInfo))))]
 async fn make_directory(
     call: Call,
     Path(sandbox): Path<String>,

@@ -4,25 +4,23 @@ use std::collections::BTreeMap;
 
 use sandkeeper_client::v1;
 use serde::Serialize;
-use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
 use super::call::NoQuery;
+use super::operation::{Operation, operations};
 use super::values::{Time, all, enumeration};
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Query};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(list_agents)).routes(routes!(get_agent)).routes(routes!(get_capacity))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![list_agents, get_agent, get_capacity]
 }
 
 enumeration! { AgentStatus { Ready, Lost } }
 
 /// An amount of capacity.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Amount {
     /// Each sandbox takes one slot.
     slots: u64,
@@ -41,7 +39,8 @@ impl From<Option<v1::Capacity>> for Amount {
 }
 
 /// A machine that runs sandboxes.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Agent {
     id: String,
     status: Option<AgentStatus>,
@@ -91,19 +90,20 @@ impl From<v1::Agent> for Agent {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AgentList {
     agents: Vec<Agent>,
 }
 
 /// List agents
-#[utoipa::path(get, path = "/v1/agents", tag = "cluster", responses((status = 200, body = AgentList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/agents", tag = "cluster", responses((status = 200, body = AgentList))))]
 async fn list_agents(caller: Caller, _query: Query<NoQuery>) -> Result<Json<AgentList>, ApiError> {
     Ok(Json(AgentList { agents: all(caller.client.list_agents(v1::ReadOptions::default()).await?.agents) }))
 }
 
 /// Get an agent
-#[utoipa::path(get, path = "/v1/agents/{agent}", tag = "cluster", responses((status = 200, body = Agent)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/agents/{agent}", tag = "cluster", responses((status = 200, body = Agent))))]
 async fn get_agent(
     caller: Caller,
     Path(agent): Path<String>,
@@ -113,7 +113,8 @@ async fn get_agent(
     Ok(Json(found.agent.unwrap_or_default().into()))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ClusterCapacity {
     total: Amount,
     allocated: Amount,
@@ -126,7 +127,7 @@ struct ClusterCapacity {
 }
 
 /// Get the capacity of all agents
-#[utoipa::path(get, path = "/v1/capacity", tag = "cluster", responses((status = 200, body = ClusterCapacity)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/capacity", tag = "cluster", responses((status = 200, body = ClusterCapacity))))]
 async fn get_capacity(caller: Caller, _query: Query<NoQuery>) -> Result<Json<ClusterCapacity>, ApiError> {
     let v1::GetCapacityResponse { total, allocated, free, sandboxes, pending, revision, .. } =
         caller.client.capacity(v1::ReadOptions::default()).await?;

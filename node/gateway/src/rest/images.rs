@@ -3,25 +3,22 @@
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::values::{Time, all};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(list_images))
-        .routes(routes!(get_image, put_image, delete_image))
-        .routes(routes!(share_image))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![list_images, get_image, put_image, delete_image, share_image]
 }
 
 /// An OCI image that the cluster stores.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Image {
     namespace: String,
     name: String,
@@ -46,9 +43,10 @@ fn image_ref(call: &Call, name: String) -> v1::ImageRef {
     v1::ImageRef { namespace: call.namespace.clone(), name }
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
     /// Only the tags of this name.
     repository: String,
@@ -57,7 +55,8 @@ struct ListQuery {
     page_token: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ImagePage {
     images: Vec<Image>,
     /// Empty on the last page.
@@ -65,8 +64,8 @@ struct ImagePage {
 }
 
 /// List images, including shared ones
-#[utoipa::path(get, path = "/v1/images", tag = "images", params(Namespace, ListQuery),
-    responses((status = 200, body = ImagePage)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/images", tag = "images", params(Namespace, ListQuery),
+    responses((status = 200, body = ImagePage))))]
 async fn list_images(call: Call<ListQuery>) -> Result<Json<ImagePage>, ApiError> {
     let (namespace, ListQuery { repository, page_size, page_token }) = (call.namespace_filter(), call.query);
     let request = v1::ListImagesRequest { namespace, repository, page_size, page_token, read: None };
@@ -75,14 +74,15 @@ async fn list_images(call: Call<ListQuery>) -> Result<Json<ImagePage>, ApiError>
 }
 
 /// Get an image
-#[utoipa::path(get, path = "/v1/images/{image}", tag = "images", params(Namespace),
-    responses((status = 200, body = Image)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/images/{image}", tag = "images", params(Namespace),
+    responses((status = 200, body = Image))))]
 async fn get_image(call: Call, Path(image): Path<String>) -> Result<Json<Image>, ApiError> {
     let found = call.client().get_image(image_ref(&call, image), v1::ReadOptions::default()).await?;
     Ok(Json(found.image.unwrap_or_default().into()))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct ImageContent {
     /// The digest of an uploaded manifest or index. To tag an image, pass its digest.
@@ -90,8 +90,8 @@ struct ImageContent {
 }
 
 /// Create or replace an image
-#[utoipa::path(put, path = "/v1/images/{image}", tag = "images", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Image)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/images/{image}", tag = "images", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Image))))]
 async fn put_image(
     call: Call,
     Path(image): Path<String>,
@@ -106,8 +106,8 @@ async fn put_image(
 /// Delete the name of an image
 ///
 /// The content stays while another name, a sandbox, a disk or a template uses it.
-#[utoipa::path(delete, path = "/v1/images/{image}", tag = "images", params(Namespace, IdempotencyKey),
-    responses((status = 204)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/images/{image}", tag = "images", params(Namespace, IdempotencyKey),
+    responses((status = 204))))]
 async fn delete_image(
     call: Call,
     Path(image): Path<String>,
@@ -118,7 +118,8 @@ async fn delete_image(
     Ok(StatusCode::NO_CONTENT)
 }
 
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 struct ImageSharing {
     /// Stop sharing the image of this name.
@@ -128,8 +129,8 @@ struct ImageSharing {
 /// Let all namespaces use an image
 ///
 /// Only admins may do this. Later changes of the original are not shared.
-#[utoipa::path(post, path = "/v1/images/{image}/share", tag = "images", params(Namespace, IdempotencyKey),
-    responses((status = 204)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/images/{image}/share", tag = "images", params(Namespace, IdempotencyKey),
+    responses((status = 204))))]
 async fn share_image(
     call: Call,
     Path(image): Path<String>,

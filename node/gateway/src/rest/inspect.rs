@@ -10,11 +10,11 @@ use axum::response::IntoResponse;
 use sandkeeper_client::{ClientError, LogStream, v1};
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::sandbox::Sandbox;
 use super::values::Time;
 use crate::error::ApiError;
@@ -25,11 +25,12 @@ use crate::gateway::Gateway;
 const FIRST_CHUNK_WAIT: Duration = Duration::from_millis(500);
 const GAP_NOTICE: &[u8] = b"\n[sandkeeper: output is missing here, because the log was rotated]\n";
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(explain_sandbox)).routes(routes!(get_stats)).routes(routes!(get_logs))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![explain_sandbox, get_stats, get_logs]
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Explanation {
     sandbox: Sandbox,
     summary: String,
@@ -43,7 +44,8 @@ struct Explanation {
     queue_position: Option<u64>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AgentShortage {
     id: String,
     lacks: Vec<String>,
@@ -52,8 +54,8 @@ struct AgentShortage {
 /// Explain why a sandbox is in its phase
 ///
 /// A sandbox that is gone is explained from the history.
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/explain", tag = "sandboxes", params(Namespace),
-    responses((status = 200, body = Explanation)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/explain", tag = "sandboxes", params(Namespace),
+    responses((status = 200, body = Explanation))))]
 async fn explain_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json<Explanation>, ApiError> {
     let found = call.client().explain(call.sandbox(sandbox)).await?;
     let shortage = |v1::AgentExplained { agent_id, lacks }| AgentShortage { id: agent_id, lacks };
@@ -68,7 +70,8 @@ async fn explain_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json
 }
 
 /// What a sandbox uses now. A value that its agent cannot measure is null.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Stats {
     time: Option<Time>,
     /// Since the start of the current generation.
@@ -84,7 +87,8 @@ struct Stats {
     disks: Vec<DiskUsage>,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct DiskUsage {
     path: String,
     used_bytes: u64,
@@ -92,8 +96,8 @@ struct DiskUsage {
 }
 
 /// Measure a running or suspended sandbox
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/stats", tag = "sandboxes", params(Namespace),
-    responses((status = 200, body = Stats)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/stats", tag = "sandboxes", params(Namespace),
+    responses((status = 200, body = Stats))))]
 async fn get_stats(call: Call, Path(sandbox): Path<String>) -> Result<Json<Stats>, ApiError> {
     let stats = call.agent_client().stats(call.sandbox(sandbox)).await?.stats.unwrap_or_default();
     let disk = |v1::DiskUsage { path, used_bytes, size_bytes }| DiskUsage { path, used_bytes, size_bytes };
@@ -110,9 +114,10 @@ async fn get_stats(call: Call, Path(sandbox): Path<String>) -> Result<Json<Stats
     }))
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct LogQuery {
     /// Keep streaming until the sandbox stops.
     follow: bool,
@@ -127,8 +132,8 @@ struct LogQuery {
 /// Read the output of a sandbox's main command
 ///
 /// If the log cannot be read to its end, the response is aborted.
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/logs", tag = "sandboxes", params(Namespace, LogQuery),
-    responses((status = 200, body = String, content_type = "text/plain")))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/logs", tag = "sandboxes", params(Namespace, LogQuery),
+    responses((status = 200, body = String, content_type = "text/plain"))))]
 async fn get_logs(
     State(gateway): State<Gateway>,
     call: Call<LogQuery>,

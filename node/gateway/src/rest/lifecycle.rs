@@ -2,28 +2,23 @@
 
 use sandkeeper_client::v1;
 use serde::Deserialize;
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::sandbox::Sandbox;
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Seconds};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(terminate_sandbox))
-        .routes(routes!(stop_sandbox))
-        .routes(routes!(start_sandbox))
-        .routes(routes!(suspend_sandbox))
-        .routes(routes!(resume_sandbox))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![terminate_sandbox, stop_sandbox, start_sandbox, suspend_sandbox, resume_sandbox]
 }
 
-#[derive(Default, Deserialize, IntoParams, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams, utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct StopOptions {
     /// The time between SIGTERM and SIGKILL, at most one hour. Defaults to the sandbox's.
     termination_grace: Option<Seconds>,
@@ -31,7 +26,8 @@ struct StopOptions {
     expected_revision: u64,
 }
 
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 struct StartOptions {
     /// Queue the sandbox as `pending` if no agent has capacity.
@@ -42,7 +38,8 @@ struct StartOptions {
     expected_revision: u64,
 }
 
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 struct ResumeOptions {
     /// Queue a saved virtual machine as `pending` if no agent has capacity.
@@ -51,7 +48,8 @@ struct ResumeOptions {
     expected_revision: u64,
 }
 
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
 struct Precondition {
     /// Fail with 409 unless the sandbox is still at this revision.
@@ -61,8 +59,8 @@ struct Precondition {
 /// Terminate a sandbox
 ///
 /// Deletes its home and disk. Its name is free at once.
-#[utoipa::path(delete, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes",
-    params(Namespace, StopOptions, IdempotencyKey), responses((status = 200, body = Sandbox)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes",
+    params(Namespace, StopOptions, IdempotencyKey), responses((status = 200, body = Sandbox))))]
 async fn terminate_sandbox(
     call: Call<StopOptions>,
     Path(sandbox): Path<String>,
@@ -81,8 +79,8 @@ async fn terminate_sandbox(
 /// Stop a sandbox
 ///
 /// It keeps its name, id, specification and volumes, and releases its capacity.
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/stop", tag = "sandboxes", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Sandbox)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/stop", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox))))]
 async fn stop_sandbox(
     call: Call,
     Path(sandbox): Path<String>,
@@ -99,8 +97,8 @@ async fn stop_sandbox(
 }
 
 /// Start a stopped, exited or failed sandbox
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/start", tag = "sandboxes", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Sandbox)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/start", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox))))]
 async fn start_sandbox(
     call: Call,
     Path(sandbox): Path<String>,
@@ -117,8 +115,8 @@ async fn start_sandbox(
 ///
 /// Its processes are frozen. It keeps its memory and its capacity, and still expires. A virtual machine with volumes
 /// is then saved to them, and releases its capacity; `suspension` shows when.
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/suspend", tag = "sandboxes", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Sandbox)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/suspend", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox))))]
 async fn suspend_sandbox(
     call: Call,
     Path(sandbox): Path<String>,
@@ -134,8 +132,8 @@ async fn suspend_sandbox(
 /// Resume a suspended sandbox
 ///
 /// A saved virtual machine is `pending` or `allocated` before it is `running`.
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/resume", tag = "sandboxes", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Sandbox)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/resume", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox))))]
 async fn resume_sandbox(
     call: Call,
     Path(sandbox): Path<String>,

@@ -17,7 +17,9 @@ mod images;
 mod inspect;
 mod lifecycle;
 mod namespaces;
+#[cfg(test)]
 mod openapi;
+pub(crate) mod operation;
 mod options;
 mod output;
 mod previews;
@@ -32,38 +34,41 @@ mod values;
 mod volumes;
 
 use axum::Router;
-use axum::body::Bytes;
-use axum::http::header::CONTENT_TYPE;
-use axum::routing::get;
-use utoipa_axum::router::OpenApiRouter;
 
 pub(crate) use self::options::SandboxOptions;
 pub(crate) use self::spec::Egress;
 pub(crate) use self::values::Time;
 use crate::gateway::Gateway;
+use crate::rest::operation::Operation;
 
 /// The REST routes and `others`, with `/openapi.json` for both.
-pub(crate) fn routes(others: OpenApiRouter<Gateway>) -> Router<Gateway> {
-    let (router, api) = sandboxes::routes()
-        .merge(lifecycle::routes())
-        .merge(inspect::routes())
-        .merge(previews::routes())
-        .merge(commands::routes())
-        .merge(processes::routes())
-        .merge(files::routes())
-        .merge(volumes::routes())
-        .merge(templates::routes())
-        .merge(secrets::routes())
-        .merge(egress::routes())
-        .merge(blobs::routes())
-        .merge(images::routes())
-        .merge(builds::routes())
-        .merge(events::routes())
-        .merge(namespaces::routes())
-        .merge(fleet::routes())
-        .merge(cluster::routes())
-        .merge(others)
-        .split_for_parts();
-    let document = Bytes::from(openapi::document(&api).to_string());
-    router.route("/openapi.json", get(([(CONTENT_TYPE, "application/json")], document)))
+pub(crate) fn routes(others: Vec<Operation>) -> Router<Gateway> {
+    operation::router(operations(others))
+}
+
+fn operations(others: Vec<Operation>) -> Vec<Operation> {
+    [
+        sandboxes::routes(),
+        lifecycle::routes(),
+        inspect::routes(),
+        previews::routes(),
+        commands::routes(),
+        processes::routes(),
+        files::routes(),
+        volumes::routes(),
+        templates::routes(),
+        secrets::routes(),
+        egress::routes(),
+        blobs::routes(),
+        images::routes(),
+        builds::routes(),
+        events::routes(),
+        namespaces::routes(),
+        fleet::routes(),
+        cluster::routes(),
+        others,
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 }

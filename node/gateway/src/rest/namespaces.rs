@@ -2,23 +2,23 @@
 
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::values::{Time, all};
 use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{Json, Query};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(list_namespaces)).routes(routes!(get_usage))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![list_namespaces, get_usage]
 }
 
 /// A total of a namespace.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct QuotaTotal {
     used: u64,
     /// Null means unlimited.
@@ -26,7 +26,8 @@ struct QuotaTotal {
 }
 
 /// Amounts for one sandbox. Null means that the quota sets none.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SandboxAmounts {
     cpu_millis: Option<u64>,
     memory_bytes: Option<u64>,
@@ -43,7 +44,8 @@ impl From<Option<v1::SandboxAmounts>> for SandboxAmounts {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Quota {
     /// The namespace has no quota of its own, and this is the default quota.
     inherited: bool,
@@ -75,7 +77,8 @@ impl From<v1::Quota> for Quota {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct NamespaceStatus {
     name: String,
     quota: Quota,
@@ -83,16 +86,18 @@ struct NamespaceStatus {
     waiting: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct NamespaceList {
     namespaces: Vec<NamespaceStatus>,
     /// Empty on the last page.
     next_page_token: String,
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
     /// The `next_page_token` of the previous page.
     page_token: String,
@@ -101,8 +106,8 @@ struct ListQuery {
 /// List the namespaces in use
 ///
 /// A token with a namespace sees only that one.
-#[utoipa::path(get, path = "/v1/namespaces", tag = "namespaces", params(ListQuery),
-    responses((status = 200, body = NamespaceList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/namespaces", tag = "namespaces", params(ListQuery),
+    responses((status = 200, body = NamespaceList))))]
 async fn list_namespaces(
     caller: Caller,
     Query(query): Query<ListQuery>,
@@ -118,30 +123,33 @@ async fn list_namespaces(
     Ok(Json(NamespaceList { namespaces, next_page_token: page.next_page_token }))
 }
 
-#[derive(Clone, Copy, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 enum UsageStep {
     Hour,
     Day,
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct UsageQuery {
     /// The start of the period. Defaults to the earliest that is kept.
     since: Option<Time>,
     /// The end of the period, which is not included. Defaults to now.
     until: Option<Time>,
     /// Returns a record for each hour or day, instead of one for each namespace. Hours are kept for 8 days.
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     step: Option<UsageStep>,
     /// The `next_page_token` of the previous page.
     page_token: String,
 }
 
 /// The limits of a namespace's allocations and the size of its storage, multiplied by how long it held them.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct UsageRecord {
     namespace: String,
     start_time: Time,
@@ -166,7 +174,8 @@ impl From<v1::UsageRecord> for UsageRecord {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct UsageReport {
     since: Time,
     until: Time,
@@ -180,8 +189,8 @@ struct UsageReport {
 ///
 /// The period is widened to whole hours or days, and cut to the time for which usage is known. The response has the
 /// period that it covers.
-#[utoipa::path(get, path = "/v1/usage", tag = "namespaces", params(Namespace, UsageQuery),
-    responses((status = 200, body = UsageReport)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/usage", tag = "namespaces", params(Namespace, UsageQuery),
+    responses((status = 200, body = UsageReport))))]
 async fn get_usage(call: Call<UsageQuery>) -> Result<Json<UsageReport>, ApiError> {
     let namespace = call.namespace_filter();
     let UsageQuery { since, until, step, page_token } = call.query;

@@ -1,9 +1,13 @@
-//! Completes the generated OpenAPI document with what all operations share: security, errors and path parameters.
+//! Generates `openapi.json`, and completes it with what all operations share: security, errors and path parameters.
+
+use std::collections::BTreeSet;
+use std::{env, fs};
 
 use axum::http::StatusCode;
 use serde_json::{Value, json};
 use utoipa::PartialSchema;
 use utoipa::openapi::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
 
 use crate::error::ErrorBody;
 use crate::extract::MAX_BODY_BYTES;
@@ -38,7 +42,23 @@ const PATH_PARAMETERS: [(&str, &str, &str); 10] = [
     ("agent", "The agent's id.", "agent-1"),
 ];
 
-pub(super) fn document(api: &OpenApi) -> Value {
+#[test]
+fn the_checked_in_document_is_current() {
+    let (mut router, mut ids) = (OpenApiRouter::new(), BTreeSet::new());
+    for operation in super::operations(crate::judge::routes()) {
+        assert!(ids.insert(operation.id), "two handlers are named {}", operation.id);
+        router = router.routes(operation.description);
+    }
+    let (path, current) =
+        (concat!(env!("CARGO_MANIFEST_DIR"), "/src/rest/openapi.json"), document(router.get_openapi()));
+    if env::var_os("UPDATE_OPENAPI").is_some() {
+        fs::write(path, format!("{current:#}\n")).unwrap();
+    }
+    let stored: Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+    assert!(stored == current, "run `UPDATE_OPENAPI=1 cargo test -p sandkeeper-gateway openapi`");
+}
+
+fn document(api: &OpenApi) -> Value {
     let mut document = json!(api);
     document["info"] = json!({
         "title": "Sandkeeper",

@@ -4,12 +4,15 @@ use std::sync::LazyLock;
 
 use prost::Name;
 use sandkeeper_client::v1;
-use sandkeeper_proto::prost_reflect::{
-    DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, SerializeOptions,
-};
+use sandkeeper_proto::prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
+#[cfg(test)]
+use sandkeeper_proto::prost_reflect::{FieldDescriptor, Kind};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+#[cfg(test)]
 use utoipa::openapi::RefOr;
+#[cfg(test)]
 use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Schema, Type};
+#[cfg(test)]
 use utoipa::{PartialSchema, ToSchema};
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(sandkeeper_proto::descriptor_pool);
@@ -35,6 +38,7 @@ fn from_json<'de, M: Name + Default, D: Deserializer<'de>>(from: D) -> Result<M,
     DynamicMessage::deserialize(descriptor::<M>(), from)?.transcode_to().map_err(de::Error::custom)
 }
 
+#[cfg(test)]
 fn schema(kind: &Kind) -> Schema {
     let object = ObjectBuilder::new();
     let described = match kind {
@@ -56,6 +60,7 @@ fn schema(kind: &Kind) -> Schema {
     Schema::Object(described.build())
 }
 
+#[cfg(test)]
 fn field_schema(field: &FieldDescriptor) -> Schema {
     match field.kind() {
         Kind::Message(entry) if field.is_map() => {
@@ -79,12 +84,14 @@ impl<'de> Deserialize<'de> for SandboxOptions {
     }
 }
 
+#[cfg(test)]
 impl PartialSchema for SandboxOptions {
     fn schema() -> RefOr<Schema> {
         RefOr::T(schema(&Kind::Message(descriptor::<v1::SandboxOptions>())))
     }
 }
 
+#[cfg(test)]
 impl ToSchema for SandboxOptions {}
 
 #[cfg(test)]

@@ -11,7 +11,6 @@ use futures::{FutureExt, Stream};
 use sandkeeper_client::{Exec, ExecEvent, ExecOutput, v1};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use utoipa::ToSchema;
 
 use super::sse::named;
 use super::values::enumeration;
@@ -29,9 +28,10 @@ enumeration! {
 }
 
 /// How input and output are written in JSON. With `utf8`, invalid bytes of the output become U+FFFD.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
-#[schema(as = CommandEncoding)]
+#[cfg_attr(test, schema(as = CommandEncoding))]
 pub(super) enum Encoding {
     #[default]
     Utf8,
@@ -65,7 +65,8 @@ impl Encoding {
 }
 
 /// What a process consumed.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct ProcessUsage {
     wall_time: Option<Seconds>,
     cpu_time: Option<Seconds>,

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use axum::extract::State;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
@@ -17,20 +17,22 @@ use crate::host::{ENVD_PORT, SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
 use crate::preview;
 use crate::signing::Purpose;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(create_preview))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![create_preview]
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"port": 8000})))]
+#[cfg_attr(test, schema(examples(json!({"port": 8000}))))]
 struct PreviewRequest {
     /// The port inside the sandbox. It need not be exposed.
-    #[schema(minimum = 1, maximum = 65535)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 65535))]
     port: u16,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Preview {
     /// Opens every port of this sandbox, until the caller's token is revoked or expires.
     token: String,
@@ -43,8 +45,8 @@ struct Preview {
 /// Get access to a port of a sandbox
 ///
 /// The caller must be allowed to run commands in the sandbox. Repeating the request returns the same token.
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/preview", tag = "sandboxes", params(Namespace),
-    responses((status = 200, body = Preview)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/preview", tag = "sandboxes", params(Namespace),
+    responses((status = 200, body = Preview))))]
 async fn create_preview(
     State(gateway): State<Gateway>,
     call: Call,

@@ -8,11 +8,11 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace, NoIdempotencyKey};
+#[cfg(test)]
+use super::call::Namespace;
+use super::call::{Call, NoIdempotencyKey};
+use super::operation::{Operation, operations};
 use super::output::{Encoding, ProcessUsage, Running};
 use super::sse::{LAST_EVENT_ID, respond};
 use super::values::{Time, all};
@@ -23,15 +23,13 @@ use crate::gateway::Gateway;
 
 const SIGTERM: i32 = 15;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(start_process, list_processes))
-        .routes(routes!(signal_process))
-        .routes(routes!(get_process_output))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![start_process, list_processes, signal_process, get_process_output]
 }
 
 /// A process that was started through the API.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Process {
     /// Counts from 1 in each generation of the sandbox.
     id: u64,
@@ -60,12 +58,13 @@ fn process_ref(text: String) -> v1::ProcessRef {
     v1::ProcessRef { process: Some(text.parse().map_or(Name(text), ProcessId)) }
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"name": "server", "command": ["python3", "-m", "http.server"]})))]
+#[cfg_attr(test, schema(examples(json!({"name": "server", "command": ["python3", "-m", "http.server"]}))))]
 struct NewProcess {
     /// The program and its arguments. No shell is involved.
-    #[schema(min_items = 1)]
+    #[cfg_attr(test, schema(min_items = 1))]
     command: Vec<String>,
     /// A name that no running process of the sandbox has. It makes a retry safe while the process runs.
     #[serde(default)]
@@ -81,8 +80,8 @@ struct NewProcess {
 }
 
 /// Start a detached process
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/processes", tag = "commands", params(Namespace),
-    responses((status = 201, body = Process)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/processes", tag = "commands", params(Namespace),
+    responses((status = 201, body = Process))))]
 async fn start_process(
     call: Call,
     Path(sandbox): Path<String>,
@@ -97,25 +96,27 @@ async fn start_process(
     Ok((StatusCode::CREATED, Json(started.process.unwrap_or_default().into())))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct ProcessList {
     /// Oldest first.
     processes: Vec<Process>,
 }
 
 /// List the running processes, and the detached ones that exited last
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/processes", tag = "commands", params(Namespace),
-    responses((status = 200, body = ProcessList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/processes", tag = "commands", params(Namespace),
+    responses((status = 200, body = ProcessList))))]
 async fn list_processes(call: Call, Path(sandbox): Path<String>) -> Result<Json<ProcessList>, ApiError> {
     let found = call.agent_client().list_processes(call.sandbox(sandbox)).await?;
     Ok(Json(ProcessList { processes: all(found.processes) }))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct Signal {
     /// A Linux signal number. Defaults to 15 (SIGTERM).
-    #[schema(minimum = 1, maximum = 64)]
+    #[cfg_attr(test, schema(minimum = 1, maximum = 64))]
     signal: Option<i32>,
     /// Signal all descendants, not only the process group.
     #[serde(default)]
@@ -123,8 +124,8 @@ struct Signal {
 }
 
 /// Send a signal to a process and its process group
-#[utoipa::path(post, path = "/v1/sandboxes/{sandbox}/processes/{process}/signal", tag = "commands", params(Namespace),
-    responses((status = 200, body = Process)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/processes/{process}/signal", tag = "commands", params(Namespace),
+    responses((status = 200, body = Process))))]
 async fn signal_process(
     call: Call,
     Path((sandbox, process)): Path<(String, String)>,
@@ -137,13 +138,14 @@ async fn signal_process(
     Ok(Json(signalled.process.unwrap_or_default().into()))
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct OutputQuery {
     /// Skip this many bytes, counting stdout and stderr together. `Last-Event-ID` takes precedence.
     offset: u64,
-    #[param(inline)]
+    #[cfg_attr(test, param(inline))]
     encoding: Encoding,
 }
 
@@ -151,10 +153,10 @@ struct OutputQuery {
 ///
 /// The events are those of a streamed command. `skipped` reports the `bytes` of output that the sandbox no longer keeps.
 /// Disconnecting does not affect the process.
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}/processes/{process}/output", tag = "commands", params(
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/processes/{process}/output", tag = "commands", params(
     Namespace, OutputQuery,
     ("Last-Event-ID" = Option<u64>, Header, nullable = false, description = "Resume after the event with this `id`."),
-), responses((status = 200, body = String, content_type = "text/event-stream")))]
+), responses((status = 200, body = String, content_type = "text/event-stream"))))]
 async fn get_process_output(
     State(gateway): State<Gateway>,
     call: Call<OutputQuery>,

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
 
 use super::options::SandboxOptions;
 use super::spec::{Egress, FailurePolicy, IdlePolicy, Mode, Mount, NetworkMode, Probe, Resources};
@@ -12,7 +11,8 @@ use super::values::{Time, all, enumeration};
 use crate::extract::{Json, Seconds};
 
 /// The life cycle phase. A sandbox whose command ended with code 0 is `exited`, and with any other code `failed`.
-#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Phase {
     Pending,
@@ -66,12 +66,13 @@ enumeration! {
 }
 
 /// A sandbox. `SandboxSpec` describes the fields that are set at creation.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 pub(super) struct Sandbox {
     id: String,
     namespace: String,
     name: String,
-    #[schema(required)]
+    #[cfg_attr(test, schema(required))]
     phase: Option<Phase>,
     /// Why the sandbox is in this phase.
     reason: String,
@@ -123,7 +124,7 @@ pub(super) struct Sandbox {
     runtime_class: String,
     network: Option<NetworkMode>,
     exposed_ports: Vec<i32>,
-    #[schema(value_type = BTreeMap<String, i32>)]
+    #[cfg_attr(test, schema(value_type = BTreeMap<String, i32>))]
     host_ports: BTreeMap<i32, i32>,
     egress: Option<Egress>,
     readiness: Option<Probe>,

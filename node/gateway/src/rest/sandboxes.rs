@@ -9,41 +9,39 @@ use ring::digest::{SHA256, digest};
 use sandkeeper_client::{ClientError, v1};
 use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Deserializer, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 use uuid::Uuid;
 
-use super::call::{Call, Namespace, is_id};
+#[cfg(test)]
+use super::call::Namespace;
+use super::call::{Call, is_id};
+use super::operation::{Operation, operations};
 use super::sandbox::{Phase, Sandbox};
 use super::spec::{Egress, FailurePolicy, SandboxSpec};
 use super::values::{Time, all, items, mask};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Seconds};
-use crate::gateway::Gateway;
 
 const DEFAULT_CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 const CREATE_TIMEOUTS: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(1);
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(create_sandbox, list_sandboxes))
-        .routes(routes!(get_sandbox, update_sandbox))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![create_sandbox, list_sandboxes, get_sandbox, update_sandbox]
 }
 
-#[derive(Deserialize, IntoParams)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct CreateQuery {
     /// How long a `strong` create waits for the sandbox to run: from 1 second to 1 hour. Defaults to 60 seconds.
     timeout: Option<Seconds>,
 }
 
 /// Create a sandbox
-#[utoipa::path(post, path = "/v1/sandboxes", tag = "sandboxes", params(Namespace, CreateQuery, IdempotencyKey), responses(
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes", tag = "sandboxes", params(Namespace, CreateQuery, IdempotencyKey), responses(
     (status = 201, body = Sandbox),
     (status = 202, body = Sandbox, description = "A `strong` sandbox does not run yet. Its start continues."),
-))]
+)))]
 async fn create_sandbox(
     call: Call<CreateQuery>,
     IdempotencyKey(key): IdempotencyKey,
@@ -86,26 +84,28 @@ fn generated_name(request_id: &str) -> String {
     format!("sandbox-{number:016x}")
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
     /// A label selector, such as `team=a,tier in (web,db),!canary`.
     selector: String,
     /// Phases, separated by commas.
-    #[param(example = "running,suspended")]
+    #[cfg_attr(test, param(example = "running,suspended"))]
     phase: String,
     agent_id: String,
     /// Also list the warm instances of templates.
     include_warm: bool,
     /// Defaults to 500.
-    #[param(maximum = 5000)]
+    #[cfg_attr(test, param(maximum = 5000))]
     page_size: u32,
     /// The `next_page_token` of the previous page. It is valid for one minute, at any gateway.
     page_token: String,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SandboxList {
     /// Ordered by id. A page may be short, or empty, without being the last.
     sandboxes: Vec<Sandbox>,
@@ -116,8 +116,8 @@ struct SandboxList {
 }
 
 /// List sandboxes
-#[utoipa::path(get, path = "/v1/sandboxes", tag = "sandboxes", params(Namespace, ListQuery),
-    responses((status = 200, body = SandboxList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes", tag = "sandboxes", params(Namespace, ListQuery),
+    responses((status = 200, body = SandboxList))))]
 async fn list_sandboxes(call: Call<ListQuery>) -> Result<Json<SandboxList>, ApiError> {
     let namespace = call.namespace_filter();
     let ListQuery { selector, phase, agent_id, include_warm, page_size, page_token } = call.query;
@@ -143,22 +143,23 @@ async fn list_sandboxes(call: Call<ListQuery>) -> Result<Json<SandboxList>, ApiE
 }
 
 /// Get a sandbox
-#[utoipa::path(get, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes", params(Namespace),
-    responses((status = 200, body = Sandbox)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes", params(Namespace),
+    responses((status = 200, body = Sandbox))))]
 async fn get_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json<Sandbox>, ApiError> {
     Ok(Sandbox::json(call.client().get(call.sandbox(sandbox), v1::ReadOptions::default()).await?.sandbox))
 }
 
 /// The fields to change. The others keep their values.
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"ttl": "1h", "labels": {"team": "a"}})))]
+#[cfg_attr(test, schema(examples(json!({"ttl": "1h", "labels": {"team": "a"}}))))]
 struct SandboxUpdate {
     /// The remaining lifetime, from now. A retry would move the time, so use `expire_time` with `Idempotency-Key`.
     ttl: Option<Seconds>,
     /// `null` means never.
     #[serde(default, deserialize_with = "present")]
-    #[schema(value_type = Option<Time>)]
+    #[cfg_attr(test, schema(value_type = Option<Time>))]
     #[expect(clippy::option_option, reason = "absent and null differ")]
     expire_time: Option<Option<Time>>,
     /// Replaces all labels.
@@ -176,7 +177,7 @@ struct SandboxUpdate {
     /// Replaces the allow list. `null` allows everything. A change of egress rules restarts nothing, and the response
     /// waits until the agent enforces it.
     #[serde(default, deserialize_with = "present")]
-    #[schema(value_type = Option<Egress>)]
+    #[cfg_attr(test, schema(value_type = Option<Egress>))]
     #[expect(clippy::option_option, reason = "absent and null differ")]
     egress: Option<Option<Egress>>,
     #[serde(default)]
@@ -187,7 +188,8 @@ struct SandboxUpdate {
 }
 
 /// Each list that is given replaces the sandbox's.
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct OptionsUpdate {
     egress_deny: Option<Vec<String>>,
@@ -200,8 +202,8 @@ fn present<'de, D: Deserializer<'de>, T: Deserialize<'de>>(deserializer: D) -> R
 }
 
 /// Update a sandbox
-#[utoipa::path(patch, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Sandbox)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Sandbox))))]
 async fn update_sandbox(
     call: Call,
     Path(sandbox): Path<String>,

@@ -4,23 +4,23 @@ use std::collections::BTreeMap;
 
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
 use super::egress::EgressChange;
+use super::operation::{Operation, operations};
 use super::values::{Time, all};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new().routes(routes!(list_secrets)).routes(routes!(set_secret, delete_secret))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![list_secrets, set_secret, delete_secret]
 }
 
 /// A value that header rules refer to as `${secret:NAME}`.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Secret {
     namespace: String,
     name: String,
@@ -51,23 +51,25 @@ impl From<v1::Secret> for Secret {
     }
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SecretList {
     /// Ordered by name.
     secrets: Vec<Secret>,
 }
 
 /// List the secrets of one namespace
-#[utoipa::path(get, path = "/v1/secrets", tag = "secrets", params(Namespace),
-    responses((status = 200, body = SecretList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/secrets", tag = "secrets", params(Namespace),
+    responses((status = 200, body = SecretList))))]
 async fn list_secrets(call: Call) -> Result<Json<SecretList>, ApiError> {
     let request = v1::ListSecretsRequest { namespace: call.namespace.clone(), read: None };
     Ok(Json(SecretList { secrets: all(call.client().list_secrets(request).await?.secrets) }))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"value": "an API key"})))]
+#[cfg_attr(test, schema(examples(json!({"value": "an API key"}))))]
 struct SecretValue {
     /// From 1 byte to 8 KiB, without control characters.
     value: String,
@@ -78,8 +80,8 @@ struct SecretValue {
 /// Create or replace a secret
 ///
 /// Running sandboxes use the new value at once.
-#[utoipa::path(put, path = "/v1/secrets/{secret}", tag = "secrets", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Secret)))]
+#[cfg_attr(test, utoipa::path(put, path = "/v1/secrets/{secret}", tag = "secrets", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Secret))))]
 async fn set_secret(
     call: Call,
     Path(secret): Path<String>,
@@ -104,8 +106,8 @@ async fn set_secret(
 /// Delete a secret
 ///
 /// Requests that need it fail from then on.
-#[utoipa::path(delete, path = "/v1/secrets/{secret}", tag = "secrets", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = EgressChange)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/secrets/{secret}", tag = "secrets", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = EgressChange))))]
 async fn delete_secret(
     call: Call,
     Path(secret): Path<String>,

@@ -3,27 +3,31 @@
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::spec::SandboxSpec;
 use super::values::{Time, all, mask};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(create_template, list_templates))
-        .routes(routes!(get_template, update_template, delete_template))
-        .routes(routes!(share_template))
-        .routes(routes!(unshare_template))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![
+        create_template,
+        list_templates,
+        get_template,
+        update_template,
+        delete_template,
+        share_template,
+        unshare_template
+    ]
 }
 
 /// A named sandbox specification, with a pool of warm instances.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Template {
     namespace: String,
     name: String,
@@ -42,7 +46,8 @@ struct Template {
     revision: u64,
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct WarmPool {
     /// The number of instances that the cluster aims for now.
     target: u32,
@@ -106,9 +111,10 @@ fn template_ref(call: &Call, name: String) -> v1::TemplateRef {
     v1::TemplateRef { namespace: call.namespace.clone(), name }
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"name": "base", "spec": {"image": "python:3.13", "command": [":pause"]}, "warm_min": 2})))]
+#[cfg_attr(test, schema(examples(json!({"name": "base", "spec": {"image": "python:3.13", "command": [":pause"]}, "warm_min": 2}))))]
 struct NewTemplate {
     /// A DNS label of at most 48 characters.
     name: String,
@@ -119,13 +125,13 @@ struct NewTemplate {
     warm_min: u32,
     /// The most that are kept while claims are frequent. Defaults to `warm_min`.
     #[serde(default)]
-    #[schema(maximum = 1000)]
+    #[cfg_attr(test, schema(maximum = 1000))]
     warm_max: u32,
 }
 
 /// Create a template
-#[utoipa::path(post, path = "/v1/templates", tag = "templates", params(Namespace, IdempotencyKey),
-    responses((status = 201, body = Template)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/templates", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 201, body = Template))))]
 async fn create_template(
     call: Call,
     IdempotencyKey(request_id): IdempotencyKey,
@@ -138,22 +144,24 @@ async fn create_template(
     Ok((StatusCode::CREATED, Json(created.template.unwrap_or_default().into())))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TemplateList {
     templates: Vec<Template>,
 }
 
-#[derive(Default, Deserialize, IntoParams)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
-#[into_params(parameter_in = Query)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
     /// Also list the shared templates of other namespaces.
     include_shared: bool,
 }
 
 /// List templates
-#[utoipa::path(get, path = "/v1/templates", tag = "templates", params(Namespace, ListQuery),
-    responses((status = 200, body = TemplateList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/templates", tag = "templates", params(Namespace, ListQuery),
+    responses((status = 200, body = TemplateList))))]
 async fn list_templates(call: Call<ListQuery>) -> Result<Json<TemplateList>, ApiError> {
     let request = v1::ListTemplatesRequest {
         namespace: call.namespace_filter(),
@@ -164,17 +172,18 @@ async fn list_templates(call: Call<ListQuery>) -> Result<Json<TemplateList>, Api
 }
 
 /// Get a template
-#[utoipa::path(get, path = "/v1/templates/{template}", tag = "templates", params(Namespace),
-    responses((status = 200, body = Template)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/templates/{template}", tag = "templates", params(Namespace),
+    responses((status = 200, body = Template))))]
 async fn get_template(call: Call, Path(template): Path<String>) -> Result<Json<Template>, ApiError> {
     let found = call.client().get_template(template_ref(&call, template), v1::ReadOptions::default()).await?;
     Ok(Json(found.template.unwrap_or_default().into()))
 }
 
 /// The fields to change. The others keep their values.
-#[derive(Default, Deserialize, ToSchema)]
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
-#[schema(examples(json!({"warm_min": 4})))]
+#[cfg_attr(test, schema(examples(json!({"warm_min": 4}))))]
 struct TemplateUpdate {
     /// Replaces the whole specification, and the warm instances.
     spec: Option<SandboxSpec>,
@@ -187,8 +196,8 @@ struct TemplateUpdate {
 }
 
 /// Update a template
-#[utoipa::path(patch, path = "/v1/templates/{template}", tag = "templates", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Template)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/templates/{template}", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Template))))]
 async fn update_template(
     call: Call,
     Path(template): Path<String>,
@@ -214,8 +223,8 @@ async fn update_template(
 /// Share a template with all namespaces
 ///
 /// This needs the role `admin`, and a template without secrets.
-#[utoipa::path(post, path = "/v1/templates/{template}/share", tag = "templates", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Template)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/templates/{template}/share", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Template))))]
 async fn share_template(
     call: Call,
     Path(template): Path<String>,
@@ -227,8 +236,8 @@ async fn share_template(
 /// Stop sharing a template
 ///
 /// This needs the role `admin`. Sandboxes that were created from it keep running.
-#[utoipa::path(post, path = "/v1/templates/{template}/unshare", tag = "templates", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Template)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/templates/{template}/unshare", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Template))))]
 async fn unshare_template(
     call: Call,
     Path(template): Path<String>,
@@ -250,8 +259,8 @@ async fn set_shared(
 /// Delete a template and its warm instances
 ///
 /// Sandboxes that were created from it keep running.
-#[utoipa::path(delete, path = "/v1/templates/{template}", tag = "templates", params(Namespace, IdempotencyKey),
-    responses((status = 204)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/templates/{template}", tag = "templates", params(Namespace, IdempotencyKey),
+    responses((status = 204))))]
 async fn delete_template(
     call: Call,
     Path(template): Path<String>,

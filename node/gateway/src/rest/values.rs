@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use utoipa::ToSchema;
 
 use crate::error::ApiError;
 
 /// A time in RFC 3339 form.
-#[derive(Clone, Copy, ToSchema)]
-#[schema(value_type = String, format = DateTime, examples("2030-01-02T15:04:05Z"))]
+#[derive(Clone, Copy)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[cfg_attr(test, schema(value_type = String, format = DateTime, examples("2030-01-02T15:04:05Z")))]
 pub(crate) struct Time(pub i64);
 
 impl Time {
@@ -39,7 +39,8 @@ impl<'de> Deserialize<'de> for Time {
 macro_rules! enumeration {
     ($(#[$attribute:meta])* $name:ident { $($variant:ident),* }) => {
         $(#[$attribute])*
-        #[derive(Clone, Copy, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
+        #[derive(Clone, Copy, serde::Serialize, serde::Deserialize)]
+        #[cfg_attr(test, derive(utoipa::ToSchema))]
         #[serde(rename_all = "snake_case")]
         pub(super) enum $name {
             $($variant),*

@@ -3,22 +3,27 @@
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
-use utoipa_axum::router::OpenApiRouter;
-use utoipa_axum::routes;
 
-use super::call::{Call, Namespace};
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
 use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path};
-use crate::gateway::Gateway;
 
-pub(super) fn routes() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
-        .routes(routes!(create_volume, list_volumes))
-        .routes(routes!(get_volume, resize_volume, delete_volume))
-        .routes(routes!(create_snapshot, list_snapshots))
-        .routes(routes!(get_snapshot, delete_snapshot))
+pub(super) fn routes() -> Vec<Operation> {
+    operations![
+        create_volume,
+        list_volumes,
+        get_volume,
+        resize_volume,
+        delete_volume,
+        create_snapshot,
+        list_snapshots,
+        get_snapshot,
+        delete_snapshot
+    ]
 }
 
 enumeration! {
@@ -27,7 +32,8 @@ enumeration! {
 }
 
 /// A persistent disk.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Volume {
     id: String,
     namespace: String,
@@ -80,9 +86,10 @@ fn volume_ref(call: &Call, name: String) -> v1::VolumeRef {
     v1::VolumeRef { namespace: call.namespace.clone(), name }
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"name": "data", "size_bytes": 1_073_741_824})))]
+#[cfg_attr(test, schema(examples(json!({"name": "data", "size_bytes": 1_073_741_824}))))]
 struct NewVolume {
     /// A DNS label.
     name: String,
@@ -94,8 +101,8 @@ struct NewVolume {
 }
 
 /// Create a volume
-#[utoipa::path(post, path = "/v1/volumes", tag = "volumes", params(Namespace, IdempotencyKey),
-    responses((status = 201, body = Volume)))]
+#[cfg_attr(test, utoipa::path(post, path = "/v1/volumes", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 201, body = Volume))))]
 async fn create_volume(
     call: Call,
     IdempotencyKey(request_id): IdempotencyKey,
@@ -108,28 +115,30 @@ async fn create_volume(
     Ok((StatusCode::CREATED, Json(created.volume.unwrap_or_default().into())))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct VolumeList {
     volumes: Vec<Volume>,
 }
 
 /// List volumes, including homes and disks
-#[utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(Namespace),
-    responses((status = 200, body = VolumeList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(Namespace),
+    responses((status = 200, body = VolumeList))))]
 async fn list_volumes(call: Call) -> Result<Json<VolumeList>, ApiError> {
     let request = v1::ListVolumesRequest { namespace: call.namespace_filter(), ..Default::default() };
     Ok(Json(VolumeList { volumes: all(call.client().list_volumes(request).await?.volumes) }))
 }
 
 /// Get a volume
-#[utoipa::path(get, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace),
-    responses((status = 200, body = Volume)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace),
+    responses((status = 200, body = Volume))))]
 async fn get_volume(call: Call, Path(volume): Path<String>) -> Result<Json<Volume>, ApiError> {
     let found = call.client().get_volume(volume_ref(&call, volume), v1::ReadOptions::default()).await?;
     Ok(Json(found.volume.unwrap_or_default().into()))
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct VolumeUpdate {
     /// A volume cannot shrink.
@@ -137,8 +146,8 @@ struct VolumeUpdate {
 }
 
 /// Grow a volume that no running sandbox uses
-#[utoipa::path(patch, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace, IdempotencyKey),
-    responses((status = 200, body = Volume)))]
+#[cfg_attr(test, utoipa::path(patch, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 200, body = Volume))))]
 async fn resize_volume(
     call: Call,
     Path(volume): Path<String>,
@@ -151,8 +160,8 @@ async fn resize_volume(
 }
 
 /// Delete a volume that no sandbox holds
-#[utoipa::path(delete, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace, IdempotencyKey),
-    responses((status = 204)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/volumes/{volume}", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 204))))]
 async fn delete_volume(
     call: Call,
     Path(volume): Path<String>,
@@ -164,7 +173,8 @@ async fn delete_volume(
 }
 
 /// A named copy of a volume, from which volumes are created.
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct Snapshot {
     id: String,
     namespace: String,
@@ -191,15 +201,16 @@ impl From<v1::VolumeSnapshot> for Snapshot {
     }
 }
 
-#[derive(Deserialize, ToSchema)]
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-#[schema(examples(json!({"name": "golden", "volume": "data"})))]
+#[cfg_attr(test, schema(examples(json!({"name": "golden", "volume": "data"}))))]
 struct NewSnapshot {
     /// A DNS label.
     name: String,
     volume: String,
     /// How many clones each agent keeps prepared.
-    #[schema(maximum = 32)]
+    #[cfg_attr(test, schema(maximum = 32))]
     ready: Option<u32>,
     /// Use the volume's newest checkpoint instead of waiting for a new one.
     #[serde(default)]
@@ -209,10 +220,10 @@ struct NewSnapshot {
 /// Create a snapshot of a volume
 ///
 /// Waits up to 30 minutes for the upload. Repeating the request is safe, so it needs no `Idempotency-Key`.
-#[utoipa::path(post, path = "/v1/snapshots", tag = "volumes", params(Namespace), responses(
+#[cfg_attr(test, utoipa::path(post, path = "/v1/snapshots", tag = "volumes", params(Namespace), responses(
     (status = 201, body = Snapshot),
     (status = 200, body = Snapshot, description = "This snapshot of this volume already exists."),
-))]
+)))]
 async fn create_snapshot(
     call: Call,
     Json(request): Json<NewSnapshot>,
@@ -225,22 +236,23 @@ async fn create_snapshot(
     Ok((status, Json(created.snapshot.unwrap_or_default().into())))
 }
 
-#[derive(Serialize, ToSchema)]
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SnapshotList {
     snapshots: Vec<Snapshot>,
 }
 
 /// List volume snapshots
-#[utoipa::path(get, path = "/v1/snapshots", tag = "volumes", params(Namespace),
-    responses((status = 200, body = SnapshotList)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/snapshots", tag = "volumes", params(Namespace),
+    responses((status = 200, body = SnapshotList))))]
 async fn list_snapshots(call: Call) -> Result<Json<SnapshotList>, ApiError> {
     let request = v1::ListVolumeSnapshotsRequest { namespace: call.namespace_filter(), ..Default::default() };
     Ok(Json(SnapshotList { snapshots: all(call.client().list_volume_snapshots(request).await?.snapshots) }))
 }
 
 /// Get a volume snapshot
-#[utoipa::path(get, path = "/v1/snapshots/{snapshot}", tag = "volumes", params(Namespace),
-    responses((status = 200, body = Snapshot)))]
+#[cfg_attr(test, utoipa::path(get, path = "/v1/snapshots/{snapshot}", tag = "volumes", params(Namespace),
+    responses((status = 200, body = Snapshot))))]
 async fn get_snapshot(call: Call, Path(snapshot): Path<String>) -> Result<Json<Snapshot>, ApiError> {
     let message = format!("there is no snapshot {}/{snapshot}", call.namespace);
     let request =
@@ -250,8 +262,8 @@ async fn get_snapshot(call: Call, Path(snapshot): Path<String>) -> Result<Json<S
 }
 
 /// Delete a snapshot from which no existing volume was created
-#[utoipa::path(delete, path = "/v1/snapshots/{snapshot}", tag = "volumes", params(Namespace, IdempotencyKey),
-    responses((status = 204)))]
+#[cfg_attr(test, utoipa::path(delete, path = "/v1/snapshots/{snapshot}", tag = "volumes", params(Namespace, IdempotencyKey),
+    responses((status = 204))))]
 async fn delete_snapshot(
     call: Call,
     Path(snapshot): Path<String>,
