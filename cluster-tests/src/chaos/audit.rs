@@ -191,6 +191,7 @@ impl Audit {
         let result = match content {
             Ok((content, torn_bytes)) => {
                 if torn_bytes > 0 {
+                    self.activity.torn_records += 1;
                     self.torn.insert(name.to_owned(), torn_bytes);
                 }
                 self.contents.insert(name.to_owned(), content);

@@ -91,6 +91,8 @@ pub struct Activity {
     pub broken_pins: u64,
     /// Volumes and snapshots whose damage in the store was repaired.
     pub repairs: u64,
+    /// Restored checkpoints whose last record is torn.
+    pub torn_records: u64,
     /// Checkpoints that the campaign restored and checked.
     pub restores: u64,
     /// Objects that garbage collection deleted.
@@ -98,7 +100,7 @@ pub struct Activity {
 }
 
 impl Activity {
-    fn counts(&self) -> [(&'static str, u64); 8] {
+    fn counts(&self) -> [(&'static str, u64); 9] {
         [
             ("records", self.records),
             ("checkpoints", self.checkpoints),
@@ -108,6 +110,7 @@ impl Activity {
             ("clones", self.clones),
             ("broken pins", self.broken_pins),
             ("repairs", self.repairs),
+            ("torn records", self.torn_records),
         ]
     }
 
