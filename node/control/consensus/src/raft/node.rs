@@ -213,9 +213,6 @@ impl RaftNode {
             tamper: parking_lot::Mutex::default(),
         };
         let node = Self { inner: Arc::new(inner) };
-        dead_leader::release_after_restart(&node)
-            .await
-            .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
         node.start_tasks(leads, config, identity);
         node.start_retention(recorder, config);
         Ok(node)

@@ -104,18 +104,6 @@ async fn leads_no_more(
     Ok(true)
 }
 
-/// Frees a restarted follower to elect a leader at once. openraft renews its promise to the old leader, which only lease
-/// reads need.
-pub(super) async fn release_after_restart(node: &RaftNode) -> Result<(), Fatal<TypeConfig>> {
-    let vote = node.inner.raft.with_raft_state(|state| *state.vote_ref()).await?;
-    let leader = vote.leader_id.voted_for;
-    if vote.committed && leader != node.local().node_id {
-        let _ =
-            node.inner.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, None)).await?;
-    }
-    Ok(())
-}
-
 /// This node's position among the voters that could replace its leader. `None` if it follows no leader as a voter.
 pub(super) fn position(node: &RaftNode) -> Option<usize> {
     Followed::by(node).map(|followed| followed.turn.0)

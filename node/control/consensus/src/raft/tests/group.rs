@@ -239,16 +239,14 @@ async fn a_dead_follower_is_dialled_at_intervals() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_follower_votes_without_waiting_for_its_old_leader() {
+async fn a_restarted_follower_does_not_help_to_depose_its_leader() {
     let (sites, mut nodes) = cluster(3, |config| config.election = Duration::from_secs(80)).await;
     all_equal(&nodes, write(&nodes, 1).await).await;
     let at = leader(&nodes).await;
     let (follower, candidate) = ((at + 1) % 3, nodes[(at + 2) % 3].node.local().node_id);
     nodes.remove(follower).stop().await;
-    for node in nodes {
-        node.crash().await;
-    }
     let restarted = sites[follower].start().await;
+    restarted.reaches(write(&nodes, 1).await).await;
     let request = VoteRequest::new(Vote::new(99, candidate), Some(LogId::new(98.into(), 99)));
-    assert!(restarted.node.inner.raft.pre_vote(request).await.unwrap().vote_granted);
+    assert!(!restarted.node.inner.raft.pre_vote(request).await.unwrap().vote_granted);
 }
