@@ -62,6 +62,8 @@ bugs! {
     AttachNotExclusive "attach-not-exclusive" "A volume that is attached to one sandbox can be attached to another."
     StaleCopyTrusted "stale-copy-trusted" "An agent uses its copy of a pinned volume, whatever checkpoint it descends from."
     StoreNotChecked "store-not-checked" "Checkpoints and evictions rely on objects in the store without checking them."
+    TaskStartedTwice "task-started-twice" "A resume reports that its task has not started, so the client starts it again."
+    TaskByteLost "task-byte-lost" "The first output after a resume lacks a byte."
 }
 
 impl std::str::FromStr for Bug {
