@@ -80,6 +80,10 @@ impl Draft {
             ReportedState::AdmissionRefused { reason } if current && phase == Phase::Allocated => {
                 self.move_on(cause, &sandbox, reason, context);
             }
+            // The outage itself may have failed the start, so this does not count as a refusal.
+            ReportedState::AdmissionRefused { .. } if current && sandbox.status.is_lost_while_starting() => {
+                self.absent(cause, &sandbox, generation, context);
+            }
             ReportedState::Idle if wanted && heard_of => self.hear_idle(cause, &sandbox),
             ReportedState::NotReady { reason } if wanted => self.hear_not_ready(&sandbox, reason),
             ReportedState::Absent => self.absent(cause, &sandbox, generation, context),
@@ -171,7 +175,7 @@ impl Draft {
                 self.push_release(cause, sandbox, generation, kind, status.reason.clone());
             }
             // It was lost before it started, and is proven not to have started since. Reschedule it.
-            Phase::Lost if current && status.running_since.is_none() => {
+            _ if current && status.is_lost_while_starting() => {
                 let kind = EventKind::AllocationReleased { generation };
                 self.push_release(cause, sandbox, generation, kind, "never started by its agent".to_owned());
                 self.place_again(cause, sandbox, None, context);

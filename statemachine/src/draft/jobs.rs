@@ -63,6 +63,7 @@ impl Draft {
             Phase::Pending if status.ever_ran => "was restarted",
             Phase::Pending | Phase::Allocated | Phase::Running => return None,
             Phase::Failed => "failed",
+            Phase::Lost if self.next_time() < self.state.lost_work_deadline(sandbox)? => return None,
             Phase::Lost => "is lost",
             Phase::Terminating => "was terminated",
             Phase::Stopping | Phase::Stopped => "was stopped",

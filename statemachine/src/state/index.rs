@@ -267,6 +267,13 @@ impl State {
             };
             move_in(&mut self.placed_jobs, placed(before), placed(after), id);
         }
+        if spec.template.job.or(spec.template.build).is_some() {
+            match (before.phase, after.phase) {
+                (_, Some(Phase::Lost)) => drop(self.lost_work.insert(id.clone())),
+                (Some(Phase::Lost), _) => drop(self.lost_work.remove(id)),
+                _ => {}
+            }
+        }
         if let Some(image) = spec.template.cluster_image.as_deref()
             && before.phase.is_some() != after.phase.is_some()
         {

@@ -25,6 +25,7 @@ mod hashed;
 mod index;
 mod interner;
 mod jobs;
+mod lost_work;
 mod machines;
 mod mass_loss;
 mod meters;
@@ -137,6 +138,8 @@ pub struct State {
     pools: OrdMap<Label, Pool>,
     unsettled: OrdSet<AgentId>,
     recoverable: OrdSet<SandboxId>,
+    /// The LOST sandboxes of jobs and builds.
+    lost_work: OrdSet<SandboxId>,
     /// The sandboxes that a secret or an egress policy may concern, by namespace.
     with_egress_options: OrdSet<(Label, SandboxId)>,
     /// What the sandboxes of each namespace use. The volume table counts storage.
@@ -388,6 +391,7 @@ impl State {
             self.stream_ends.get_min().map(|(time, _)| *time),
             self.next_drain(),
             self.next_pool_change(),
+            self.lost_work().map(|(_, deadline)| deadline).min(),
             self.next_job_expiry(),
         ];
         firsts.into_iter().flatten().min()

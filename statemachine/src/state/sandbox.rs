@@ -201,6 +201,11 @@ impl Status {
         self.suspension == Some(Suspension::Saved) && self.phase == Phase::Stopped
     }
 
+    /// Whether it is LOST, and its current generation was never reported running.
+    pub fn is_lost_while_starting(&self) -> bool {
+        self.phase == Phase::Lost && self.running_since.is_none()
+    }
+
     /// Whether its idle policy has suspended or stopped it.
     pub fn idle_timed_out(&self) -> bool {
         let is_asleep = self.is_suspended() || matches!(self.phase, Phase::Stopping | Phase::Stopped);

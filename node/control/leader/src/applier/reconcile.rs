@@ -257,7 +257,9 @@ fn reconcile_held(
             Some(Step::Report(generation, ReportedState::MemoryLost { reason: reason.clone() }))
         }
         // It never ran, so it can be placed elsewhere.
-        Some(Actual::Failed { reason, elsewhere: true }) if status.phase == Phase::Allocated => {
+        Some(Actual::Failed { reason, elsewhere: true })
+            if status.phase == Phase::Allocated || status.is_lost_while_starting() =>
+        {
             Some(Step::Report(generation, ReportedState::AdmissionRefused { reason: reason.clone() }))
         }
         Some(Actual::Failed { reason, .. }) => {

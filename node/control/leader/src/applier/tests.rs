@@ -221,7 +221,7 @@ fn a_sandbox_is_placed_elsewhere_after_an_agent_fault() {
     let reason = "can't create /data: no space left on device".to_owned();
     world.has(1, Actual::Failed { reason: reason.clone(), elsewhere: true });
     assert_eq!(world.steps(), [Step::Report(1, ReportedState::AdmissionRefused { reason: reason.clone() })]);
-    // Its agent was lost meanwhile, so this is an ordinary failure.
+    // The sandbox itself is at fault.
     world.has(1, Actual::Failed { reason: reason.clone(), elsewhere: false });
     assert_eq!(world.steps(), [Step::Report(1, ReportedState::StartFailed { reason })]);
 }
