@@ -1,8 +1,9 @@
 //! The client's uploads and downloads of blobs.
 
 use std::io;
+use std::time::Duration;
 
-use cluster_tests::{Cluster, Security};
+use cluster_tests::{Cluster, Security, eventually};
 use futures::{StreamExt as _, stream};
 use parking_lot::Mutex;
 use sandkeeper_client::{Bytes, UploadError, blob_digest, v1};
@@ -78,6 +79,29 @@ async fn transfers_survive_the_loss_of_their_node() {
     cluster.kill_node(leader);
     let rest = download.bytes(blob.size_bytes).await.unwrap();
     assert_eq!(blob_digest(&[first, rest].concat()), blob.digest);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfers_outlast_an_outage_that_is_longer_than_their_deadline() {
+    let mut cluster = Cluster::start_with(options(1, Security::Open)).await;
+    let (data, any) = (Bytes::from(vec![7; 48 * MIB]), v1::UploadBlobStart::default);
+    let blob = cluster.client().upload_blob_bytes(any(), data.clone()).await.unwrap();
+    let client = cluster.client().with_deadline(Duration::from_secs(3));
+    let request = v1::DownloadBlobRequest { digest: blob.digest, ..Default::default() };
+    let download = client.download_blob(request).await.unwrap();
+    let victim = &Mutex::new(cluster.nodes[0].process.take());
+    let open = || stream::iter([Ok(data.slice(..MIB))]).inspect(move |_| drop(victim.lock().take()));
+    let mut upload = Box::pin(client.upload_blob_from(any(), open));
+    tokio::select! {
+            early = &mut upload => panic!("{early:?}"),
+            () = eventually("the node is killed", || async { victim.lock().is_none().then_some(()).ok_or_else(String::new) }) => {}
+    }
+    let mut both = Box::pin(futures::future::join(upload, download.bytes(blob.size_bytes)));
+    assert!(tokio::time::timeout(Duration::from_secs(4), &mut both).await.is_err());
+    cluster.start_node(0);
+    let (uploaded, downloaded) = both.await;
+    assert_eq!(uploaded.unwrap().digest, blob_digest(&data[..MIB]));
+    assert_eq!(downloaded.unwrap().len(), data.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -30,8 +30,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(5), timeout: Duration::from_secs(10) };
 /// The timeout for a response, and for each message of a download.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a call is repeated after its first failure. This covers several elections.
-const RETRY_FOR: Duration = Duration::from_secs(60);
+/// How long a call is repeated. It exceeds the time for which jobs and builds wait for an agent that is cut off.
+const RETRY_FOR: Duration = Duration::from_mins(3);
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// The most unread bytes of a download.
@@ -117,14 +117,16 @@ impl ClusterClient {
         &self,
         attempt: impl Fn(Channel) -> BoxFuture<'a, Result<T, Status>>,
     ) -> Result<T, Status> {
-        let (mut backoff, mut failing_since) = (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), None);
+        let (mut backoff, mut failed_for) = (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), Duration::ZERO);
         loop {
-            let turn = self.turn.load(Ordering::Relaxed);
+            let (turn, began) = (self.turn.load(Ordering::Relaxed), Instant::now());
             let status = match attempt(self.connect(turn)?).await {
                 Err(status) if is_transient(&status) => status,
                 result => return result,
             };
-            if failing_since.get_or_insert_with(Instant::now).elapsed() > RETRY_FOR {
+            // A longer attempt is an upload that has made progress.
+            failed_for += began.elapsed().min(RESPONSE_TIMEOUT) + backoff.peek();
+            if failed_for > RETRY_FOR {
                 return Err(status);
             }
             tracing::debug!(%status, "a call to a control node failed; trying the next node");

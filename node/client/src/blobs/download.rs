@@ -46,7 +46,7 @@ impl Client {
         self.require_images().await?;
         let (server, (size, stream)) = self.open_blob(request.clone()).await?;
         let hasher = (request.offset == 0).then(|| Context::new(&SHA256));
-        Ok(BlobDownload { client: self.clone(), request, size, server, stream, hasher })
+        Ok(BlobDownload { client: self.for_resuming(), request, size, server, stream, hasher })
     }
 
     /// Returns the server, the blob's size, and the stream of its data.

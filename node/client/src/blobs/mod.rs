@@ -11,8 +11,19 @@ pub use download::BlobDownload;
 use ring::digest::{Digest, SHA256, digest};
 pub use upload::UploadError;
 
+use crate::client::Client;
+
 /// An attempt fails if no data moves for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The shortest time for which an interrupted transfer looks for a server. It covers a brief loss of the quorum.
+const RESUME_DEADLINE: Duration = Duration::from_secs(60);
+
+impl Client {
+    /// The client for a transfer that has begun.
+    fn for_resuming(&self) -> Self {
+        self.with_deadline(self.deadline().max(RESUME_DEADLINE))
+    }
+}
 
 /// Returns the digest that addresses `data` as a blob: `sha256:` and 64 hexadecimal digits.
 pub fn blob_digest(data: &[u8]) -> String {

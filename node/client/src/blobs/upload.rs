@@ -77,6 +77,7 @@ impl Client {
         reopen: &mut (dyn FnMut() -> Option<Source<'a>> + Send),
     ) -> Result<v1::Blob, UploadError> {
         self.require_images().await?;
+        let resuming = self.for_resuming();
         let (mut attempts, mut restarts) = (Attempts::new(self), 0);
         loop {
             let (began, mut was_read) = (Instant::now(), false);
@@ -90,9 +91,11 @@ impl Client {
             if was_read {
                 let Some(reopened) = reopen() else { return Err(failure.into_error().into()) };
                 source = reopened;
-                if began.elapsed() >= SHORTEST_TRY && restarts < MAX_RESTARTS {
+                if restarts == 0 || (began.elapsed() >= SHORTEST_TRY && restarts < MAX_RESTARTS) {
                     restarts += 1;
-                    attempts.restart();
+                    let server = attempts.server;
+                    attempts = Attempts::new(&resuming);
+                    attempts.server = server;
                 }
             }
             attempts.failed(failure, Retry::Always).await?;
