@@ -12,7 +12,7 @@ use rand::{RngExt, SeedableRng};
 use sandkeeper_client::v1::{Phase, Suspension};
 use tokio::time::{Instant, sleep};
 
-use super::counter::{COUNTER, count, sandbox};
+use super::counter::{COUNTER, assert_continues, count, sandbox};
 use super::harness::{VM, VmCluster, options, qemu_pids};
 
 /// A fault comes up to this long after QEMU is due to be saved or restored, which takes about as long.
@@ -118,8 +118,7 @@ async fn campaign(rounds: usize, default_seed: u64) {
         let is_kept = after.process == before.process;
         println!("{fault}: memory kept: {is_kept}; took {:?}", began.elapsed());
         assert!(after.value > before.value, "{fault}: {before:?}, then {after:?}");
-        let may_be_lost = victim == Victim::Qemu || (victim, operation) == (Victim::Agents, "resume");
-        assert!(is_kept || may_be_lost, "{fault}: the memory is lost: {ended:?}");
+        assert!(is_kept || victim == Victim::Qemu, "{fault}: the memory is lost: {ended:?}");
         assert!(only_qemu(&cluster).is_some());
         before = after;
         if moves {
@@ -133,6 +132,51 @@ async fn campaign(rounds: usize, default_seed: u64) {
 #[ignore = "needs root, loop devices, containerd, busybox and QEMU"]
 async fn a_kill_during_a_suspend_or_resume_leaves_one_copy_whose_memory_matches_its_disk() {
     campaign(1, 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, containerd, busybox and QEMU"]
+async fn a_restore_finishes_when_its_agent_is_stopped_killed_or_lost_at_each_step() {
+    let server_flags = vec!["--lost-after=5s".to_owned()];
+    let mut cluster = VmCluster::start(ClusterOptions { server_flags, ..options(1) }).await;
+    cluster.cli(&format!("create box {VM} --home-size 16MiB --mode strong -- {COUNTER}")).await;
+    let (mut before, id) = (count(&cluster, "box").await, sandbox(&cluster, "box").await.sandbox_id);
+    let dir = cluster.agents[0].data_dir.join("sandboxes").join(&id);
+    // Each fault comes when this file of the sandbox has this text.
+    for (file, text, fault) in [
+        ("instructions.json", "", "kill"),
+        ("instructions.json", "", "lose"),
+        ("spec.json", "", "kill"),
+        ("vm-record.json", "", "stop"),
+        ("vm-record.json", "", "lose"),
+        ("vm-record.json", r#""memory_consumed":true"#, "kill"),
+    ] {
+        cluster.cli("suspend box").await;
+        eventually("the saved generation is removed", || async {
+            if dir.exists() { Err(String::new()) } else { Ok(()) }
+        })
+        .await;
+        let (resume, began) = (tokio::spawn(run_command(cluster.command("resume box"))), Instant::now());
+        while !std::fs::read_to_string(dir.join(file)).is_ok_and(|found| found.contains(text)) {
+            assert!(began.elapsed() < cluster_tests::LONG, "{file} does not appear");
+            sleep(Duration::from_millis(1)).await;
+        }
+        println!("{fault} at {file} {text}");
+        if fault == "stop" {
+            cluster.stop_agent(0)
+        } else {
+            cluster.kill_agent(0)
+        }
+        if fault == "lose" {
+            cluster.wait_phase(&id, Phase::Lost).await;
+        }
+        cluster.start_agent(0);
+        let resumed = watched(&cluster, resume).await.unwrap();
+        assert_eq!(resumed.code, Some(0), "{resumed:?}");
+        cluster.wait_ready().await;
+        cluster.wait_phase(&id, Phase::Running).await;
+        before = assert_continues(&cluster, "box", &before).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

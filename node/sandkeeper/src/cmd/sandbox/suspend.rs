@@ -151,7 +151,10 @@ async fn until_restored(
         after_save(starting, context).await?;
     }
     let name = &starting.name;
-    let settled = Box::pin(wait::until_settled(name, by_id(starting), &[Phase::Running], context)).await?;
+    // The restore of a LOST sandbox completes when its agent returns.
+    let dead_ends = [Phase::Failed, Phase::Gone];
+    let settled =
+        Box::pin(wait::until(name, by_id(starting), &[Phase::Running], &dead_ends, context)).await?;
     let sandbox = settled.sandbox.clone().unwrap_or_default();
     if sandbox.phase() == Phase::Running || sandbox.exit_code == Some(0) {
         return Ok(settled);

@@ -84,18 +84,24 @@ pub async fn until_settled(
     wanted: &[v1::Phase],
     context: &Context,
 ) -> Result<v1::WaitSandboxResponse, CliError> {
+    until(name, target, wanted, &[v1::Phase::Failed, v1::Phase::Lost, v1::Phase::Gone], context).await
+}
+
+/// Like [`until_settled`], with the phases at which it gives up.
+pub(super) async fn until(
+    name: &str,
+    target: v1::SandboxRef,
+    wanted: &[v1::Phase],
+    dead_ends: &[v1::Phase],
+    context: &Context,
+) -> Result<v1::WaitSandboxResponse, CliError> {
     let client = context.client_with_deadline(DEADLINE);
     let wait = async {
         // A sandbox passes through the other phases on its way to GONE. For any other goal they are dead ends.
         if wanted == [v1::Phase::Gone] {
             return client.wait(target.clone(), [v1::Phase::Gone]).await;
         }
-        or_stopped(
-            &client,
-            &target,
-            &[wanted, &[v1::Phase::Failed, v1::Phase::Lost, v1::Phase::Gone]].concat(),
-        )
-        .await
+        or_stopped(&client, &target, &[wanted, dead_ends].concat()).await
     };
     match transfers::of_sandbox(&format!("waiting for {name}"), &context.client, &target, wait).await {
         Err(ClientError::Deadline { deadline, .. }) => {
