@@ -109,11 +109,13 @@ async fn a_hundred_jobs_run_once_on_four_slots_while_leaders_and_a_gateway_are_k
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_fails_if_its_agent_restarts_and_a_deleted_one_is_cancelled() {
+async fn a_job_survives_a_restart_of_its_agent_and_a_deleted_one_is_cancelled() {
     let (gateways, mut cluster) = start(1, 1, 1, 1).await;
     let (http, log) = (gateways.http(0), cluster.folder().join("runs"));
     let job = |name: &str, then: &str| json!({ "command": format!("echo {name} >> {}; {then}", log.display()), "time_limit": 600 });
-    let interrupted = submit(&http, &job("interrupted", "sleep 600")).await;
+    let go = cluster.folder().join("go");
+    let held = format!("until test -e {}; do sleep 0.05; done; echo done", go.display());
+    let interrupted = submit(&http, &job("interrupted", &held)).await;
     wait_lines(&log, 1).await;
     let cancelled = submit(&http, &job("cancelled", "sleep 600")).await;
     let never = submit(&http, &job("never", "true")).await;
@@ -124,11 +126,9 @@ async fn a_job_fails_if_its_agent_restarts_and_a_deleted_one_is_cancelled() {
 
     cluster.kill_agent(0);
     cluster.start_agent(0);
-    let failed = http.get(&format!("{interrupted}?wait=true")).await.json(200);
-    assert!(
-        failed["status"] == "failed" && failed["reason"].to_string().contains("agent restarted"),
-        "{failed}"
-    );
+    std::fs::write(go, "").unwrap();
+    let finished = http.get(&format!("{interrupted}?wait=true")).await.json(200);
+    assert_has(&finished, json!({ "status": "exited", "exit_code": 0, "stdout": "done\n" }));
 
     wait_lines(&log, 2).await;
     let waiting = format!("{cancelled}?wait=true");
