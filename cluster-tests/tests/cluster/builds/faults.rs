@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, ClusterOptions, eventually, run_command};
 use serde_json::Value;
 use test_containerd::Archive;
 use test_disks::{FileSystem, LoopDisk};
@@ -22,19 +22,27 @@ struct Held {
 
 impl Held {
     async fn start(cluster: &Cluster, mark: &str) -> Self {
+        Self::with_flags(cluster, mark, "").await
+    }
+
+    async fn with_flags(cluster: &Cluster, mark: &str, flags: &str) -> Self {
         let steps = format!(
-            "RUN echo one >/note\nRUN (sleep 600; : {mark}) & until [ -e /dev/go ]; do sleep 0.1; done; echo two | tee -a /note"
+            "RUN echo one >/note\nRUN --mount=type=secret,id=key (sleep 600; : {mark}) & until [ -e /dev/go ]; do sleep 0.1; done; echo two | tee -a /note"
         );
-        let started = build(cluster, "-t app --detach -o json", &steps).await;
+        let started = build(cluster, &format!("{flags}-t app --detach -o json"), &steps).await;
         let response: Value = serde_json::from_str(&started.stdout).expect(&started.stderr);
-        let step = eventually("the step runs", || async {
-            processes_with(mark).into_iter().next().map(|(_, step)| step).ok_or_else(String::new)
-        });
         Self {
             id: response["build"]["build_id"].as_str().unwrap().to_owned(),
             mark: mark.to_owned(),
-            step: step.await,
+            step: Self::wait_step(mark).await,
         }
+    }
+
+    async fn wait_step(mark: &str) -> PathBuf {
+        eventually("the step runs", || async {
+            processes_with(mark).into_iter().next().map(|(_, step)| step).ok_or_else(String::new)
+        })
+        .await
     }
 
     /// Releases the step, checks the image, and returns the log.
@@ -84,17 +92,41 @@ async fn a_build_finishes_when_the_leader_is_killed() {
 
 #[tokio::test]
 #[ignore = "needs root, crun and busybox"]
-async fn a_build_fails_cleanly_when_its_agent_is_killed_and_can_be_repeated() {
-    let mut cluster = start(options(1, 1)).await;
-    let held = Held::start(&cluster, &Uuid::new_v4().to_string()).await;
-    cluster.kill_agent(0);
-    held.wait_gone().await;
-    cluster.start_agent(0);
-    let failed = cluster.try_cli(&format!("image builds logs -f {}", held.id)).await;
-    failed.failed_saying(&["the agent restarted during the build"]);
-    assert_ne!(cluster.try_cli("image get app").await.code, Some(0));
+async fn a_build_repeats_only_its_interrupted_step_when_its_agent_is_stopped_killed_or_lost() {
+    let server_flags = vec!["--lost-after=3s".to_owned()];
+    let mut cluster = start(ClusterOptions { server_flags, ..options(1, 1) }).await;
+    let secret = cluster.folder().join("key");
+    fs::write(&secret, "hunter2").unwrap();
+    let flags = format!("--no-cache --secret id=key,src={} ", secret.display());
+    let mut held = Held::with_flags(&cluster, &Uuid::new_v4().to_string(), &flags).await;
+    let follower = tokio::spawn(run_command(cluster.command(&format!("image builds logs -f {}", held.id))));
+    // These are more kills than a build that crashes its agent gets.
+    for round in 0..7 {
+        if round == 0 {
+            cluster.stop_agent(0)
+        } else {
+            cluster.kill_agent(0)
+        }
+        held.wait_gone().await;
+        if round == 1 {
+            eventually("the agent is lost", || async {
+                let agents = cluster.cli("agents list").await;
+                if agents.contains("LOST") { Ok(()) } else { Err(agents) }
+            })
+            .await;
+        }
+        cluster.start_agent(0);
+        held.step = Held::wait_step(&held.mark).await;
+    }
+    let list = |dir: PathBuf| fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let files = list(cluster.agents[0].data_dir.join("sandboxes")).flat_map(list);
+    assert_eq!(files.filter(|path| path.to_string_lossy().contains("/step-")).count(), 1);
+
+    let log = held.finish(&cluster).await;
+    let counts = ["RUN echo one", "RUN --mount", "resuming the build"].map(|text| log.matches(text).count());
+    assert_eq!(counts, [1, 8, 7], "{log}");
+    assert_eq!(follower.await.unwrap().stdout, log);
     wait_clean(&cluster).await;
-    Held::start(&cluster, &held.mark).await.finish(&cluster).await;
 }
 
 #[tokio::test]

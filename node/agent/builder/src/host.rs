@@ -48,6 +48,14 @@ pub trait Host: Sync {
 
     /// Whether overlays use the attributes `user.overlay.*` instead of `trusted.overlay.*`.
     fn is_rootless(&self) -> bool;
+
+    /// Records that a part of the build is done, for a later run after an interruption. `part` is one line of text.
+    fn record_done(&self, _part: &str) {}
+
+    /// Whether an earlier, interrupted run of this build has recorded that part.
+    fn was_done(&self, _part: &str) -> bool {
+        false
+    }
 }
 
 /// A reference to a blob, as in an OCI manifest.

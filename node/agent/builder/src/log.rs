@@ -1,11 +1,14 @@
 //! The log of a build: bounded, free of secrets, and readable while it grows.
 
 use std::collections::VecDeque;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read as _, Write as _};
+use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, UNIX_EPOCH};
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind, MatchKind};
+use parking_lot::Mutex;
 use prost::Message as _;
 use sandkeeper_proto::v1::{BuildLog, BuildLogEntry, BuildLogKind, BuildLogTask, BuildSecrets};
 use tokio::sync::watch;
@@ -30,6 +33,8 @@ const MIN_SECRET_LINE_BYTES: usize = 4;
 pub struct Log {
     state: watch::Sender<State>,
     secrets: Arc<OnceLock<AhoCorasick>>,
+    /// The entries, each after its length. The lock orders the writers, so that readers never wait for the disk.
+    file: Arc<Mutex<Option<File>>>,
 }
 
 #[derive(Default)]
@@ -40,7 +45,32 @@ struct State {
     is_closed: bool,
 }
 
+impl State {
+    fn add(&mut self, entry: BuildLogEntry) {
+        self.bytes += entry.text.len() + ENTRY_BYTES;
+        self.log.entries.push(entry);
+    }
+}
+
 impl Log {
+    /// Makes an empty log continue the one in a file, which is created if necessary. Each new entry is written there
+    /// before it can be read, so the offsets of readers stay valid across restarts. This blocks, and so do later entries.
+    pub fn continue_in(&self, path: &Path) -> io::Result<()> {
+        let (mut file, mut bytes) =
+            (File::options().read(true).append(true).create(true).open(path)?, Vec::new());
+        file.read_to_end(&mut bytes)?;
+        let (mut state, mut rest, mut intact) = (State::default(), &bytes[..], 0);
+        while let Ok(entry) = BuildLogEntry::decode_length_delimited(&mut rest) {
+            state.is_truncated |= state.bytes > MAX_OUTPUT_BYTES && entry.kind() == BuildLogKind::Warning;
+            state.add(entry);
+            intact = bytes.len() - rest.len();
+        }
+        file.set_len(intact as u64)?;
+        *self.file.lock() = Some(file);
+        self.state.send_replace(state);
+        Ok(())
+    }
+
     /// Adds a message that belongs to no instruction, such as the progress of a pull.
     pub fn note(&self, text: &str) {
         self.push(BuildLogKind::Unspecified, 0, text);
@@ -109,23 +139,30 @@ impl Log {
     }
 
     fn append(&self, mut kind: BuildLogKind, line: u32, mut text: String) {
-        self.state.send_if_modified(|state| {
-            if kind == BuildLogKind::Output && state.bytes > MAX_OUTPUT_BYTES {
-                if std::mem::replace(&mut state.is_truncated, true) {
-                    return false;
-                }
-                kind = BuildLogKind::Warning;
-                text =
-                    format!("the log has reached {} MiB; further output is left out", MAX_OUTPUT_BYTES >> 20);
+        let mut file = self.file.lock();
+        let State { bytes, is_truncated, is_closed, .. } = *self.state.borrow();
+        let truncates = kind == BuildLogKind::Output && bytes > MAX_OUTPUT_BYTES;
+        if truncates {
+            if is_truncated {
+                return;
             }
-            let bytes = state.bytes + text.len() + ENTRY_BYTES;
-            if state.is_closed || bytes > MAX_BYTES {
-                return false;
-            }
-            let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
-            state.bytes = bytes;
-            state.log.entries.push(BuildLogEntry { time, kind: kind.into(), line, text });
-            true
+            kind = BuildLogKind::Warning;
+            text = format!("the log has reached {} MiB; further output is left out", MAX_OUTPUT_BYTES >> 20);
+        }
+        if is_closed || bytes + text.len() + ENTRY_BYTES > MAX_BYTES {
+            return;
+        }
+        let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+        let entry = BuildLogEntry { time, kind: kind.into(), line, text };
+        if let Some(Err(error)) =
+            file.as_mut().map(|file| file.write_all(&entry.encode_length_delimited_to_vec()))
+        {
+            tracing::warn!(%error, "the rest of a build's log will not survive a restart of the agent");
+            *file = None;
+        }
+        self.state.send_modify(|state| {
+            state.is_truncated |= truncates;
+            state.add(entry);
         });
     }
 
@@ -230,6 +267,23 @@ mod tests {
         let part = log.read(&BuildLogTask { offset: 1, wait_millis: 0 }).await;
         assert!(part.encoded_len() <= MAX_READ_BYTES);
         assert_eq!(part.entries[0], entries[1]);
+    }
+
+    #[test]
+    fn a_log_continues_in_its_file_after_a_torn_entry() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let run = |text| {
+            let log = Log::default();
+            log.continue_in(file.path()).unwrap();
+            log.note(text);
+            BuildLog::decode(&log.close()[..]).unwrap().entries
+        };
+        run("one");
+        run("torn");
+        file.as_file().set_len(file.as_file().metadata().unwrap().len() - 1).unwrap();
+        run("two");
+        let texts: Vec<_> = run("three").into_iter().map(|entry| entry.text).collect();
+        assert_eq!(texts, ["one", "two", "three"]);
     }
 
     #[test]

@@ -30,7 +30,8 @@ const MAX_QUOTED_BYTES: usize = 200;
 
 /// Builds an image in a namespace, publishes it with the log, and closes the log. Blocks.
 ///
-/// The host enforces the task's timeout, and cancels a build by failing its calls.
+/// The host enforces the task's timeout, and cancels a build by failing its calls. A build that is run again takes
+/// the steps that [were done](Host::was_done) from the cache, even if its recipe turns the cache off.
 pub fn build(task: &BuildTask, namespace: &str, host: &dyn Host, cache: &Cache, log: &Log) -> BuildResult {
     let workspace = Workspace { host, cache, log, namespace };
     let (recipe, secrets) =
@@ -126,15 +127,24 @@ impl Builder<'_> {
         host.check(0)?;
         let is_forced = (1..=step.line).contains(&self.recipe.no_cache_from_line);
         let key = self.key(step, parent, &mut downloads);
-        if let Some(result) = key.as_ref().ok().filter(|_| !is_forced).and_then(|key| cache.get(key)) {
-            log.push(BuildLogKind::CachedStep, step.line, title);
+        let part = format!("{} {}", step.line, key.as_deref().unwrap_or_default());
+        let was_done = host.was_done(&part);
+        if let Some(result) =
+            key.as_ref().ok().filter(|_| was_done || !is_forced).and_then(|key| cache.get(key))
+        {
+            if !was_done {
+                log.push(BuildLogKind::CachedStep, step.line, title);
+                host.record_done(&part);
+            }
             return Ok(result);
         }
         log.push(BuildLogKind::Step, step.line, title);
         let (key, scratch) = (key?, self.execute(step, parent, &mut downloads, is_forced)?);
         let layer = write_layer(&scratch.files(), &scratch.blob(), host)
             .map_err(|error| because("cannot write the layer", &error))?;
-        Ok(cache.put(key, scratch, layer.map_or(Value::Nothing, Value::Layer), is_forced)?)
+        let result = cache.put(key, scratch, layer.map_or(Value::Nothing, Value::Layer), is_forced)?;
+        host.record_done(&part);
+        Ok(result)
     }
 
     fn key(&self, step: &Step, parent: &Snapshot, downloads: &mut Downloads) -> io::Result<String> {

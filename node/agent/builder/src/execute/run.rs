@@ -104,8 +104,13 @@ impl Setup<'_> {
             }
             MountKind::Cache { id, access } => {
                 let key = workspace.key("cache mount", &(id, access))?;
-                let is_reset = self.is_forced && self.inputs.reset_caches.borrow_mut().insert(key.clone());
+                let is_reset = self.is_forced
+                    && !workspace.host.was_done(&key)
+                    && self.inputs.reset_caches.borrow_mut().insert(key.clone());
                 let kept = workspace.cache.take(&key).filter(|_| !is_reset);
+                if is_reset {
+                    workspace.host.record_done(&key);
+                }
                 let directory = kept.map_or_else(|| workspace.new_directory(*access), Ok)?;
                 let path = directory.files();
                 self.caches.push((key, directory));

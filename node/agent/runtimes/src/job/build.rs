@@ -1,4 +1,6 @@
-//! Runs the build of a sandbox at most once. Its record works like that of a job.
+//! Runs the build of a sandbox until it has a result, and keeps that.
+//!
+//! An agent that stops drops the build before it has one. The leader then sends the build again, and the runtime resumes it.
 
 use std::sync::Arc;
 
@@ -9,7 +11,10 @@ use sandkeeper_proto::v1;
 use super::record::Record;
 use crate::runtime::Runtime;
 
-/// Runs a build unless it has run before, and returns its result.
+/// What release 0.2.0 records as the result of a build that is still running.
+const UNFINISHED: &str = "the agent restarted during the build; start the build again";
+
+/// Runs a build unless it has finished before, and returns its result.
 pub async fn run<R: Runtime>(
     runtime: &R,
     sandbox: Arc<SandboxSpec>,
@@ -19,11 +24,12 @@ pub async fn run<R: Runtime>(
     let once = async {
         let directory = runtime.directory(&sandbox.sandbox_id).filter(|_| sandbox.build);
         let record = Record(directory.ok_or("the sandbox was not created for a build")?.join("build"));
-        let interrupted = failed("the agent restarted during the build; start the build again".to_owned());
-        if let Some(result) = record.load::<v1::BuildResult>().await? {
-            return Ok(if result == v1::BuildResult::default() { interrupted } else { result });
+        if let Some(result) = record.load::<v1::BuildResult>().await?
+            && result != v1::BuildResult::default()
+            && result != failed(UNFINISHED.to_owned())
+        {
+            return Ok(result);
         }
-        record.store(&interrupted).await?;
         let result = runtime.build(sandbox, task, log).await?;
         record.finish(&result).await;
         Ok::<_, String>(result)

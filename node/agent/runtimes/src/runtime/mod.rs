@@ -237,7 +237,7 @@ pub trait Runtime: Send + Sync + 'static {
         async { Err(CANNOT_RUN_CASES.to_owned()) }
     }
 
-    /// Runs a build in its running sandbox. Dropping the future cancels it. `Err`: why it did not start.
+    /// Runs or resumes a build in its running sandbox. Dropping the future interrupts it. `Err`: why it did not start.
     fn build(
         &self,
         _sandbox: Arc<SandboxSpec>,

@@ -106,7 +106,10 @@ impl Api {
         let state = self.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state;
         let Some(sandbox) = state.sandbox(id) else { return Ok(()) };
         let Some(agent) = sandbox.holder().cloned() else { return Ok(()) };
-        if state.is_claim_with_egress(sandbox) {
+        // A restarted agent must get the rules again before a command needs them.
+        let has_rules = sandbox.spec.template.options().egress_options.is_some()
+            || state.egress_policy(&sandbox.spec.name.namespace).is_some();
+        if has_rules || state.is_claim_with_egress(sandbox) {
             self.confirm_egress(id, state.revision(), None, Instant::now() + DEFAULT_DEADLINE).await?;
         }
         let request = if let Some((namespace, build)) = state.build_in(id).cloned() {

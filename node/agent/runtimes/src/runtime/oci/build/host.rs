@@ -22,6 +22,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::journal::Journal;
 use super::step::Step;
 use crate::runtime::container::init_layer;
 use crate::runtime::oci::Containers;
@@ -36,12 +37,20 @@ const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"
 const MARGIN: u64 = 256 << 20;
 const LARGE: u64 = 32 << 20;
 
+/// One agent process's attempt at a build.
+pub(super) struct Run<'a> {
+    pub(super) journal: &'a Journal,
+    pub(super) cancelled: CancellationToken,
+    pub(super) deadline: Instant,
+}
+
 pub(super) struct BuildHost<'a> {
     containers: &'a Containers,
     store: BuildStore,
     sandbox: &'a SandboxSpec,
     task: &'a v1::BuildTask,
     log: &'a Log,
+    journal: &'a Journal,
     runtime: Handle,
     cancelled: CancellationToken,
     deadline: Instant,
@@ -57,8 +66,7 @@ impl<'a> BuildHost<'a> {
         sandbox: &'a SandboxSpec,
         task: &'a v1::BuildTask,
         log: &'a Log,
-        cancelled: CancellationToken,
-        deadline: Instant,
+        Run { journal, cancelled, deadline }: Run<'a>,
     ) -> Self {
         Self {
             containers,
@@ -66,6 +74,7 @@ impl<'a> BuildHost<'a> {
             sandbox,
             task,
             log,
+            journal,
             runtime: Handle::current(),
             cancelled,
             deadline,
@@ -116,7 +125,9 @@ impl<'a> BuildHost<'a> {
     fn run_step(&self, step: &Step<'_>, written: &[&Path], output: &mut dyn FnMut(&[u8])) -> io::Result<i32> {
         let check =
             || self.check(MARGIN).or_else(|full| if is_large(written) { Err(full) } else { self.check(0) });
+        self.journal.set_busy(false);
         let code = step.run(&check, output)?;
+        self.journal.set_busy(true);
         self.has_failed_step.fetch_or(code != 0, Ordering::Relaxed);
         Ok(code)
     }
@@ -216,6 +227,14 @@ impl Host for BuildHost<'_> {
 
     fn is_rootless(&self) -> bool {
         matches!(self.containers.ids, IdMap::Rootless(_))
+    }
+
+    fn record_done(&self, part: &str) {
+        self.journal.record_done(part);
+    }
+
+    fn was_done(&self, part: &str) -> bool {
+        self.journal.was_done(part)
     }
 }
 

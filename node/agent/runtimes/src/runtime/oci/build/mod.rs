@@ -2,10 +2,15 @@
 //!
 //! A build's sandbox is an idle container without files, which owns the network, the control groups and the lease. Each
 //! command runs in a further container that shares them ([`step`]).
+//!
+//! A step dies with its agent. The next agent runs the build again, and takes the finished steps from the cache. The
+//! [`journal`] and the log, which are in the sandbox's directory, connect the runs.
 
 mod host;
+mod journal;
 mod step;
 
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,9 +24,11 @@ use sandkeeper_agent_images::images::{BUILD_CACHE_SHARE, Slots};
 use sandkeeper_async::blocking;
 use sandkeeper_builder::{Cache, Log};
 use sandkeeper_proto::{text, v1};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use self::host::BuildHost;
+use self::host::{BuildHost, Run};
+use self::journal::Journal;
 use super::Containers;
 
 /// The step cache and the files of running builds, in the agent's data directory.
@@ -30,6 +37,8 @@ const DIRECTORY: &str = "builds";
 const LOW_SPACE: u64 = 1 << 30;
 /// The limit of `BuildFailure.message`.
 const MAX_MESSAGE: usize = 4_096;
+/// A build fails at this many [`Journal::crashes`].
+const MAX_CRASHES: u32 = 5;
 
 /// Opens the step cache. Blocks.
 pub(super) fn open_cache(data_dir: &Path) -> Result<Cache, FileFault> {
@@ -45,6 +54,17 @@ pub(super) fn slots() -> Slots {
     Slots::new(2 * share, share)
 }
 
+/// Takes over what earlier runs have left in the directory of a build's sandbox. Blocks.
+fn resume(dir: &Path, log: &Log) -> io::Result<Journal> {
+    step::remove_all(dir)?;
+    log.continue_in(&dir.join("build.log"))?;
+    let journal = Journal::open(&dir.join("build.journal"))?;
+    if journal.age.is_some() {
+        log.note("the agent has restarted; resuming the build");
+    }
+    Ok(journal)
+}
+
 impl Containers {
     /// See [`crate::runtime::Runtime::build`].
     pub(in crate::runtime) async fn build(
@@ -57,12 +77,23 @@ impl Containers {
         let guard = self.shims.guards.handle(&sandbox.sandbox_id).ok_or("the build's sandbox has ended")?;
         let cancelled = guard.liveness().ended.child_token();
         let (_cancel_on_drop, containers) = (cancelled.clone().drop_guard(), Arc::clone(self));
-        let deadline = Instant::now() + Duration::from_millis(task.timeout_millis);
+        let (dir, continued) = (self.shims.guards.dir(&sandbox.sandbox_id), log.clone());
+        let journal = blocking(move || resume(dir.path(), &continued)).await;
+        let journal =
+            journal.map_err(|error| format!("cannot open the build's files on its agent: {error}"))?;
+        if journal.crashes >= MAX_CRASHES {
+            return Err(format!(
+                "the agent died {MAX_CRASHES} times at one step of this build; see the agent's log"
+            ));
+        }
+        let left = Duration::from_millis(task.timeout_millis).saturating_sub(journal.age.unwrap_or_default());
+        let deadline = Instant::now() + left;
         let mut turn = std::pin::pin!(self.build_slots.take("", &sandbox.namespace));
         let slot = if let Some(slot) = turn.as_mut().now_or_never() {
             slot
         } else {
-            log.note("waiting for other builds on this agent");
+            let log = log.clone();
+            blocking(move || log.note("waiting for other builds on this agent")).await;
             timeout_at(deadline, turn)
                 .await
                 .map_err(|_| "the build timed out while it waited for other builds on its agent")?
@@ -70,20 +101,25 @@ impl Containers {
         let sandbox = Arc::clone(&sandbox);
         store.make_space().await;
         self.trim_build_cache().await;
-        let result = blocking(move || {
+        let (sender, result) = oneshot::channel();
+        // A stopping agent waits for this task, which removes the step and its secrets.
+        self.shims.guards.spawn(blocking(move || {
             let _slot = slot;
-            let host = BuildHost::new(&containers, store, &sandbox, &task, &log, cancelled, deadline);
+            let run = Run { journal: &journal, cancelled, deadline };
+            let host = BuildHost::new(&containers, store, &sandbox, &task, &log, run);
+            journal.set_busy(true);
             let mut result =
                 sandkeeper_builder::build(&task, &sandbox.namespace, &host, &containers.build_cache, &log);
+            journal.set_busy(false);
             if let Some(failure) = result.failure.as_mut().filter(|_| host.has_failed_step()) {
                 let hints = containers.hints(&sandbox, failure.exit_code);
                 let lines: Vec<_> =
                     [failure.message.trim_end().to_owned()].into_iter().chain(hints).collect();
                 failure.message = text::shorten(&lines.join("\nhint: "), MAX_MESSAGE).into_owned();
             }
-            result
-        });
-        Ok(result.await)
+            drop(sender.send(result));
+        }));
+        result.await.map_err(|_| "the builder panicked; see the agent's log".to_owned())
     }
 
     /// Deletes void entries of the step cache, or all if the disk is short of space.

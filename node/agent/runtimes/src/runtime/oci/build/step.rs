@@ -44,6 +44,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const OOM_SCORE: i32 = 1_000;
 /// The size of a tmpfs mount, unless the Dockerfile sets one.
 const TMPFS_BYTES: u64 = 1 << 30;
+/// Begins the name of a step and of its directory.
+const PREFIX: &str = "step-";
 
 /// A step. Its directory, which may contain secrets, is removed when this is dropped.
 pub(super) struct Step<'a> {
@@ -65,7 +67,7 @@ impl<'a> Step<'a> {
     ) -> io::Result<Self> {
         let ended = || io::Error::other("the build's sandbox has ended");
         let (parent, id) =
-            (containers.shims.guards.dir(&sandbox.sandbox_id), format!("step-{}", Uuid::new_v4()));
+            (containers.shims.guards.dir(&sandbox.sandbox_id), format!("{PREFIX}{}", Uuid::new_v4()));
         let mut shim = parent.read_spec()?.ok_or_else(ended)?;
         let (idle, dir) =
             (shim.container.take().ok_or_else(ended)?, SandboxDir::new(parent.path().join(&id)));
@@ -199,18 +201,33 @@ impl<'a> Step<'a> {
 
 impl Drop for Step<'_> {
     fn drop(&mut self) {
-        // It is alive only if its shim was killed.
-        if let Ok(Some(first)) = self.dir.read_first_process() {
-            first.signal(Signal::SIGKILL);
-            // It exits after all other processes of its namespace. Only then may their files be deleted.
-            let killed = Instant::now();
-            while first.is_running() && killed.elapsed() < KILL_TIMEOUT {
-                std::thread::sleep(Duration::from_millis(5));
-            }
-        }
-        // After a failure, it is removed with the sandbox.
-        let _ = files::remove(self.dir.path());
+        remove(&self.dir);
     }
+}
+
+/// Removes the steps that a killed agent has left in a sandbox's directory.
+pub(super) fn remove_all(sandbox: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(sandbox)? {
+        let entry = entry?;
+        if entry.file_name().to_string_lossy().starts_with(PREFIX) {
+            remove(&SandboxDir::new(entry.path()));
+        }
+    }
+    Ok(())
+}
+
+fn remove(dir: &SandboxDir) {
+    // It is alive only if its shim or its agent was killed.
+    if let Ok(Some(first)) = dir.read_first_process() {
+        first.signal(Signal::SIGKILL);
+        // It exits after all other processes of its namespace. Only then may their files be deleted.
+        let killed = Instant::now();
+        while first.is_running() && killed.elapsed() < KILL_TIMEOUT {
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+    // After a failure, it is removed with the sandbox.
+    let _ = files::remove(dir.path());
 }
 
 /// Passes on the output until the shim and the container have exited.
