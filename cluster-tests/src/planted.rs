@@ -97,8 +97,8 @@ struct Violation {
 /// on a busy machine, do not count as finding it.
 fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
     use Invariant::{
-        Capacity, Convergence, Digests, Durable, Images, Linearizable, NewestCheckpoint, OneWriter, Progress,
-        RequestIds, SingleLife, StoreDamage, VolumeData, Watches,
+        Capacity, Commands, Convergence, Digests, Durable, Images, Linearizable, NewestCheckpoint, OneWriter,
+        Progress, RequestIds, SingleLife, StoreDamage, VolumeData, Watches,
     };
     match bug {
         Bug::NoFence => (&["late-leader"], &[SingleLife, Convergence]),
@@ -138,6 +138,7 @@ fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
         Bug::AttachNotExclusive => (&["transfer"], &[OneWriter]),
         Bug::StaleCopyTrusted => (&["agent-rollback"], &[NewestCheckpoint]),
         Bug::StoreNotChecked => (&["store-loses-object"], &[StoreDamage]),
+        Bug::TaskStartedTwice | Bug::TaskByteLost => (&["agent-storm"], &[Commands]),
     }
 }
 

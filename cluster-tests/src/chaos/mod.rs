@@ -105,6 +105,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
     let target = Target {
         apis,
         agent_apis,
+        command_logs: rig.cluster.folder().to_owned(),
         liveness_logs: rig.liveness_logs(),
         write_logs: rig.write_logs(),
         real_agents: rig.cluster.agents[..REAL_AGENTS].iter().map(|agent| agent.name.clone()).collect(),

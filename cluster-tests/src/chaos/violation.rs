@@ -46,11 +46,13 @@ pub enum Invariant {
     ClusterImages,
     /// I18: usage equals a fold of the history, on every replica and after a restore.
     Usage,
+    /// I19: a command runs exactly once, loses and repeats no byte, and does not fail while its sandbox lives.
+    Commands,
 }
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Durable,
         Self::SingleLife,
         Self::Capacity,
@@ -69,6 +71,7 @@ impl Invariant {
         Self::StoreDamage,
         Self::ClusterImages,
         Self::Usage,
+        Self::Commands,
     ];
 
     /// Whether only a campaign with volumes checks it.
@@ -85,7 +88,7 @@ impl Invariant {
         )
     }
 
-    /// I1 to I18.
+    /// I1 to I19.
     pub fn number(self) -> &'static str {
         self.title().split_once(' ').map_or("", |(number, _)| number)
     }
@@ -111,6 +114,7 @@ impl Invariant {
             Self::StoreDamage => "I16 store damage is handled",
             Self::ClusterImages => "I17 cluster images read back whole",
             Self::Usage => "I18 usage equals the history",
+            Self::Commands => "I19 commands run once and whole",
         }
     }
 }
@@ -120,7 +124,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I18"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I19"))
     }
 }
 

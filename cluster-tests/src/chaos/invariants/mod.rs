@@ -4,6 +4,7 @@ pub mod capacity;
 pub mod checkpoints;
 pub mod claims;
 pub mod cluster_images;
+pub mod commands;
 pub mod convergence;
 pub mod digests;
 pub mod durable;

@@ -1,6 +1,7 @@
 //! The clients that load and observe the cluster.
 
 pub mod caller;
+mod commands;
 mod drains;
 mod images;
 mod liar;
@@ -51,6 +52,8 @@ const CLAIMERS: usize = 3;
 const WITNESSES: usize = 2;
 /// Clients whose sandboxes write to volumes.
 const WRITERS: usize = 3;
+/// The number of writes to each command, for each client of commands. Faults meet short commands as they start.
+const COMMAND_WRITES: [usize; 3] = [1, 1, 40];
 /// Clients of create streams.
 const STREAMS: usize = 1;
 /// After the last fault, all pending outcomes are known within this time.
@@ -71,6 +74,8 @@ pub struct Target {
     pub apis: Vec<Api>,
     /// Each node, with the mock agent's credentials.
     pub agent_apis: Vec<Api>,
+    /// The directory in which commands log their starts.
+    pub command_logs: PathBuf,
     /// The directory of the liveness logs.
     pub liveness_logs: PathBuf,
     /// Where sandboxes log what they write to volumes. `None` leaves out volumes, images and drains.
@@ -115,6 +120,11 @@ impl Workload {
         for index in 0..WITNESSES {
             let caller = caller(format!("d{index}"), 100 + index as u64);
             workers.spawn(witnesses::work(caller, target.liveness_logs.clone()));
+        }
+        for (index, writes) in COMMAND_WRITES.into_iter().enumerate() {
+            let caller = caller(format!("e{index}"), 800 + index as u64);
+            let log = target.command_logs.join(format!("commands-{index}.log"));
+            workers.spawn(commands::work(caller, target.apis.clone(), log, writes));
         }
         if let Some(write_logs) = &target.write_logs {
             for index in 0..WRITERS {

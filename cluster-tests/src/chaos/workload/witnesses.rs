@@ -84,7 +84,8 @@ async fn create(caller: &mut Caller, liveness_logs: Option<&PathBuf>) -> Option<
     }
 }
 
-async fn change(caller: &mut Caller, what: &'static str, id: String) {
+/// Resets or terminates a sandbox, and retries until the outcome is known.
+pub(super) async fn change(caller: &mut Caller, what: &'static str, id: String) {
     let request_id = caller.request_id("c-");
     let action = Action::Change { call: what, sandbox_id: id.clone() };
     let call = |client: Client| {
