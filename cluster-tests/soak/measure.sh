@@ -35,4 +35,7 @@ for agent in soak*/data; do
 done | count 0 'host: control groups'
 { ip -o link && ip -all netns exec ip -o link; } | grep '^[0-9]' | count 0 'host: network interfaces'
 { nft list ruleset && ip -all netns exec nft list ruleset; } | count 0 'host: firewall lines'
-pgrep -f "$HOME" | count 0 'host: processes'
+# Each of the three agents starts these shims on first use.
+shared=' shim-(tasks|jobs|egress)$'
+pgrep -lf "$HOME" | grep -vE "$shared" | count 0 'host: processes'
+pgrep -lf "$HOME" | grep -E "$shared" | count 9 'host: shared shims'

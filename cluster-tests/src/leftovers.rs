@@ -16,7 +16,8 @@ pub(crate) fn remove_leftovers(folder: &Path) {
     Leftovers::clear(folder);
 }
 
-/// Kills every process whose command line or environment names a path in the directory.
+/// Kills every process whose command line or environment names a path in the directory. That includes an agent's shims
+/// for tasks, jobs and egress, which name its data directory.
 fn kill_shims(folder: &Path) {
     let folder = folder.to_string_lossy().into_owned();
     let started = Instant::now();

@@ -33,15 +33,17 @@ fn nothing_forbidden_passes_while_the_agent_is_down() {
             assert!(!enter(pid, &forbidden).await.contains("hello"));
         }
         assert!(enter(addresses, &format!("{CURL} http://{SERVER}")).await.contains(REACHED));
+        // The proxy outlives the agent, with its secrets.
+        assert_eq!(key_from(&rig, names).await.as_deref(), Some(KEY));
 
-        // Without a leader, the agent has its rules but no secrets.
+        // Without a leader, the new agent has its rules but no secrets. No request may pass without its header.
         let (leader, follower) = (rig.wait_leader().await, rig.follower().await);
         rig.cluster.kill_node(follower);
         rig.cluster.kill_node(leader);
         rig.cluster.start_agent(0);
         wait_reached(names, "https://pypi.test").await;
         assert!(enter(names, &format!("{CURL} https://forbidden.test")).await.contains(NO_NAME));
-        assert!(!enter(names, &format!("{CURL} -k https://api.test")).await.contains(REACHED));
+        assert!(key_from(&rig, names).await.is_none_or(|key| key == KEY));
 
         rig.cluster.start_node(follower);
         rig.wait_ready().await;
@@ -54,11 +56,20 @@ fn nothing_forbidden_passes_while_the_agent_is_down() {
         let printed = set_secret(&rig, "second-value").await;
         assert!(printed.contains("a0"), "the warning must name the agent: {printed}");
         rig.cluster.start_agent(0);
-        wait_reached(names, "-k https://api.test").await;
-        assert_eq!(rig.world.last_header("x-key").as_deref(), Some("second-value"));
+        eventually("the proxy sends the new value", || async {
+            let key = key_from(&rig, names).await;
+            if key.as_deref() == Some("second-value") { Ok(()) } else { Err(format!("{key:?}")) }
+        })
+        .await;
         assert_eq!(rig.pid("names").await, names);
         rig.world.assert_nothing_forbidden_arrived();
     });
+}
+
+/// Calls `api.test` from the sandbox of a process. Returns the header that arrived, or `None` if the request failed.
+async fn key_from(rig: &Rig, pid: i32) -> Option<String> {
+    let output = enter(pid, &format!("{CURL} -k https://api.test")).await;
+    output.contains(REACHED).then(|| rig.world.last_header("x-key").expect("the request has the header"))
 }
 
 async fn wait_reached(pid: i32, arguments: &str) {

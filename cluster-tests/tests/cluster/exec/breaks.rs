@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use cluster_tests::{Cluster, by_id, children_of, eventually};
 use futures::StreamExt;
 use sandkeeper_client::v1;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Child;
 
 use v1::exec_sandbox_request::Message;
@@ -23,12 +23,13 @@ fn start(cluster: &Cluster, nodes: &[usize]) -> Child {
     command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-/// The command may be running before its client knows.
-async fn is_heard(client: &mut Child) {
-    let mut said = [0; 3];
-    let output = client.stdout.as_mut().unwrap().read_exact(&mut said);
-    tokio::time::timeout(cluster_tests::LONG, output).await.expect("it says something").unwrap();
-    assert_eq!(&said, b"up\n");
+/// Sends a line to a command that copies its input, and expects it back.
+async fn assert_echoes(client: &mut Child, line: &str) {
+    client.stdin.as_mut().unwrap().write_all(line.as_bytes()).await.unwrap();
+    let mut echoed = vec![0; line.len()];
+    let output = client.stdout.as_mut().unwrap().read_exact(&mut echoed);
+    tokio::time::timeout(cluster_tests::LONG, output).await.expect(line).expect(line);
+    assert_eq!(String::from_utf8_lossy(&echoed), line);
 }
 
 async fn wait_for_commands(sandbox_id: &str, wanted: usize) {
@@ -41,7 +42,7 @@ async fn wait_for_commands(sandbox_id: &str, wanted: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_is_killed_when_its_client_or_node_dies() {
+async fn a_command_dies_with_its_client_but_outlives_its_node_and_agent() {
     let mut cluster = Cluster::start().await;
     let id = sandbox(&cluster, "web").await.sandbox_id;
     let mut killed = start(&cluster, &cluster.running());
@@ -50,15 +51,21 @@ async fn a_command_is_killed_when_its_client_or_node_dies() {
     wait_for_commands(&id, 0).await;
 
     let through = cluster.follower().await;
-    let mut cut_off = start(&cluster, &[through]);
-    is_heard(&mut cut_off).await;
+    let mut command = exec(&cluster, &[through, cluster.wait_leader().await]);
+    command.args(["-i", "web", "--", "sh", "-c", "echo ran >> runs; cat; cat runs; exit 3"]);
+    let mut survivor = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    assert_echoes(&mut survivor, "before the faults\n").await;
     cluster.kill_node(through);
-    let output = tokio::time::timeout(cluster_tests::LONG, cut_off.wait_with_output()).await;
+    assert_echoes(&mut survivor, "without the node\n").await;
+    for agent in 0..cluster.agents.len() {
+        cluster.kill_agent(agent);
+        cluster.start_agent(agent);
+    }
+    assert_echoes(&mut survivor, "with a new agent\n").await;
+    drop(survivor.stdin.take());
+    let output = tokio::time::timeout(cluster_tests::LONG, survivor.wait_with_output()).await;
     let output = output.expect("it ends").unwrap();
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(125), "{said}");
-    assert!(said.contains("lost the connection to the command"), "{said}");
-    wait_for_commands(&id, 0).await;
+    assert_eq!((output.status.code(), &*String::from_utf8_lossy(&output.stdout)), (Some(3), "ran\n"));
 
     // The other nodes keep serving.
     let asked = start(&cluster, &[through, cluster.follower().await]);

@@ -1,6 +1,6 @@
 //! `port-forward` and `stats`, which the agent serves from outside the sandbox.
 
-use std::io::{self, ErrorKind};
+use std::io;
 use std::process::Stdio;
 use std::time::Duration;
 
@@ -90,14 +90,16 @@ async fn ports_and_statistics_are_reached_through_any_node() {
 
     // The node in use dies, and the next one can reach the agent only through the third.
     let mut open = TcpStream::connect(&address).await.unwrap();
-    let _accepted = timeout(LONG, listener.accept()).await.unwrap().unwrap();
+    let (mut accepted, _) = timeout(LONG, listener.accept()).await.unwrap().unwrap();
     let links = [(Party::Agent(0), Party::Node(1)), (Party::Node(1), Party::Agent(0))];
     let cut = links.map(|link| (link, Quality { cut: true, ..Quality::default() }));
     cluster.make_leader(2).await;
     let fault = cluster.links.as_ref().unwrap().impair(cut.into());
     cluster.kill_node(0);
-    let broken = timeout(LONG, open.read(&mut [0])).await.unwrap();
-    assert_eq!(broken.unwrap_err().kind(), ErrorKind::ConnectionReset, "a break is no clean end");
+    open.write_u8(1).await.unwrap();
+    accepted.write_u8(2).await.unwrap();
+    let both = timeout(LONG, async { tokio::try_join!(accepted.read_u8(), open.read_u8()) });
+    assert_eq!(both.await.unwrap().unwrap(), (1, 2), "the open connection resumes");
     let (response, (), stats) =
         tokio::join!(exchange(&address, b"again"), echo(&listener, 1), cluster.cli("stats web"));
     assert_eq!(response.unwrap(), b"again");

@@ -19,7 +19,7 @@ async fn the_clients_of_openssh_work_as_with_sshd() {
     let mut cluster =
         Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
     let mut gateways = Gateways::prepare(&cluster, 1).await;
-    gateways.serve_ssh("--ssh-template=box").await;
+    gateways.serve_ssh("--ssh-template=box --deadline=10s").await;
     let ports = Ports::take(3);
     let port = ports.socket(0).port();
     cluster.cli(&format!("template create box --network host --port {port} -- sleep 600")).await;
@@ -48,12 +48,17 @@ async fn the_clients_of_openssh_work_as_with_sshd() {
     };
     tokio::join!(ada.fails("", "touch last; sleep 600", 255, "the box has stopped"), terminate);
 
-    // The error of a broken stream names the control node, which the user must not see.
-    let session = ada.spawn("", "echo ready; sleep 600");
+    // A session outlives the only control node and the agent.
+    let go = cluster.folder().join("go");
+    let waits = format!("echo ready; until [ -e {} ]; do sleep 0.05; done; echo resumed", go.display());
+    let session = ada.spawn("", &waits);
     session.prints("ready").await;
     cluster.kill_node(0);
-    session.prints("lost the connection to the box: the cluster did not respond; try again later\n").await;
+    cluster.kill_agent(0);
+    fs::write(go, "").unwrap();
     cluster.start_node(0);
+    cluster.start_agent(0);
+    session.prints("ready\nresumed\n").await;
     cluster.terminate_all().await;
 }
 
