@@ -49,9 +49,14 @@ function recordRequest(request, kind = "request") {
   record(kind, socket.localAddress, { host: headers[":authority"] ?? headers.host, path, version, headers });
 }
 
-function repeat(response, text) {
-  const timer = setInterval(() => response.write(text()), 10);
+function repeat(response, text, milliseconds = 10) {
+  const timer = setInterval(() => response.write(text()), milliseconds);
   response.on("close", () => clearInterval(timer));
+}
+
+function serveDigests(response) {
+  let number = 0;
+  repeat(response, () => createHash("sha256").update(`${number++}`).digest("hex").repeat(16) + "\n", 100);
 }
 
 function serveGit(request, response) {
@@ -70,6 +75,7 @@ function serve(request, response) {
   recordRequest(request);
   if (first === "repository.git") return serveGit(request, response);
   if (first === WHEEL) return response.end(readFileSync(WHEEL));
+  if (first === "digests") return serveDigests(response);
   if (first === "endless") return repeat(response, () => `${Date.now()}\n`);
   response.setHeader("content-type", first === "events" ? "text/event-stream" : "text/html");
   if (first === "events") {

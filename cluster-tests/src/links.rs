@@ -36,6 +36,8 @@ pub enum Party {
     Node(usize),
     /// An agent process, by its index.
     Agent(usize),
+    /// A gateway that uses the addresses that the nodes advertise.
+    Gateway,
 }
 
 /// A source and a destination.

@@ -59,7 +59,8 @@ def serve_websockets(port: int) -> None:
         for message in socket:
             socket.send(message)
 
-    server = serve(echo, "127.0.0.1", port)
+    # Pings would time out during a long outage.
+    server = serve(echo, "127.0.0.1", port, ping_interval=None)
     threading.Thread(target=server.serve_forever, daemon=True).start()
 
 

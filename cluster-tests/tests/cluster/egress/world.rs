@@ -18,6 +18,7 @@
 //! | `/simple` | A package index with `greeting` |
 //! | `/repository.git` | A git repository with a `README` |
 //! | `/endless` | A line with the time in Unix milliseconds, every 10 ms |
+//! | `/digests` | A line every 100 ms, without end. Line N has the SHA-256 of N, 16 times. |
 //! | `/events` | Two server-sent events, and no end |
 //! | `/mebibytes/N` | That many zeros. The request is not recorded. |
 //! | Any other | `hello from ADDRESS`, or a WebSocket echo |

@@ -3,7 +3,7 @@
 mod audit;
 mod boxes;
 mod channels;
-mod harness;
+pub mod harness;
 mod latency;
 mod limits;
 mod logins;
