@@ -1,19 +1,24 @@
 //! The addresses of control nodes: the configured ones, and those that the cluster advertises. Names are resolved every
-//! 10 s, and at once when a connection is lost.
+//! 10 s, and at once when a connection is lost. Each lookup runs on its own, so a slow one delays no other address.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 /// The minimum interval between lookups, even if many connections are lost at once.
 const LEAST_PAUSE: Duration = Duration::from_secs(1);
-const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(5);
+/// A resolver waits 5 s for each silent name server, and does so again for each search domain.
+const LOOK_UP_TIMEOUT: Duration = Duration::from_mins(2);
 /// The most advertised control nodes that are accepted. This is far more than any Raft group has.
 const MAX_LEARNED: usize = 64;
 /// The key for ended sessions. Session numbers start at 1.
@@ -21,6 +26,8 @@ const OVER: u64 = 0;
 
 /// The control nodes that each session's node advertises. A removed or partitioned node has a stale list.
 type Learned = BTreeMap<u64, BTreeSet<String>>;
+
+type Resolved = io::Result<BTreeSet<SocketAddr>>;
 
 /// The currently known addresses of control nodes.
 #[derive(Clone, Debug)]
@@ -36,10 +43,20 @@ impl Directory {
         servers: Vec<String>,
         token: CancellationToken,
     ) -> (Self, impl Future<Output = ()> + Send + 'static) {
+        Self::with_resolver(servers, token, |name| async move {
+            Ok(tokio::net::lookup_host(name).await?.collect())
+        })
+    }
+
+    fn with_resolver<F: Future<Output = Resolved> + Send + 'static>(
+        servers: Vec<String>,
+        token: CancellationToken,
+        resolve: fn(String) -> F,
+    ) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let (sender, addresses) = watch::channel(BTreeSet::new());
         let hurry = Arc::new(Notify::new());
         let (learned, learned_receiver) = watch::channel(Learned::new());
-        let task = keep(servers, learned_receiver, sender, Arc::clone(&hurry), token);
+        let task = keep(servers, learned_receiver, sender, Arc::clone(&hurry), token, resolve);
         (Self { addresses, learned: Arc::new(learned), hurry }, task)
     }
 
@@ -82,61 +99,97 @@ impl Directory {
     }
 }
 
-async fn keep(
+async fn keep<F: Future<Output = Resolved>>(
     servers: Vec<String>,
     learned_receiver: watch::Receiver<Learned>,
     sender: watch::Sender<BTreeSet<SocketAddr>>,
     hurry: Arc<Notify>,
     token: CancellationToken,
+    resolve: fn(String) -> F,
 ) {
     // A name keeps its addresses until a lookup returns new ones.
     let mut known: BTreeMap<String, BTreeSet<SocketAddr>> = BTreeMap::new();
     let mut failing = BTreeSet::new();
+    // Each name has at most one lookup in flight.
+    let (mut lookups, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut round = pin!(next_round(None));
     loop {
+        let finished: Option<(String, Resolved)> = tokio::select! {
+            () = token.cancelled() => return,
+            () = &mut round => None,
+            Some(finished) = lookups.next() => Some(finished),
+        };
         let mut names: BTreeSet<String> = learned_receiver.borrow().values().flatten().cloned().collect();
         names.extend(servers.iter().cloned());
-        known.retain(|name, _| names.contains(name));
-        failing.retain(|name| names.contains(name));
-        for server in names {
-            let look_up = timeout(LOOK_UP_TIMEOUT, tokio::net::lookup_host(server.as_str())).await;
-            let failure = match look_up.map(|found| found.map(Iterator::collect::<BTreeSet<_>>)) {
-                Ok(Ok(addresses)) => {
-                    if addresses.is_empty() {
-                        "the name has no addresses".to_owned()
-                    } else {
-                        failing.remove(&server);
-                        known.insert(server, addresses);
-                        continue;
-                    }
+        if let Some((server, resolved)) = finished {
+            in_flight.remove(&server);
+            match resolved {
+                Ok(addresses) => {
+                    failing.remove(&server);
+                    known.insert(server, addresses);
                 }
-                Ok(Err(error)) => error.to_string(),
-                Err(_) => format!("no response within {LOOK_UP_TIMEOUT:?}"),
-            };
-            if failing.insert(server.clone()) {
-                tracing::warn!(server, failure, "cannot resolve the name of a control node; retrying");
+                Err(failure) if failing.insert(server.clone()) => {
+                    tracing::warn!(server, %failure, "cannot resolve the name of a control node; retrying");
+                }
+                Err(_) => {}
+            }
+        } else {
+            round.set(next_round(Some(&hurry)));
+            for name in &names {
+                if in_flight.insert(name.clone()) {
+                    lookups.push(look_up(name.clone(), resolve));
+                }
             }
         }
+        known.retain(|name, _| names.contains(name));
+        failing.retain(|name| names.contains(name));
         let all: BTreeSet<_> = known.values().flatten().copied().collect();
         sender.send_if_modified(|addresses| {
             let changed = *addresses != all;
             *addresses = all;
             changed
         });
-        tokio::select! {
-            () = token.cancelled() => return,
-            () = tokio::time::sleep(LEAST_PAUSE) => {}
-        }
-        tokio::select! {
-            () = token.cancelled() => return,
-            () = hurry.notified() => {}
-            () = tokio::time::sleep(INTERVAL) => {}
-        }
     }
+}
+
+/// Waits until the names are due again. The first round has no `hurry`, and is due at once.
+async fn next_round(hurry: Option<&Notify>) {
+    if let Some(hurry) = hurry {
+        sleep(LEAST_PAUSE).await;
+        let _ = timeout(INTERVAL, hurry.notified()).await;
+    }
+}
+
+async fn look_up<F: Future<Output = Resolved>>(name: String, resolve: fn(String) -> F) -> (String, Resolved) {
+    let resolved = match timeout(LOOK_UP_TIMEOUT, resolve(name.clone())).await {
+        Ok(Ok(addresses)) if addresses.is_empty() => Err(io::Error::other("the name has no addresses")),
+        Ok(resolved) => resolved,
+        Err(_) => Err(io::Error::other(format!("no response within {LOOK_UP_TIMEOUT:?}"))),
+    };
+    (name, resolved)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_lookup_counts_and_delays_no_other() {
+        // Each name is the duration of its lookup in seconds.
+        let resolve = |name: String| async move {
+            let seconds: u16 = name.parse().unwrap();
+            sleep(Duration::from_secs(seconds.into())).await;
+            Ok(BTreeSet::from([SocketAddr::from(([127, 0, 0, 1], seconds))]))
+        };
+        let servers = ["1000", "30", "7"].map(str::to_owned).to_vec();
+        let (directory, task) = Directory::with_resolver(servers, CancellationToken::new(), resolve);
+        let (task, mut addresses) = (tokio::spawn(task), directory.subscribe());
+        for (count, seconds) in [(1, 8), (2, 24)] {
+            let found = addresses.wait_for(|known| known.len() == count);
+            timeout(Duration::from_secs(seconds), found).await.unwrap().unwrap();
+        }
+        task.abort();
+    }
 
     #[tokio::test]
     async fn servers_are_resolved_and_invalid_ones_are_skipped() {
@@ -145,9 +198,14 @@ mod tests {
         let (directory, task) = Directory::new(servers.map(str::to_owned).to_vec(), token.clone());
         let task = tokio::spawn(task);
         let mut addresses = directory.subscribe();
-        let known = addresses.wait_for(|known| known.len() >= 2).await.unwrap().clone();
+        let known = addresses
+            .wait_for(|known| {
+                [7600, 7610].iter().all(|port| known.iter().any(|address| address.port() == *port))
+            })
+            .await
+            .unwrap()
+            .clone();
         assert!(known.contains(&"127.0.0.1:7600".parse().unwrap()));
-        assert!(known.iter().any(|address| address.port() == 7610));
         let learned = "127.0.0.1:7620".parse().unwrap();
         assert!(!directory.has(learned));
         directory.learn(1, &["127.0.0.1:7620".to_owned()]);
