@@ -99,6 +99,8 @@ impl Capabilities {
     pub const VOLUMES: &str = "volumes";
     /// The agent puts a container's writable layer on a volume.
     pub const DISKS: &str = "disks";
+    /// The agent reports whether it can read the volume store.
+    pub const STORE_CHECK: &str = "store-check";
     /// The agent passes secret variables to sandboxes, and never reports their values.
     pub const SECRETS: &str = "secrets";
     /// The agent lets setuid programs gain privileges in a sandbox that asks for it.

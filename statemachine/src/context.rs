@@ -1,5 +1,6 @@
 //! What a decision may use beyond the replicated state.
 
+use imbl::{OrdMap, OrdSet};
 use uuid::Uuid;
 
 use crate::ids::{AgentId, SandboxId};
@@ -39,13 +40,58 @@ pub trait DecisionContext {
     fn store_status(&self, _agent: &AgentId) -> StoreStatus {
         StoreStatus::Available
     }
+
+    /// The result of an agent's own check of the volume store. It is asked only for agents that declare such checks.
+    fn store_access(&self, _agent: &AgentId) -> StoreStatus {
+        StoreStatus::Available
+    }
+
+    /// Whether an agent has prepared clones of a volume snapshot.
+    fn has_clones(&self, _agent: &AgentId, _snapshot: Uuid) -> bool {
+        false
+    }
+
+    /// What [`Self::keep_reservations`] was last given.
+    fn reservations(&self) -> Option<&Reservations> {
+        None
+    }
+
+    /// Keeps the reservations for later decisions. Without this, only other moves respect them.
+    fn keep_reservations(&mut self, _reservations: Reservations) {}
 }
 
-/// What the leader knows about the volume store, for the drain of one agent.
+/// The sandboxes that drains have stopped, by the agent that keeps capacity for them. Cheap to clone.
+///
+/// An entry counts only while the state shows its sandbox as moving, and housekeeping adds the missing ones. The list
+/// therefore needs no replication.
+#[derive(Clone, Debug, Default)]
+pub struct Reservations(pub(crate) OrdMap<AgentId, OrdSet<SandboxId>>);
+
+impl Reservations {
+    pub(crate) fn add(&mut self, agent: AgentId, sandbox: SandboxId) {
+        self.0.entry(agent).or_default().insert(sandbox);
+    }
+
+    pub(crate) fn remove(&mut self, agent: &AgentId, sandbox: &SandboxId) {
+        if let Some(sandboxes) = self.0.get_mut(agent) {
+            sandboxes.remove(sandbox);
+        }
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.0.values().map(OrdSet::len).sum()
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&AgentId, &SandboxId)> {
+        self.0.iter().flat_map(|(agent, sandboxes)| sandboxes.iter().map(move |sandbox| (agent, sandbox)))
+    }
+}
+
+/// What the leader knows about the volume store, for one agent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StoreStatus {
-    /// The leader has just reached the store, and the agent reports no outage.
+    /// The last check has succeeded, and no outage is reported.
     #[default]
     Available,
     /// The leader has no recent result.

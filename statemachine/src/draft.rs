@@ -14,7 +14,7 @@ use crate::entry::{Entry, FIXED_BYTES, MAX_ENTRY_BYTES};
 use crate::event::{Event, EventKind, Header, RequestRef, Subject};
 use crate::ids::{AgentId, Generation, Revision, Term, Timestamp};
 use crate::limits::{MAX_DECISION_BYTES, MAX_REASON_BYTES, bounded};
-use crate::placement::{Shortage, shortage};
+use crate::placement::{Constraints, Shortage, shortage_under};
 use crate::shared_spec::Shape;
 use crate::state::digest::link;
 use crate::state::{Sandbox, State};
@@ -168,8 +168,8 @@ impl Draft {
     }
 
     /// Computes the shortage of a shape that fits nowhere.
-    pub(crate) fn find_shortage(&mut self, shape: &Shape) -> Shortage {
-        let (now, shortage) = (self.state.revision(), shortage(&self.state, shape));
+    pub(crate) fn find_shortage(&mut self, shape: &Shape, constraints: Constraints<'_>) -> Shortage {
+        let (now, shortage) = (self.state.revision(), shortage_under(&self.state, shape, constraints));
         if self.no_room.at != now {
             self.no_room = NoRoom { at: now, shapes: BTreeMap::new() };
         }

@@ -10,7 +10,9 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, SandboxUpdate, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
 use crate::limits::check_create;
-use crate::placement::{Preference, Shortage, instances_to_evict, place, shortage};
+use crate::placement::{
+    Constraints, Preference, Shortage, instances_to_evict, place, shortage_under, waits_for_store,
+};
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
 use crate::spec::{Mode, SandboxSpec};
@@ -20,6 +22,9 @@ use crate::volume::Mount;
 
 /// How long a create without a capacity timeout waits for warm instances to be evicted, in nanoseconds.
 const EVICTION_TIMEOUT: i64 = 60_000_000_000;
+/// How long it waits for an agent that can download its volumes. An agent waits as long for a stalled download.
+const STORE_TIMEOUT: i64 = 600_000_000_000;
+const NO_STORE: &str = "no agent with capacity can use the volume store; see `sandkeeper agents list`";
 
 impl Draft {
     pub(super) fn create_sandbox(
@@ -169,19 +174,33 @@ impl Draft {
             let preferred = Preference::of(context, &spec.template);
             place(self.state(), &shape, preferred, None)
         };
+        let constraints = Constraints::of(context);
+        let lacks_store = agent.is_none() && waits_for_store(self.state(), &shape, constraints);
+        if lacks_store && spec.template.is_warm() {
+            return Err(Rejection::FailedPrecondition(NO_STORE.to_owned()));
+        }
         if agent.is_none() && spec.template.is_warm() {
             // The template's users can read this, and the queue counts the sandboxes of all namespaces.
-            return Err(Rejection::NoCapacity(Shortage { waiting: 0, ..shortage(self.state(), &shape) }));
+            return Err(Rejection::NoCapacity(Shortage {
+                waiting: 0,
+                ..shortage_under(self.state(), &shape, constraints)
+            }));
         }
         // Housekeeping evicts for a sandbox that joins a queue.
         let may_evict = agent.is_none()
             && (ahead == 0 || create.wait.is_none())
             && known_shortage.is_none()
             && self.state().unconfirmed_restore().is_none();
-        let victims = may_evict.then(|| instances_to_evict(self.state(), &shape, false)).flatten();
-        let wait = create.wait.or(victims.as_ref().map(|_| EVICTION_TIMEOUT));
+        let victims =
+            may_evict.then(|| instances_to_evict(self.state(), &shape, constraints, false)).flatten();
+        let wait = create
+            .wait
+            .or(victims.as_ref().map(|_| EVICTION_TIMEOUT))
+            .or(lacks_store.then_some(STORE_TIMEOUT));
         if agent.is_none() && wait.is_none() {
-            return Err(Rejection::NoCapacity(known_shortage.unwrap_or_else(|| self.find_shortage(&shape))));
+            return Err(Rejection::NoCapacity(
+                known_shortage.unwrap_or_else(|| self.find_shortage(&shape, constraints)),
+            ));
         }
         if agent.is_none() {
             self.check_queue(&shape)?;
@@ -194,7 +213,8 @@ impl Draft {
         let reason = match (agent, &victims) {
             (Some(_), _) => String::new(),
             (None, Some(_)) => "warm instances are giving way to it".to_owned(),
-            (None, None) => self.why_it_waits(&shape, ahead),
+            (None, None) if lacks_store => NO_STORE.to_owned(),
+            (None, None) => self.why_it_waits(&shape, ahead, Constraints::of(context)),
         };
         let may_wait = agent.is_none() || self.state().cluster_version() >= KEPT_SETTINGS_SINCE;
         let wait_until = wait.filter(|_| may_wait).map(|nanos| created.plus(nanos));
@@ -219,9 +239,9 @@ impl Draft {
     }
 
     /// Computes the shortage only for the head of a queue, because that scans all agents.
-    fn why_it_waits(&self, shape: &Shape, ahead: usize) -> String {
+    fn why_it_waits(&self, shape: &Shape, ahead: usize, constraints: Constraints<'_>) -> String {
         if ahead == 0 {
-            let shortage = shortage(self.state(), shape);
+            let shortage = shortage_under(self.state(), shape, constraints);
             return format!("{}: {shortage}", shortage.summary());
         }
         if self.caller_is_confined() {

@@ -2,20 +2,23 @@
 //!
 //! The command only records the drain. Housekeeping moves a bounded number of sandboxes five times a second. A new
 //! leader therefore continues where the old one stopped, and a blocked sandbox moves once there is capacity.
+//!
+//! A sandbox without volumes gets its next allocation in the entry that stops it. One with volumes can get it only after
+//! its final checkpoints, so the drain [reserves](Reservations) a destination until then.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::context::{DecisionContext, StoreStatus};
+use crate::context::{DecisionContext, Reservations, StoreStatus};
 use crate::decide::Outcome;
 use crate::decide::agent::is_new_reason;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Label};
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
-use crate::placement::{Preference, fits_after_evictions, fits_beside, instances_to_evict, place};
+use crate::placement::{Constraints, Preference, fits_after_evictions, instances_to_evict, place, place_on};
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
-use crate::state::{Drain, Leave, Phase, Sandbox, Suspension, Volume};
+use crate::state::{Drain, Leave, Sandbox};
 
 /// The remaining budget of one housekeeping pass.
 struct Left {
@@ -23,8 +26,7 @@ struct Left {
     checks: usize,
     /// Shapes that did not fit. Free capacity only shrinks during a pass.
     full: BTreeSet<Shape>,
-    /// See [`Draft::moving_with_volumes`]. Other moves must not take their capacity.
-    moving: BTreeMap<Label, u64>,
+    reservations: Reservations,
     /// The pools in which warm instances are being evicted.
     contested: BTreeSet<Label>,
 }
@@ -74,10 +76,10 @@ impl Draft {
             events,
             checks: MAX_PLACEMENT_CHECKS,
             full: BTreeSet::new(),
-            moving: self.moving_with_volumes(),
+            reservations: self.renewed_reservations(context),
             contested: BTreeSet::new(),
         };
-        for (agent, drain) in drains {
+        'drains: for (agent, drain) in drains {
             let over = drain.ends_all_at().is_some_and(|end| end <= now);
             let leaving = self.state().leaving(&agent).filter(|(_, leave)| over || *leave == Leave::Move);
             let leaving: Vec<(Sandbox, Leave)> = leaving.map(|(one, leave)| (one.clone(), leave)).collect();
@@ -92,10 +94,11 @@ impl Draft {
                 }
                 left.events = left.events.saturating_sub(self.len() - before);
                 if left.events == 0 {
-                    return left.contested;
+                    break 'drains;
                 }
             }
         }
+        context.keep_reservations(left.reservations);
         left.contested
     }
 
@@ -111,36 +114,30 @@ impl Draft {
     ) {
         // A reset would lose the memory of a virtual machine that is being saved or restored.
         if !over && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) {
-            if sandbox.status.suspension == Some(Suspension::Resuming) {
-                *left.moving.entry(sandbox.spec.template.pool.clone()).or_default() += 1;
-            }
             return;
         }
         let shape = sandbox.spec.template.shape();
-        // A sandbox with volumes is placed later, when its final checkpoints are recorded.
-        let (elsewhere, may_move) = if shape.volumes.is_some() {
-            let has_store = self.state().volume_store().is_some()
-                && context.store_status(agent) == StoreStatus::Available;
-            (None, has_store && self.fits_beside_moving(&shape, left))
-        } else {
-            let elsewhere = self.room_elsewhere(agent, sandbox, &shape, left, context);
-            let found = elsewhere.is_some();
-            if !found && !over {
-                self.evict_for_move(&shape, left);
+        let has_store =
+            || self.state().volume_store().is_some() && context.store_status(agent) == StoreStatus::Available;
+        let may_move = !left.full.contains(&shape)
+            && self.state().queue_length(&shape) == 0
+            && (shape.volumes.is_none() || has_store());
+        let mut elsewhere = may_move
+            .then(|| self.destination(sandbox, &left.reservations, &mut left.checks, context))
+            .flatten();
+        if elsewhere.is_none() && !over {
+            if may_move {
+                self.evict_for_move(sandbox, left, context);
             }
-            (elsewhere, found)
-        };
-        if !may_move && !over {
             left.full.insert(shape);
             return;
         }
-        if shape.volumes.is_some() && may_move {
-            *left.moving.entry(shape.pool).or_default() += 1;
+        if let Some(destination) = elsewhere.take_if(|_| shape.volumes.is_some()) {
+            left.reservations.add(destination, sandbox.id.clone());
         }
         let cause = &mut Cause::leader();
         let reason = format!("agent {agent} is draining");
-        let runs = sandbox.status.phase == Phase::Running && sandbox.status.suspension.is_none();
-        if !over && runs && self.state().could_move_with_memory(sandbox, agent) {
+        if !over && sandbox.status.suspension.is_none() && self.state().memory_source(sandbox).is_some() {
             self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, reason);
             return self.push_sandbox(cause, sandbox, EventKind::SandboxResuming, "");
         }
@@ -152,60 +149,68 @@ impl Draft {
     }
 
     /// Terminates the warm instances that keep a sandbox from moving. It keeps running until they are gone.
-    fn evict_for_move(&mut self, shape: &Shape, left: &mut Left) {
-        let state = self.state();
-        let has_other_obstacle = state.queue_length(shape) > 0 || left.moving.contains_key(&shape.pool);
-        if !state.has_warm_instances() || has_other_obstacle || left.full.contains(shape) || left.checks == 0
-        {
+    fn evict_for_move(&mut self, sandbox: &Sandbox, left: &mut Left, context: &dyn DecisionContext) {
+        let (state, shape) = (self.state(), sandbox.spec.template.shape());
+        if !state.has_warm_instances() || left.checks == 0 {
             return;
         }
         left.checks = left.checks.saturating_sub(state.warm_allocation_count());
-        if !fits_after_evictions(state, shape) {
-            let Some(victims) = instances_to_evict(state, shape, true) else { return };
+        let constraints = Constraints::of(context).for_move(state, sandbox).beside(&left.reservations);
+        if !fits_after_evictions(state, &shape, constraints) {
+            let Some(victims) = instances_to_evict(state, &shape, constraints, true) else { return };
             self.evict(&victims);
         }
-        left.contested.insert(shape.pool.clone());
+        left.contested.insert(shape.pool);
     }
 
-    /// Whether the shape fits in its pool beside the sandboxes that drains have stopped and not yet placed.
-    fn fits_beside_moving(&self, shape: &Shape, left: &mut Left) -> bool {
-        let moving = left.moving.get(&shape.pool).copied().unwrap_or(0);
-        let Some(checks) = left.checks.checked_sub(self.state().ready_count(&shape.pool)) else {
-            return false;
-        };
-        left.checks = checks;
-        fits_beside(self.state(), shape, moving)
-    }
-
-    /// Counts, by pool, the sandboxes that wait for their final checkpoints on a draining agent.
-    fn moving_with_volumes(&self) -> BTreeMap<Label, u64> {
-        let state = self.state();
-        let draining = |agent: &AgentId| state.drain(agent).is_some() && !state.is_lost(agent);
-        let mut moving = BTreeMap::new();
-        for sandbox in state.pending_with_pins().filter(|_| state.volume_store().is_some()) {
-            if state.volumes_of(sandbox).filter_map(Volume::pinned_to).any(draining) {
-                *moving.entry(sandbox.spec.template.pool.clone()).or_default() += 1;
+    /// The reservations of the sandboxes that are still moving. A sandbox gets a new one if its destination no longer
+    /// works, or if another leader has stopped it.
+    fn renewed_reservations(&self, context: &dyn DecisionContext) -> Reservations {
+        let (state, mut renewed, mut known) = (self.state(), Reservations::default(), BTreeMap::new());
+        for (agent, id) in context.reservations().into_iter().flat_map(Reservations::iter) {
+            if state.sandbox(id).is_some_and(|sandbox| state.is_moving(sandbox)) {
+                renewed.add(agent.clone(), id.clone());
+                known.insert(id, agent);
             }
         }
-        moving
+        let mut checks = MAX_PLACEMENT_CHECKS;
+        for sandbox in state.moving() {
+            let (old, shape) = (known.get(&sandbox.id).copied(), sandbox.spec.template.shape());
+            // Every placement has left room for it, so the other reservations need no check.
+            let none = Reservations::default();
+            if place_on(state, old, &shape, self.preference_for_move(sandbox, &none, context), None).is_none()
+                && let Some(new) = self.destination(sandbox, &renewed, &mut checks, context)
+            {
+                if let Some(old) = old {
+                    renewed.remove(old, &sandbox.id);
+                }
+                renewed.add(new, sandbox.id.clone());
+            }
+        }
+        renewed
     }
 
-    fn room_elsewhere(
+    /// An agent that can take a sandbox once it has left its own.
+    fn destination(
         &self,
-        agent: &AgentId,
         sandbox: &Sandbox,
-        shape: &Shape,
-        left: &mut Left,
-        context: &mut dyn DecisionContext,
+        reservations: &Reservations,
+        checks: &mut usize,
+        context: &dyn DecisionContext,
     ) -> Option<AgentId> {
-        if left.full.contains(shape) || self.state().queue_length(shape) > 0 {
-            return None;
-        }
-        if left.moving.contains_key(&shape.pool) && !self.fits_beside_moving(shape, left) {
-            return None;
-        }
-        left.checks = left.checks.checked_sub(self.state().ready_count(&shape.pool))?;
-        let preferred = Preference::of(context, &sandbox.spec.template);
-        place(self.state(), shape, preferred, Some(agent)).map(|agent| agent.spec.agent_id.clone())
+        let (state, shape) = (self.state(), sandbox.spec.template.shape());
+        *checks = checks.checked_sub(state.ready_count(&shape.pool))?.saturating_sub(reservations.count());
+        let preferred = self.preference_for_move(sandbox, reservations, context);
+        place(state, &shape, preferred, None).map(|agent| agent.spec.agent_id.clone())
+    }
+
+    fn preference_for_move<'a>(
+        &'a self,
+        sandbox: &Sandbox,
+        reservations: &'a Reservations,
+        context: &'a dyn DecisionContext,
+    ) -> Preference<'a> {
+        let constraints = Constraints::of(context).for_move(self.state(), sandbox).beside(reservations);
+        Preference { constraints, ..Preference::of(context, &sandbox.spec.template) }
     }
 }

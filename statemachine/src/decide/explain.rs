@@ -14,7 +14,7 @@ use crate::draft::Draft;
 use crate::encoding::tags;
 use crate::ids::{AgentId, Label, SandboxName};
 use crate::limits::MAX_AGENTS_EXPLAINED;
-use crate::placement::lacks;
+use crate::placement::{Constraints, lacks, waits_for_store};
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
 use crate::state::{Agent, Held, Phase, Sandbox, State};
@@ -69,13 +69,16 @@ impl Draft {
             let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
             let explained = |agent: &Agent| AgentExplained {
                 agent: agent.spec.agent_id.clone(),
-                lacks: lacks(state, agent, &shape),
+                lacks: lacks(state, agent, &shape, Constraints::of(context)),
             };
             agents = of_pool.take(MAX_AGENTS_EXPLAINED).map(explained).collect();
         }
         let takes_turns = state.cluster_version() >= TEAMS_SINCE;
         let ahead = (waits && (sees_all || takes_turns)).then(|| state.place_in_queue(&sandbox));
         let said = match sandbox.status.phase {
+            Phase::Pending if waits_for_store(state, &shape, Constraints::of(context)) => {
+                volumes::without_store()
+            }
             Phase::Pending => {
                 volumes::pinned(state, &sandbox).unwrap_or_else(|| pending(state, &sandbox, &shape, ahead))
             }
@@ -226,10 +229,17 @@ fn draining(state: &State, sandbox: &Sandbox, context: &dyn DecisionContext) -> 
             "The agent is draining, but the sandbox cannot move, because the cluster has no volume store.",
         );
     }
-    let StoreStatus::Unavailable(error) = context.store_status(agent) else {
-        return plain(
-            "The agent is draining. The sandbox will move with its volumes when another agent has capacity.",
-        );
+    let constraints = Constraints::of(context).for_move(state, sandbox);
+    let error = match context.store_status(agent) {
+        StoreStatus::Unavailable(error) => error,
+        _ if waits_for_store(state, &sandbox.spec.template.shape(), constraints) => {
+            "no agent with capacity can use the volume store (see `sandkeeper agents list`)".to_owned()
+        }
+        _ => {
+            return plain(
+                "The agent is draining. The sandbox will move with its volumes when another agent has capacity.",
+            );
+        }
     };
     let at_deadline =
         if drain.terminate { " At the drain's deadline it is stopped, even if it cannot move." } else { "" };

@@ -7,7 +7,7 @@ use crate::decide::life::being_terminated;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::limits::check_grace;
-use crate::placement::{Preference, instances_to_evict, place, shortage};
+use crate::placement::{Preference, instances_to_evict, place, shortage_under, waits_for_store};
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox};
 use crate::version::JOBS_SINCE;
@@ -106,7 +106,7 @@ impl Draft {
         Ok(self.answer_about(sandbox, revision))
     }
 
-    /// Succeeds if the sandbox fits now, or may wait. It always may while its own stop or upload is in the way.
+    /// Succeeds if the sandbox fits now, or may wait. It always may while its own stop or the store is in the way.
     fn require_place_or_queue(
         &self,
         sandbox: &Sandbox,
@@ -130,9 +130,13 @@ impl Draft {
             )));
         }
         let uploading = state.volume_store().is_some() && pinned.next().is_some();
-        let gets_room = || instances_to_evict(state, &shape, false).is_some();
+        let constraints = preferred.constraints;
+        let gets_room = || {
+            waits_for_store(state, &shape, constraints)
+                || instances_to_evict(state, &shape, constraints, false).is_some()
+        };
         if !wait && !uploading && sandbox.status.held.is_empty() && !gets_room() {
-            return Err(Rejection::NoCapacity(shortage(state, &shape)));
+            return Err(Rejection::NoCapacity(shortage_under(state, &shape, constraints)));
         }
         self.check_queue(&shape)
     }

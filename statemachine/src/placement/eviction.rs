@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::fit;
+use super::{Constraints, fit};
 use crate::shared_spec::Shape;
 use crate::state::{Agent, Phase, Sandbox, State};
 
@@ -11,13 +11,19 @@ const MAX_EVICTIONS: usize = 64;
 
 /// The warm instances of one agent without which the shape would fit there. `count_leaving`: the allocations of
 /// terminating instances count as free.
-pub(crate) fn instances_to_evict(state: &State, shape: &Shape, count_leaving: bool) -> Option<Vec<Sandbox>> {
+pub(crate) fn instances_to_evict(
+    state: &State,
+    shape: &Shape,
+    constraints: Constraints<'_>,
+    count_leaving: bool,
+) -> Option<Vec<Sandbox>> {
     candidates(state, shape).find_map(|agent| {
         let (mut leaving, live): (Vec<_>, Vec<_>) =
             state.instances_on(agent).partition(|one| is_leaving(one));
         leaving.retain(|_| count_leaving);
-        let is_enough =
-            |victims: &[&Sandbox]| fits_without(state, agent, leaving.iter().chain(victims).copied(), shape);
+        let is_enough = |victims: &[&Sandbox]| {
+            fits_without(state, agent, leaving.iter().chain(victims).copied(), shape, constraints)
+        };
         if live.is_empty() || !is_enough(&live) {
             return None;
         }
@@ -36,9 +42,15 @@ pub(crate) fn instances_to_evict(state: &State, shape: &Shape, count_leaving: bo
 }
 
 /// Whether the shape will fit once the terminating instances of some agent are gone.
-pub(crate) fn fits_after_evictions(state: &State, shape: &Shape) -> bool {
+pub(crate) fn fits_after_evictions(state: &State, shape: &Shape, constraints: Constraints<'_>) -> bool {
     candidates(state, shape).any(|agent| {
-        fits_without(state, agent, state.instances_on(agent).filter(|one| is_leaving(one)), shape)
+        fits_without(
+            state,
+            agent,
+            state.instances_on(agent).filter(|one| is_leaving(one)),
+            shape,
+            constraints,
+        )
     })
 }
 
@@ -55,6 +67,7 @@ fn fits_without<'a>(
     agent: &Agent,
     gone: impl Iterator<Item = &'a Sandbox>,
     shape: &Shape,
+    constraints: Constraints<'_>,
 ) -> bool {
     let mut agent = agent.clone();
     for sandbox in gone {
@@ -66,7 +79,7 @@ fn fits_without<'a>(
             *disk_bytes = disk_bytes.map(|bytes| bytes.saturating_add(freed));
         }
     }
-    fit(state, &agent, shape).is_ok()
+    fit(state, &agent, shape, constraints).is_ok()
 }
 
 /// Takes a sandbox's allocations off a copy of an agent's record.

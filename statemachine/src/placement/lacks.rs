@@ -1,14 +1,20 @@
 //! Describes everything that an agent lacks for a sandbox. Placement itself stops at the first obstacle.
 
 use super::ports::{Obstacle, connectable};
-use super::volumes;
+use super::{Constraints, fit_beside_reserved, volumes};
 use crate::capabilities::Missing;
+use crate::context::StoreStatus;
 use crate::shared_spec::Shape;
 use crate::state::{Agent, AgentStatus, State};
 use crate::volume::MAX_PINNED_VOLUMES;
 
 /// Everything that the agent lacks for this shape. Empty if it fits.
-pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> {
+pub(crate) fn lacks(
+    state: &State,
+    agent: &Agent,
+    shape: &Shape,
+    constraints: Constraints<'_>,
+) -> Vec<String> {
     let mut lacks = Vec::new();
     let id = &agent.spec.agent_id;
     if agent.status == AgentStatus::Lost {
@@ -62,7 +68,7 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
     if let Some(volume) = volumes::pinned_elsewhere(state, agent, shape) {
         lacks.push(format!("volume {} is pinned to another agent", volume.name.short()));
     }
-    if agent.spec.disk_bytes.is_some() && volumes::times_fitting(state, agent, shape) == 0 {
+    if agent.spec.disk_bytes.is_some() && !volumes::have_space(state, agent, shape, (0, 0)) {
         let (wanted, free) = (volumes::missing(state, agent, shape).0, state.disk_of(agent).free);
         lacks.push(if free < wanted {
             format!("insufficient disk capacity ({} MiB requested, {} MiB free)", wanted >> 20, free >> 20)
@@ -74,6 +80,14 @@ pub(crate) fn lacks(state: &State, agent: &Agent, shape: &Shape) -> Vec<String> 
         Ok(_) => {}
         Err(Obstacle::Mode) => lacks.push("it does not support the requested network".to_owned()),
         Err(Obstacle::Ports) => lacks.push(which_ports(state, agent, shape)),
+    }
+    if lacks.is_empty() && fit_beside_reserved(state, agent, shape, constraints).is_err() {
+        lacks.push("its free capacity is reserved for sandboxes that a drain is moving".to_owned());
+    }
+    match constraints.store_access(state, agent, shape) {
+        StoreStatus::Available => {}
+        StoreStatus::Unchecked => lacks.push("it has not reported access to the volume store yet".to_owned()),
+        StoreStatus::Unavailable(error) => lacks.push(format!("it cannot download volumes: {error}")),
     }
     lacks
 }

@@ -3,8 +3,9 @@
 //! An agent fits if it is READY, not cordoned, in the pool, matches the selector, and supports the sandbox and its
 //! network mode. It also needs a free slot and enough CPU, memory, disk space and host ports. A pinned volume allows
 //! only its own agent. Placement prefers the agent that has the volumes, then agents that have the image, and then
-//! follows the leader's [`Placement`].
+//! follows the leader's [`Placement`]. The leader's [`Constraints`] rule out further agents.
 
+mod constraints;
 mod eviction;
 mod lacks;
 mod ports;
@@ -14,12 +15,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::constraints::Constraints;
 pub(crate) use self::eviction::{fits_after_evictions, instances_to_evict};
 pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
 pub(crate) use self::ports::{connect, connectable, network_on};
 use crate::capabilities::{Missing, MissingCapability};
-use crate::context::{DecisionContext, Placement};
+use crate::context::{DecisionContext, Placement, StoreStatus};
 use crate::encoding::tags;
 use crate::ids::AgentId;
 use crate::resources::Resources;
@@ -130,42 +132,56 @@ enum Misfit {
     NoVolumes,
     Disk,
     Pinned,
+    /// It has everything else, but would have to download a volume and is not known to reach the store.
+    Store,
 }
 
-fn fit(state: &State, agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
+fn fit(state: &State, agent: &Agent, shape: &Shape, constraints: Constraints<'_>) -> Result<(), Misfit> {
     fit_without_volumes(agent, shape)?;
+    fit_volumes(state, agent, shape, constraints.is_move)?;
+    if constraints.is_move && !constraints.allow_move(state, agent, shape) {
+        return Err(Misfit::Unavailable);
+    }
+    fit_beside_reserved(state, agent, shape, constraints)?;
+    match constraints.store_access(state, agent, shape) {
+        StoreStatus::Available => Ok(()),
+        _ => Err(Misfit::Store),
+    }
+}
+
+fn fit_beside_reserved(
+    state: &State,
+    agent: &Agent,
+    shape: &Shape,
+    constraints: Constraints<'_>,
+) -> Result<(), Misfit> {
+    let Some(reserved) = constraints.reserved(state, agent, shape) else { return Ok(()) };
+    has_room(&reserved.agent, shape)?;
+    if volumes::have_space(state, agent, shape, reserved.volumes) { Ok(()) } else { Err(Misfit::Disk) }
+}
+
+fn fit_volumes(state: &State, agent: &Agent, shape: &Shape, ignore_pins: bool) -> Result<(), Misfit> {
     if shape.volumes.is_none() {
         Ok(())
     } else if volumes::incompatible_memory(state, agent, shape).is_some() {
         Err(Misfit::Runtime)
-    } else if volumes::pinned_elsewhere(state, agent, shape).is_some() {
+    } else if !ignore_pins && volumes::pinned_elsewhere(state, agent, shape).is_some() {
         Err(Misfit::Pinned)
     } else if agent.spec.disk_bytes.is_some_and(|total| total < volumes::missing(state, agent, shape).0) {
         Err(Misfit::Small)
-    } else if volumes::times_fitting(state, agent, shape) == 0 {
+    } else if !volumes::have_space(state, agent, shape, (0, 0)) {
         Err(Misfit::Disk)
     } else {
         Ok(())
     }
 }
 
-/// Whether more than `others` sandboxes of this shape would fit in its pool once their volumes are unpinned.
-pub(crate) fn fits_beside(state: &State, shape: &Shape, others: u64) -> bool {
-    let times = |agent: &Agent| {
-        let (free, Resources { cpu_millis, memory_bytes }) =
-            (agent.free(), agent.spec.taken_by(shape.resources));
-        let by_resources =
-            [free.cpu_millis.checked_div(cpu_millis), free.memory_bytes.checked_div(memory_bytes)];
-        by_resources
-            .into_iter()
-            .flatten()
-            .fold(free.slots.min(volumes::times_fitting(state, agent, shape)), u64::min)
-    };
-    let mut places = 0;
-    state.ready_agents(&shape.pool).filter(|agent| fit_without_volumes(agent, shape).is_ok()).any(|agent| {
-        places += times(agent);
-        places > others
-    })
+/// Whether some agents have capacity for the shape, and none of those is known to reach the volume store.
+pub(crate) fn waits_for_store(state: &State, shape: &Shape, constraints: Constraints<'_>) -> bool {
+    let fits = || state.ready_agents(&shape.pool).map(|agent| fit(state, agent, shape, constraints));
+    shape.volumes.is_some()
+        && fits().any(|fit| matches!(fit, Err(Misfit::Store)))
+        && fits().all(|fit| fit.is_err())
 }
 
 fn fit_without_volumes(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
@@ -188,7 +204,7 @@ pub(crate) fn any_fits_after(
 ) -> bool {
     let mut agent = agent.clone();
     eviction::release(&mut agent, leaving);
-    shapes.any(|shape| fit(state, &agent, &shape).is_ok())
+    shapes.any(|shape| fit(state, &agent, &shape, Constraints::default()).is_ok())
 }
 
 fn has_room(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
@@ -223,7 +239,8 @@ pub(crate) fn lack_of_room(agent: &Agent, shape: &Shape) -> Option<&'static str>
         Err(Misfit::Memory) => Some("insufficient free memory"),
         Err(Misfit::Network) => Some("no support for the sandbox's network"),
         Err(Misfit::Ports) => Some("a port conflict"),
-        Ok(()) | Err(Misfit::Unavailable | Misfit::Labels | Misfit::Disk | Misfit::Pinned) => None,
+        Ok(())
+        | Err(Misfit::Unavailable | Misfit::Labels | Misfit::Disk | Misfit::Pinned | Misfit::Store) => None,
     }
 }
 
@@ -234,13 +251,14 @@ const COMPARED_WITH_IMAGE: usize = 64;
 const SEARCHED_FOR_IMAGE: usize = 512;
 
 /// The leader's preferences among agents that fit.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Default)]
 pub(crate) struct Preference<'a> {
     /// The agents that are known to have the image, sorted by name.
     pub with_image: Option<&'a [AgentId]>,
     pub strategy: Placement,
     /// The number of candidates to skip, wrapping around at the end.
     pub passed_over: u64,
+    pub constraints: Constraints<'a>,
 }
 
 impl<'a> Preference<'a> {
@@ -248,7 +266,12 @@ impl<'a> Preference<'a> {
     pub(crate) fn of(context: &'a dyn DecisionContext, spec: &SharedSpec) -> Self {
         let of_cluster = spec.cluster_image.as_ref().map(|image| image.name_on_agents());
         let image = of_cluster.as_ref().unwrap_or(&spec.image);
-        Self { with_image: context.agents_with_image(image), strategy: context.strategy(), passed_over: 0 }
+        Self {
+            with_image: context.agents_with_image(image),
+            strategy: context.strategy(),
+            passed_over: 0,
+            constraints: Constraints::of(context),
+        }
     }
 
     /// The preference for a sandbox with this many refusals before the last one. Agents that cannot start anything stay
@@ -293,7 +316,9 @@ pub(crate) fn place<'a>(
     preferred: Preference<'_>,
     refused_by: Option<&AgentId>,
 ) -> Option<&'a Agent> {
-    let fits = |agent: &&Agent| Some(&agent.spec.agent_id) != refused_by && fit(state, agent, shape).is_ok();
+    let fits = |agent: &&Agent| {
+        Some(&agent.spec.agent_id) != refused_by && fit(state, agent, shape, preferred.constraints).is_ok()
+    };
     let with_volumes = volumes::preferred(state, shape).and_then(|id| state.agent(id));
     if let Some(agent) = with_volumes.filter(|agent| agent.spec.pool == shape.pool && fits(agent)) {
         return Some(agent);
@@ -337,12 +362,19 @@ pub(crate) fn place_on<'a, 'i>(
         .into_iter()
         .filter(|id| Some(*id) != refused_by)
         .filter_map(|id| state.agent(id))
-        .filter(|agent| agent.spec.pool == shape.pool && fit(state, agent, shape).is_ok())
+        .filter(|agent| {
+            agent.spec.pool == shape.pool && fit(state, agent, shape, preferred.constraints).is_ok()
+        })
         .min_by_key(|agent| (lacks_it(&agent.spec.agent_id), preferred.rank(agent)))
 }
 
-/// Explains why [`place`] found no agent.
+/// Like [`shortage_under`], from the state alone.
 pub(crate) fn shortage(state: &State, shape: &Shape) -> Shortage {
+    shortage_under(state, shape, Constraints::default())
+}
+
+/// Explains why [`place`] found no agent.
+pub(crate) fn shortage_under(state: &State, shape: &Shape, constraints: Constraints<'_>) -> Shortage {
     let mut shortage =
         Shortage { pool: shape.pool.to_string(), waiting: state.queue_length(shape), ..Shortage::default() };
     let pool = state.pool(&shape.pool);
@@ -352,10 +384,10 @@ pub(crate) fn shortage(state: &State, shape: &Shape) -> Shortage {
         // fleet has none.
         shortage.unavailable = pool.unavailable;
         shortage.slots = pool.agents - pool.unavailable - state.ready_count(&shape.pool);
-        state.ready_agents(&shape.pool).for_each(|agent| shortage.count(state, agent, shape));
+        state.ready_agents(&shape.pool).for_each(|agent| shortage.count(state, agent, shape, constraints));
     } else {
         let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
-        of_pool.for_each(|agent| shortage.count(state, agent, shape));
+        of_pool.for_each(|agent| shortage.count(state, agent, shape, constraints));
     }
     let lacking = shortage.runtime + shortage.volumes.map_or(0, |volumes| volumes.unsupported);
     if lacking > 0 && state.cluster_version() >= MISSING_CAPABILITY_SINCE {
@@ -379,10 +411,10 @@ impl Shortage {
         if self.missing.is_some() { "no agent can run this sandbox" } else { "no agent has room" }
     }
 
-    fn count(&mut self, state: &State, agent: &Agent, shape: &Shape) {
-        match fit(state, agent, shape) {
+    fn count(&mut self, state: &State, agent: &Agent, shape: &Shape, constraints: Constraints<'_>) {
+        match fit(state, agent, shape, constraints) {
             Ok(()) => {}
-            Err(Misfit::Unavailable) => self.unavailable += 1,
+            Err(Misfit::Unavailable | Misfit::Store) => self.unavailable += 1,
             Err(Misfit::Labels) => self.labels += 1,
             Err(Misfit::Runtime) => self.runtime += 1,
             Err(Misfit::Small) => self.small += 1,

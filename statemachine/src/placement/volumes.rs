@@ -5,7 +5,7 @@ use crate::shared_spec::Shape;
 use crate::state::{Agent, State, Volume};
 use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory};
 
-fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volume> {
+pub(super) fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volume> {
     shape.mounts().iter().filter_map(|mount| state.volume(&mount.volume))
 }
 
@@ -31,14 +31,10 @@ pub(super) fn missing(state: &State, agent: &Agent, shape: &Shape) -> (u64, usiz
         .fold((0, 0), |(bytes, count), volume| (bytes + volume.size_bytes, count + 1))
 }
 
-/// How many times the shape's volumes fit on the agent.
-pub(super) fn times_fitting(state: &State, agent: &Agent, shape: &Shape) -> u64 {
-    let (bytes, count) = missing(state, agent, shape);
-    if count == 0 {
-        return u64::MAX;
-    }
-    let disk = state.disk_of(agent);
-    (disk.free / bytes.max(1)).min((MAX_PINNED_VOLUMES.saturating_sub(disk.volumes) / count) as u64)
+/// Whether the shape's volumes fit on the agent, beside so many `reserved` bytes and volumes.
+pub(super) fn have_space(state: &State, agent: &Agent, shape: &Shape, reserved: (u64, usize)) -> bool {
+    let ((bytes, count), disk) = (missing(state, agent, shape), state.disk_of(agent));
+    count == 0 || (bytes + reserved.0 <= disk.free && disk.volumes + count + reserved.1 <= MAX_PINNED_VOLUMES)
 }
 
 /// The agent to which a volume is pinned, or else the one that has most of the data.

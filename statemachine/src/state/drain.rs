@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AgentStatus, Phase, Sandbox, State};
+use super::{AgentStatus, Phase, Sandbox, State, Suspension, Volume};
 use crate::encoding::digest_of;
 use crate::ids::{AgentId, Digest, Timestamp};
 use crate::spec::FailurePolicy;
@@ -56,6 +56,20 @@ impl State {
     /// Whether any volume is pinned to a draining agent.
     pub fn has_draining_volumes(&self) -> bool {
         self.drains().any(|(agent, _)| self.volumes_pinned_to(agent).next().is_some())
+    }
+
+    /// Whether a sandbox needs another agent as soon as a draining one has uploaded its volumes.
+    pub(crate) fn is_moving(&self, sandbox: &Sandbox) -> bool {
+        let is_draining = |agent: &AgentId| self.drain(agent).is_some() && !self.is_lost(agent);
+        (sandbox.status.phase == Phase::Pending || sandbox.status.suspension == Some(Suspension::Resuming))
+            && self.volume_store().is_some()
+            && self.volumes_of(sandbox).filter_map(Volume::pinned_to).any(is_draining)
+    }
+
+    /// The sandboxes that [are moving](Self::is_moving).
+    pub(crate) fn moving(&self) -> impl Iterator<Item = &Sandbox> {
+        let held = self.drains().flat_map(|(agent, _)| self.leaving(agent)).map(|(sandbox, _)| sandbox);
+        self.pending_with_pins().chain(held).filter(|sandbox| self.is_moving(sandbox))
     }
 
     /// The sandboxes that must leave a draining agent, and how. Omits those that are already leaving: TERMINATING,

@@ -1,7 +1,6 @@
 //! Which sandboxes are virtual machines, and what they have saved.
 
-use super::{Agent, AgentStatus, Phase, Sandbox, State, Volume};
-use crate::ids::AgentId;
+use super::{Agent, AgentStatus, Phase, Sandbox, State, Suspension, Volume};
 use crate::shared_spec::{Shape, SharedSpec};
 use crate::version::BOXES_SINCE;
 use crate::volume::SavedMemory;
@@ -44,18 +43,16 @@ impl State {
         !capable().any(|agent| (counts_lost || is_live(agent)) && has_feature(agent, &memory.machine))
     }
 
-    /// Whether another agent with a free slot could restore what `agent` saves of a sandbox. The state does not record
-    /// which kind of machine a running sandbox has, so the other agent must have every kind that `agent` has.
-    pub(crate) fn could_move_with_memory(&self, sandbox: &Sandbox, agent: &AgentId) -> bool {
-        let features = self.agent(agent).map(|agent| &agent.spec.effective_capabilities().features);
-        let machines =
-            || features.into_iter().flatten().filter(|name| name.starts_with(SavedMemory::MACHINE_PREFIX));
-        if machines().next().is_none() || sandbox.spec.template.machine_mount().is_none() {
-            return false;
-        }
+    /// The agent of a running virtual machine, if another agent with a free slot could restore what it saves.
+    pub(crate) fn memory_source(&self, sandbox: &Sandbox) -> Option<&Agent> {
+        sandbox.spec.template.machine_mount()?;
+        let runs =
+            sandbox.status.phase == Phase::Running && sandbox.status.suspension != Some(Suspension::Frozen);
+        let source =
+            self.agent(sandbox.holder()?).filter(|source| runs && machines(source).next().is_some())?;
         let shape = sandbox.spec.template.shape();
-        self.ready_agents(&shape.pool)
-            .any(|other| machines().all(|machine| has_feature(other, machine)) && could_run(other, &shape))
+        let mut others = self.ready_agents(&shape.pool);
+        others.any(|other| other.restores_memory_of(source) && could_run(other, &shape)).then_some(source)
     }
 
     /// Whether a new sandbox becomes a virtual machine: every agent that could run it has only those. A virtual machine
@@ -80,6 +77,18 @@ impl State {
         };
         !template.image.is_empty() && first_is_vm() && self.runs_as_vm(template)
     }
+}
+
+impl Agent {
+    /// The state does not record which kind of machine a running sandbox has, so this needs every kind of `source`.
+    pub(crate) fn restores_memory_of(&self, source: &Self) -> bool {
+        machines(source).all(|machine| has_feature(self, machine))
+    }
+}
+
+fn machines(agent: &Agent) -> impl Iterator<Item = &str> {
+    let features = agent.spec.effective_capabilities().features.iter();
+    features.map(|name| &**name).filter(|name| name.starts_with(SavedMemory::MACHINE_PREFIX))
 }
 
 fn could_run(agent: &Agent, shape: &Shape) -> bool {

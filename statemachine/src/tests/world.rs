@@ -18,6 +18,8 @@ pub struct Around {
     pub progress: BTreeMap<SandboxId, String>,
     pub strategy: Placement,
     pub store: StoreStatus,
+    pub store_access: BTreeMap<AgentId, StoreStatus>,
+    pub reservations: Reservations,
 }
 
 impl DecisionContext for Around {
@@ -44,6 +46,18 @@ impl DecisionContext for Around {
 
     fn store_status(&self, _agent: &AgentId) -> StoreStatus {
         self.store.clone()
+    }
+
+    fn store_access(&self, agent: &AgentId) -> StoreStatus {
+        self.store_access.get(agent).cloned().unwrap_or(StoreStatus::Unchecked)
+    }
+
+    fn reservations(&self) -> Option<&Reservations> {
+        Some(&self.reservations)
+    }
+
+    fn keep_reservations(&mut self, reservations: Reservations) {
+        self.reservations = reservations;
     }
 }
 

@@ -3,12 +3,12 @@
 use std::os::unix::fs::symlink;
 
 use cluster_tests::store_objects::begin_outage;
-use cluster_tests::{Cluster, eventually};
+use cluster_tests::{Cluster, ClusterOptions, eventually};
 use sandkeeper_client::v1;
 
 use super::steps::{
-    FILE, HOME, assert_contains, create, finish, options, read, request_checkpoint, sandbox, wait_restarted,
-    wait_volume, write,
+    FILE, HOME, assert_contains, create, finish, flags, options, read, request_checkpoint, sandbox,
+    wait_restarted, wait_volume, write,
 };
 
 /// Drains the agent of a sandbox, and checks that the sandbox keeps running because of what `reporter` reports.
@@ -59,5 +59,33 @@ async fn a_drain_waits_while_the_leader_or_the_agent_cannot_reach_the_store() {
     symlink(cluster.store_dir(), &share).unwrap();
     assert_eq!(wait_restarted(&cluster, &second).await.agent_id, "a0");
     assert_eq!(read(&cluster, "dev", FILE).await, digest);
+    finish(&cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_moves_no_volume_to_an_agent_that_cannot_reach_the_store() {
+    let mut cluster =
+        Cluster::prepare(ClusterOptions { agent_flags: flags("--runtime simulated"), ..options() }).await;
+    let share = cluster.folder().join("share");
+    cluster.agents[1].flags.push(format!("--volume-store={}", share.display()));
+    cluster.start_all().await;
+    let before = create(&cluster, "dev", HOME).await;
+    assert_eq!(before.agent_id, "a0");
+    cluster.cli("agents drain a0 --no-wait").await;
+    for (command, part) in [
+        ("agents list", "READY,NO-STORE"),
+        ("agents get a1", "check that it is mounted"),
+        ("explain dev", "cannot move now: no agent with capacity can use the volume store"),
+    ] {
+        eventually(command, || async {
+            let printed = cluster.cli(command).await;
+            if printed.contains(part) { Ok(()) } else { Err(printed) }
+        })
+        .await;
+    }
+
+    symlink(cluster.store_dir(), &share).unwrap();
+    assert_eq!(wait_restarted(&cluster, &before).await.agent_id, "a1");
+    assert!(!cluster.cli("agents list").await.contains("NO-STORE"));
     finish(&cluster).await;
 }

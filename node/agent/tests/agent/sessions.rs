@@ -35,6 +35,7 @@ async fn the_hello_identifies_the_agent_and_every_node_gets_heartbeats() {
             "volumes",
             "disks",
             "secrets",
+            "store-check",
             "setuid",
             "egress-rules",
             "egress-names",

@@ -23,6 +23,7 @@ mod record;
 mod simulated;
 mod startup;
 mod step;
+mod store_check;
 mod temp_file;
 mod transfer;
 

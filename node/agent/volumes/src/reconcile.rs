@@ -12,6 +12,7 @@ use crate::guest_sync::GuestSync;
 use crate::host::Host;
 use crate::plan::{Inventory, Running, State};
 use crate::step::{Fault, Step};
+use crate::store_check::{self, PlannedStore};
 use crate::transfer::Stores;
 use crate::{disk, simulated};
 
@@ -25,6 +26,7 @@ pub(crate) struct Shared {
     pub host: Option<Arc<Host>>,
     pub guest_sync: GuestSync,
     stores: Stores,
+    planned_store: watch::Sender<PlannedStore>,
     wake: Notify,
     /// Signals each pass of the planner.
     pub passes: watch::Sender<()>,
@@ -37,6 +39,7 @@ impl Shared {
         Self {
             inventory: watch::Sender::new(state.inventory()),
             status: watch::Sender::default(),
+            planned_store: watch::Sender::default(),
             passes: watch::Sender::new(()),
             wake: Notify::new(),
             state: Mutex::new(state),
@@ -56,10 +59,16 @@ impl Shared {
     /// The caller holds the lock, so that an older report never replaces a newer one.
     pub(crate) fn publish(&self, state: &State) {
         replace_if_changed(&self.inventory, state.inventory());
-        replace_if_changed(&self.status, state.status());
+        replace_if_changed(&self.planned_store, state.planned_store());
+        let activities = state.status().activities;
+        self.status.send_if_modified(|status| {
+            std::mem::replace(&mut status.activities, activities) != status.activities
+        });
     }
 
     pub(crate) async fn reconcile(self: Arc<Self>, stop: CancellationToken) {
+        let mut checks =
+            Box::pin(store_check::run(&self.stores, self.planned_store.subscribe(), &self.status));
         loop {
             let now = Instant::now();
             let deadline = {
@@ -73,6 +82,7 @@ impl Shared {
             self.passes.send_replace(());
             tokio::select! {
                 () = stop.cancelled() => return,
+                () = &mut checks => return,
                 () = self.wake.notified() => {}
                 () = async { tokio::time::sleep_until(deadline.unwrap_or(now).into()).await }, if deadline.is_some() => {}
             }

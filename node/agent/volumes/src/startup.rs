@@ -42,7 +42,7 @@ impl Pending {
             transfer: Some(transfer.clone()),
             ..VolumeActivity::default()
         });
-        VolumeStatus { activities: activities.collect() }
+        VolumeStatus { activities: activities.collect(), store_error: None }
     }
 }
 

@@ -97,7 +97,7 @@ impl VolumeAgent {
 
     /// Sends a heartbeat, and waits until the node has processed it.
     pub(super) async fn beat(&mut self, number: u64, activities: Vec<v1::VolumeActivity>) {
-        let volumes = Some(v1::VolumeStatus { activities });
+        let volumes = Some(v1::VolumeStatus { activities, store_error: None });
         self.send(Up::Heartbeat(v1::Heartbeat { number, volumes, ..Default::default() })).await;
         while self.next().await != Down::HeartbeatAck(v1::HeartbeatAck { number }) {}
     }

@@ -17,6 +17,16 @@ pub(super) fn pinned(state: &State, sandbox: &Sandbox) -> Option<Diagnosis> {
     Some(Diagnosis { summary: format!("The sandbox is pending. {why}{then}"), advice })
 }
 
+/// Explains a PENDING sandbox whose volumes no agent with capacity can download.
+pub(super) fn without_store() -> Diagnosis {
+    Diagnosis {
+        summary: "The sandbox is pending: no agent with capacity can use the volume store.".to_owned(),
+        advice: vec![
+            "give the agents access to the store; `sandkeeper agents list` marks those without it".to_owned(),
+        ],
+    }
+}
+
 pub(super) fn stopped(state: &State, sandbox: &Sandbox) -> Diagnosis {
     let name = named(&sandbox.spec.name);
     let (summary, mut advice) = match state.saved_memory(sandbox) {

@@ -140,6 +140,16 @@ fn not_opened(status: &Status) -> End {
     }
 }
 
+/// Waits until a check of the volume store has another result than `known`, and returns whether the store works.
+async fn store_change(
+    status: Option<&mut watch::Receiver<v1::VolumeStatus>>,
+    known: Option<bool>,
+) -> Option<bool> {
+    let works = |status: &v1::VolumeStatus| status.store_error.as_ref().map(String::is_empty);
+    let changed = status?.wait_for(|status| works(status).is_some() && works(status) != known).await.ok()?;
+    works(&changed)
+}
+
 struct SessionStream<'a> {
     sessions: &'a Sessions,
     address: SocketAddr,
@@ -168,6 +178,7 @@ impl SessionStream<'_> {
         let mut pulse = interval(self.sessions.heartbeat_interval);
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let opened = Instant::now();
+        let (mut store_status, mut store_works) = (self.sessions.volume_status.clone(), None);
         loop {
             tokio::select! {
                 () = close.cancelled() => {
@@ -184,6 +195,13 @@ impl SessionStream<'_> {
                     }
                     if self.welcomed && self.heartbeats == 0 {
                         pulse.reset_immediately();
+                    }
+                }
+                // Placement waits for this news, so it does not wait for the next tick.
+                Some(works) = store_change(store_status.as_mut(), store_works), if self.heartbeats > 0 => {
+                    store_works = Some(works);
+                    if let Err(end) = self.heartbeat() {
+                        return end;
                     }
                 }
                 _ = pulse.tick() => {

@@ -16,6 +16,8 @@ const ANY_RUNTIME_CLASS: &str = "any-runtime-class";
 const VOLUMES: &str = "volumes";
 /// The agent puts a container's writable layer on a volume.
 const DISKS: &str = "disks";
+/// The agent reports whether it can read the volume store.
+const STORE_CHECK: &str = "store-check";
 /// The agent gives secret variables to its sandboxes, and never reports them.
 const SECRETS: &str = "secrets";
 /// The agent suspends sandboxes by freezing them.
@@ -60,6 +62,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
         features.extend(features.contains(&IMAGES).then_some(DISKS));
     }
     features.push(SECRETS);
+    features.extend(has_volumes.then_some(STORE_CHECK));
     // The setuid programs of a process sandbox would be those of the host.
     features.extend(features.contains(&IMAGES).then_some(SETUID));
     let has_bridge = runtime.networks().contains(&NetworkMode::Bridge);
@@ -134,6 +137,7 @@ mod tests {
                 "volumes",
                 "disks",
                 "secrets",
+                "store-check",
                 "setuid",
                 "egress-rules",
                 "egress-names",

@@ -94,6 +94,12 @@ impl State {
             .then(|| unchanged_offer(assignment, false))
     }
 
+    /// The store's URL and the cluster id, if the plan names a store.
+    pub(crate) fn planned_store(&self) -> Option<(String, String)> {
+        let plan = self.plan.as_ref().filter(|plan| plan.has_store())?;
+        Some((plan.store_url.clone(), plan.cluster_id.clone()))
+    }
+
     pub(crate) fn status(&self) -> VolumeStatus {
         let Some(plan) = &self.plan else {
             return VolumeStatus::default();
@@ -149,7 +155,7 @@ impl State {
                 ..VolumeActivity::default()
             });
         }
-        VolumeStatus { activities }
+        VolumeStatus { activities, store_error: None }
     }
 
     fn upload_of(&self, copy: &LocalCopy) -> Option<Transfer> {

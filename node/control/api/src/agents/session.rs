@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_leader::applier::{Verdict, Worker};
-use sandkeeper_control_leader::decider::ReporterId;
+use sandkeeper_control_leader::decider::{ReporterId, StoreReport};
 use sandkeeper_control_leader::sessions::Session;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::{self, agent_message, server_message};
@@ -199,8 +199,12 @@ fn hear(
             }
             if let Some(status) = heartbeat.volumes {
                 session.volumes.replace(status);
-                let outage = session.volumes.store_outage();
-                gate.knowledge.set_store_outage(&session.spec.agent_id, reporter(session), outage);
+                let report = StoreReport {
+                    check_error: session.volumes.store_error(),
+                    upload_error: session.volumes.store_outage(),
+                    prepared: session.volumes.prepared(),
+                };
+                gate.knowledge.set_store_report(&session.spec.agent_id, reporter(session), report);
             }
             if let Some(worker) = worker {
                 worker.beat(heartbeat.number);

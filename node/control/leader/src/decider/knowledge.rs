@@ -1,5 +1,5 @@
 //! What only the leader knows: which agents are connected and have which images, which unknown sandboxes they run, what starting sandboxes
-//! wait for, and whether the volume store is available.
+//! wait for, whether the volume store is available, and which capacity drains have reserved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -7,13 +7,13 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use parking_lot::RwLock;
 use sandkeeper_statemachine::{
-    AgentId, DecisionContext, Placement, SandboxId, StoreStatus, UnknownByAgent, UnknownSandbox,
+    AgentId, DecisionContext, Placement, Reservations, SandboxId, StoreStatus, UnknownByAgent, UnknownSandbox,
 };
 use uuid::Uuid;
 
 use super::images::Images;
 use super::reporter::ReporterId;
-use super::store_health::StoreHealth;
+use super::store_health::{StoreHealth, StoreReport};
 
 /// What the leader knows beyond the state. Sessions write it, and the decider reads it once per batch. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -23,6 +23,7 @@ pub struct LeaderKnowledge {
     progress: Arc<RwLock<OrdMap<SandboxId, String>>>,
     connected: Arc<RwLock<OrdMap<AgentId, ReporterId>>>,
     store: Arc<RwLock<StoreHealth>>,
+    reservations: Arc<RwLock<Reservations>>,
     strategy: Placement,
 }
 
@@ -65,7 +66,7 @@ impl LeaderKnowledge {
         let mut connected = self.connected.write();
         if connected.get(agent) == Some(&reporter) {
             connected.remove(agent);
-            self.store.write().set_outage(agent, None);
+            self.store.write().set_report(agent, None);
         }
     }
 
@@ -74,11 +75,11 @@ impl LeaderKnowledge {
         self.store.write().set_check(result);
     }
 
-    /// Records whether an agent finds the volume store unavailable, unless the agent has a newer session.
-    pub fn set_store_outage(&self, agent: &AgentId, reporter: ReporterId, error: Option<String>) {
+    /// Records what an agent reports about the volume store, unless the agent has a newer session.
+    pub fn set_store_report(&self, agent: &AgentId, reporter: ReporterId, report: StoreReport) {
         let connected = self.connected.read();
         if connected.get(agent) == Some(&reporter) {
-            self.store.write().set_outage(agent, error);
+            self.store.write().set_report(agent, Some(report));
         }
     }
 
@@ -115,6 +116,8 @@ impl LeaderKnowledge {
             progress: progress.clone(),
             connected,
             store: self.store.read().clone(),
+            reservations: self.reservations.read().clone(),
+            kept_reservations: Arc::clone(&self.reservations),
             strategy: self.strategy,
         }
     }
@@ -126,6 +129,9 @@ pub(crate) struct LeaderContext {
     progress: OrdMap<SandboxId, String>,
     connected: OrdMap<AgentId, ReporterId>,
     store: StoreHealth,
+    reservations: Reservations,
+    /// Where the next batch finds them.
+    kept_reservations: Arc<RwLock<Reservations>>,
     strategy: Placement,
 }
 
@@ -156,5 +162,22 @@ impl DecisionContext for LeaderContext {
 
     fn store_status(&self, agent: &AgentId) -> StoreStatus {
         self.store.status(agent)
+    }
+
+    fn store_access(&self, agent: &AgentId) -> StoreStatus {
+        self.store.access(agent)
+    }
+
+    fn has_clones(&self, agent: &AgentId, snapshot: Uuid) -> bool {
+        self.store.has_clones(agent, snapshot)
+    }
+
+    fn reservations(&self) -> Option<&Reservations> {
+        Some(&self.reservations)
+    }
+
+    fn keep_reservations(&mut self, reservations: Reservations) {
+        self.kept_reservations.write().clone_from(&reservations);
+        self.reservations = reservations;
     }
 }

@@ -52,6 +52,7 @@ use sandkeeper_statemachine::{
     AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, State, Term,
 };
 pub(crate) use shares::{Share, Shares};
+pub use store_health::StoreReport;
 pub use supervisor::supervise;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;

@@ -8,13 +8,14 @@ use uuid::Uuid;
 
 /// The most activities that are kept for one agent. It covers all of its volumes, pools and salvage uploads.
 const MAX_ACTIVITIES: usize = 4_096;
-/// The most bytes that are kept of a transfer's error.
+/// The most bytes that are kept of an error.
 const MAX_ERROR_BYTES: usize = 512;
 
 /// The newest report of one agent.
 #[derive(Debug, Default)]
 pub struct VolumeActivities {
     by_id: Mutex<HashMap<Uuid, VolumeActivity>>,
+    store_error: Mutex<Option<String>>,
 }
 
 /// The status of a volume, a ready pool or a salvage upload on one agent.
@@ -28,12 +29,12 @@ pub struct VolumeActivity {
 impl VolumeActivities {
     /// Replaces the report. Activities without a valid id are dropped.
     pub fn replace(&self, status: v1::VolumeStatus) {
+        let bounded = |error: &str| error[..error.floor_char_boundary(MAX_ERROR_BYTES)].to_owned();
+        *self.store_error.lock() = status.store_error.as_deref().map(bounded);
         let activities = status.activities.into_iter().take(MAX_ACTIVITIES).filter_map(|activity| {
             let v1::VolumeActivity { id, used_bytes, transfer, prepared_clones } = activity;
-            let transfer = transfer.map(|transfer| {
-                let error = transfer.error[..transfer.error.floor_char_boundary(MAX_ERROR_BYTES)].to_owned();
-                v1::Transfer { error, ..transfer }
-            });
+            let transfer =
+                transfer.map(|transfer| v1::Transfer { error: bounded(&transfer.error), ..transfer });
             Some((Uuid::try_parse(&id).ok()?, VolumeActivity { used_bytes, transfer, prepared_clones }))
         });
         *self.by_id.lock() = activities.collect();
@@ -42,6 +43,21 @@ impl VolumeActivities {
     /// The status of the volume or snapshot with this id.
     pub fn get(&self, id: Uuid) -> Option<VolumeActivity> {
         self.by_id.lock().get(&id).cloned()
+    }
+
+    /// Why the agent's last check of the store has failed. Empty if it has succeeded, and `None` if there was none.
+    pub fn store_error(&self) -> Option<String> {
+        self.store_error.lock().clone()
+    }
+
+    /// The snapshots of which the agent has prepared clones.
+    pub fn prepared(&self) -> Vec<Uuid> {
+        self.by_id
+            .lock()
+            .iter()
+            .filter(|(_, activity)| activity.prepared_clones > 0)
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// The error of an upload that has found the store unavailable. Other errors, such as a freeze that takes too
@@ -75,11 +91,12 @@ mod tests {
             ..v1::VolumeActivity::default()
         };
         let activities = VolumeActivities::default();
-        activities.replace(v1::VolumeStatus { activities: (0..5_000).map(activity).collect() });
+        activities
+            .replace(v1::VolumeStatus { activities: (0..5_000).map(activity).collect(), store_error: None });
         assert_eq!(activities.by_id.lock().len(), MAX_ACTIVITIES);
         assert_eq!(activities.get(Uuid::nil()).unwrap().transfer.unwrap().error.len(), MAX_ERROR_BYTES);
         let nameless = v1::VolumeActivity { id: "data".into(), ..activity(0) };
-        activities.replace(v1::VolumeStatus { activities: vec![nameless] });
+        activities.replace(v1::VolumeStatus { activities: vec![nameless], store_error: None });
         assert!(activities.by_id.lock().is_empty());
     }
 }

@@ -7,7 +7,7 @@ use crate::{human, output};
 /// Begins the feature that names the kind of virtual machine that an agent runs.
 const MACHINE: &str = "machine=";
 
-/// READY or LOST, followed by the cordon, drain and recovery flags that apply.
+/// READY or LOST, followed by the cordon, drain, recovery and store flags that apply.
 fn status(agent: &v1::Agent) -> String {
     let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
     let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0) || agent.pinned_volumes > 0;
@@ -18,7 +18,8 @@ fn status(agent: &v1::Agent) -> String {
         (None, _) => "",
     };
     let paused = if agent.recovery_paused { ",RECOVERY-PAUSED" } else { "" };
-    format!("{status}{cordoned}{paused}")
+    let store = if agent.store_error.is_empty() { "" } else { ",NO-STORE" };
+    format!("{status}{cordoned}{paused}{store}")
 }
 
 /// A table of agents with their allocated and total capacity.
@@ -76,6 +77,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("reason", agent.reason.clone()),
         ("lost since", if agent.lost_since == 0 { String::new() } else { human::moment(agent.lost_since) }),
         ("drain", agent.drain.as_ref().map_or_else(String::new, describe_drain)),
+        ("store error", agent.store_error.clone()),
         ("pool", agent.pool.clone()),
         ("labels", human::pairs(&agent.labels)),
         ("runtime", agent.runtime.clone()),

@@ -1,5 +1,8 @@
 //! Agents and capacity.
 
+use std::sync::Arc;
+
+use sandkeeper_control_leader::sessions::Session;
 use sandkeeper_control_leader::wire::incarnation;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::MAX_TEXT_BYTES;
@@ -131,17 +134,20 @@ pub(crate) fn capacity(capacity: Capacity, disk_bytes: u64) -> v1::Capacity {
     v1::Capacity { slots, cpu_millis, memory_bytes, disk_bytes }
 }
 
-/// Encodes agents of this state. `connection_id` returns the id of an agent's session with this node, if any.
+/// Encodes agents of this state. `session` returns an agent's session with this node, if any.
 pub fn agents<'a>(
     state: &'a State,
     agents: impl IntoIterator<Item = &'a Agent>,
-    connection_id: impl Fn(&AgentId) -> Option<String>,
+    session: impl Fn(&AgentId) -> Option<Arc<Session>>,
 ) -> impl Iterator<Item = v1::Agent> {
     let paused = state.recovery_paused();
     let encode = move |record: &Agent| {
         let id = &record.spec.agent_id;
         let drain = state.drain(id).map(drain_of);
-        v1::Agent { drain, ..agent(record, state.disk_of(record), connection_id(id), paused.contains(id)) }
+        v1::Agent {
+            drain,
+            ..agent(record, state.disk_of(record), session(id).as_deref(), paused.contains(id))
+        }
     };
     agents.into_iter().map(encode)
 }
@@ -151,12 +157,7 @@ fn drain_of(drain: &Drain) -> v1::Drain {
     v1::Drain { since: drain.since.0, deadline, terminate: drain.terminate }
 }
 
-fn agent(
-    agent: &Agent,
-    disk: DiskCapacity,
-    connection_id: Option<String>,
-    recovery_paused: bool,
-) -> v1::Agent {
+fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_paused: bool) -> v1::Agent {
     let (spec, capabilities) = (&agent.spec, agent.spec.effective_capabilities());
     let status = match agent.status {
         AgentStatus::Ready => v1::AgentStatus::Ready,
@@ -177,8 +178,9 @@ fn agent(
         version: spec.version.clone(),
         host: spec.host.clone(),
         revision: agent.revision,
-        connected: connection_id.is_some(),
-        connection_id: connection_id.unwrap_or_default(),
+        connected: session.is_some(),
+        connection_id: session.map(|session| session.connection_id.clone()).unwrap_or_default(),
+        store_error: session.and_then(|session| session.volumes.store_error()).unwrap_or_default(),
         reason: agent.reason.clone(),
         lost_since: agent.lost_since.map_or(0, |time| time.0),
         recovery_paused,

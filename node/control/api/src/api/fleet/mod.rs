@@ -22,7 +22,7 @@ impl Api {
         state: &'a State,
         agents: impl IntoIterator<Item = &'a Agent>,
     ) -> impl Iterator<Item = v1::Agent> {
-        convert::agents(state, agents, |id| self.parts().sessions.connection_id(id))
+        convert::agents(state, agents, |id| self.parts().sessions.get(id))
     }
 
     /// Encodes an agent after a command. Whether its recovery is paused depends on other agents, so that

@@ -1,0 +1,102 @@
+//! What rules out an agent beyond the state: capacity that drains have reserved, and access to the volume store.
+
+use super::ports::{connect, connectable};
+use super::volumes;
+use crate::capabilities::Capabilities;
+use crate::context::{DecisionContext, Reservations, StoreStatus};
+use crate::shared_spec::Shape;
+use crate::state::{Agent, Sandbox, State, Volume};
+
+/// The most moves for which one agent keeps capacity. This bounds the cost of checking that agent.
+const MAX_RESERVATIONS: usize = 32;
+
+/// The leader's unreplicated knowledge, for one placement. The default rules out no agent.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Constraints<'a> {
+    context: Option<&'a dyn DecisionContext>,
+    reservations: Option<&'a Reservations>,
+    /// A drain looks for a destination, so the pins of the sandbox's volumes do not count.
+    pub(super) is_move: bool,
+    /// The agent whose saved memory the destination must be able to restore.
+    memory_source: Option<&'a Agent>,
+}
+
+/// An agent as it will be when the sandboxes that are moving to it have arrived.
+pub(super) struct Reserved {
+    pub agent: Agent,
+    /// The bytes and the number of their volumes.
+    pub volumes: (u64, usize),
+}
+
+impl<'a> Constraints<'a> {
+    pub(crate) fn of(context: &'a dyn DecisionContext) -> Self {
+        Self { context: Some(context), reservations: context.reservations(), ..Self::default() }
+    }
+
+    /// For the destination of a sandbox that has to leave a draining agent.
+    pub(crate) fn for_move(self, state: &'a State, sandbox: &Sandbox) -> Self {
+        Self { is_move: true, memory_source: state.memory_source(sandbox), ..self }
+    }
+
+    /// With these reservations in place of the context's.
+    pub(crate) fn beside(self, reservations: &'a Reservations) -> Self {
+        Self { reservations: Some(reservations), ..self }
+    }
+
+    /// Whether a drain may stop a sandbox because of this agent's capacity.
+    pub(super) fn allow_move(self, state: &State, agent: &Agent, shape: &Shape) -> bool {
+        self.context.is_none_or(|context| context.is_connected(&agent.spec.agent_id))
+            && self.memory_source.is_none_or(|source| agent.restores_memory_of(source))
+            && (shape.volumes.is_none() || self.arriving(state, agent, shape).len() < MAX_RESERVATIONS)
+    }
+
+    /// The sandboxes for which the agent keeps capacity, except the one that has this shape's volumes.
+    fn arriving<'s>(self, state: &'s State, agent: &Agent, shape: &Shape) -> Vec<&'s Sandbox> {
+        let Some(ids) = self.reservations.and_then(|all| all.0.get(&agent.spec.agent_id)) else {
+            return Vec::new();
+        };
+        let is_other =
+            |other: &&Sandbox| other.spec.template.volumes != shape.volumes && state.is_moving(other);
+        ids.iter().filter_map(|id| state.sandbox(id)).filter(is_other).collect()
+    }
+
+    /// None if the agent keeps no capacity for other sandboxes.
+    pub(super) fn reserved(self, state: &State, agent: &Agent, shape: &Shape) -> Option<Reserved> {
+        let mut reserved = None;
+        for sandbox in self.arriving(state, agent, shape) {
+            let Reserved { agent, volumes: taken } =
+                reserved.get_or_insert_with(|| Reserved { agent: agent.clone(), volumes: (0, 0) });
+            let shape = sandbox.spec.template.shape();
+            agent.allocated = agent.allocated.plus(agent.allocation_of(shape.resources));
+            if let Ok(mode) = connectable(agent, &shape) {
+                let ports = connect(agent, mode, &shape.ports, &shape.network, 0).ports;
+                agent.ports.extend(ports.iter().map(|published| published.host_port));
+            }
+            let (bytes, count) = volumes::missing(state, agent, &shape);
+            *taken = (taken.0 + bytes, taken.1 + count);
+        }
+        reserved
+    }
+
+    /// The agent's access to the store. It counts as available if the agent has nothing to download, or is too old to
+    /// check it.
+    pub(super) fn store_access(self, state: &State, agent: &Agent, shape: &Shape) -> StoreStatus {
+        let Some(context) = self.context else { return StoreStatus::Available };
+        let id = &agent.spec.agent_id;
+        let is_prepared = |volume: &Volume| {
+            volume.checkpoints == 0
+                && volume.snapshot.as_ref().is_some_and(|(snapshot, _)| context.has_clones(id, *snapshot))
+        };
+        let needs_download = |volume: &Volume| match volume.pinned_to() {
+            Some(pinned_to) => self.is_move && pinned_to != id,
+            None => volume.head.is_some() && volume.cached_on.as_ref() != Some(id) && !is_prepared(volume),
+        };
+        if volumes::volumes(state, shape).any(needs_download)
+            && agent.spec.effective_capabilities().features.contains(Capabilities::STORE_CHECK)
+        {
+            context.store_access(id)
+        } else {
+            StoreStatus::Available
+        }
+    }
+}
