@@ -116,7 +116,7 @@ pub enum TemplateAction {
         /// The size of its pool.
         warm: WarmRange,
     },
-    /// Change the fields that are set.
+    /// Change the fields that are set. An update that sets none ends the rollout of the last one.
     Update {
         /// Only if it is still at this revision.
         expected_revision: Option<Revision>,

@@ -35,7 +35,7 @@ pub struct NamedTemplate {
     pub created: Timestamp,
     /// The revision of its last create or update.
     pub revision: Revision,
-    /// The revision at which its earlier instances became outdated. Only instances of this version can be claimed.
+    /// The revision at which its earlier instances became outdated. Those can be claimed only during a rollout.
     pub version: Revision,
     /// Its specification.
     pub spec: Arc<TemplateSpec>,

@@ -1,4 +1,8 @@
 //! The indexes of warm instances, and the status of each template's pool.
+//!
+//! A new specification begins a *rollout*: the outdated instances stay claimable until ready ones have replaced them. The
+//! API reports the update or build as complete only after that, so no later create gets the old specification. Any other
+//! change of the template ends the rollout at once, and so does the failure of a new instance.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +11,15 @@ use serde::{Deserialize, Serialize};
 
 use super::{Agent, NamedTemplate, Phase, Sandbox, State};
 use crate::encoding::tags;
-use crate::ids::{AgentId, Revision, SandboxId, Timestamp};
+use crate::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
+use crate::image::{Build, BuildProgress};
 use crate::named_template::TemplateName;
 use crate::spec::SandboxSpec;
 
 /// How long after its back-off a full pool still shows its last failure, in nanoseconds.
 const FAILURE_SHOWN: i64 = 10_000_000_000;
+/// The first cluster version in which every node waits for a rollout before it responds.
+const ROLLOUTS_SINCE: u32 = 17;
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
@@ -134,7 +141,7 @@ impl State {
         let problem = blocked.map(|blocked| &blocked.reason).or(backoff.map(|backoff| &backoff.reason));
         PoolStatus {
             target,
-            ready,
+            ready: ready + self.outdated_instances(template).count() as u32,
             starting,
             memory_snapshot,
             failures: backoff.map_or(0, |backoff| backoff.failures),
@@ -161,6 +168,77 @@ impl State {
         instances.map(|(_, id)| self.indexed_sandbox(id))
     }
 
+    /// The instances of a template's versions before `version`, oldest first.
+    fn groups_before(
+        &self,
+        name: &TemplateName,
+        version: Revision,
+    ) -> impl Iterator<Item = &Instances> + use<'_> {
+        self.warm.groups.range((name.clone(), 0)..(name.clone(), version)).map(|(_, group)| group)
+    }
+
+    fn allows_rollout(&self, template: &NamedTemplate) -> bool {
+        template.revision == template.version
+            && template.backoff.is_none()
+            && self.cluster_version() >= ROLLOUTS_SINCE
+            && self.unconfirmed_restore().is_none()
+    }
+
+    /// Whether a create may still claim an instance of a template from before `version`.
+    pub fn is_rolling_out(&self, name: &TemplateName, version: Revision) -> bool {
+        // An outdated instance that is starting may become ready before housekeeping terminates it.
+        self.template(name).is_some_and(|template| {
+            self.allows_rollout(template)
+                && self.groups_before(name, version.min(template.version)).next().is_some()
+        })
+    }
+
+    /// Whether a create may still claim an instance with the image that a finished build has replaced.
+    pub fn is_rolling_out_build(&self, namespace: &Label, build: &Build) -> bool {
+        let BuildProgress::Finished(time, result) = &build.progress else { return false };
+        let Ok(digest) = &result.image else { return false };
+        let names = build
+            .templates
+            .iter()
+            .map(|name| TemplateName { namespace: namespace.clone(), name: name.clone() });
+        let templates =
+            names.filter_map(|name| self.template(&name)).filter(|found| self.allows_rollout(found));
+        let groups = templates.flat_map(|template| self.groups_before(&template.name, template.version));
+        groups.flat_map(|group| group.0.iter().flatten()).any(|(_, id)| {
+            let instance = self.indexed_sandbox(id);
+            let image = instance.spec.template.cluster_image.as_ref();
+            instance.created < *time && image.is_none_or(|image| image.digest != *digest)
+        })
+    }
+
+    /// Whether instances with this template name are ruled out for good, and housekeeping has yet to terminate them.
+    pub(crate) fn has_retired_instances(&self, name: &TemplateName) -> bool {
+        let template = self.template(name);
+        !template.is_some_and(|template| self.allows_rollout(template))
+            && self
+                .groups_before(name, template.map_or(Revision::MAX, |template| template.version))
+                .next()
+                .is_some()
+    }
+
+    /// The ready instances of earlier versions that can be claimed during a rollout, oldest first.
+    pub(crate) fn outdated_instances(
+        &self,
+        template: &NamedTemplate,
+    ) -> impl Iterator<Item = &Sandbox> + use<'_> {
+        let groups =
+            self.allows_rollout(template).then(|| self.groups_before(&template.name, template.version));
+        let ready = groups.into_iter().flatten().flat_map(|group| &group.0[Readiness::Ready as usize]);
+        ready.map(|(_, id)| self.indexed_sandbox(id))
+    }
+
+    /// The outdated instances without which a pool still has enough ready ones.
+    fn replaced_instances(&self, template: &NamedTemplate) -> impl Iterator<Item = &Sandbox> + use<'_> {
+        let missing = template.target(self.last_time).saturating_sub(self.pool_size(template).0);
+        let excess = self.outdated_instances(template).count().saturating_sub(missing as usize);
+        self.outdated_instances(template).take(excess)
+    }
+
     /// The instance that has a template's golden memory snapshot, or is building it.
     pub(crate) fn golden_instance(&self, template: &NamedTemplate) -> Option<&Sandbox> {
         self.instances(template, Readiness::Golden).next()
@@ -184,11 +262,14 @@ impl State {
         self.lacks_compatible_agent(golden).then_some("no agent can restore its memory snapshot")
     }
 
-    /// The warm instances that must go, each with the reason. One may appear twice.
+    /// The warm instances that must go, each with the reason. One may appear several times.
     pub(crate) fn useless_instances(&self) -> impl Iterator<Item = (&Sandbox, &'static str)> {
         let of_groups = self.warm.groups.iter().flat_map(move |((name, version), group)| {
             let (instances, reason) = match self.template(name) {
                 None => (&group.0[..], "its template was deleted"),
+                Some(template) if template.version != *version && self.allows_rollout(template) => {
+                    (&group.0[Readiness::Starting as usize..], "it is outdated")
+                }
                 Some(template) if template.version != *version => (&group.0[..], "it is outdated"),
                 Some(_) => (&group.0[Readiness::Broken as usize..], "it is no longer running"),
             };
@@ -200,7 +281,14 @@ impl State {
         let golden = self.warm.groups.values().flat_map(|group| &group.0[Readiness::Golden as usize]);
         let golden = golden.map(|(_, id)| self.indexed_sandbox(id));
         let defective = golden.filter_map(|golden| Some((golden, self.golden_defect(golden)?)));
+        let outdated = self
+            .warm
+            .groups
+            .keys()
+            .filter_map(|(name, version)| self.template(name).filter(|now| now.version != *version));
+        let replaced = outdated.flat_map(|template| self.replaced_instances(template));
         of_groups
+            .chain(replaced.map(|sandbox| (sandbox, "it is outdated")))
             .chain(defective)
             .chain(of_agents.map(|sandbox| (sandbox, "its agent takes no new sandboxes")))
     }

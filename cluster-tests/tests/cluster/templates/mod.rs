@@ -2,6 +2,7 @@
 
 mod command_line;
 mod racing;
+mod rollouts;
 
 use cluster_tests::{Cluster, eventually};
 use sandkeeper_client::v1;

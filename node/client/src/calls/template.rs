@@ -43,13 +43,15 @@ impl Client {
         .await
     }
 
-    /// Updates the fields that the request's mask names. A new specification replaces the warm instances.
+    /// Updates the fields that the request's mask names. A new specification replaces the warm instances. The call waits
+    /// for the new ones until shortly before its deadline, and creates claim the old ones meanwhile.
     pub async fn update_template(
         &self,
         request: v1::UpdateTemplateRequest,
     ) -> Result<v1::UpdateTemplateResponse, ClientError> {
         self.check_spec(request.spec.as_ref()).await?;
-        change!(self, Kind::SHORT, request)
+        let kind = if request.spec.is_some() { Kind::LONG } else { Kind::SHORT };
+        change!(self, kind, request)
     }
 
     /// Lets all namespaces use a template, or ends that.

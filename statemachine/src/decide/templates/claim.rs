@@ -1,8 +1,10 @@
 //! A create from a template: it claims a warm instance, or starts cold.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use super::overrides::{can_take_on, merged};
+use super::pools::DEFAULT_START_TIMEOUT;
 use super::{create_of, require_no_secrets};
 use crate::capabilities::Capabilities;
 use crate::command::CreateSandbox;
@@ -14,7 +16,7 @@ use crate::limits::check_create;
 use crate::named_template::{FromTemplate, TemplateName};
 use crate::placement::network_on;
 use crate::rejection::Rejection;
-use crate::shared_spec::{TemplateOrigin, TemplateStart};
+use crate::shared_spec::{SharedSpec, TemplateOrigin, TemplateStart};
 use crate::spec::SandboxSpec;
 use crate::state::{NamedTemplate, Readiness, Sandbox};
 use crate::version::EGRESS_NAMES_SINCE;
@@ -36,7 +38,48 @@ impl Draft {
         } else {
             self.template_named(&name)?
         };
-        let mut base = create_of(&template.spec, name);
+        let (merged, start, instance) = self.plan_start(&template, create, from, context)?;
+        // Outdated instances go first, so that the new ones can accumulate. Their volumes may have other sizes.
+        if start != TemplateStart::Customized
+            && create.volumes.is_none()
+            && let Some(outdated) = self.outdated_version(&template)
+            && (foreign.is_none() || require_no_secrets(&name, &outdated.spec).is_ok())
+            && let Ok((merged, _, Some(instance))) = self.plan_start(&outdated, create, from, context)
+            && let Ok(claimed) = self.claim(cause, &instance, merged)
+        {
+            return Ok(claimed);
+        }
+        match instance {
+            Some(instance) => self.claim(cause, &instance, merged),
+            None if start == TemplateStart::Missed => {
+                self.restore_or_boot(cause, &template, &merged, context).map(|id| self.answer_created(&id))
+            }
+            None => self.make_sandbox(cause, &merged, context).map(|id| self.answer_created(&id)),
+        }
+    }
+
+    /// During a rollout, the template with what its oldest ready instance was started with.
+    fn outdated_version(&self, template: &NamedTemplate) -> Option<NamedTemplate> {
+        let started = &self.state().outdated_instances(template).next()?.spec;
+        let mut outdated =
+            NamedTemplate { version: started.template.origin.as_ref()?.version, ..template.clone() };
+        let instance = &mut Arc::make_mut(&mut outdated.spec).instance;
+        instance.template = SharedSpec { origin: None, volumes: None, ..(*started.template).clone() }.into();
+        (instance.lifecycle, instance.read_only_root) = (started.lifecycle.clone(), started.read_only_root);
+        instance.lifecycle.start_timeout.take_if(|timeout| *timeout == DEFAULT_START_TIMEOUT);
+        Some(outdated)
+    }
+
+    /// Merges a create with its template. Also returns how it starts, and the instance to claim.
+    fn plan_start(
+        &self,
+        template: &NamedTemplate,
+        create: &CreateSandbox,
+        from: &FromTemplate,
+        context: &dyn DecisionContext,
+    ) -> Result<(CreateSandbox, TemplateStart, Option<Sandbox>), Rejection> {
+        let own = &create.spec.name.namespace;
+        let mut base = create_of(&template.spec, template.name.clone());
         // A job with cases gets no default disk, and can use an instance that has one.
         base.spec.template_mut().job_needs = create.spec.template.job_needs;
         let mut create = self.with_defaults(own, Cow::Owned(merged(&base, create, from))).into_owned();
@@ -54,25 +97,19 @@ impl Draft {
         self.govern(&mut create.spec)?;
         let (start, instance) =
             match can_take_on(&base, &create, self.state().cluster_version() >= EGRESS_NAMES_SINCE)
-                .then(|| self.ready_instance(&template, &create.spec, context))
+                .then(|| self.ready_instance(template, &create.spec, context))
             {
                 Some(Some(instance)) => (TemplateStart::Claimed, Some(instance)),
-                Some(None) if self.pool_has_network(&template, &create.spec) => (TemplateStart::Missed, None),
+                Some(None) if self.pool_has_network(template, &create.spec) => (TemplateStart::Missed, None),
                 _ => (TemplateStart::Customized, None),
             };
         create.spec.template_mut().origin = Some(TemplateOrigin {
             name: from.name.clone(),
-            namespace: foreign,
+            namespace: from.namespace.clone().filter(|namespace| namespace != own),
             version: template.version,
             start,
         });
-        match instance {
-            Some(instance) => self.claim(cause, &instance, create),
-            None if start == TemplateStart::Missed => {
-                self.restore_or_boot(cause, &template, &create, context).map(|id| self.answer_created(&id))
-            }
-            None => self.make_sandbox(cause, &create, context).map(|id| self.answer_created(&id)),
-        }
+        Ok((create, start, instance))
     }
 
     /// A template for a sandbox of another namespace. A gateway needs no sharing, since it may act in every namespace.

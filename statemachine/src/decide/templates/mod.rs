@@ -50,6 +50,9 @@ impl Draft {
                         actual: old.revision,
                     });
                 }
+                if spec.is_none() && warm_min.or(*warm_max).is_none() {
+                    self.end_rollout(cause, name);
+                }
                 let min = warm_min.unwrap_or(old.warm.min);
                 let warm = check_range(WarmRange { min, max: warm_max.unwrap_or(old.warm.max.max(min)) })?;
                 let spec =
@@ -82,7 +85,7 @@ impl Draft {
             }
             TemplateAction::Delete => self.template_named(name).map(|_| TemplateChange::Deleted)?,
         };
-        self.push_template(cause, name, change);
+        self.change_template(cause, name, change);
         Ok(self.answer_template(name))
     }
 
@@ -96,6 +99,10 @@ impl Draft {
         warm: Option<WarmRange>,
     ) -> Result<(), Rejection> {
         let warm = warm.map(check_range).transpose()?;
+        // The API tells by the image whether a build is being rolled out.
+        let keeps_image = self.state().template(name).is_some_and(|old| {
+            old.spec.instance.template.cluster_image == spec.instance.template.cluster_image
+        });
         let change = if let Some(old) = self.state().template(name) {
             if old.spec.instance.template.isolation > spec.instance.template.isolation {
                 spec = with_kept_isolation(spec, old);
@@ -113,8 +120,29 @@ impl Draft {
             self.check_new_template(name)?;
             TemplateChange::Created { spec: spec.into(), warm: warm.unwrap_or_default() }
         };
-        self.push_template(cause, name, change);
+        self.change_template(cause, name, change);
+        if keeps_image {
+            self.end_rollout(cause, name);
+        }
         Ok(())
+    }
+
+    /// Records a change. It begins no rollout that would make retired instances claimable again.
+    fn change_template(&mut self, cause: &mut Cause, name: &TemplateName, change: TemplateChange) {
+        let has_retired = self.state().has_retired_instances(name);
+        self.push_template(cause, name, change);
+        if has_retired {
+            self.end_rollout(cause, name);
+        }
+    }
+
+    /// Ends a rollout, if there is one, with an update that changes only the template's revision.
+    fn end_rollout(&mut self, cause: &mut Cause, name: &TemplateName) {
+        let state = self.state();
+        if let Some(template) = state.template(name).filter(|found| state.is_rolling_out(name, found.version))
+        {
+            self.push_template(cause, name, TemplateChange::Updated { spec: None, warm: template.warm });
+        }
     }
 
     /// The template as it is now, or [`Outcome::Done`] if it no longer exists.

@@ -10,7 +10,7 @@ use crate::limits::{
     MAX_ADOPTION_BYTES, MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS, MAX_REASON_BYTES, bounded,
 };
 use crate::named_template::{Backoff, Blocked, TemplateChange, TemplateName};
-use crate::placement::{fits_after_evictions, instances_to_evict};
+use crate::placement::{Constraints, fits_after_evictions, instances_to_evict};
 use crate::rejection::Rejection;
 use crate::shared_spec::{TemplateOrigin, TemplateStart};
 use crate::spec::FailurePolicy;
@@ -21,7 +21,7 @@ const SECOND: i64 = 1_000_000_000;
 /// The most instances of one template that start at the same time.
 const MAX_STARTING: u32 = 32;
 /// The start timeout of an instance whose template has none. It turns a probe that never passes into a failure.
-const DEFAULT_START_TIMEOUT: i64 = 600 * SECOND;
+pub(super) const DEFAULT_START_TIMEOUT: i64 = 600 * SECOND;
 /// The back-off doubles from one second up to this.
 const MAX_BACKOFF: i64 = 300 * SECOND;
 /// Failures are no longer consecutive if this much time has passed since the last back-off.
@@ -79,7 +79,7 @@ impl Draft {
         if self.state().unconfirmed_restore().is_some() {
             return;
         }
-        contested.append(&mut self.give_way_to_waiting(&budget));
+        contested.append(&mut self.give_way_to_waiting(&budget, Constraints::of(context)));
         let (state, now) = (self.state(), self.next_time());
         let is_off_target = |template: &&NamedTemplate| {
             let (ready, starting) = state.pool_size(template);
@@ -98,7 +98,7 @@ impl Draft {
 
     /// Terminates instances for the waiting sandboxes that would fit without them. Returns the agent pools in which such
     /// sandboxes wait, where new instances would take the freed capacity.
-    fn give_way_to_waiting(&mut self, budget: &Budget) -> BTreeSet<Label> {
+    fn give_way_to_waiting(&mut self, budget: &Budget, constraints: Constraints<'_>) -> BTreeSet<Label> {
         let (state, mut contested) = (self.state(), BTreeSet::new());
         if !state.has_warm_instances() {
             return contested;
@@ -116,16 +116,18 @@ impl Draft {
                 break;
             }
             checks = checks.saturating_sub(cost);
-            let head_is_served = fits_after_evictions(self.state(), &shape);
+            let head_is_served = fits_after_evictions(self.state(), &shape, constraints);
             if !head_is_served {
-                let Some(victims) = instances_to_evict(self.state(), &shape, true) else { continue };
+                let Some(victims) = instances_to_evict(self.state(), &shape, constraints, true) else {
+                    continue;
+                };
                 self.evict(&victims);
             }
             // Each terminating sandbox may free capacity for one more queued sandbox.
             while self.state().queued_alike(&shape) as u64 > self.state().count_in(Phase::Terminating)
                 && !budget.is_spent(self)
                 && checks > 0
-                && let Some(victims) = instances_to_evict(self.state(), &shape, false)
+                && let Some(victims) = instances_to_evict(self.state(), &shape, constraints, false)
             {
                 checks = checks.saturating_sub(cost);
                 self.evict(&victims);
@@ -196,7 +198,33 @@ impl Draft {
             }
             if let Err(rejection) = self.start_instance(template, TemplateStart::Warm, context) {
                 budget.checks = budget.checks.saturating_sub(self.state().agent_count());
+                if self.state().outdated_instances(template).next().is_some() {
+                    return self.make_room(template, budget);
+                }
                 return self.record_blocked(&template.name, &rejection);
+            }
+        }
+    }
+
+    /// Terminates half of the outdated instances, when a new one cannot start beside them. The
+    /// others serve claims until the replacements of those are ready.
+    fn make_room(&mut self, template: &NamedTemplate, budget: &Budget) {
+        let state = self.state();
+        let is_leaving = |instance: &Sandbox| {
+            let origin = instance.spec.template.origin.as_ref();
+            instance.status.phase == Phase::Terminating
+                && origin.is_some_and(|origin| origin.template_name(&instance.spec.name) == template.name)
+        };
+        let agents = state.agents_with_instances().filter(|agent| agent.schedulable());
+        if agents.flat_map(|agent| state.instances_on(agent)).any(is_leaving)
+            || state.pool_size(template).1 > 0
+        {
+            return;
+        }
+        let outdated: Vec<_> = state.outdated_instances(template).cloned().collect();
+        for instance in outdated.iter().take(outdated.len().div_ceil(2).min(MAX_STARTING as usize)) {
+            if !budget.is_spent(self) {
+                self.discard(instance, "it is outdated");
             }
         }
     }

@@ -8,6 +8,7 @@ mod golden;
 mod jobs;
 mod pools;
 mod properties;
+mod rollouts;
 mod suspension;
 mod teams;
 

@@ -34,6 +34,7 @@ fn a_new_specification_replaces_the_instances_and_a_delete_removes_them() {
     assert_eq!(world.in_phase(Phase::Running), before, "a TTL applies only from the claim on");
 
     world.must(update("py", Some(spec("new")), Some(3)));
+    world.settle();
     assert_eq!(world.created(from("py", "mine")).spec.template.command, ["new"]);
     world.settle();
     let after = world.in_phase(Phase::Running);

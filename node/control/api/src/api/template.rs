@@ -1,26 +1,61 @@
 //! `TemplateService`.
 
+use std::time::Duration;
+
+use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::template_service_server::TemplateService;
-use sandkeeper_statemachine::{Outcome, Rejection, Request as CoreRequest};
+use sandkeeper_statemachine::{
+    Command, Outcome, Rejection, Request as CoreRequest, TemplateAction, TemplateCommand,
+};
 use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::Api;
-use super::call::{Call, DEFAULT_DEADLINE};
+use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::template::{self as convert, TemplateQuery};
 use super::scope::Namespaced;
 use super::status::{Answer, Problem, fault, rejected};
 
+/// The part of a deadline that is kept for ending a rollout, if that is less than half of it.
+const END_OF_ROLLOUT: Duration = Duration::from_secs(3);
+
 impl Api {
-    /// Submits a create or an update. Returns the header and the template of its response.
-    async fn change_template(
+    /// Submits a command, and waits until no create can claim an instance that it has outdated. If the new instances are
+    /// not ready shortly before the deadline, it gives up the outdated ones.
+    async fn roll_out(&self, request: CoreRequest, deadline: Instant) -> Result<Outcome, Status> {
+        let actor = request.actor.clone();
+        let template = match self.submit(request, deadline).await? {
+            Outcome::Template { template, .. } => template,
+            other => return Ok(other),
+        };
+        let until = deadline - END_OF_ROLLOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
+        let is_over = |view: &View| {
+            view.state.revision() >= template.revision
+                && !view.state.is_rolling_out(&template.name, template.version)
+        };
+        if let Ok(view) = self.unless_stopped(self.parts().raft.replica().wait_for(until, is_over)).await? {
+            let now = view.state.template(&template.name).unwrap_or(&template);
+            return Ok(Outcome::Template { pool: Box::new(view.state.pool_status(now, wall())), template });
+        }
+        let action = TemplateAction::Update {
+            expected_revision: None,
+            spec: None,
+            keep_secrets: Vec::new(),
+            warm_min: None,
+            warm_max: None,
+        };
+        let command = Command::Template(Box::new(TemplateCommand { name: template.name, action }));
+        self.submit(CoreRequest { actor, id: None, command }, deadline).await
+    }
+
+    /// The header and the template of a response.
+    fn changed_template(
         &self,
-        request: Result<CoreRequest, Rejection>,
-        deadline: Instant,
+        outcome: Outcome,
     ) -> Result<(Option<v1::ResponseHeader>, Option<v1::Template>), Status> {
-        match self.submit(request.map_err(rejected)?, deadline).await? {
+        match outcome {
             Outcome::Template { template, pool } => {
                 Ok((Some(self.header_written(template.revision)), Some(convert::template(&template, *pool))))
             }
@@ -42,7 +77,8 @@ impl TemplateService for Api {
         let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         self.seal_template(wire.spec.as_mut(), wire.r#ref.as_ref(), &wire.request_id)?;
         let command = convert::create(&wire, call.actor, &self.parts().retention);
-        let (header, template) = self.change_template(command, call.deadline).await?;
+        let (header, template) =
+            self.changed_template(self.submit(command.map_err(rejected)?, call.deadline).await?)?;
         Ok(Response::new(v1::CreateTemplateResponse { header, template }))
     }
 
@@ -80,10 +116,11 @@ impl TemplateService for Api {
         &self,
         request: Request<v1::UpdateTemplateRequest>,
     ) -> Answer<v1::UpdateTemplateResponse> {
-        let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let (call, mut wire) = Call::confined(request, DEFAULT_LONG_DEADLINE)?;
         self.seal_template(wire.spec.as_mut(), wire.r#ref.as_ref(), &wire.request_id)?;
         let command = convert::update(&wire, call.actor, &self.parts().retention);
-        let (header, template) = self.change_template(command, call.deadline).await?;
+        let (header, template) =
+            self.changed_template(self.roll_out(command.map_err(rejected)?, call.deadline).await?)?;
         Ok(Response::new(v1::UpdateTemplateResponse { header, template }))
     }
 
@@ -92,7 +129,7 @@ impl TemplateService for Api {
         request: Request<v1::ShareTemplateRequest>,
     ) -> Answer<v1::ShareTemplateResponse> {
         let (command, deadline) = self.command(request, convert::share)?;
-        let (header, template) = self.change_template(Ok(command), deadline).await?;
+        let (header, template) = self.changed_template(self.submit(command, deadline).await?)?;
         Ok(Response::new(v1::ShareTemplateResponse { header, template }))
     }
 

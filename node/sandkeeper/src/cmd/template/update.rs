@@ -1,5 +1,7 @@
 //! `sandkeeper template update`: reads the template, applies the flags, and writes it back unless it has changed.
 
+use std::time::Duration;
+
 use anyhow::anyhow;
 use clap::Args;
 use sandkeeper_client::v1;
@@ -13,6 +15,9 @@ use crate::cmd::spec::{self, SpecArgs};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::input;
+
+/// How long a new specification waits for its warm instances, unless `--deadline` is set.
+const ROLLOUT_DEADLINE: Duration = Duration::from_mins(2);
 
 #[derive(Args, Debug)]
 pub struct UpdateArgs {
@@ -87,6 +92,7 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
         warm_max: args.warm_max.unwrap_or_default(),
         ..Default::default()
     };
+    let mut client = context.client.clone();
     if changes_spec {
         let found = context.client.get_template(target, v1::ReadOptions::default()).await?;
         let template = found.template.unwrap_or_default();
@@ -94,13 +100,16 @@ pub async fn run(args: UpdateArgs, context: &Context) -> Result<v1::UpdateTempla
             let pool = (args.warm_min, args.warm_max);
             return Box::pin(rebuild(template, changes, pool, args.build, context)).await;
         }
+        if template.pool.as_ref().is_some_and(|pool| pool.ready > 0) {
+            client = context.client_with_deadline(ROLLOUT_DEADLINE);
+        }
         if request.expected_revision == 0 {
             request.expected_revision = template.revision;
         }
         let (spec, kept_secrets) = changes.apply(template)?;
         (request.spec, request.keep_secret_envs) = (Some(spec), kept_secrets);
     }
-    Ok(context.client.update_template(request).await?)
+    Ok(client.update_template(request).await?)
 }
 
 /// Builds a new image. The cluster applies it together with the changes, and keeps the template's secrets.

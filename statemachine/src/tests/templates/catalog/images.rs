@@ -208,3 +208,23 @@ fn an_agent_needs_only_the_blobs_of_its_work() {
     assert_eq!(needs(&world, &own), [true; 4]);
     assert_eq!(needs(&world, &agent("a2", 1)), [false, false, true, false]);
 }
+
+#[test]
+fn a_built_image_is_rolled_out_until_the_instances_with_the_old_one_are_gone() {
+    let (mut world, namespace) = (with_store(), label("default"));
+    let rolls_out = |world: &World| {
+        world
+            .state
+            .is_rolling_out_build(&namespace, world.state.build(&namespace, Uuid::from_u128(1)).unwrap())
+    };
+    world.must(define("app", spec_of("old"), 1, 1));
+    world.upload_blobs(&[1, 2, 10]);
+    world.must(start(1, "app"));
+    world.settle();
+    world.must(finish(1, Ok(&[10])));
+    assert!(rolls_out(&world) && world.pool("app").ready == 1);
+    world.settle();
+    assert_eq!(world.clone().runs(from("app", "mine")), Some(10));
+    world.must(update("app", Some(spec_of("later")), None));
+    assert!(!rolls_out(&world), "a later rollout is not the build's");
+}
