@@ -4,14 +4,18 @@
 ///
 /// A method that returns a stream also has an associated type, which cannot have a default. Add such a method only to
 /// a new service.
-const ADDED_METHODS: [&str; 15] = [
+const ADDED_METHODS: [&str; 19] = [
     "adopt_volumes",
+    "claim_job_callback",
+    "finish_job_callback",
     "fork_sandbox",
     "forward_port",
     "get_sandbox_stats",
     "keep_signing_key",
+    "list_job_callbacks",
     "list_jobs",
     "list_sandbox_tokens",
+    "list_url_signers",
     "resume_sandbox",
     "revert_volume",
     "rotate_token",

@@ -22,8 +22,8 @@ use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::{
-    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
-    VOLUMES_SINCE,
+    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE,
+    TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
@@ -59,6 +59,7 @@ impl Request {
                 TEMPLATES_SINCE.max(version_of_tags(self))
             }
             Command::Catalog(_) => IMAGES_SINCE.max(version_of_tags(self)),
+            Command::Job(command) if command.is_about_callback() => CALLBACKS_SINCE,
             Command::Job(_) => JOBS_SINCE.max(version_of_tags(self)),
             _ => version_of_tags(self),
         };
@@ -379,15 +380,28 @@ pub enum JobCommand {
         /// The job.
         id: SandboxId,
     },
+    /// Take or renew the sole right to deliver a due callback. It changes nothing while another claim is in force.
+    ClaimCallback {
+        /// The job.
+        id: SandboxId,
+        /// A random number that identifies the delivery.
+        holder: u64,
+    },
+    /// Remove the due callback of this job, if it has one.
+    FinishCallback(SandboxId),
 }
 
 impl JobCommand {
-    /// The namespace of a caller's command. None: the command is the leader's.
+    pub(crate) fn is_about_callback(&self) -> bool {
+        matches!(self, Self::ClaimCallback { .. } | Self::FinishCallback(_))
+    }
+
+    /// The namespace of a caller's command. None: the command is the leader's or a gateway's.
     pub(crate) fn namespace(&self) -> Option<&Label> {
         match self {
             Self::Submit { sandbox, .. } => Some(&sandbox.spec.name.namespace),
             Self::Delete { namespace, .. } => Some(namespace),
-            Self::Finish { .. } => None,
+            Self::Finish { .. } | Self::ClaimCallback { .. } | Self::FinishCallback(_) => None,
         }
     }
 }

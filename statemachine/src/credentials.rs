@@ -14,7 +14,7 @@ impl State {
     /// # Errors
     /// [`Rejection::Unauthenticated`] if there is none, or it does not work at `now`.
     pub fn authenticate(&self, proof: &TokenProof, now: Timestamp) -> Result<&Token, Rejection> {
-        self.token_for_call(proof, now, now)
+        self.token_for_call(proof.hash(), now, now)
     }
 
     /// The same for a call that is already open. It outlasts the overlap of a rotation.
@@ -22,16 +22,15 @@ impl State {
     /// # Errors
     /// [`Rejection::Unauthenticated`].
     pub fn reauthenticate(&self, proof: &TokenProof, now: Timestamp) -> Result<&Token, Rejection> {
-        self.token_for_call(proof, Timestamp(i64::MIN), now)
+        self.token_for_call(proof.hash(), Timestamp(i64::MIN), now)
     }
 
-    fn token_for_call(
-        &self,
-        proof: &TokenProof,
-        started: Timestamp,
-        now: Timestamp,
-    ) -> Result<&Token, Rejection> {
-        let hash = proof.hash();
+    /// Whether work that began with the secret of this hash may continue.
+    pub(crate) fn keeps_calls_of(&self, hash: Digest, now: Timestamp) -> bool {
+        self.token_for_call(hash, Timestamp(i64::MIN), now).is_ok()
+    }
+
+    fn token_for_call(&self, hash: Digest, started: Timestamp, now: Timestamp) -> Result<&Token, Rejection> {
         let why = match self.token_with_hash(&hash).map(|token| (token, self.token_state(token, now))) {
             Some((token, _)) if !token.secrets().any(|(known, end)| known == hash && started < end) => {
                 format!("token {} was rotated; use its new secret", token.spec.name)

@@ -24,8 +24,8 @@ use crate::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
-    BOXES_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
-    VOLUMES_SINCE,
+    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE,
+    TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
@@ -327,6 +327,7 @@ impl EventKind {
             Self::SandboxSuspended | Self::SandboxResumed | Self::SandboxClaimed(_) | Self::Template(_) => {
                 TEMPLATES_SINCE
             }
+            Self::Job(JobEvent::CallbackClaimed { .. } | JobEvent::CallbackFinished) => CALLBACKS_SINCE,
             Self::Job(_) => JOBS_SINCE,
             Self::Catalog(_) => IMAGES_SINCE,
             Self::AgentRegistered(_)

@@ -7,6 +7,7 @@ use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::encoding::tags;
+use crate::ids::{Digest, Timestamp};
 use crate::image_name::BlobDigest;
 
 /// What a job runs.
@@ -27,6 +28,9 @@ pub struct JobInput {
     /// Stays with the job when it finishes.
     #[serde(with = "tags::JobNote")]
     pub note: Option<Arc<JobNote>>,
+    /// Where its result is sent.
+    #[serde(with = "tags::JobCallback")]
+    pub callback: Option<Arc<JobCallback>>,
     /// In nanoseconds.
     pub time_limit: i64,
     /// How many bytes of each output stream are kept.
@@ -105,6 +109,30 @@ pub struct JobNote {
 impl JobNote {
     pub(crate) fn bytes(&self) -> usize {
         self.tag.len() + self.attachment.bytes()
+    }
+}
+
+/// A request to send a job's result to a URL. Gateways deliver it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct JobCallback {
+    /// It may hold a secret, so only gateways and admins read it.
+    pub url: String,
+    /// The hash of the token that submitted the job, with which the callback ends. The decider fills this in.
+    pub token: Option<Digest>,
+    /// Who delivers it, and until when nobody else may.
+    pub claim: Option<(u64, Timestamp)>,
+}
+
+impl JobCallback {
+    /// An unclaimed callback.
+    pub fn new(url: String) -> Self {
+        Self { url, ..Self::default() }
+    }
+
+    /// Whose claim is in force at `now`.
+    pub fn holder(&self, now: Timestamp) -> Option<u64> {
+        self.claim.filter(|(_, until)| now < *until).map(|(holder, _)| holder)
     }
 }
 
@@ -217,6 +245,15 @@ pub enum JobEvent {
     Finished(Arc<JobResult>),
     /// It is out of the state.
     Deleted,
+    /// A gateway has claimed its callback.
+    CallbackClaimed {
+        /// See [`crate::JobCommand::ClaimCallback`].
+        holder: u64,
+        /// When the claim ends.
+        until: Timestamp,
+    },
+    /// Its callback was delivered or given up.
+    CallbackFinished,
 }
 
 /// Bytes that are encoded as one string. serde would visit each byte of a `Vec<u8>`.

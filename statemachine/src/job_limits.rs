@@ -21,6 +21,7 @@ const MAX_JOB_BLOBS: usize = 2_048;
 /// The size of one of them, and of all. An agent keeps them on its disk while the job runs.
 pub(crate) const MAX_JOB_BLOB_BYTES: (u64, u64) = (1 << 30, 8 << 30);
 const MAX_TAG_BYTES: usize = 63;
+const MAX_URL_BYTES: usize = 2_048;
 const MIN_TIME_LIMIT: i64 = 1_000_000;
 const MAX_TIME_LIMIT: i64 = 3_600_000_000_000;
 const MIN_RETENTION: i64 = 1_000_000_000;
@@ -79,6 +80,11 @@ pub fn check_job(input: &JobInput, retention: i64) -> Result<(), Vec<Violation>>
         input.note.iter().all(|note| note.tag.len() <= MAX_TAG_BYTES && !note.tag.contains(char::is_control)),
         "tag",
         format_args!("must have at most {MAX_TAG_BYTES} bytes, and no control characters"),
+    );
+    require(
+        input.callback.iter().all(|callback| callback.url.len() <= MAX_URL_BYTES),
+        "callback_url",
+        format_args!("must have at most {MAX_URL_BYTES} bytes"),
     );
     require(
         (MIN_RETENTION..=MAX_RETENTION).contains(&retention),

@@ -62,7 +62,7 @@ pub use command::{
 };
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
-pub use context::{DecisionContext, Placement, StoreStatus};
+pub use context::{DecisionContext, Placement, Reservations, StoreStatus};
 pub use decide::{
     Adoption, AgentExplained, Explanation, Outcome, check_cluster_version, check_forkable, check_not_warm,
     decide,
@@ -84,7 +84,8 @@ pub use image::{
 };
 pub use image_name::{BlobDigest, ClusterImage, ImageName};
 pub use job::{
-    Blob, JobEvent, JobFile, JobInput, JobNeeds, JobNote, JobOptions, JobResult, Payload, RunMemory, Verdict,
+    Blob, JobCallback, JobEvent, JobFile, JobInput, JobNeeds, JobNote, JobOptions, JobResult, Payload,
+    RunMemory, Verdict,
 };
 pub use job_limits::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
 pub use lifecycle::{Check, Lifecycle, Probe};

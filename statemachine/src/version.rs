@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 16;
+pub const CLUSTER_VERSION: u32 = 17;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -57,3 +57,6 @@ pub const JUDGE_SINCE: u32 = 15;
 /// The first version that has turns for capacity, rules for sandboxes, a default quota, shared templates, usage records and
 /// the rotation of tokens.
 pub const TEAMS_SINCE: u32 = 16;
+
+/// The first version in which jobs have callbacks.
+pub(crate) const CALLBACKS_SINCE: u32 = 17;

@@ -270,7 +270,7 @@ def test_a_signed_url_allows_only_what_was_signed(sandbox, by_host):
     assert expired.json() == {"code": 401, "message": "signature is already expired"}
 
 
-def test_a_signed_url_finds_its_own_sandbox_at_a_gateway_that_knows_it(sandbox):
+def test_a_signed_url_finds_its_own_sandbox_at_every_gateway(sandbox):
     sandbox.files.write("whose", "first")
     with Sandbox.create("base") as other:
         # This is the first request for the sandbox.
@@ -278,8 +278,8 @@ def test_a_signed_url_finds_its_own_sandbox_at_a_gateway_that_knows_it(sandbox):
         urls = [each.download_url("whose") for each in [sandbox, other]]
         assert [httpx.get(url, timeout=TIMEOUT).text for url in urls] == ["first", "second"]
         elsewhere = urls[1].replace(GATEWAYS[0], GATEWAYS[1])
-        assert "names no sandbox" in httpx.get(elsewhere, timeout=TIMEOUT).json()["message"]
-        Sandbox.connect(other.sandbox_id, api_url=GATEWAYS[1])
+        forged = elsewhere.replace("whose", "other")
+        assert "names no sandbox" in httpx.get(forged, timeout=TIMEOUT).json()["message"]
         assert httpx.get(elsewhere, timeout=TIMEOUT).text == "second"
     assert httpx.get(urls[1], timeout=TIMEOUT).status_code in (401, 502)
 

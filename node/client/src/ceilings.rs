@@ -27,7 +27,12 @@ impl Ceilings {
 impl Client {
     /// Reads the ceilings of a namespace. If that fails, the result limits nothing; the cluster still enforces them.
     pub async fn ceilings(&self, namespace: &str) -> Ceilings {
-        let found = self.with_deadline(DEADLINE).get_quota(namespace, v1::ReadOptions::default()).await;
+        self.ceilings_within(namespace, DEADLINE).await
+    }
+
+    /// Like [`Self::ceilings`], and waits this long for a cluster that does not respond.
+    pub async fn ceilings_within(&self, namespace: &str, deadline: Duration) -> Ceilings {
+        let found = self.with_deadline(deadline).get_quota(namespace, v1::ReadOptions::default()).await;
         Ceilings(found.ok().and_then(|mut found| found.quotas.pop()?.rules?.max).unwrap_or_default())
     }
 }

@@ -27,3 +27,5 @@ pub const EGRESS_NAMES: u64 = 14;
 pub const JUDGE: u64 = 15;
 /// Rules for sandboxes, the default quota, shared templates, usage, lists of namespaces, and the rotation of tokens.
 pub const TEAMS: u64 = 16;
+/// The callbacks of jobs.
+pub const CALLBACKS: u64 = 17;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_async::try_blocking;
+use sandkeeper_transport::shares::Pool;
 use tokio::time::timeout;
 
 use crate::error::ApiError;
@@ -15,16 +16,33 @@ use crate::error::ApiError;
 const REMEMBERED: usize = 8_192;
 /// How long a search waits for its turn.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
+/// The most requests that wait for a search of the cluster.
+const QUEUE: usize = 256;
 
 /// The sandbox id of each token.
 type Tokens = HashMap<Arc<str>, Arc<str>>;
 
-#[derive(Default)]
 pub(crate) struct Signers {
     /// The newer and the older tokens.
     tokens: Mutex<[Tokens; 2]>,
     /// Anybody can cause a search, so only one runs at a time.
     turn: Arc<tokio::sync::Mutex<()>>,
+    /// The same for searches of the cluster, which must not delay those of the remembered tokens.
+    pub cluster_turn: Arc<tokio::sync::Mutex<()>>,
+    /// The requests that wait for that turn, with a share for each client address.
+    pub cluster_queue: Pool,
+}
+
+impl Default for Signers {
+    fn default() -> Self {
+        let cluster_queue = Pool::new(QUEUE, "searches", "");
+        Self { tokens: Mutex::default(), turn: Arc::default(), cluster_turn: Arc::default(), cluster_queue }
+    }
+}
+
+pub(crate) fn overloaded() -> ApiError {
+    let message = "too many signed URLs name no sandbox; try again, or add the header E2b-Sandbox-Id";
+    ApiError::limit("OVERLOADED", message)
 }
 
 impl Signers {
@@ -44,10 +62,8 @@ impl Signers {
         &self,
         matches: impl Fn(&str) -> bool + Send + 'static,
     ) -> Result<Option<String>, ApiError> {
-        let turn = timeout(LONGEST_WAIT, Arc::clone(&self.turn).lock_owned()).await.map_err(|_| {
-            let message = "too many signed URLs name no sandbox; try again, or add the header E2b-Sandbox-Id";
-            ApiError::limit("OVERLOADED", message)
-        })?;
+        let turn =
+            timeout(LONGEST_WAIT, Arc::clone(&self.turn).lock_owned()).await.map_err(|_| overloaded())?;
         let tokens = self.tokens.lock().clone();
         let search = move || {
             let _turn = turn;

@@ -18,12 +18,23 @@ impl State {
                     id,
                     name,
                     note: input.note.clone(),
+                    callback: input.callback.clone(),
                     created: time,
                     retention: *retention,
                     progress,
                 });
             }
             JobEvent::Finished(result) => self.finish_job(&id, Arc::clone(result), time),
+            JobEvent::CallbackClaimed { holder, until } => {
+                let mut job = self.take_job(&id).expect("the job of a callback exists");
+                let callback = job.callback.as_mut().expect("a claimed callback exists");
+                Arc::make_mut(callback).claim = Some((*holder, *until));
+                self.put_job(job);
+            }
+            JobEvent::CallbackFinished => {
+                let job = self.take_job(&id).expect("the job of a callback exists");
+                self.put_job(Job { callback: None, ..job });
+            }
             JobEvent::Deleted => {
                 assert!(self.take_job(&id).is_some(), "job {id} is deleted, but does not exist")
             }

@@ -53,9 +53,12 @@ impl Draft {
                         self.size_for_cases(&mut create, memory);
                     }
                 }
+                self.bind_callback(&mut input);
                 self.attempt(|draft| draft.submit_job(cause, &create, &input, *retention, context))
             }
             JobCommand::Finish { id, result } => Ok(self.finish_job(cause, id, result)),
+            JobCommand::ClaimCallback { id, holder } => Ok(self.claim_callback(cause, id, *holder)),
+            JobCommand::FinishCallback(id) => Ok(self.finish_callback(cause, id, "")),
             JobCommand::Delete { namespace, id } => {
                 let job = self.state().job(id).filter(|job| job.name.namespace == *namespace);
                 let job = job.ok_or_else(|| Rejection::JobNotFound(id.to_string()))?.clone();

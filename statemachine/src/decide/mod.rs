@@ -7,6 +7,7 @@ mod access;
 mod adopt;
 mod agent;
 mod batch;
+mod callbacks;
 mod catalog;
 mod cluster;
 mod command_size;

@@ -106,6 +106,8 @@ pub(crate) type MeteredSince = Tag<16, 4>;
 pub(crate) type QueuePosition = Tag<16, 5>;
 /// [`crate::Token::signing_key`].
 pub(crate) type SigningKey = Tag<16, 6>;
+/// [`crate::JobInput::callback`] and [`crate::Job::callback`].
+pub(crate) type JobCallback = Tag<17, 1>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -12,7 +12,7 @@ use crate::capabilities::Capabilities;
 use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Label, SandboxId, SandboxName, Timestamp};
 use crate::image_name::BlobDigest;
-use crate::job::{JobInput, JobNote, JobResult};
+use crate::job::{JobCallback, JobInput, JobNote, JobResult};
 use crate::limits::MAX_REASON_BYTES;
 
 /// What a job takes beside its input or output, including the text of an error.
@@ -31,6 +31,9 @@ pub struct Job {
     /// What its caller has stored with it.
     #[serde(with = "tags::JobNote")]
     pub note: Option<Arc<JobNote>>,
+    /// Its callback, until that is delivered or given up.
+    #[serde(with = "tags::JobCallback")]
+    pub callback: Option<Arc<JobCallback>>,
     /// How long its result is kept, in nanoseconds.
     pub retention: i64,
     /// Its input or its result.
@@ -40,7 +43,7 @@ pub struct Job {
 /// See [`Job`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JobProgress {
-    /// Its sandbox is PENDING, ALLOCATED or RUNNING.
+    /// Its sandbox is PENDING, ALLOCATED, RUNNING or LOST.
     Unfinished(Arc<JobInput>),
     /// It got this result at this time.
     Finished(Timestamp, Arc<JobResult>),
@@ -69,6 +72,8 @@ pub(super) struct JobTable {
     by_age: OrdSet<(Label, Timestamp, SandboxId)>,
     /// When each finished job is deleted.
     ends: OrdSet<(Timestamp, SandboxId)>,
+    /// The jobs that have a [due callback](Job::due_callback).
+    callbacks: OrdSet<SandboxId>,
     bytes: u64,
     pub(super) namespace_bytes: Counts<Label>,
 }
@@ -88,6 +93,11 @@ impl Job {
         }
     }
 
+    /// Its callback, once it has finished.
+    pub fn due_callback(&self) -> Option<&JobCallback> {
+        self.callback.as_deref().filter(|_| self.input().is_none())
+    }
+
     /// About how much memory it takes. An unfinished job reserves its largest result, so that finishing never adds to this.
     pub fn bytes(&self) -> u64 {
         let data = match &self.progress {
@@ -96,7 +106,7 @@ impl Job {
                 result.bytes() + self.note.as_ref().map_or(0, |note| note.bytes())
             }
         };
-        (RECORD_BYTES + data) as u64
+        (RECORD_BYTES + data + self.callback.as_ref().map_or(0, |callback| callback.url.len())) as u64
     }
 
     /// The blobs that it keeps.
@@ -130,6 +140,13 @@ impl State {
     pub fn jobs_in<'a>(&'a self, namespace: &'a Label) -> impl Iterator<Item = &'a Job> {
         let at = |time| (namespace.clone(), Timestamp(time), SandboxId::MIN);
         self.jobs.by_age.range(at(i64::MIN)..at(i64::MAX)).rev().filter_map(|(.., id)| self.job(id))
+    }
+
+    /// The due callbacks of the jobs whose id is greater than `after`, by id.
+    pub fn due_callbacks(&self, after: Option<SandboxId>) -> impl Iterator<Item = (&Job, &JobCallback)> {
+        let ids =
+            self.jobs.callbacks.range((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
+        ids.filter_map(|id| self.job(id)).filter_map(|job| Some((job, job.due_callback()?)))
     }
 
     /// How many jobs a namespace has.
@@ -209,6 +226,7 @@ impl State {
             Some(end) => drop(table.ends.insert((end, job.id.clone()))),
             None => table.unfinished.add(namespace, 1),
         }
+        table.callbacks.extend(job.due_callback().map(|_| job.id.clone()));
         table.by_age.insert((namespace.clone(), job.created, job.id.clone()));
         self.count_job(&job, 1);
         self.jobs.records.insert(job.id.clone(), job);
@@ -223,6 +241,7 @@ impl State {
             Some(end) => drop(table.ends.remove(&(end, id.clone()))),
             None => table.unfinished.add(namespace, -1),
         }
+        table.callbacks.remove(id);
         table.by_age.remove(&(namespace.clone(), job.created, id.clone()));
         self.count_job(&job, -1);
         Some(job)

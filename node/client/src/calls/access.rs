@@ -59,6 +59,11 @@ impl Client {
         self.unary(Kind::SHORT, &v1::ListSandboxTokensRequest { sandbox_id: sandbox_id.into() }).await
     }
 
+    /// For gateways: lists the newest sandboxes, and the IDs of the tokens that may use sandboxes.
+    pub async fn list_url_signers(&self) -> Result<v1::ListUrlSignersResponse, ClientError> {
+        self.unary(Kind::SHORT, &v1::ListUrlSignersRequest {}).await
+    }
+
     /// Deletes a token, and ends the calls that use it.
     pub async fn revoke_token(
         &self,

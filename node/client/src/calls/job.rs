@@ -2,10 +2,11 @@
 
 use sandkeeper_proto::v1;
 
+use super::access::IDEMPOTENT;
 use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::JUDGE;
+use crate::versions::{CALLBACKS, JUDGE};
 
 impl Client {
     /// Queues a job. The call does not wait for it to run. A large request needs [`Self::pack_job`] first.
@@ -15,6 +16,9 @@ impl Client {
     ) -> Result<v1::SubmitJobResponse, ClientError> {
         if let Some(feature) = job_feature(&request) {
             self.require_version(JUDGE, feature).await?;
+        }
+        if !request.callback_url.is_empty() {
+            self.require_version(CALLBACKS, "a job with a callback").await?;
         }
         self.check_spec(request.sandbox.as_ref()).await?;
         change!(self, Kind::SHORT, request)
@@ -38,6 +42,31 @@ impl Client {
         request: v1::DeleteJobRequest,
     ) -> Result<v1::DeleteJobResponse, ClientError> {
         change!(self, Kind::SHORT, request)
+    }
+
+    /// For gateways: returns one page of the unclaimed callbacks of finished jobs.
+    pub async fn list_job_callbacks(
+        &self,
+        page_token: &str,
+    ) -> Result<v1::ListJobCallbacksResponse, ClientError> {
+        self.unary(Kind::SHORT, &v1::ListJobCallbacksRequest { page_token: page_token.into() }).await
+    }
+
+    /// For gateways: takes or renews the sole right to deliver a job's callback. `holder` is a random number.
+    pub async fn claim_job_callback(
+        &self,
+        job_id: &str,
+        holder: u64,
+    ) -> Result<v1::ClaimJobCallbackResponse, ClientError> {
+        self.unary(IDEMPOTENT, &v1::ClaimJobCallbackRequest { job_id: job_id.into(), holder }).await
+    }
+
+    /// For gateways: removes a callback that was delivered or given up.
+    pub async fn finish_job_callback(
+        &self,
+        job_id: &str,
+    ) -> Result<v1::FinishJobCallbackResponse, ClientError> {
+        self.unary(IDEMPOTENT, &v1::FinishJobCallbackRequest { job_id: job_id.into() }).await
     }
 
     /// Counts the unfinished jobs and the free capacity.

@@ -47,7 +47,9 @@ pub(super) fn translate(
     if has_network && !config.allow_network {
         attributes.reject("enable_network", "is not allowed; set `judge0_allow_network` on the gateway");
     }
-    let callback = attributes.parse("callback_url", |url| callbacks::check_url(url, &config.callback_hosts));
+    let check =
+        |text: &str| callbacks::check_url(text, &config.callback_hosts).map(|url| (text.to_owned(), url));
+    let (callback_url, callback) = attributes.parse("callback_url", check).unzip();
     attachment.settings = attributes.finish()?;
 
     let files = attachment.additional_files.as_ref().map(|zip| archive::unpack(zip, &call.scratch));
@@ -84,6 +86,7 @@ pub(super) fn translate(
         task: Some(task),
         retention: config.retention.and_then(|time| time.try_into().ok()),
         tag: TAG.to_owned(),
+        callback_url: callback_url.unwrap_or_default(),
         attachment: Some(inline(attachment.encode_to_vec().into())),
     };
     Ok((request, callback))

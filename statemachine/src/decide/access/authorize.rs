@@ -45,6 +45,7 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         | Command::ForkSandbox { target, .. } => Needs::Writer(namespace_of(&target.sandbox)),
         Command::Template(command) if matches!(command.action, TemplateAction::Share(_)) => Needs::Admin,
         Command::Template(command) => Needs::Writer(&command.name.namespace),
+        Command::Job(command) if command.is_about_callback() => Needs::Gateway,
         Command::Job(command) => command.namespace().map_or(Needs::ControlPlane, Needs::Writer),
         Command::Catalog(command) => match command.action {
             CatalogAction::Share(_) | CatalogAction::Unshare(_) => Needs::Admin,

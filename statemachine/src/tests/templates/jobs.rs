@@ -114,16 +114,14 @@ fn a_job_fails_when_its_sandbox_cannot_finish_it() {
         expired: false,
         lease_over: false,
     };
-    let lose = Command::LoseAgent { agent: agent_id("a1"), incarnation: incarnation(1, 1) };
     let restore = Command::RestoreCluster { cluster_id: uuid::Uuid::from_u128(2) };
-    let cases: [(&str, Fault); 8] = [
+    let cases: [(&str, Fault); 7] = [
         ("was restarted", &|sandbox| Command::ResetSandbox(by_id(&sandbox.id))),
         ("was suspended", &|sandbox| Command::SuspendSandbox(by_id(&sandbox.id))),
         ("was stopped", &|sandbox| Command::StopSandbox { target: by_id(&sandbox.id), grace: None }),
         ("was terminated", &|sandbox| terminate(by_id(&sandbox.id))),
         ("failed: killed", &|sandbox| report(sandbox, exited("killed"))),
         ("out of memory", &|sandbox| report(sandbox, exited("out of memory (limit 8 MiB)"))),
-        ("is lost", &|_| lose.clone()),
         ("restored from a backup", &|_| restore.clone()),
     ];
     for (error, fault) in cases {
@@ -138,6 +136,49 @@ fn a_job_fails_when_its_sandbox_cannot_finish_it() {
         drop(world.give(Command::ConfirmRestore));
         world.keep_house();
         assert!(world.state.sandboxes().all(|sandbox| sandbox.status.phase == Phase::Terminating), "{error}");
+    }
+}
+
+fn lose_agent() -> Command {
+    Command::LoseAgent { agent: agent_id("a1"), incarnation: incarnation(1, 1) }
+}
+
+#[test]
+fn a_job_waits_two_minutes_for_its_lost_agent() {
+    let mut world = judge(2);
+    let [kept, abandoned] = ["1", "2"].map(|id| world.submitted(create("job"), id));
+    world.settle();
+    for _ in 0..2 {
+        world.must(lose_agent());
+        world.wait(119);
+        world.keep_house();
+        world.must(job_agent("a1", 2));
+        assert_eq!(world.report_all(Phase::Lost, &running()), 2);
+    }
+    world.must(finish(&kept, "done"));
+    assert_eq!(world.result(&kept).unwrap().verdict, Verdict::Exited);
+
+    world.must(lose_agent());
+    world.wait(119);
+    world.keep_house();
+    world.wait(2);
+    assert!(world.state.next_deadline().unwrap() <= world.now);
+    world.keep_house();
+    assert_eq!(world.result(&abandoned).unwrap().error, "its sandbox is lost: agent a1 is lost");
+    assert_eq!(world.in_phase(Phase::Terminating).len(), 2);
+}
+
+#[test]
+fn a_start_is_repeated_if_the_loss_of_its_agent_has_prevented_it() {
+    for found in [ReportedState::Absent, ReportedState::AdmissionRefused { reason: "cannot pull".into() }] {
+        let mut world = judge(1);
+        let id = world.submitted(create("job"), "1");
+        world.must(lose_agent());
+        world.wait(100);
+        world.must(job_agent("a1", 1));
+        world.report_all(Phase::Lost, &found);
+        world.settle();
+        assert_eq!((world.in_phase(Phase::Running).len(), world.result(&id)), (1, None));
     }
 }
 
@@ -192,6 +233,65 @@ fn the_input_and_the_memory_of_jobs_are_bounded() {
     assert_eq!(world.state.jobs().len(), world.state.sandbox_count());
 }
 
+fn with_callback(url_bytes: usize) -> Command {
+    let callback = Some(JobCallback::new("u".repeat(url_bytes)).into());
+    let mut sandbox = create("job");
+    sandbox.spec.template_mut().image = "judge".into();
+    sandbox.spec.template_mut().network.mode = Some(NetworkMode::Bridge);
+    submit(sandbox, "1", JobInput { callback, ..input(0) }).command
+}
+
+fn claim_callback(id: &SandboxId, holder: u64) -> Command {
+    Command::Job(JobCommand::ClaimCallback { id: id.clone(), holder }.into())
+}
+
+#[test]
+fn a_callback_has_one_holder_at_a_time_until_it_is_finished_or_its_token_ends() {
+    for is_revoked in [false, true] {
+        let mut world = judge(1);
+        let user = world.user("default");
+        assert!(world.rejection(with_callback(2_049)).contains("at most 2048 bytes"));
+        world.call(&user, with_callback(2_048)).unwrap();
+        let id = world.state.jobs().next().unwrap().id.clone();
+        let claim = |world: &mut World, holder| {
+            world.must(claim_callback(&id, holder));
+            Some(world.state.job(&id)?.callback.as_ref()?.claim?.0)
+        };
+        assert_eq!((claim(&mut world, 1), world.state.due_callbacks(None).count()), (None, 0));
+        world.must(finish(&id, ""));
+        assert_eq!(world.call(&user, claim_callback(&id, 1)).unwrap_err().code(), "PERMISSION_DENIED");
+        for (seconds, claimant, holder) in [(0, 1, 1), (6, 2, 1), (0, 1, 1), (6, 2, 1), (6, 2, 2)] {
+            world.wait(seconds);
+            assert_eq!(claim(&mut world, claimant), Some(holder));
+        }
+        let chunks = world.state.snapshot_chunks().map(Ok::<_, Infallible>);
+        assert_eq!(State::from_snapshot_chunks(chunks).unwrap().due_callbacks(None).count(), 1);
+
+        world.must(if is_revoked {
+            Command::Access(AccessCommand::RevokeToken(label("default")).into())
+        } else {
+            Command::Job(JobCommand::FinishCallback(id.clone()).into())
+        });
+        assert_eq!((claim(&mut world, 2), world.state.due_callbacks(None).count()), (None, 0));
+    }
+}
+
+/// Never change these bytes.
+#[test]
+fn callbacks_need_cluster_version_17_and_keep_their_bytes() {
+    for command in [with_callback(1), claim_callback(&SandboxId::MIN, 1)] {
+        assert!(World::of_version(16).rejection(command).contains("version 17"));
+    }
+    let (holder, until) = (7, Timestamp(4));
+    let callback =
+        JobCallback { url: "u".into(), token: Some(Digest([9; 32])), claim: Some((holder, until)) };
+    let input = JobInput { callback: Some(callback.into()), ..JobInput::default() };
+    let mut bytes = Vec::new();
+    let events = (JobEvent::CallbackClaimed { holder, until }, JobEvent::CallbackFinished);
+    encoding::encode_into(&(input, events), &mut bytes);
+    assert_eq!(hex(&bytes), format!("00000000ff1101017501{}010708000003070804", "09".repeat(32)));
+}
+
 #[test]
 fn jobs_need_cluster_version_9() {
     let submit = submit(create("job"), "1", input(0));
@@ -239,7 +339,7 @@ proptest! {
             drop(world.give(command));
             for job in world.state.jobs().filter(|job| job.input().is_some()) {
                 let status = &world.state.sandbox(&job.id).unwrap().status;
-                prop_assert!(matches!(status.phase, Phase::Pending | Phase::Allocated | Phase::Running));
+                prop_assert!(matches!(status.phase, Phase::Pending | Phase::Allocated | Phase::Running | Phase::Lost));
                 if status.phase == Phase::Running {
                     prop_assert_eq!(*generations.entry(job.id.clone()).or_insert(status.generation), status.generation);
                 }

@@ -246,6 +246,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("JobTask", "collect")
         | ("JobSetup", "stdin_path")
         | ("SubmitJobRequest" | "ListJobsRequest", "tag")
+        | ("SubmitJobRequest", "callback_url")
         | ("GetJobQueueRequest", "pool")
         | ("PollWatcherRequest" | "RemoveWatcherRequest" | "WatcherRef", "watcher_id")
         | ("MoveOperation", "destination")

@@ -5,21 +5,23 @@ use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::job_service_server::JobService;
-use sandkeeper_statemachine::{Job, Label, Outcome, Rejection, SandboxId, State};
+use sandkeeper_statemachine::{Command, Job, JobCommand, Label, Outcome, Rejection, SandboxId, State};
 use tonic::{Request, Response, Status};
 
-use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
 use super::convert::{Fields, job as convert};
 use super::status::{Answer, fault, rejected};
+use super::{Api, Read};
 use crate::access::audit;
 
 /// A wait ends this long before the deadline, so that the caller gets the unfinished job instead of an error.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 const DEFAULT_LISTED: u32 = 100;
 const MAX_LISTED: u32 = 500;
+const CALLBACKS_PER_PAGE: usize = 256;
 
 /// Finds a job. The id of another namespace's job gives the error of an id that never existed.
 fn find<'a>(state: &'a State, id: &SandboxId, call: &Call) -> Result<&'a Job, Status> {
@@ -33,6 +35,16 @@ fn find<'a>(state: &'a State, id: &SandboxId, call: &Call) -> Result<&'a Job, St
         !is_hidden
     };
     state.job(id).filter(is_visible).ok_or_else(|| rejected(Rejection::JobNotFound(id.to_string())))
+}
+
+impl Api {
+    /// Submits a command about a callback, and returns a state that includes it.
+    async fn change_callback(&self, call: Call, command: JobCommand) -> Result<Read, Status> {
+        let command = Command::Job(Box::new(command));
+        self.submit(sandkeeper_statemachine::Request { actor: call.actor, id: None, command }, call.deadline)
+            .await?;
+        self.read(None, call.deadline).await
+    }
 }
 
 #[sandkeeper_macros::service]
@@ -115,6 +127,51 @@ impl JobService for Api {
     async fn delete_job(&self, request: Request<v1::DeleteJobRequest>) -> Answer<v1::DeleteJobResponse> {
         let header = Some(self.delete(self.command(request, convert::delete)?).await?);
         Ok(Response::new(v1::DeleteJobResponse { header }))
+    }
+
+    async fn list_job_callbacks(
+        &self,
+        request: Request<v1::ListJobCallbacksRequest>,
+    ) -> Answer<v1::ListJobCallbacksResponse> {
+        let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
+        let after: Option<SandboxId> = fields.optional("page_token", &request.get_ref().page_token);
+        fields.done().map_err(rejected)?;
+        let (read, now) = (self.read(None, call.deadline).await?, wall());
+        let page: Vec<_> = read.state.due_callbacks(after).take(CALLBACKS_PER_PAGE).collect();
+        let unclaimed = page.iter().filter(|(_, callback)| callback.holder(now).is_none());
+        let callbacks = unclaimed.map(|(job, callback)| v1::JobCallback {
+            job_id: job.id.to_string(),
+            namespace: job.name.namespace.to_string(),
+            url: callback.url.clone(),
+        });
+        let last = page.get(CALLBACKS_PER_PAGE - 1);
+        Ok(Response::new(v1::ListJobCallbacksResponse {
+            header: Some(self.header(&read)),
+            callbacks: callbacks.collect(),
+            next_page_token: last.map(|(job, _)| job.id.to_string()).unwrap_or_default(),
+        }))
+    }
+
+    async fn claim_job_callback(
+        &self,
+        request: Request<v1::ClaimJobCallbackRequest>,
+    ) -> Answer<v1::ClaimJobCallbackResponse> {
+        let (call, wire) = (Call::of(&request, DEFAULT_DEADLINE)?, request.into_inner());
+        let (id, holder) = (convert::job_id(&wire.job_id).map_err(rejected)?, wire.holder);
+        let read = self.change_callback(call, JobCommand::ClaimCallback { id: id.clone(), holder }).await?;
+        let claim = read.state.job(&id).and_then(|job| job.due_callback()?.claim);
+        let claimed = claim.is_some_and(|(current, _)| current == holder);
+        Ok(Response::new(v1::ClaimJobCallbackResponse { header: Some(self.header(&read)), claimed }))
+    }
+
+    async fn finish_job_callback(
+        &self,
+        request: Request<v1::FinishJobCallbackRequest>,
+    ) -> Answer<v1::FinishJobCallbackResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let id = convert::job_id(&request.get_ref().job_id).map_err(rejected)?;
+        let read = self.change_callback(call, JobCommand::FinishCallback(id)).await?;
+        Ok(Response::new(v1::FinishJobCallbackResponse { header: Some(self.header(&read)) }))
     }
 
     async fn get_job_queue(

@@ -319,6 +319,8 @@ fn kind_of(command: &Command) -> &'static str {
         Command::Job(command) => match **command {
             JobCommand::Submit { .. } => "submit_job",
             JobCommand::Delete { .. } => "delete_job",
+            JobCommand::ClaimCallback { .. } => "claim_job_callback",
+            JobCommand::FinishCallback(_) => "finish_job_callback",
             _ => "internal",
         },
         Command::Catalog(command) => match command.action {

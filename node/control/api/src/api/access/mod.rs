@@ -2,6 +2,7 @@
 
 pub(super) mod certificate;
 pub(super) mod securing;
+mod signers;
 mod signing_key;
 pub(super) mod ssh_key;
 
@@ -11,8 +12,8 @@ use sandkeeper_pki::{Identity, Kind};
 use sandkeeper_proto::v1::access_service_server::AccessService;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
-    AccessCommand, CallerId, Command, Credential, DERIVED_ACCESS_SINCE, Label, Outcome, Rejection, Role,
-    SandboxId, State, Token, TokenState,
+    AccessCommand, CallerId, Command, Credential, DERIVED_ACCESS_SINCE, Label, Outcome, Rejection, SandboxId,
+    State, Token,
 };
 use tonic::{Request, Response, Status};
 
@@ -128,21 +129,22 @@ impl AccessService for Api {
         request: Request<v1::ListSandboxTokensRequest>,
     ) -> Answer<v1::ListSandboxTokensResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let (read, now) = (self.read(None, call.deadline).await?, wall());
+        let read = self.read(None, call.deadline).await?;
         let id = request.get_ref().sandbox_id.parse::<SandboxId>().ok();
         let namespace = id.and_then(|id| read.state.sandbox(&id)).map(|sandbox| &sandbox.spec.name.namespace);
-        let may_use = |token: &&Token| match token.spec.role {
-            Role::Admin | Role::Operator => namespace.is_some(),
-            role => role == Role::User && token.spec.namespace.as_ref() == namespace,
-        };
-        let tokens = (read.state.tokens().filter(may_use))
-            .filter(|token| read.state.token_state(token, now) == TokenState::Active)
-            .map(|token| v1::SandboxToken {
-                token_id: token.id().to_string(),
-                grants: access::grants(token.grants()),
-            })
-            .collect();
+        let tokens =
+            namespace.map(|namespace| signers::tokens(&read.state, Some(namespace))).unwrap_or_default();
         Ok(Response::new(v1::ListSandboxTokensResponse { header: Some(self.header(&read)), tokens }))
+    }
+
+    async fn list_url_signers(
+        &self,
+        request: Request<v1::ListUrlSignersRequest>,
+    ) -> Answer<v1::ListUrlSignersResponse> {
+        let read = self.read(None, Call::of(&request, DEFAULT_DEADLINE)?.deadline).await?;
+        let (sandboxes, tokens) =
+            read.scan(|state| Ok((signers::sandboxes(state), signers::tokens(state, None)))).await?;
+        Ok(Response::new(v1::ListUrlSignersResponse { header: Some(self.header(&read)), sandboxes, tokens }))
     }
 
     async fn revoke_token(

@@ -179,6 +179,8 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             JobEvent::Submitted { .. } => v1::EventType::JobSubmitted,
             JobEvent::Finished(_) => v1::EventType::JobFinished,
             JobEvent::Deleted => v1::EventType::JobDeleted,
+            JobEvent::CallbackClaimed { .. } => v1::EventType::JobCallbackClaimed,
+            JobEvent::CallbackFinished => v1::EventType::JobCallbackFinished,
             _ => v1::EventType::Unspecified,
         },
         EventKind::Access(event) => match **event {

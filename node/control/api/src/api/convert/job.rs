@@ -7,8 +7,8 @@ use prost_types::Duration as WireDuration;
 use sandkeeper_control_leader::wire::{PAUSE, duration};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Actor, Blob, Command, Job, JobCommand, JobFile, JobInput, JobProgress, JobResult, Payload, Phase,
-    Rejection, Request, SandboxId, State, Verdict, check_job,
+    Actor, Blob, Command, Job, JobCallback, JobCommand, JobFile, JobInput, JobProgress, JobResult, Payload,
+    Phase, Rejection, Request, SandboxId, State, Verdict, check_job,
 };
 
 use super::lifecycle::nanos_of;
@@ -40,6 +40,7 @@ pub(crate) fn submit(
     fields.take_in("sandbox.", own);
     let mut input = input(&mut fields, wire.task.unwrap_or_default());
     input.note = job_options::note(&mut fields, wire.tag, wire.attachment.as_ref()).map(Into::into);
+    input.callback = (!wire.callback_url.is_empty()).then(|| JobCallback::new(wire.callback_url).into());
     let retention = nanos_or(wire.retention, DEFAULT_RETENTION);
     fields.check(check_job(&input, retention));
     // A repeated request must find the job for as long as its result is kept.

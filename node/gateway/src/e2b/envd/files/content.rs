@@ -94,7 +94,7 @@ impl FromRequestParts<Gateway> for Authorized {
         let url = SignedUrl { path: &path, operation, user: &username, expiration };
         let sandbox_id = match addressed {
             Some(sandbox_id) => sandbox_id,
-            None => url.sandbox_id(gateway, &signature).await?,
+            None => Box::pin(url.sandbox_id(gateway, &signature)).await?,
         };
         let issuer = Box::pin(url.verify(gateway, &sandbox_id, &signature)).await?;
         Ok(Self {

@@ -4,6 +4,7 @@ mod calls;
 mod content;
 mod entry;
 mod multipart;
+mod search;
 mod signature;
 mod target;
 mod watch;

@@ -8,6 +8,7 @@ use ring::digest::{Context, SHA256, digest};
 use sandkeeper_async::try_blocking;
 use sandkeeper_client::Code;
 
+use super::search;
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::signing::{Issuer, Purpose};
@@ -75,16 +76,16 @@ impl SignedUrl<'_> {
 
     /// Finds the sandbox of a URL that names none. The result must still be [verified](Self::verify).
     pub(super) async fn sandbox_id(&self, gateway: &Gateway, signature: &str) -> Result<String, ApiError> {
-        gateway.identities().signers.find(self.matcher(signature)).await?.ok_or_else(|| {
+        search::find(gateway, self.matcher(signature)).await?.ok_or_else(|| {
             ApiError::unauthenticated(
-                "the URL names no sandbox, and its signature is not valid for any that has recently been used through \
-                 this gateway; connect to the sandbox again, or add the header E2b-Sandbox-Id",
+                "the URL names no sandbox, and its signature is not valid for any that the gateway has tried; \
+                 connect to the sandbox again, or add the header E2b-Sandbox-Id",
             )
         })
     }
 
     /// Returns a test of whether an access token has made the signature.
-    fn matcher(&self, signature: &str) -> impl Fn(&str) -> bool + Send + use<> {
+    fn matcher(&self, signature: &str) -> impl Fn(&str) -> bool + Clone + Send + use<> {
         let Self { path, operation, user, expiration } = self;
         let mut start = Context::new(&SHA256);
         start.update(format!("{path}:{operation}:{user}:").as_bytes());

@@ -1,0 +1,85 @@
+//! Finds the sandbox of a signed URL that names none.
+//!
+//! The gateway first tries the access tokens that it remembers. Then it derives the access token of each sandbox of the
+//! cluster, for each caller who may use it. Anybody can cause such a search, so its size and its rate are bounded.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use sandkeeper_async::try_blocking;
+use sandkeeper_client::{Code, v1};
+use sandkeeper_transport::shares::Claim;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::audit;
+use crate::error::ApiError;
+use crate::gateway::Gateway;
+use crate::signers::overloaded;
+use crate::signing::{Issuer, Purpose, SigningKey};
+
+/// The most access tokens that one search derives.
+const MAX_CANDIDATES: usize = 1_000_000;
+/// A search that finds nothing is followed by a pause of its own length, within these bounds.
+const SHORTEST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(3);
+
+/// Returns the id of the sandbox whose access token matches.
+pub(super) async fn find(
+    gateway: &Gateway,
+    matches: impl Fn(&str) -> bool + Clone + Send + 'static,
+) -> Result<Option<String>, ApiError> {
+    let signers = &gateway.identities().signers;
+    if let Some(found) = signers.find(matches.clone()).await? {
+        return Ok(Some(found));
+    }
+    let address = audit::address().map(|address| address.to_string()).unwrap_or_default();
+    let _place = signers.cluster_queue.take(&Claim::namespace(&address)).map_err(|_| overloaded())?;
+    let turn = timeout(gateway.own_client().deadline(), signers.cluster_turn.clone().lock_owned()).await;
+    let (turn, owned) = (turn.map_err(|_| overloaded())?, gateway.clone());
+    // A task holds the turn, so that a client cannot skip the pause by disconnecting.
+    let search = gateway.tasks().spawn(async move {
+        let began = Instant::now();
+        let found = search_cluster(&owned, matches).await;
+        if !matches!(found, Ok(Some(_))) {
+            sleep(began.elapsed().clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
+        }
+        drop(turn);
+        found
+    });
+    search.await.unwrap_or(Ok(None))
+}
+
+async fn search_cluster(
+    gateway: &Gateway,
+    matches: impl Fn(&str) -> bool + Clone + Send + 'static,
+) -> Result<Option<String>, ApiError> {
+    let signers = &gateway.identities().signers;
+    // The previous search may have found the same token.
+    if let Some(found) = signers.find(matches.clone()).await? {
+        return Ok(Some(found));
+    }
+    let listed = match gateway.own_client().list_url_signers().await {
+        Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
+        listed => listed?,
+    };
+    let key = gateway.key();
+    let found = try_blocking(move || derive(&key, &listed, matches)).await.ok().flatten();
+    Ok(found.inspect(|(id, token)| signers.remember(id, token)).map(|(id, _)| id))
+}
+
+/// Returns the sandbox's id and the access token that matches.
+fn derive(
+    key: &SigningKey,
+    listed: &v1::ListUrlSignersResponse,
+    matches: impl Fn(&str) -> bool,
+) -> Option<(String, String)> {
+    let mut issuers = HashMap::<&str, Vec<Issuer>>::new();
+    for token in &listed.tokens {
+        issuers.entry(&token.namespace).or_default().push(Issuer::new(&token.token_id, &token.grants));
+    }
+    let candidates = listed.sandboxes.iter().flat_map(|v1::UrlSandbox { sandbox_id, namespace }| {
+        let callers = issuers.get(namespace.as_str()).into_iter().chain(issuers.get("")).flatten();
+        callers.map(move |issuer| (sandbox_id, key.sign(Purpose::Sandbox, sandbox_id, issuer)))
+    });
+    candidates.take(MAX_CANDIDATES).find(|(_, token)| matches(token)).map(|(id, token)| (id.clone(), token))
+}
