@@ -165,8 +165,8 @@ services:
     command: [gateway]
     depends_on:
       gateway-token: { condition: service_completed_successfully }
-    # Requests in progress have 10 s to finish.
-    stop_grace_period: 30s
+    # Must exceed shutdown_timeout (30 s) by more than 10 s.
+    stop_grace_period: 60s
     environment:
       SANDKEEPER_SERVERS: node-1:7600,node-2:7600,node-3:7600
       SANDKEEPER_CA_FILE: /data/ca.crt

@@ -334,6 +334,7 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: { type: RuntimeDefault }
+      terminationGracePeriodSeconds: 60
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1

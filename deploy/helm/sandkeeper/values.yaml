@@ -89,6 +89,8 @@ gateway:
   settings: {}
   # Plain HTTP for metrics and probes. With 0, the probes only check that the public port is open.
   monitoringPort: 7607
+  # Must exceed the setting shutdown_timeout (30 s) by more than 15 s.
+  terminationGracePeriodSeconds: 60
   serviceType: ClusterIP
   serviceAnnotations: {}
   resources:

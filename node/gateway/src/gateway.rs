@@ -42,24 +42,28 @@ struct Shared {
     namespaces: Mutex<HashMap<String, String>>,
     lookups: Lookups,
     metrics: Metrics,
+    in_progress: TaskTracker,
     stopping: CancellationToken,
     tasks: TaskTracker,
 }
 
 impl Gateway {
-    /// Creates a gateway. `client` must have credentials with the role `gateway`.
+    /// Creates a gateway. `client` must have credentials with the role `gateway`. Its deadline is how long a request waits
+    /// for a cluster or an agent that does not respond.
     pub fn new(config: Config, client: Client, key: SigningKey) -> Self {
         let client = if trace::is_enabled() { client.with_middleware(trace::grpc::send) } else { client };
+        let deadline = client.deadline();
         Self(Arc::new(Shared {
             capacity: Capacity::new(&config),
             config,
             client,
             key: key.into(),
             ceilings: Cache::new(CEILINGS_CACHED_FOR),
-            identities: Identities::default(),
+            identities: Identities::new(deadline),
             namespaces: Mutex::default(),
-            lookups: Lookups::default(),
+            lookups: Lookups::new(deadline),
             metrics: Metrics::new(),
+            in_progress: TaskTracker::new(),
             stopping: CancellationToken::new(),
             tasks: TaskTracker::new(),
         }))
@@ -87,7 +91,7 @@ impl Gateway {
             let Ok(client) = self.0.client.acting_for(namespace, "defaults") else {
                 return Ok(Ceilings::default());
             };
-            Ok(Box::pin(client.ceilings(namespace)).await)
+            Ok(Box::pin(client.ceilings_within(namespace, client.deadline())).await)
         };
         let Ok(ceilings) = self.0.ceilings.get_or(namespace, read).await;
         ceilings
@@ -110,7 +114,17 @@ impl Gateway {
         &self.0.client
     }
 
-    /// Cancelled when the gateway shuts down. Endless responses and background tasks must end then.
+    /// Counts the requests, WebSockets and SSH connections that a shutdown waits for. It is closed when that begins.
+    pub(crate) fn in_progress(&self) -> &TaskTracker {
+        &self.0.in_progress
+    }
+
+    /// Whether a shutdown has begun. The gateway still serves, but asks for no more traffic.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.0.in_progress.is_closed()
+    }
+
+    /// Cancelled when a shutdown waits no longer. Endless responses and background tasks must end then.
     pub(crate) fn stopping(&self) -> &CancellationToken {
         &self.0.stopping
     }

@@ -32,18 +32,17 @@ pub(crate) struct Identities {
     pub signers: Signers,
 }
 
-impl Default for Identities {
-    fn default() -> Self {
+impl Identities {
+    /// A lookup waits up to `deadline` for its turn.
+    pub(crate) fn new(deadline: Duration) -> Self {
         Self {
             cache: Cache::new(CACHED_FOR),
-            lookups: Lookups::default(),
-            signed_urls: Lookups::default(),
+            lookups: Lookups::new(deadline),
+            signed_urls: Lookups::new(deadline),
             signers: Signers::default(),
         }
     }
-}
 
-impl Identities {
     /// The identity of `token`, which `client` presents.
     pub(crate) async fn of(&self, token: &str, client: &Client) -> Result<Identity, ApiError> {
         self.look_up(STANDARD.encode(digest(&SHA256, token.as_bytes())), client).await

@@ -11,21 +11,19 @@ use crate::error::ApiError;
 const CONCURRENT: usize = 64;
 /// The most lookups that wait for one of those. A responsive cluster serves them all in a fraction of a second.
 const QUEUE: usize = 4_096;
-const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 /// The lookups in progress.
 pub(crate) struct Lookups {
     running: Semaphore,
     queue: Semaphore,
-}
-
-impl Default for Lookups {
-    fn default() -> Self {
-        Self { running: Semaphore::new(CONCURRENT), queue: Semaphore::new(QUEUE) }
-    }
+    longest_wait: Duration,
 }
 
 impl Lookups {
+    pub(crate) fn new(longest_wait: Duration) -> Self {
+        Self { running: Semaphore::new(CONCURRENT), queue: Semaphore::new(QUEUE), longest_wait }
+    }
+
     /// Waits for a permit. A lookup with `is_known` needs none, so that a flood of unknown tokens does not delay
     /// established callers.
     pub(crate) async fn turn(&self, is_known: bool) -> Result<Option<SemaphorePermit<'_>>, ApiError> {
@@ -39,7 +37,7 @@ impl Lookups {
             );
             ApiError::limit("OVERLOADED", message)
         })?;
-        let Ok(Ok(permit)) = timeout(LONGEST_WAIT, self.running.acquire()).await else {
+        let Ok(Ok(permit)) = timeout(self.longest_wait, self.running.acquire()).await else {
             let message = "the cluster responds too slowly to lookups of new tokens or sandboxes; try again";
             let error = ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "OVERLOADED", message);
             return Err(ApiError { retry_after: Some(Duration::from_secs(1)), ..error });
@@ -56,7 +54,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_unknown_keys_wait_for_a_permit() {
-        let (lookups, mut turns) = (Lookups::default(), Vec::new());
+        let (lookups, mut turns) = (Lookups::new(Duration::from_secs(5)), Vec::new());
         for _ in 0..CONCURRENT {
             turns.push(lookups.turn(false).await.unwrap());
         }

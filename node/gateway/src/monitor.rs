@@ -40,7 +40,7 @@ impl Monitor {
 
 impl Monitored for Monitor {
     async fn ready(&self) -> Result<(), String> {
-        if self.gateway.stopping().is_cancelled() {
+        if self.gateway.is_draining() {
             return Err("the gateway is shutting down".to_owned());
         }
         let mut last = self.last_check.lock().await;

@@ -5,9 +5,9 @@ use std::time::Instant;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::Request;
-use axum::http::header::X_CONTENT_TYPE_OPTIONS;
-use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::extract::{Request, State};
+use axum::http::header::{CONNECTION, X_CONTENT_TYPE_OPTIONS};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, Version};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
@@ -47,10 +47,10 @@ impl Routes {
         let traced = |routes: Router<Gateway>| trace::http::traced(routes, gateway.config().https);
         let own = audited("rest", traced(rest::routes(judge::routes())))
             .merge(audited("e2b", traced(e2b::api::routes())))
-            .merge(audited("judge0", traced(judge0::routes())))
+            .merge(audited("judge0", traced(judge0::routes(gateway))))
             .merge(Route::mark("console", console::routes()))
             .merge(audited("envd", traced(e2b::envd::unaddressed_routes())))
-            .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(|| async { "ok\n" }))));
+            .merge(Route::mark("health", Router::new().route(HEALTH_PATH, get(health))));
         let envd = audited("envd", traced(e2b::envd::routes()));
         let registry = finish(audited("registry", traced(registry::routes())));
         let previews = Arc::new(Previews::new(gateway));
@@ -59,9 +59,14 @@ impl Routes {
 
     pub(crate) async fn serve(self, request: Request) -> Response {
         let (gateway, method, began) = (self.gateway.clone(), request.method().clone(), Instant::now());
-        let response = self.dispatch(request).await;
+        let (in_progress, is_http1) = (gateway.in_progress().token(), request.version() < Version::HTTP_2);
+        let mut response = self.dispatch(request).await;
+        // The next connection goes to another gateway. HTTP/2 gets no GOAWAY yet, because some clients then fail their streams.
+        if gateway.is_draining() && is_http1 && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+        }
         gateway.metrics().count_request(&method, &response, began.elapsed());
-        response
+        holding(response, in_progress)
     }
 
     async fn dispatch(self, mut request: Request) -> Response {
@@ -118,6 +123,14 @@ pub(crate) fn holding(response: Response, held: impl Send + 'static) -> Response
 fn without_sniffing(mut response: Response) -> Response {
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     response
+}
+
+async fn health(State(gateway): State<Gateway>) -> (StatusCode, &'static str) {
+    if gateway.is_draining() {
+        (StatusCode::SERVICE_UNAVAILABLE, "the gateway is shutting down\n")
+    } else {
+        (StatusCode::OK, "ok\n")
+    }
 }
 
 async fn no_route(method: Method, uri: Uri) -> ApiError {

@@ -41,7 +41,7 @@ async fn serve_endless_responses(listener: TcpListener) {
 }
 
 /// The signature of a download URL, as E2B's SDKs compute it.
-async fn signature(path: &str, token: &str) -> String {
+pub async fn signature(path: &str, token: &str) -> String {
     let mut command = Command::new("sh");
     command.args(["-c", "printf %s \"$0\" | sha256sum", &format!("{path}:read::{token}")]);
     let hex = run_command(command).await.stdout;

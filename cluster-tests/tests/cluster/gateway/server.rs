@@ -158,7 +158,9 @@ async fn it_starts_only_with_its_own_role_and_waits_for_the_cluster() {
 async fn streams_move_on_to_the_next_node_and_shutdown_finishes_requests() {
     let server_flags = vec!["--user-streams=1".to_owned()];
     let cluster = Cluster::start_with(ClusterOptions { nodes: 3, server_flags, ..one_node() }).await;
-    let mut gateways = Gateways::start(&cluster, 1).await;
+    let mut gateways = Gateways::prepare(&cluster, 1).await;
+    gateways.flags[0].push("--shutdown-timeout=100ms".to_owned());
+    gateways.restart(0).await;
     let (address, http) = (gateways.address(0), gateways.http(0));
     let mut streams = Vec::new();
     for _ in 0..3 {

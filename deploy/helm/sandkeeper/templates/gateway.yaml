@@ -68,6 +68,7 @@ spec:
     spec:
       {{- include "sandkeeper.pod" $this | nindent 6 }}
       {{- include "sandkeeper.restrictedPod" . | nindent 6 }}
+      terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds | default 60 }}
       topologySpreadConstraints:
         - topologyKey: kubernetes.io/hostname
           maxSkew: 1

@@ -3,6 +3,7 @@
 mod judge0;
 
 use std::num::{NonZeroU16, NonZeroU32, NonZeroU64};
+use std::time::Duration;
 
 pub use self::judge0::{CallbackHost, Judge0Config};
 
@@ -28,6 +29,8 @@ pub struct Config {
     pub max_body_memory: Option<NonZeroU64>,
     /// The open file limit of the process, which bounds requests and connections too. `None`: there is none.
     pub open_files: Option<u64>,
+    /// How long a shutdown waits for requests, streams and SSH connections before it ends them.
+    pub shutdown_timeout: Duration,
     /// The settings of Judge0's API.
     pub judge0: Judge0Config,
 }

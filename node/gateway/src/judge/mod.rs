@@ -10,8 +10,6 @@ mod run;
 mod values;
 pub(crate) mod wait;
 
-use std::time::Duration;
-
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -29,9 +27,6 @@ use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Query};
 use crate::gateway::Gateway;
 use crate::rest::operation::{Operation, operations};
-
-/// How long a submit is retried, for example during an election.
-const SUBMIT_DEADLINE: Duration = Duration::from_secs(30);
 
 pub(crate) fn routes() -> Vec<Operation> {
     operations![reserve_job, list_jobs, get_job, delete_job, get_job_queue]
@@ -109,7 +104,7 @@ async fn reserve_job(
     let namespace = query.namespace.unwrap_or_else(|| caller.namespace().to_owned());
     let mut request = body::read_job(gateway.config(), request).await?;
     (request.request_id, request.namespace) = (request_id.clone(), namespace);
-    let client = caller.client.with_deadline(SUBMIT_DEADLINE);
+    let client = &caller.client;
     client.pack_job(&mut request).await?;
     let submitted = client.submit_job(request).await.map_err(|error| {
         if !error.may_have_taken_effect() {

@@ -1,19 +1,24 @@
 //! Sends finished submissions to their `callback_url`.
 //!
-//! Only the gateway that has accepted a submission waits for it. The callback is lost if that gateway stops first.
+//! The cluster stores a callback with its job. The gateway that has accepted the submission waits for the result. In case
+//! it stops first, every gateway also looks for due callbacks to the hosts that it allows. A claim in the cluster decides
+//! which of them delivers. Below cluster version 17, a callback exists only in the memory of the first gateway.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use sandkeeper_async::try_blocking;
-use sandkeeper_client::v1;
-use sandkeeper_transport::shares::{Permit, Pool};
+use sandkeeper_client::{Client, ClientError, v1};
+use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 use url::Url;
+use uuid::Uuid;
 
 use super::call::Call;
 use super::error::Error;
@@ -21,9 +26,9 @@ use super::scratch::Scratch;
 use super::status::Status;
 use super::view::View;
 use crate::admission::{Admission, claim_of};
-use crate::auth::Caller;
 use crate::config::CallbackHost;
 use crate::gateway::Gateway;
+use crate::signing::Issuer;
 
 pub(super) const TRIES: u32 = 3;
 /// The deadline of each try.
@@ -41,6 +46,9 @@ const CALL_DEADLINE: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long callbacks go on at shutdown. The server waits a little longer.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(9);
+/// How often a gateway looks for due callbacks, and the pause between two pages of them.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+const PAGE_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) fn check_url(text: &str, allowed: &[CallbackHost]) -> Result<Url, String> {
     let url = (text.len() <= MAX_URL_BYTES).then(|| Url::parse(text).ok()).flatten();
@@ -55,24 +63,64 @@ pub(super) fn check_url(text: &str, allowed: &[CallbackHost]) -> Result<Url, Str
 
 /// What the callbacks of a gateway share.
 pub(super) struct Callbacks {
+    gateway: Gateway,
     pending: Pool,
+    /// The jobs whose callbacks this gateway is working on.
+    jobs: Mutex<HashSet<String>>,
     long_polls: Pool,
     http: OnceCell<reqwest::Client>,
 }
 
 impl Callbacks {
-    pub(super) fn new() -> Self {
-        let pending = Pool::new(MAX_PENDING, "pending callbacks of this gateway", "use more gateways");
-        Self { pending, long_polls: Pool::new(MAX_LONG_POLLS, "long polls", ""), http: OnceCell::new() }
+    /// Looks for due callbacks until the gateway stops.
+    pub(super) fn start(gateway: &Gateway) -> Arc<Self> {
+        let callbacks = Arc::new(Self {
+            gateway: gateway.clone(),
+            pending: Pool::new(MAX_PENDING, "pending callbacks of this gateway", "use more gateways"),
+            jobs: Mutex::default(),
+            long_polls: Pool::new(MAX_LONG_POLLS, "long polls", ""),
+            http: OnceCell::new(),
+        });
+        if !gateway.config().judge0.callback_hosts.is_empty() {
+            let search = Arc::clone(&callbacks).search();
+            gateway.tasks().spawn(gateway.stopping().clone().run_until_cancelled_owned(search));
+        }
+        callbacks
     }
 
     /// Call this before the job is submitted, so that no accepted submission lacks the capacity for its callback.
     pub(super) fn reserve(self: &Arc<Self>, call: &Call, url: Url) -> Result<Callback, Error> {
-        let permit = self.pending.take(&claim_of(&call.caller.identity));
-        let permit = permit
-            .map_err(|full| Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("queue is full: {full}")))?;
-        let (gateway, caller) = (call.gateway.clone(), call.caller.clone());
-        Ok(Callback { shared: Arc::clone(self), gateway, caller, url, _permit: permit })
+        self.admit(call.caller.lasting_client(&self.gateway), claim_of(&call.caller.identity), url)
+    }
+
+    fn admit(self: &Arc<Self>, client: Client, share: Claim, url: Url) -> Result<Callback, Error> {
+        let full = |full| Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("queue is full: {full}"));
+        let permit = self.pending.take(&share).map_err(full)?;
+        Ok(Callback { shared: Arc::clone(self), client, share, url, _permit: permit })
+    }
+
+    async fn search(self: Arc<Self>) {
+        let mut page_token = String::new();
+        loop {
+            let page = self.gateway.own_client().list_job_callbacks(&page_token).await;
+            let page = page
+                .inspect_err(|error| tracing::debug!(%error, "cannot list due callbacks"))
+                .unwrap_or_default();
+            for due in page.callbacks {
+                if let Some(callback) = self.take_over(&due) {
+                    callback.spawn(due.job_id, true);
+                }
+            }
+            page_token = page.next_page_token;
+            sleep(if page_token.is_empty() { SEARCH_INTERVAL } else { PAGE_PAUSE }).await;
+        }
+    }
+
+    /// `None`: it is left to another gateway, or to a later search.
+    fn take_over(self: &Arc<Self>, due: &v1::JobCallback) -> Option<Callback> {
+        let url = check_url(&due.url, &self.gateway.config().judge0.callback_hosts).ok()?;
+        let client = self.gateway.acting_for(&due.namespace, "Judge0 callback", &Issuer::GATEWAY).ok()?;
+        self.admit(client, Claim::namespace(&due.namespace), url).ok()
     }
 
     async fn put(&self, url: Url, body: Bytes) -> Result<(), String> {
@@ -103,31 +151,37 @@ fn describe(error: reqwest::Error) -> String {
 
 pub(super) struct Callback {
     shared: Arc<Callbacks>,
-    gateway: Gateway,
-    caller: Caller,
+    /// Reads the job.
+    client: Client,
+    share: Claim,
     url: Url,
     _permit: Permit,
 }
 
 impl Callback {
-    pub(super) fn spawn(self, job_id: String) {
-        self.gateway.clone().tasks().spawn(async move {
+    /// `is_stored`: the cluster has the callback too.
+    pub(super) fn spawn(self, job_id: String, is_stored: bool) {
+        if !self.shared.jobs.lock().insert(job_id.clone()) {
+            return;
+        }
+        self.shared.gateway.clone().tasks().spawn(async move {
             let stopped = async {
-                self.gateway.stopping().cancelled().await;
+                self.shared.gateway.stopping().cancelled().await;
                 sleep(SHUTDOWN_GRACE).await;
             };
             let delivered = tokio::select! {
-                delivered = Box::pin(self.deliver(&job_id)) => delivered,
-                () = stopped => Err("the gateway is shutting down".to_owned()),
+                delivered = Box::pin(self.deliver(&job_id, is_stored)) => delivered,
+                () = stopped => if is_stored { Ok(()) } else { Err("the gateway is shutting down".to_owned()) },
                 () = sleep(Duration::from_hours(MAX_WAIT_HOURS)) => Err(format!("no result in {MAX_WAIT_HOURS} hours")),
             };
+            self.shared.jobs.lock().remove(&job_id);
             if let Err(error) = delivered {
                 tracing::warn!(job_id, host = self.url.host_str(), error, "cannot deliver a Judge0 callback");
             }
         });
     }
 
-    async fn deliver(&self, job_id: &str) -> Result<(), String> {
+    async fn deliver(&self, job_id: &str, is_stored: bool) -> Result<(), String> {
         let body = loop {
             match self.poll(job_id).await {
                 Ok(Some(finished)) => break finished,
@@ -138,26 +192,35 @@ impl Callback {
                 _ => sleep(POLL_INTERVAL).await,
             }
         };
-        for tried in 1..TRIES {
-            if self.shared.put(self.url.clone(), body.clone()).await.is_ok() {
+        let (own, holder) = (self.shared.gateway.own_client(), Uuid::new_v4().as_u64_pair().1);
+        let postponed = |error: ClientError| format!("{error}; a gateway will try again");
+        let mut delivered = Ok(());
+        for tried in 0..TRIES {
+            sleep(tried * PAUSE).await;
+            if is_stored && !own.claim_job_callback(job_id, holder).await.map_err(postponed)?.claimed {
                 return Ok(());
             }
-            sleep(tried * PAUSE).await;
+            delivered = self.shared.put(self.url.clone(), body.clone()).await;
+            if delivered.is_ok() {
+                break;
+            }
         }
-        self.shared.put(self.url.clone(), body).await
+        if is_stored {
+            own.finish_job_callback(job_id).await.map_err(postponed)?;
+        }
+        delivered
     }
 
     /// The body, if the job finishes within one call. From then on, the callback counts like a request of its caller.
     async fn poll(&self, job_id: &str) -> Result<Option<Bytes>, Error> {
-        let client = self.caller.lasting_client(&self.gateway).with_deadline(CALL_DEADLINE);
-        let claim = claim_of(&self.caller.identity);
-        let long_poll = self.shared.long_polls.take(&claim);
+        let client = self.client.with_deadline(CALL_DEADLINE);
+        let long_poll = self.shared.long_polls.take(&self.share);
         let found = client
             .get_job(v1::GetJobRequest { job_id: job_id.to_owned(), wait: long_poll.is_ok(), read: None })
             .await?;
         let Some(job) = found.job.filter(|job| Status::of(job).is_finished()) else { return Ok(None) };
-        let scratch = Scratch::new(Admission::new(self.gateway.capacity().clone()));
-        scratch.admission.admit(claim)?;
+        let scratch = Scratch::new(Admission::new(self.shared.gateway.capacity().clone()));
+        scratch.admission.admit(self.share.clone())?;
         let json = View::new(None, true)?.render(&client, &scratch, job).await?;
         Ok(Some(scratch.into_body(json)))
     }

@@ -1,7 +1,6 @@
 //! Creates submissions.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Extension;
 use axum::extract::Request;
@@ -11,7 +10,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ring::digest::{SHA256, digest};
 use sandkeeper_async::try_blocking;
-use sandkeeper_client::{ClientError, v1};
+use sandkeeper_client::{ClientError, Code, v1, versions};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
@@ -23,9 +22,6 @@ use super::{body, job};
 use crate::error::ApiError;
 use crate::extract::IdempotencyKey;
 use crate::judge::wait::until_finished;
-
-/// How long a submit is retried, for example during an election.
-const SUBMIT_DEADLINE: Duration = Duration::from_secs(30);
 
 pub(super) async fn one(
     call: Call,
@@ -100,12 +96,19 @@ async fn submit(
     let callback = url.map(|url| callbacks.reserve(call, url)).transpose()?;
     // A key may already have the greatest length of a request id.
     request.request_id = format!("judge0-{index}-{}", STANDARD.encode(digest(&SHA256, key.as_bytes())));
-    let client = call.caller.client.with_deadline(SUBMIT_DEADLINE);
+    let client = &call.caller.client;
+    if callback.is_some() {
+        match client.require_version(versions::CALLBACKS, "a stored callback").await {
+            Err(error) if error.code() == Some(Code::FailedPrecondition) => request.callback_url.clear(),
+            checked => checked?,
+        }
+    }
+    let is_stored = !request.callback_url.is_empty();
     Box::pin(client.pack_job(&mut request)).await?;
     let submitted = Box::pin(client.submit_job(request)).await;
     let job = submitted.map_err(|error| explain(call, key, error))?.job.unwrap_or_default();
     if let Some(callback) = callback {
-        callback.spawn(job.job_id.clone());
+        callback.spawn(job.job_id.clone(), is_stored);
     }
     Ok(job)
 }

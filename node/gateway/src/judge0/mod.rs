@@ -19,8 +19,6 @@ mod status;
 mod submissions;
 mod view;
 
-use std::sync::Arc;
-
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
     ACCESS_CONTROL_MAX_AGE,
@@ -35,7 +33,7 @@ use self::callbacks::Callbacks;
 use self::edition::Edition;
 use crate::gateway::Gateway;
 
-pub(crate) fn routes() -> Router<Gateway> {
+pub(crate) fn routes(gateway: &Gateway) -> Router<Gateway> {
     let table = [
         ("submissions", get(submissions::list).post(create::one)),
         ("submissions/batch", get(submissions::batch).post(create::batch)),
@@ -61,7 +59,7 @@ pub(crate) fn routes() -> Router<Gateway> {
             }
         }
     }
-    router.route_layer(Extension(Arc::new(Callbacks::new()))).route_layer(map_response(for_any_origin))
+    router.route_layer(Extension(Callbacks::start(gateway))).route_layer(map_response(for_any_origin))
 }
 
 async fn preflight() -> impl IntoResponse {

@@ -116,7 +116,8 @@ impl Previews {
         *response.version_mut() = axum::http::Version::default();
         match upgrade {
             Some(client) if switches => {
-                self.gateway.tasks().spawn(connection.relay(client, hyper::upgrade::on(&mut response)));
+                let relay = connection.relay(client, hyper::upgrade::on(&mut response));
+                self.gateway.tasks().spawn(self.gateway.in_progress().track_future(relay));
                 Ok(response.map(|_| Body::empty()))
             }
             None if switches => {

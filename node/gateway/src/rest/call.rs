@@ -1,7 +1,5 @@
 //! What the handlers extract from a request, besides its body.
 
-use std::time::Duration;
-
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use sandkeeper_client::{Client, v1};
@@ -13,9 +11,6 @@ use crate::auth::Caller;
 use crate::error::ApiError;
 use crate::extract::{IDEMPOTENCY_KEY, parse_query};
 use crate::gateway::Gateway;
-
-/// Longer than the 10 s for which a control node waits for a starting sandbox, so that the caller learns the cause.
-const AGENT_DEADLINE: Duration = Duration::from_secs(30);
 
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams))]
@@ -55,11 +50,6 @@ impl<Q: DeserializeOwned + Send> FromRequestParts<Gateway> for Call<Q> {
 impl<Q> Call<Q> {
     pub(super) fn client(&self) -> &Client {
         &self.caller.client
-    }
-
-    /// The client for calls that go to a sandbox's agent.
-    pub(super) fn agent_client(&self) -> Client {
-        self.client().with_deadline(AGENT_DEADLINE)
     }
 
     /// The namespace of a list, where an empty one means all.

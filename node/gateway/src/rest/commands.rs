@@ -87,7 +87,7 @@ async fn start(call: Call, sandbox: String, request: ExecRequest) -> Result<Runn
     };
     let task =
         v1::StartTask { command: Some(command), timeout: timeout.map(Into::into), ..Default::default() };
-    let exec = call.agent_client().exec(call.sandbox(sandbox), ExecTask::Start(task)).await?;
+    let exec = call.client().exec(call.sandbox(sandbox), ExecTask::Start(task)).await?;
     Ok(Running::new(exec, stdin.into()))
 }
 

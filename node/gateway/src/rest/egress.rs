@@ -99,7 +99,7 @@ async fn delete_egress_policy(call: Call) -> Result<Json<EgressChange>, ApiError
 
 async fn change_policy(call: &Call, rules: Option<v1::EgressRules>) -> Result<Json<EgressChange>, ApiError> {
     let request = v1::SetEgressPolicyRequest { namespace: call.namespace.clone(), rules };
-    Ok(EgressChange::json(call.agent_client().set_egress_policy(request).await?.warning))
+    Ok(EgressChange::json(call.client().set_egress_policy(request).await?.warning))
 }
 
 enumeration! {
@@ -158,7 +158,7 @@ impl From<v1::EgressLogEntry> for EgressLogEntry {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/egress/log", tag = "egress", params(Namespace),
     responses((status = 200, body = EgressLog))))]
 async fn get_egress_log(call: Call, Path(sandbox): Path<String>) -> Result<Json<EgressLog>, ApiError> {
-    let response = call.agent_client().egress_log(call.sandbox(sandbox)).await?;
+    let response = call.client().egress_log(call.sandbox(sandbox)).await?;
     let v1::EgressLog { entries, dropped, recording } = response.log.unwrap_or_default();
     Ok(Json(EgressLog { entries: all(entries), dropped, recording }))
 }

@@ -115,7 +115,7 @@ async fn read_file(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
-    let reader = call.agent_client().read_file(v1::ReadFileRequest { file, offset: 0, length: None }).await?;
+    let reader = call.client().read_file(v1::ReadFileRequest { file, offset: 0, length: None }).await?;
     transfer::download(&gateway, &headers, reader).await
 }
 
@@ -163,7 +163,7 @@ async fn write_file(
             append: *append,
             ..Default::default()
         };
-        transfer::upload(call.agent_client().write_file(open).await?, &mut content).await
+        transfer::upload(call.client().write_file(open).await?, &mut content).await
     };
     let written = written.await;
     if written.is_err() {
@@ -195,7 +195,7 @@ async fn remove_file(
     _key: NoIdempotencyKey,
 ) -> Result<StatusCode, ApiError> {
     let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
-    call.agent_client().remove_file(v1::RemoveFileRequest { file, recursive: call.query.recursive }).await?;
+    call.client().remove_file(v1::RemoveFileRequest { file, recursive: call.query.recursive }).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -219,7 +219,7 @@ struct StatQuery {
 async fn stat_file(call: Call<StatQuery>, Path(sandbox): Path<String>) -> Result<Json<FileInfo>, ApiError> {
     let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
     let request = v1::StatFileRequest { file, follow_links: call.query.follow_links };
-    Ok(info(call.agent_client().stat_file(request).await?.file))
+    Ok(info(call.client().stat_file(request).await?.file))
 }
 
 #[derive(Deserialize)]
@@ -249,8 +249,7 @@ struct FileList {
     responses((status = 200, body = FileList))))]
 async fn list_files(call: Call<ListQuery>, Path(sandbox): Path<String>) -> Result<Json<FileList>, ApiError> {
     let file = Some(file_ref(&call, sandbox, &call.query.path, &call.query.user));
-    let found =
-        call.agent_client().list_files(v1::ListFilesRequest { file, depth: call.query.depth }).await?;
+    let found = call.client().list_files(v1::ListFilesRequest { file, depth: call.query.depth }).await?;
     Ok(Json(FileList { files: all(found.files), truncated: found.truncated }))
 }
 
@@ -280,7 +279,7 @@ async fn move_file(
 ) -> Result<Json<FileInfo>, ApiError> {
     let file = Some(file_ref(&call, sandbox, &request.path, &request.user));
     let request = v1::MoveFileRequest { file, destination: request.destination, parents: request.parents };
-    Ok(info(call.agent_client().move_file(request).await?.file))
+    Ok(info(call.client().move_file(request).await?.file))
 }
 
 #[derive(Deserialize)]
@@ -313,5 +312,5 @@ async fn make_directory(
         mode: parse_mode(request.mode.as_deref())?,
         parents: request.parents,
     };
-    Ok(info(call.agent_client().make_directory(request).await?.file))
+    Ok(info(call.client().make_directory(request).await?.file))
 }

@@ -99,7 +99,7 @@ struct DiskUsage {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/stats", tag = "sandboxes", params(Namespace),
     responses((status = 200, body = Stats))))]
 async fn get_stats(call: Call, Path(sandbox): Path<String>) -> Result<Json<Stats>, ApiError> {
-    let stats = call.agent_client().stats(call.sandbox(sandbox)).await?.stats.unwrap_or_default();
+    let stats = call.client().stats(call.sandbox(sandbox)).await?.stats.unwrap_or_default();
     let disk = |v1::DiskUsage { path, used_bytes, size_bytes }| DiskUsage { path, used_bytes, size_bytes };
     Ok(Json(Stats {
         time: Time::of(stats.time),
@@ -143,7 +143,7 @@ async fn get_logs(
     let (r#ref, since) = (Some(call.sandbox(sandbox)), since.map(Into::into));
     let request =
         v1::StreamLogsRequest { r#ref, follow, tail_lines, since, timestamps, position: Vec::new() };
-    let mut logs = call.agent_client().continued_by(gateway.own_client()).logs(request).await?;
+    let mut logs = call.client().continued_by(gateway.own_client()).logs(request).await?;
     // An agent that cannot read the log reports that in its first message, and that error should have its own status.
     let wait = if follow { FIRST_CHUNK_WAIT } else { Duration::MAX };
     let first = timeout(wait, next_chunk(&mut logs)).await.unwrap_or(Ok(Some(Vec::new())))?;

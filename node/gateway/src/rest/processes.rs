@@ -92,7 +92,7 @@ async fn start_process(
     let command = Some(v1::ExecCommand { command, envs, working_dir, user, ..Default::default() });
     let task =
         v1::StartTask { command, detach: true, timeout: timeout.map(Into::into), name, job_setup: None };
-    let started = call.agent_client().start_process(call.sandbox(sandbox), task).await?;
+    let started = call.client().start_process(call.sandbox(sandbox), task).await?;
     Ok((StatusCode::CREATED, Json(started.process.unwrap_or_default().into())))
 }
 
@@ -107,7 +107,7 @@ struct ProcessList {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/processes", tag = "commands", params(Namespace),
     responses((status = 200, body = ProcessList))))]
 async fn list_processes(call: Call, Path(sandbox): Path<String>) -> Result<Json<ProcessList>, ApiError> {
-    let found = call.agent_client().list_processes(call.sandbox(sandbox)).await?;
+    let found = call.client().list_processes(call.sandbox(sandbox)).await?;
     Ok(Json(ProcessList { processes: all(found.processes) }))
 }
 
@@ -134,7 +134,7 @@ async fn signal_process(
 ) -> Result<Json<Process>, ApiError> {
     let (process, signal) = (Some(process_ref(process)), request.signal.unwrap_or(SIGTERM));
     let task = v1::SignalTask { process, signal, tree: request.tree };
-    let signalled = call.agent_client().signal_process(call.sandbox(sandbox), task).await?;
+    let signalled = call.client().signal_process(call.sandbox(sandbox), task).await?;
     Ok(Json(signalled.process.unwrap_or_default().into()))
 }
 
@@ -167,6 +167,6 @@ async fn get_process_output(
     let offset = offset
         .map_err(|_| ApiError::invalid(LAST_EVENT_ID, "must be the id of an event, which is a number"))?;
     let task = v1::AttachTask { process: Some(process_ref(process)), offset: Some(offset) };
-    let exec = call.agent_client().attach_process(call.sandbox(sandbox), task).await?;
+    let exec = call.client().attach_process(call.sandbox(sandbox), task).await?;
     Ok(respond(&gateway, Running::new(exec, Bytes::new()).into_events(call.query.encoding)))
 }

@@ -98,7 +98,7 @@ async fn set_secret(
         must_be_new: false,
         expected_secret_id: String::new(),
     };
-    let response = call.agent_client().set_secret(request).await?;
+    let response = call.client().set_secret(request).await?;
     let warning = Some(response.warning).filter(|text| !text.is_empty());
     Ok(Json(Secret { warning, ..response.secret.unwrap_or_default().into() }))
 }
@@ -114,5 +114,5 @@ async fn delete_secret(
     IdempotencyKey(request_id): IdempotencyKey,
 ) -> Result<Json<EgressChange>, ApiError> {
     let request = v1::DeleteSecretRequest { request_id, namespace: call.namespace.clone(), name: secret };
-    Ok(EgressChange::json(call.agent_client().delete_secret(request).await?.warning))
+    Ok(EgressChange::json(call.client().delete_secret(request).await?.warning))
 }

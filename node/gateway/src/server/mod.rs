@@ -42,7 +42,7 @@ const STREAM_WINDOW: u32 = 512 * 1024;
 const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
 /// The kernel probes a connection that has been silent for this long, so that vanished clients are noticed.
 const TCP_KEEPALIVE: Duration = Duration::from_mins(1);
-/// How long requests in progress may take to finish at shutdown.
+/// How long requests in progress may take to finish after the listener has closed.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// How long a closing connection without a request may take to send what it has buffered.
 const LINGER: Duration = Duration::from_secs(1);
@@ -52,8 +52,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 const LOGGED_PATH_CHARS: usize = 256;
 
 impl Gateway {
-    /// Serves HTTP on `listener`, or HTTPS if there is a `certificate`, until `stop` completes. Requests in progress then
-    /// have 10 seconds to finish.
+    /// Serves HTTP on `listener`, or HTTPS if there is a `certificate`, until `stop` completes. The gateway then reports
+    /// that it is not ready, and serves until it is idle or [`Config::shutdown_timeout`](crate::Config::shutdown_timeout) has
+    /// passed. Streams end then, and other requests have 10 more seconds.
     pub async fn serve(
         &self,
         listener: TcpListener,
@@ -67,9 +68,19 @@ impl Gateway {
         }
         let http = http(self.config().connections().0);
         let server = Server { gateway: self.clone(), routes: Routes::new(self), certificate, http };
+        let drained = async {
+            stop.await;
+            self.in_progress().close();
+            if timeout(self.config().shutdown_timeout, self.in_progress().wait()).await.is_err() {
+                tracing::info!(
+                    open = self.in_progress().len(),
+                    "the shutdown timeout has passed; ending streams"
+                );
+            }
+        };
         tokio::select! {
             () = server.run(listener) => {}
-            () = stop => {}
+            () = drained => {}
         }
         self.stopping().cancel();
         self.tasks().close();

@@ -88,6 +88,7 @@ pub(super) async fn serve(
         () = &mut session => return,
     };
     drop(handshake);
+    let _in_progress = logins.gateway().in_progress().token();
     let _counted = logins.gateway().metrics().open_ssh_session();
     let key = user.login.boxes.key();
     tracing::info!(%remote, key = key.id, namespace = key.namespace, "SSH login");

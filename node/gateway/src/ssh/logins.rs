@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use russh::keys::{Algorithm, PublicKey};
-use sandkeeper_client::{ClientError, Code, v1};
+use sandkeeper_client::{Client, ClientError, Code, v1};
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::sleep;
 
@@ -26,6 +26,8 @@ const RAISE: &str = "raise `ssh_max_connections` on the gateway";
 const FAILURE_COST: u32 = 10;
 /// How often the key of an open connection is checked, so that the connection ends within 5 s of the key.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The deadline of that check. A control node that hangs gets a third of it. A check without a response ends nothing.
+const RECHECK_DEADLINE: Duration = Duration::from_secs(6);
 
 /// What all connections of a listener share.
 pub(super) struct Logins {
@@ -103,7 +105,7 @@ impl Logins {
     /// owner never enters a stranger's box by accident, and the client goes on to its next key.
     pub(super) async fn look_up(&self, public_key: &str, user: &str) -> Result<Registration, ClientError> {
         let named = namespace_of_user(user);
-        Ok(match (self.resolve(public_key).await?, named) {
+        Ok(match (self.resolve(self.gateway.own_client(), public_key).await?, named) {
             (Registration::Known(key), Some(named)) if key.namespace == named => Registration::Known(key),
             (_, Some(_)) => Registration::Denied,
             (Registration::Known(key), None) if key.unverified => {
@@ -119,9 +121,9 @@ impl Logins {
         if self.config.signup_quota.is_some() { Registration::Open } else { Registration::Denied }
     }
 
-    async fn resolve(&self, public_key: &str) -> Result<Registration, ClientError> {
+    async fn resolve(&self, client: &Client, public_key: &str) -> Result<Registration, ClientError> {
         let request = v1::ResolveSshKeyRequest { public_key: public_key.to_owned(), read: None };
-        match self.gateway.own_client().resolve_ssh_key(request).await {
+        match client.resolve_ssh_key(request).await {
             Ok(response) => Ok(response.key.map_or(Registration::Denied, Registration::Known)),
             Err(error) => match error.code() {
                 Some(Code::NotFound) => Ok(self.unknown()),
@@ -173,9 +175,10 @@ impl Logins {
 
     /// Completes when the key is no longer registered as it was at the login.
     pub(super) async fn revoked(&self, login: &Login) {
+        let client = self.gateway.own_client().with_deadline(RECHECK_DEADLINE);
         loop {
             sleep(RECHECK_INTERVAL).await;
-            match self.resolve(&login.public_key).await {
+            match self.resolve(&client, &login.public_key).await {
                 Ok(Registration::Known(now)) => {
                     let then = login.boxes.key();
                     if (&now.namespace, &now.grants) != (&then.namespace, &then.grants) {

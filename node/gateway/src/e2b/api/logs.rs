@@ -28,7 +28,8 @@ const MAX_MESSAGE_BYTES: usize = 2048;
 const PREFIX_BYTES: usize = 21;
 /// How much earlier than the cursor the log is read, so that the numbering starts with a whole second.
 const LEAD: SignedDuration = SignedDuration::from_secs(5);
-const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// It outlasts a short outage, and is below the SDKs' request timeout.
+const READ_TIMEOUT: Duration = Duration::from_secs(50);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -19,7 +19,7 @@ use crate::wake::wake;
 
 const HELPER_TEMPLATE: &str = "base";
 const HELPER_MOUNT_PATH: &str = "/mnt/volume";
-/// A helper's expiry is set this far ahead whenever less than half of that is left.
+/// A helper's expiry is set this far ahead whenever less than 5/6 of that is left, so that it outlasts a short outage.
 const HELPER_TTL: Duration = Duration::from_secs(60);
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(10);
 /// The most attempts to free the volumes. A create mounts up to 8 volumes, each of which may have a helper.
@@ -165,6 +165,6 @@ async fn keep_alive(gateway: &Gateway, client: &Client, helper: v1::Sandbox) -> 
 
 fn renewal(helper: &v1::Sandbox) -> Change {
     Change::expiry(
-        (helper.expire_time < sandbox::from_now(HELPER_TTL / 2)).then(|| sandbox::from_now(HELPER_TTL)),
+        (helper.expire_time < sandbox::from_now(HELPER_TTL * 5 / 6)).then(|| sandbox::from_now(HELPER_TTL)),
     )
 }

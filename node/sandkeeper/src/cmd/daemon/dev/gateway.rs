@@ -74,6 +74,7 @@ pub fn program(layout: &Layout) -> Program {
     }
     program.arg("--listen", address(layout)).arg("--domain", domain(layout));
     program.arg("--dns-listen", dns_address(layout)).flag("--allow-public-traffic");
+    program.arg("--shutdown-timeout", "0s");
     if layout.args.https {
         program.arg("--https-cert-file", dir(layout).join(files::CERTIFICATE).display());
         program.arg("--https-key-file", dir(layout).join(files::KEY).display());

@@ -3,6 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::num::{NonZeroU16, NonZeroU32, NonZeroU64};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 
@@ -24,6 +25,8 @@ const MAX_DOMAIN: usize = 189;
 /// Settings are taken from flags, then `SANDKEEPER_*` variables, then the settings file, then defaults. The file is
 /// TOML. Its keys are the long flag names with `_` in place of `-`; --token and --log-format have no keys.
 /// `servers` and `judge0_callback_hosts` are lists.
+///
+/// --deadline is how long a request waits for a cluster or an agent that does not respond. It defaults to 45s here.
 ///
 /// SIGHUP reads the file again. It applies `log_level`, and logs the changes that need a restart.
 #[derive(Args, Clone, Debug)]
@@ -60,6 +63,10 @@ pub struct GatewayArgs {
     /// Memory for request bodies and collected command output. One namespace gets up to 7/16 of it [default: 160MiB]
     #[arg(long, env = "SANDKEEPER_MAX_BODY_MEMORY", value_name = "SIZE", value_parser = body_memory, hide_env_values = true)]
     pub(super) max_body_memory: Option<NonZeroU64>,
+    /// How long a stopping gateway goes on serving, so that streams, SSH sessions and waits can finish [default: 30s]
+    #[arg(long, env = "SANDKEEPER_SHUTDOWN_TIMEOUT", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) shutdown_timeout: Option<Duration>,
+
     /// Serve HTTPS with the certificate and intermediates in this PEM file, which is reloaded when it changes
     #[arg(long, env = "SANDKEEPER_HTTPS_CERT_FILE", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub(super) https_cert_file: Option<PathBuf>,
@@ -114,6 +121,7 @@ impl GatewayArgs {
         file.value(&mut self.preview_connections, "preview_connections", connections);
         file.value(&mut self.max_requests, "max_requests", pool_size);
         file.value(&mut self.max_body_memory, "max_body_memory", body_memory);
+        file.value(&mut self.shutdown_timeout, "shutdown_timeout", parse::duration);
         file.path(&mut self.https_cert_file, "https_cert_file");
         file.path(&mut self.https_key_file, "https_key_file");
         file.boolean(&mut self.behind_tls_proxy, "behind_tls_proxy");

@@ -34,6 +34,9 @@ use crate::{parse, text_file};
 
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7603);
 const DEFAULT_DNS_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7605);
+/// It outlasts a restart or a short loss of quorum, and is below the request timeout of E2B's SDKs, which is 60 s.
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(45);
+const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// The shortest secret in `--signing-key-file`, and the largest such file.
 const MIN_SECRET_CHARS: usize = 32;
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
@@ -60,6 +63,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     config.preview_connections = args.preview_connections;
     config.max_requests = args.max_requests;
     config.max_body_memory = args.max_body_memory;
+    config.shutdown_timeout = args.shutdown_timeout.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT);
     config.judge0 = args.judge0.config(&origins)?;
     let ssh = args.ssh.config(&origins)?;
     let traces = args.service.traces.resolve(&origins)?;
@@ -173,6 +177,7 @@ fn read_settings(args: &mut GatewayArgs, globals: &mut Globals) -> Result<Origin
     let origins = settings::read(args.config.take().as_deref(), |file| {
         args.fill_from(file);
         file.list(&mut servers, "servers", parse::address);
+        file.value(&mut globals.deadline, "deadline", parse::duration);
         let mut tls = None;
         file.boolean(&mut tls, "tls");
         from_file.tls = tls.unwrap_or_default();
@@ -233,7 +238,9 @@ fn credentials(
         return Err(CliError::Usage(format!("the gateway has no credentials; {HOW_TO_AUTHENTICATE}")));
     }
     let token = credentials.load_token()?;
-    let client = credentials.apply(Client::builder().servers(globals.servers()))?.build()?;
+    let builder =
+        Client::builder().servers(globals.servers()).deadline(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
+    let client = credentials.apply(builder)?.build()?;
     let secret = match (&args.signing_key_file, token) {
         (Some(path), _) => read_secret(path),
         (None, Some(token)) => Ok(token),
