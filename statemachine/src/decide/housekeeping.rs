@@ -1,7 +1,5 @@
 //! Time-driven work: expiry, capacity timeouts, pruning of requests and results, and warm pools.
 
-use std::collections::BTreeSet;
-
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::templates::Budget;
@@ -23,6 +21,12 @@ impl Draft {
         let lost: Vec<AgentId> = self.state().unsettled().take(left).cloned().collect();
         for agent in lost {
             left -= self.lose_sandboxes(cause, &agent, left);
+        }
+        let overdue = self.state().lost_work().filter(|(_, deadline)| *deadline <= now).take(left);
+        for sandbox in overdue.map(|(sandbox, _)| sandbox.clone()).collect::<Vec<_>>() {
+            // This fails its job or build.
+            self.push_consequences(cause, &sandbox);
+            left -= 1;
         }
         let expired: Vec<Sandbox> = self.state().expired(now).take(left).cloned().collect();
         for sandbox in expired {
@@ -49,8 +53,7 @@ impl Draft {
         }
         self.delete_expired_jobs(now);
         self.remove_useless_instances(&pool_budget);
-        let is_draining = self.state().drains().next().is_some();
-        let contested = if is_draining { self.drain_further(left, context) } else { BTreeSet::new() };
+        let contested = self.drain_further(left, context);
         let state = self.state();
         if state.forgettable(now).next().is_some() || state.first_stream_over(now).is_some() {
             let kind = EventKind::RequestsPruned { until: now, limit: PRUNED_AT_ONCE };

@@ -19,7 +19,7 @@ async fn the_clients_of_openssh_work_as_with_sshd() {
     let mut cluster =
         Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
     let mut gateways = Gateways::prepare(&cluster, 1).await;
-    gateways.serve_ssh("--ssh-template=box --deadline=10s").await;
+    gateways.serve_ssh("--ssh-template=box").await;
     let ports = Ports::take(3);
     let port = ports.socket(0).port();
     cluster.cli(&format!("template create box --network host --port {port} -- sleep 600")).await;
