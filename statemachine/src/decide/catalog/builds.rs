@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::Among;
 use crate::command::{CreateSandbox, NewBuild};
-use crate::context::{DecisionContext, Placement};
+use crate::context::{DecisionContext, Placement, Reservations};
 use crate::decide::jobs::one_off;
 use crate::draft::{Cause, Draft};
 use crate::ids::{AgentId, Label, SandboxName};
@@ -207,5 +207,9 @@ impl DecisionContext for Preferring<'_> {
 
     fn strategy(&self) -> Placement {
         self.context.strategy()
+    }
+
+    fn reservations(&self) -> Option<&Reservations> {
+        self.context.reservations()
     }
 }

@@ -30,6 +30,8 @@ use crate::api::status::{Answer, fault, rejected, shutting_down};
 const SECRETS: &str = "build secrets";
 /// How long a read of the log waits for news.
 const LOG_WAIT: Duration = Duration::from_secs(2);
+/// How long it waits while the warm instances of the build's templates are being replaced.
+const ROLLOUT_POLL: Duration = Duration::from_millis(500);
 /// An agent's limit for a log, with a margin.
 const MAX_LOG_BYTES: u64 = 9 << 20;
 const LOG_PAGE_BYTES: usize = 512 * 1024;
@@ -101,6 +103,14 @@ impl BuildService for Api {
         }
         if build.result().is_some() && entries.is_empty() {
             (entries, end) = self.stored_log(&read.state, &namespace, &build, wire.offset).await?;
+        }
+        // A build is complete only when its templates have no warm instance with the old image.
+        if end && read.state.is_rolling_out_build(&namespace, &build) {
+            end = false;
+            if wire.wait && entries.is_empty() {
+                let wait = ROLLOUT_POLL.min(call.deadline.saturating_duration_since(Instant::now()) / 3);
+                tokio::time::sleep(wait).await;
+            }
         }
         let build = Some(convert::build(&read.state, &namespace, &build));
         Ok(Response::new(v1::ReadBuildLogResponse { header: Some(self.header(&read)), build, entries, end }))

@@ -138,6 +138,7 @@ pub(crate) fn build(state: &State, namespace: &Label, build: &Build) -> v1::Buil
         .result()
         .map_or(sandbox.and_then(|status| status.agent.as_ref()), |result| result.agent.as_ref());
     let status = match image {
+        Some(Ok(_)) if state.is_rolling_out_build(namespace, build) => v1::BuildStatus::Running,
         Some(Ok(_)) => v1::BuildStatus::Succeeded,
         Some(Err(_)) => v1::BuildStatus::Failed,
         None if waiting.is_some() => v1::BuildStatus::Waiting,
