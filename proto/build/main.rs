@@ -11,7 +11,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 28] = [
+const FILES: [&str; 29] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
@@ -23,6 +23,7 @@ const FILES: [&str; 28] = [
     "sandkeeper/v1/sandbox.proto",
     "sandkeeper/v1/process.proto",
     "sandkeeper/v1/file.proto",
+    "sandkeeper/v1/resume.proto",
     "sandkeeper/v1/template.proto",
     "sandkeeper/v1/job.proto",
     "sandkeeper/v1/blob.proto",
@@ -103,6 +104,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".sandkeeper.v1.TaskResult.egress_log")
         .boxed(".sandkeeper.v1.ExecTask.task.build")
         .boxed(".sandkeeper.v1.TaskResult.build")
+        .boxed(".sandkeeper.v1.TunnelUp.frame")
         .boxed(".sandkeeper.v1.JobTask.checker")
         .boxed(".sandkeeper.v1.JobTask.interactor")
         .boxed(".sandkeeper.v1.JobTask.compile")

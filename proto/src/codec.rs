@@ -47,6 +47,8 @@ macro_rules! bulk_messages {
 bulk_messages!(
     TunnelUp,
     TunnelDown,
+    RunTaskRequest,
+    RunTaskResponse,
     ExecSandboxRequest,
     ExecSandboxResponse,
     AttachProcessResponse,

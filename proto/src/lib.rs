@@ -68,6 +68,18 @@ impl From<v1::exec_task::Task> for v1::ExecTask {
     }
 }
 
+impl From<v1::CallerFrame> for v1::RunTaskRequest {
+    fn from(frame: v1::CallerFrame) -> Self {
+        Self { message: Some(v1::run_task_request::Message::Frame(frame)), owner: String::new() }
+    }
+}
+
+impl From<v1::TaskClose> for v1::CallerFrame {
+    fn from(close: v1::TaskClose) -> Self {
+        Self { close: close.into(), ..Self::default() }
+    }
+}
+
 impl v1::SandboxEnd {
     /// Continues the sentence "The command was killed because". `None` if the sandbox has not ended.
     pub fn cause(self) -> Option<&'static str> {

@@ -20,7 +20,8 @@ pub mod images {
 }
 
 pub mod shim {
-    pub use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, GUARD, ID_VARIABLE, SERVER, SHIM, run};
+    pub use sandkeeper_agent_runtimes::stages::run;
+    pub use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, GUARD, ID_VARIABLE, SERVER, SHIM};
 
     pub mod rootless {
         pub use sandkeeper_agent_shim::shim::rootless::{enter, enter_for_images, remove_dir};

@@ -11,9 +11,17 @@ use crate::attempts::Attempts;
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Selection, Span};
 use crate::connections::Reusable;
 use crate::error::ClientError;
-use crate::failure::Failure;
+use crate::failure::{EXEC_BROKEN, Failure, reason};
 use crate::metadata::Transport;
 use crate::stubs;
+
+/// How long the attempt of a task waits before it first probes its server, and at most between probes.
+const FIRST_PROBE: Duration = Duration::from_millis(500);
+const LAST_PROBE: Duration = Duration::from_secs(8);
+/// The timeout of such a probe. It doubles with each failure, because all servers may merely be slow.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a call without effects is repeated after its tunnel broke. The sandbox itself may be the cause.
+const BROKEN_REPEATS: u32 = 3;
 
 /// One attempt of a call, on one server.
 pub(crate) struct Attempt<'a> {
@@ -54,6 +62,9 @@ impl Client {
             && self.server_count() > 1
             && self.selection == Selection::Sticky;
         let mut attempts = Attempts::through_agent(self);
+        let is_watched = kind.span == Span::Task && self.server_count() > 1;
+        let mut probe_timeout = PROBE_TIMEOUT;
+        let mut repeats = if kind.retry == Retry::Always { BROKEN_REPEATS } else { 0 };
         loop {
             if attempts.budget(kind.span).is_zero() {
                 return Err(attempts.give_up());
@@ -74,17 +85,42 @@ impl Client {
                 continue;
             }
             let budget = attempts.budget(kind.span);
-            let attempt = Attempt { server, connection, transport, budget };
-            let (failure, retry) = match timeout(budget, send(attempt)).await {
+            let attempt = Attempt { server, connection, transport: transport.clone(), budget };
+            let sent = tokio::select! {
+                biased;
+                sent = timeout(budget, send(attempt)) => sent,
+                failure = until_silent(server, transport, probe_timeout), if is_watched => {
+                    probe_timeout = probe_timeout.saturating_mul(2);
+                    attempts.failed(failure, Retry::Always).await?;
+                    continue;
+                }
+            };
+            let (failure, retry) = match sent {
                 Ok(Ok(response)) => {
                     self.prefer(attempts.server);
                     return Ok(response);
                 }
                 Ok(Err(status)) if is_declined(&status) => (Failure::of(server, &status), Retry::Always),
+                Ok(Err(status)) if repeats > 0 && reason(&status).as_deref() == Some(EXEC_BROKEN) => {
+                    repeats -= 1;
+                    (Failure::of(server, &Status::unavailable(status.message())), kind.retry)
+                }
                 Ok(Err(status)) => (Failure::of(server, &status), kind.retry),
                 Err(_) => (Failure::timed_out(server, budget), kind.retry),
             };
             attempts.failed(failure, retry).await?;
+        }
+    }
+}
+
+/// Probes a server until that fails.
+async fn until_silent(server: &str, transport: Transport, budget: Duration) -> Failure {
+    let mut pause = FIRST_PROBE;
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = LAST_PROBE.min(2 * pause);
+        if let Some(failure) = Box::pin(probe(server, transport.clone(), budget)).await {
+            return failure;
         }
     }
 }

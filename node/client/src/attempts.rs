@@ -9,7 +9,7 @@ use tonic::{Request, Response, Status};
 
 use crate::client::{Client, Kind, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
-use crate::failure::{AGENT_NOT_CONNECTED, Failure, THROTTLED};
+use crate::failure::{AGENT_NOT_CONNECTED, EGRESS_NOT_ENFORCED, Failure, THROTTLED};
 use crate::metadata::Transport;
 
 /// The pause after the first round over all servers; it doubles each round. It is short because an election takes a
@@ -153,7 +153,7 @@ impl<'a> Attempts<'a> {
     pub(crate) fn budget(&self, span: Span) -> Duration {
         let left = self.left();
         match span {
-            Span::Long | Span::SlowStream => left,
+            Span::Long | Span::SlowStream | Span::Task => left,
             Span::Short | Span::Stream => {
                 left.min(SHORTEST_TRY.max(self.client.deadline() / SHARE_OF_ONE_TRY))
             }
@@ -214,8 +214,10 @@ impl<'a> Attempts<'a> {
         if let Some(error) = self.permanent_tls_failure() {
             return Err(if self.sent { self.give_up() } else { error });
         }
-        let is_final =
-            |refusal: &ClientError| !self.awaits_agent || refusal.reason() != Some(AGENT_NOT_CONNECTED);
+        let is_final = |refusal: &ClientError| match refusal.reason() {
+            Some(AGENT_NOT_CONNECTED) => !self.awaits_agent,
+            reason => reason != Some(EGRESS_NOT_ENFORCED),
+        };
         if self.refusal.as_ref().is_some_and(is_final) || self.nobody_listens() {
             return Err(self.give_up());
         }

@@ -47,6 +47,7 @@ pub struct Client {
     pub(crate) selection: Selection,
     pub(crate) unreachable_after: Option<Duration>,
     pub(crate) metadata: Metadata,
+    pub(crate) resumes_tasks: bool,
 }
 
 /// Whether a call that may have been received can be retried.
@@ -74,11 +75,13 @@ pub(crate) enum Span {
     Stream,
     /// A stream that is slow to open.
     SlowStream,
+    /// Like that, but an attempt has no effect, so it is abandoned if its server stops responding.
+    Task,
 }
 
 impl Span {
     pub(crate) fn is_stream(self) -> bool {
-        matches!(self, Self::Stream | Self::SlowStream)
+        matches!(self, Self::Stream | Self::SlowStream | Self::Task)
     }
 }
 
@@ -94,6 +97,7 @@ impl Kind {
     pub(crate) const LONG: Self = Self { retry: Retry::Always, span: Span::Long };
     pub(crate) const ONCE: Self = Self { retry: Retry::NotSent, span: Span::Long };
     pub(crate) const STREAM_ONCE: Self = Self { retry: Retry::NotSent, span: Span::SlowStream };
+    pub(crate) const TASK: Self = Self { retry: Retry::Always, span: Span::Task };
     pub(crate) const SLOW_STREAM: Self = Self { retry: Retry::Always, span: Span::SlowStream };
 }
 
@@ -116,6 +120,7 @@ impl Client {
             selection,
             unreachable_after,
             metadata,
+            resumes_tasks: true,
         }
     }
 
@@ -178,6 +183,13 @@ impl Client {
     #[must_use]
     pub fn with_middleware(&self, middleware: crate::metadata::Middleware) -> Self {
         Self { metadata: self.metadata.with_middleware(middleware), ..self.clone() }
+    }
+
+    /// Returns a clone whose commands, file calls and connections end when their control node or agent is lost, instead
+    /// of resuming within two minutes.
+    #[must_use]
+    pub fn without_resume(&self) -> Self {
+        Self { resumes_tasks: false, ..self.clone() }
     }
 
     /// Returns a clone with a different deadline for its calls.

@@ -18,6 +18,7 @@ use crate::connections::Reusable;
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
 use crate::logs::broken;
 use crate::stubs;
+use crate::task::{Outputs, Rpc, Started, task_in};
 
 /// The most bytes of input in one message.
 const CHUNK: usize = 64 * 1024;
@@ -63,6 +64,12 @@ pub struct ExecOutput {
 
 #[derive(Debug)]
 enum Responses {
+    Resumable(Outputs),
+    Plain(Box<Plain>),
+}
+
+#[derive(Debug)]
+enum Plain {
     Exec(Streaming<v1::ExecSandboxResponse>),
     Attach(Streaming<v1::AttachProcessResponse>),
 }
@@ -81,21 +88,23 @@ pub enum ExecEvent {
 
 impl Client {
     /// Runs a command in a sandbox, or reads or writes files there as a tar stream. Returns once the command has
-    /// started; the deadline applies only until then. The command never starts twice: if a connection breaks and the
-    /// outcome is unknown, the call fails.
+    /// started; the deadline applies only until then. The command never starts twice. It resumes within two minutes
+    /// after the loss of a control node, its agent or the quorum.
     ///
     /// # Errors
     /// [`ClientError::Refused`] with a reason such as `NOT_RUNNING` (the sandbox), `PROGRAM_NOT_FOUND` or
     /// `CAN_NOT_START`.
     pub async fn exec(&self, target: v1::SandboxRef, task: ExecTask) -> Result<Exec, ClientError> {
         self.check_task(&task).await?;
-        let task = Some(v1::ExecTask::from(task));
-        let start = &v1::ExecStart { r#ref: Some(target), task };
+        let start = &task_in(target, task);
+        if let Some(task) = self.start_task(start, Rpc::Exec).await? {
+            return Ok(Exec::resumable(task, None));
+        }
         self.call_agent(Kind::STREAM_ONCE, |attempt| async move {
             let (inputs, queue) = mpsc::channel(AHEAD);
             let request = attempt.request(exec_requests(start.clone(), queue));
             let responses = stubs::sandbox(attempt.transport()).exec_sandbox(request).await?.into_inner();
-            Ok(Exec::new(attempt, inputs, Responses::Exec(responses)))
+            Ok(Exec::plain(attempt, inputs, Plain::Exec(responses)))
         })
         .await
     }
@@ -112,17 +121,21 @@ impl Client {
         attach: v1::AttachTask,
     ) -> Result<Exec, ClientError> {
         let wanted = attach.offset;
+        let start = task_in(target.clone(), ExecTask::Attach(attach.clone()));
+        if let Some(task) = self.start_task(&start, Rpc::Other).await? {
+            return Ok(Exec::resumable(task, wanted));
+        }
         let open = &v1::OpenAttach { r#ref: Some(target), attach: Some(attach) };
         self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
             let (inputs, queue) = mpsc::channel(AHEAD);
             let request = attempt.request(attach_requests(open.clone(), queue));
             let responses = stubs::process(attempt.transport()).attach_process(request).await?.into_inner();
-            let mut exec = Exec::new(attempt, inputs, Responses::Attach(responses));
-            let Some(Output::Started(started)) = exec.output.responses.next().await? else {
+            let mut responses = Plain::Attach(responses);
+            let Some(Output::Started(started)) = responses.next().await? else {
                 return Err(Status::unavailable("the stream ended before the process was attached"));
             };
-            exec.output.skipped = wanted.map_or(0, |wanted| started.offset.saturating_sub(wanted));
-            exec.output.start(started);
+            let mut exec = Exec::plain(attempt, inputs, responses);
+            exec.output.start(started, wanted);
             Ok(exec)
         })
         .await
@@ -148,7 +161,7 @@ fn attach_requests(
     messages.map(|message| v1::AttachProcessRequest { message: Some(message) })
 }
 
-impl Responses {
+impl Plain {
     /// The next output that this client knows, or `None` at the end of the stream.
     async fn next(&mut self) -> Result<Option<Output>, Status> {
         loop {
@@ -165,12 +178,32 @@ impl Responses {
 }
 
 impl Exec {
-    fn new(attempt: Attempt<'_>, messages: mpsc::Sender<v1::ExecInput>, responses: Responses) -> Self {
+    fn resumable(Started { first, inputs, outputs }: Started, wanted: Option<u64>) -> Self {
+        let mut exec = Self::new(outputs.server.clone(), None, inputs, Responses::Resumable(outputs));
+        exec.output.start(first, wanted);
+        exec
+    }
+
+    fn plain(attempt: Attempt<'_>, messages: mpsc::Sender<v1::ExecInput>, responses: Plain) -> Self {
+        Self::new(
+            attempt.server.to_owned(),
+            attempt.connection,
+            messages,
+            Responses::Plain(Box::new(responses)),
+        )
+    }
+
+    fn new(
+        server: String,
+        connection: Option<Reusable>,
+        messages: mpsc::Sender<v1::ExecInput>,
+        responses: Responses,
+    ) -> Self {
         let window = Arc::new(Semaphore::new(0));
         let input = ExecInput { messages, window: Arc::clone(&window) };
         let output = ExecOutput {
-            server: attempt.server.to_owned(),
-            connection: attempt.connection,
+            server,
+            connection,
             responses,
             window,
             full_window: 0,
@@ -267,7 +300,7 @@ impl ExecOutput {
     /// input.
     ///
     /// # Errors
-    /// If the connection to the control node, or from there to the sandbox, breaks. The command is then terminated,
+    /// If the connection to the sandbox breaks, and cannot be resumed. The command is then terminated,
     /// unless it is detached.
     pub async fn next(&mut self) -> Result<ExecEvent, ClientError> {
         loop {
@@ -280,7 +313,7 @@ impl ExecOutput {
     /// Waits until the process is known. Call it before [`Self::next`]. A sandbox that release 0.1.0 started does not
     /// report the process.
     pub async fn started(&mut self) -> Result<Option<&v1::Process>, ClientError> {
-        if self.full_window == 0 {
+        if self.full_window == 0 && matches!(self.responses, Responses::Plain(_)) {
             self.receive().await?;
         }
         Ok(self.process())
@@ -288,9 +321,12 @@ impl ExecOutput {
 
     /// Handles one message.
     async fn receive(&mut self) -> Result<Option<ExecEvent>, ClientError> {
-        let output = self.responses.next().await.map_err(|status| broken(&self.server, &status))?;
+        let output = match &mut self.responses {
+            Responses::Resumable(outputs) => outputs.next().await?,
+            Responses::Plain(plain) => plain.next().await.map_err(|status| broken(&self.server, &status))?,
+        };
         match output.ok_or_else(|| self.cut_off())? {
-            Output::Started(started) => self.start(started),
+            Output::Started(started) => self.start(started, None),
             Output::StdinTaken(0) => self.empty_input_taken = true,
             Output::StdinTaken(bytes) => self.grow_window(bytes),
             Output::Stdout(bytes) => return Ok(Some(ExecEvent::Stdout(self.count(bytes)))),
@@ -343,7 +379,9 @@ impl ExecOutput {
         }
     }
 
-    fn start(&mut self, started: v1::ExecStarted) {
+    /// `wanted` is the offset that an attach has asked for.
+    fn start(&mut self, started: v1::ExecStarted, wanted: Option<u64>) {
+        self.skipped = wanted.map_or(0, |wanted| started.offset.saturating_sub(wanted));
         self.grow_window(started.stdin_window);
         self.full_window = started.stdin_window;
         (self.process, self.offset) = (started.process, started.offset);

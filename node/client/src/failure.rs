@@ -12,10 +12,14 @@ use crate::error::{ClientError, NO_RESPONSE, Refusal, ServerFailure, ServerFailu
 
 /// The reason of a server that has no session with the agent.
 pub(crate) const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
+/// The reason while an agent has not confirmed a sandbox's rules, as during its restart.
+pub(crate) const EGRESS_NOT_ENFORCED: &str = "EGRESS_NOT_ENFORCED";
+/// The reason of a task that may have started, and whose outcome is unknown.
+pub(crate) const EXEC_BROKEN: &str = "EXEC_BROKEN";
 /// The reason that this client reports for a server that ignored a field of the request.
 pub(crate) const UPGRADE_REQUIRED: &str = "UPGRADE_REQUIRED";
 /// Reasons that apply to one server only.
-const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, "EGRESS_NOT_ENFORCED", "NODE_DISK_LOW", UPGRADE_REQUIRED];
+const ELSEWHERE: [&str; 4] = [AGENT_NOT_CONNECTED, EGRESS_NOT_ENFORCED, "NODE_DISK_LOW", UPGRADE_REQUIRED];
 /// Reasons of a server that has too many streams. Streams last long, so each server is asked only once.
 pub(crate) const FULL: [&str; 3] = ["TOO_MANY_STREAMS", "TOO_MANY_WATCHERS", "TOO_MANY_TUNNELS"];
 
@@ -154,7 +158,7 @@ fn tls_refusal(server: &str, failure: &TlsFailure) -> Refusal {
     Refusal::new(server, &Status::with_error_details(Code::Unauthenticated, message, details))
 }
 
-fn reason(status: &Status) -> Option<String> {
+pub(crate) fn reason(status: &Status) -> Option<String> {
     status.get_details_error_info().map(|info| info.reason)
 }
 

@@ -2,20 +2,20 @@
 
 use bytes::Bytes;
 use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::file_operation::Operation;
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 use crate::exec::{ExecEvent, ExecInput, ExecOutput, ExecTask};
-use crate::logs::broken;
 use crate::stubs;
+use crate::task::{Source, file_task};
 
 /// The content of a file, in chunks.
 #[derive(Debug)]
 pub struct FileReader {
-    server: String,
-    responses: Streaming<v1::ReadFileResponse>,
+    source: Source<v1::ReadFileResponse>,
     file: v1::FileInfo,
     first: Bytes,
 }
@@ -30,21 +30,25 @@ pub struct FileWriter {
 /// The changes to a file or in a directory. Dropping it ends the watch.
 #[derive(Debug)]
 pub struct FileWatch {
-    server: String,
-    responses: Streaming<v1::WatchFilesResponse>,
+    source: Source<v1::WatchFilesResponse>,
 }
 
 impl Client {
     /// Opens a regular file of a sandbox for reading. The deadline applies only until it is open.
     pub async fn read_file(&self, request: v1::ReadFileRequest) -> Result<FileReader, ClientError> {
+        let read = Operation::Read(v1::ReadOperation { offset: request.offset, length: request.length });
+        if let Some((mut result, outputs)) = self.stream_task(&file_task(request.file.clone(), read)).await? {
+            let file = result.files.pop().unwrap_or_default();
+            return Ok(FileReader { source: Source::Resumable(outputs), file, first: Bytes::new() });
+        }
         let request = &request;
         self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
             let response =
                 stubs::file(attempt.transport()).read_file(attempt.request(request.clone())).await?;
             let mut responses = response.into_inner();
             let v1::ReadFileResponse { file, data } = responses.message().await?.ok_or_else(ended_early)?;
-            let server = attempt.server.to_owned();
-            Ok(FileReader { server, responses, file: file.unwrap_or_default(), first: data })
+            let source = Source::plain(&attempt, responses);
+            Ok(FileReader { source, file: file.unwrap_or_default(), first: data })
         })
         .await
     }
@@ -62,13 +66,18 @@ impl Client {
 
     /// Watches a file or directory of a sandbox. Returns once the watch is active; the deadline applies only until then.
     pub async fn watch_files(&self, request: v1::WatchFilesRequest) -> Result<FileWatch, ClientError> {
+        let watch =
+            Operation::Watch(v1::WatchOperation { recursive: request.recursive, describe: request.describe });
+        if let Some((_, outputs)) = self.stream_task(&file_task(request.file.clone(), watch)).await? {
+            return Ok(FileWatch { source: Source::Resumable(outputs) });
+        }
         let request = &request;
         self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
             let response =
                 stubs::file(attempt.transport()).watch_files(attempt.request(request.clone())).await?;
             let mut responses = response.into_inner();
             responses.message().await?.ok_or_else(ended_early)?;
-            Ok(FileWatch { server: attempt.server.to_owned(), responses })
+            Ok(FileWatch { source: Source::plain(&attempt, responses) })
         })
         .await
     }
@@ -88,7 +97,14 @@ impl FileReader {
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         let mut data = std::mem::take(&mut self.first);
         while data.is_empty() {
-            let response = self.responses.message().await.map_err(|status| broken(&self.server, &status))?;
+            let response = self
+                .source
+                .next(|output, response| {
+                    if let Output::Stdout(data) = output {
+                        response.data = data;
+                    }
+                })
+                .await?;
             let Some(response) = response else { return Ok(None) };
             data = response.data;
         }
@@ -106,7 +122,7 @@ impl FileWriter {
         }
     }
 
-    /// Completes the write. If the connection breaks during this call, the file may have been written.
+    /// Completes the write. If this fails because the connection is lost, the file may have been written.
     pub async fn commit(mut self) -> Result<v1::WriteFileResponse, ClientError> {
         let (_, exited) = tokio::join!(self.input.end(), exit_code(&mut self.output));
         match (exited?, self.output.file.take()) {
@@ -128,11 +144,14 @@ impl FileWatch {
     /// Returns the next events, or `None` after the watched directory was removed or moved. Cancel safe.
     ///
     /// # Errors
-    /// If the stream breaks. It does not resume, because events would be missing.
+    /// If the stream breaks, and cannot be resumed.
     pub async fn next(&mut self) -> Result<Option<Vec<v1::FileEvent>>, ClientError> {
-        while let Some(response) =
-            self.responses.message().await.map_err(|status| broken(&self.server, &status))?
-        {
+        let fill = |output, response: &mut v1::WatchFilesResponse| {
+            if let Output::Result(result) = output {
+                response.events = result.file_events;
+            }
+        };
+        while let Some(response) = self.source.next(fill).await? {
             if !response.events.is_empty() {
                 return Ok(Some(response.events));
             }

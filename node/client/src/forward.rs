@@ -1,17 +1,22 @@
 //! A TCP connection to a port of a sandbox, with separate halves.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_input::Input;
+use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::forward_port_request::Message;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tokio_util::sync::DropGuard;
 
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::logs::broken;
 use crate::stubs;
+use crate::task::{Rpc, Source, Started, task_in};
 
 /// The most bytes in one message.
 const CHUNK: usize = 64 * 1024;
@@ -20,14 +25,15 @@ const AHEAD: usize = 4;
 
 /// The sending half of a connection. Dropping it closes that direction.
 #[derive(Debug)]
-pub struct PortWriter(mpsc::Sender<Message>);
+pub struct PortWriter {
+    inputs: mpsc::Sender<v1::ExecInput>,
+    /// Keeps a resumable task open without its reader.
+    _guard: Option<Arc<DropGuard>>,
+}
 
 /// The receiving half of a connection. Dropping both halves aborts the connection.
 #[derive(Debug)]
-pub struct PortReader {
-    server: String,
-    responses: Streaming<v1::ForwardPortResponse>,
-}
+pub struct PortReader(Source<v1::ForwardPortResponse>);
 
 impl Client {
     /// Connects to a TCP port of a running sandbox. The deadline applies only until the port has accepted.
@@ -39,16 +45,26 @@ impl Client {
         target: v1::SandboxRef,
         port: u16,
     ) -> Result<(PortWriter, PortReader), ClientError> {
+        let start = task_in(target.clone(), Task::Connect(v1::ConnectTask { port: port.into() }));
+        if let Some(Started { inputs, outputs, .. }) = self.start_task(&start, Rpc::Forward).await? {
+            let writer = PortWriter { inputs, _guard: Some(Arc::clone(&outputs.guard)) };
+            return Ok((writer, PortReader(Source::Resumable(outputs))));
+        }
         let open = &v1::OpenForward { r#ref: Some(target), port: port.into() };
         self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
-            let (writer, queue) = mpsc::channel(AHEAD);
-            let messages = stream::iter([Message::Open(open.clone())]).chain(ReceiverStream::new(queue));
+            let (inputs, queue) = mpsc::channel(AHEAD);
+            let messages =
+                stream::iter([Message::Open(open.clone())]).chain(ReceiverStream::new(queue).map(data_of));
             let request = attempt.request(messages.map(request_with));
             let responses = stubs::sandbox(attempt.transport()).forward_port(request).await?.into_inner();
-            Ok((PortWriter(writer), PortReader { server: attempt.server.to_owned(), responses }))
+            Ok((PortWriter { inputs, _guard: None }, PortReader(Source::plain(&attempt, responses))))
         })
         .await
     }
+}
+
+fn data_of(input: v1::ExecInput) -> Message {
+    Message::Data(if let Some(Input::Stdin(data)) = input.input { data } else { Bytes::new() })
 }
 
 fn request_with(message: Message) -> v1::ForwardPortRequest {
@@ -61,7 +77,7 @@ impl PortWriter {
     pub async fn write(&self, mut bytes: Bytes) -> bool {
         while !bytes.is_empty() {
             let data = bytes.split_to(bytes.len().min(CHUNK));
-            if self.0.send(Message::Data(data)).await.is_err() {
+            if self.inputs.send(v1::ExecInput { input: Some(Input::Stdin(data)) }).await.is_err() {
                 return false;
             }
         }
@@ -73,7 +89,7 @@ impl PortReader {
     /// Returns the next bytes, or `None` when the sandbox has closed its sending side. Then call [`Self::finish`].
     ///
     /// # Errors
-    /// If the connection is reset, or the way to the sandbox breaks.
+    /// If the connection is reset, or the way to the sandbox breaks and cannot be resumed.
     pub async fn next(&mut self) -> Result<Option<Bytes>, ClientError> {
         while let Some(v1::ForwardPortResponse { data, end: false }) = self.receive().await? {
             if !data.is_empty() {
@@ -93,6 +109,10 @@ impl PortReader {
     }
 
     async fn receive(&mut self) -> Result<Option<v1::ForwardPortResponse>, ClientError> {
-        self.responses.message().await.map_err(|status| broken(&self.server, &status))
+        let fill = |output, response: &mut v1::ForwardPortResponse| match output {
+            Output::Stdout(data) => response.data = data,
+            output => response.end = matches!(output, Output::EndOfStdout(_)),
+        };
+        self.0.next(fill).await
     }
 }

@@ -56,6 +56,7 @@ mod metadata;
 mod shared_templates;
 mod size;
 mod stubs;
+mod task;
 mod tls;
 mod unary;
 pub mod versions;

@@ -6,6 +6,7 @@ use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::file_service_client::FileServiceClient;
 use sandkeeper_proto::v1::process_service_client::ProcessServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
+use sandkeeper_proto::v1::task_service_client::TaskServiceClient;
 use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 
 use crate::metadata::Transport;
@@ -19,6 +20,10 @@ pub(crate) fn sandbox(channel: Transport) -> SandboxServiceClient<Transport> {
 
 pub(crate) fn process(channel: Transport) -> ProcessServiceClient<Transport> {
     ProcessServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn task(channel: Transport) -> TaskServiceClient<Transport> {
+    TaskServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {

@@ -53,7 +53,8 @@ where
         match call().await {
             Err(error) if error.reason() == Some("NOT_RUNNING") => {
                 sleep(PAUSE * repeat).await;
-                if wake(client, sandbox_id).await?.phase() != Phase::Running {
+                // The call waits for a lost agent by itself.
+                if !matches!(wake(client, sandbox_id).await?.phase(), Phase::Running | Phase::Lost) {
                     return Err(error);
                 }
             }

@@ -40,6 +40,9 @@ use std::process::ExitCode;
 
 /// Runs this process's command line. `--version` prints `commit`.
 pub fn run(commit: &'static str) -> ExitCode {
+    // A shim has no log. Its agent has reported a wrong name.
+    #[cfg(feature = "planted-bugs")]
+    drop(failpoints::from_environment());
     // Every process sandbox has a shim, so the shim starts before anything that costs memory or threads.
     if let Some(code) = sandkeeper_agent::shim::run(std::env::args_os()) {
         return code;

@@ -9,6 +9,7 @@ mod coalescing;
 mod dial;
 pub mod http;
 mod listen;
+pub mod replay;
 mod resets;
 pub mod shares;
 pub mod tls;

@@ -36,14 +36,14 @@ fn nothing_forbidden_passes_while_the_agent_is_down() {
         // The proxy outlives the agent, with its secrets.
         assert_eq!(key_from(&rig, names).await.as_deref(), Some(KEY));
 
-        // Without a leader, the new agent has its rules but no secrets. No request may pass without its header.
+        // Without a leader, the new proxy gets the secrets from the previous one.
         let (leader, follower) = (rig.wait_leader().await, rig.follower().await);
         rig.cluster.kill_node(follower);
         rig.cluster.kill_node(leader);
         rig.cluster.start_agent(0);
         wait_reached(names, "https://pypi.test").await;
         assert!(enter(names, &format!("{CURL} https://forbidden.test")).await.contains(NO_NAME));
-        assert!(key_from(&rig, names).await.is_none_or(|key| key == KEY));
+        assert_eq!(key_from(&rig, names).await.as_deref(), Some(KEY));
 
         rig.cluster.start_node(follower);
         rig.wait_ready().await;

@@ -87,6 +87,7 @@ async fn unread_output_closes_tunnels_of_the_namespace_with_the_most() {
     let cluster = secured(&["--max-tunnels=32"], &[]).await;
     let (busy, quiet) = (create(&cluster, "busy").await, create(&cluster, "quiet").await);
     let (ann, eve) = (user(&cluster, "ann", "busy").await, user(&cluster, "eve", "quiet").await);
+    let (ann, eve) = (ann.without_resume(), eve.without_resume());
     let script = "exec head -c 20000000 /dev/zero";
     let oldest = start(&eve, &quiet, script).await.unwrap();
     let mut held = Vec::new();
@@ -111,6 +112,20 @@ async fn unread_output_closes_tunnels_of_the_namespace_with_the_most() {
         errors[0].contains("4 tunnels with unread output") && errors[0].contains("`max_tunnels`"),
         "{errors:?}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn resumable_tasks_beyond_their_share_of_unread_output_lose_nothing() {
+    // The share is less than two windows.
+    let cluster = secured(&[], &["--max-tunnels=32"]).await;
+    let (id, client) = (create(&cluster, "busy").await, user(&cluster, "ann", "busy").await);
+    let mut held = Vec::new();
+    for _ in 0..6 {
+        held.push(start(&client, &id, "exec head -c 5000000 /dev/zero").await.unwrap());
+    }
+    for task in held.into_iter().rev() {
+        assert_eq!(timeout(LONG, read_all(task)).await.unwrap().unwrap(), 5_000_000);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -167,6 +182,8 @@ async fn the_limit_of_streams_is_not_reported_as_an_outage() {
     for error in [sleep(&client, &id).await.unwrap_err(), watch] {
         assert_names_limit(&error, &["limit of 1 open streams", "raise `user_streams`"]);
     }
+    let process = Some(v1::ProcessRef { process: Some(v1::process_ref::Process::ProcessId(1)) });
+    client.signal_process(by_id(&id), v1::SignalTask { process, signal: 9, tree: true }).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]

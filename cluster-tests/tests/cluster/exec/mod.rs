@@ -7,6 +7,7 @@ mod limits;
 mod ports;
 mod processes;
 pub mod pty;
+mod resumable;
 mod sandbox_end;
 mod slow;
 mod terminal;

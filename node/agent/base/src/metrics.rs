@@ -152,7 +152,7 @@ impl Source {
 }
 
 /// Counts a decision of the egress proxy.
-pub fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutcome) {
+pub fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutcome, count: u64) {
     let protocol = match protocol {
         v1::EgressProtocol::Dns => "dns",
         v1::EgressProtocol::Tcp | v1::EgressProtocol::Unspecified => "tcp",
@@ -165,7 +165,7 @@ pub fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutcome) {
         v1::EgressOutcome::Refused => "refused",
         v1::EgressOutcome::Failed | v1::EgressOutcome::Unspecified => "failed",
     };
-    EGRESS.get_or_create(&[("outcome", outcome), ("protocol", protocol)]).inc();
+    EGRESS.get_or_create(&[("outcome", outcome), ("protocol", protocol)]).inc_by(count);
 }
 
 /// Makes scrapes report on this certificate.

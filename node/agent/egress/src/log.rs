@@ -45,6 +45,27 @@ impl Log {
         v1::EgressLog { entries: kept.iter().cloned().collect(), dropped: *dropped, recording: *recording }
     }
 
+    /// Removes its content, and returns it.
+    pub fn take(&self) -> v1::EgressLog {
+        let Entries { kept, dropped, recording } = &mut *self.0.lock();
+        v1::EgressLog {
+            entries: std::mem::take(kept).into(),
+            dropped: std::mem::take(dropped),
+            recording: *recording,
+        }
+    }
+
+    /// Adds the content of another proxy's log.
+    pub fn merge(&self, other: v1::EgressLog) {
+        let log = &mut *self.0.lock();
+        log.kept.extend(other.entries);
+        log.kept.make_contiguous().sort_by_key(|entry| entry.time);
+        let excess = log.kept.len().saturating_sub(MAX_ENTRIES);
+        log.kept.drain(..excess);
+        log.dropped += other.dropped + excess as u64;
+        log.recording |= other.recording;
+    }
+
     pub(crate) fn set_recording(&self, recording: bool) {
         self.0.lock().recording = recording;
     }

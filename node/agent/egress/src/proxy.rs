@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -14,9 +15,11 @@ use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::Semaphore;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 use crate::dial::Dialer;
 use crate::log::{Log, Stopped};
+use crate::name::Name;
 use crate::policy::Policy;
 use crate::sandbox::{Counter, MAX_QUERIES, Sandbox};
 use crate::stream::Stream;
@@ -29,6 +32,8 @@ pub const TCP_PORT: u16 = 15_001;
 pub const DNS_PORT: u16 = 15_053;
 
 const MAX_THREADS: usize = 4;
+/// How long a retiring proxy waits for its queries.
+const QUERIES_TIMEOUT: Duration = Duration::from_secs(1);
 const BACKLOG: i32 = 4_096;
 /// The pause after a failure of a listener, such as for lack of file descriptors.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
@@ -57,6 +62,8 @@ pub struct Proxy {
     /// Its own threads, so that traffic does not delay the agent's other work.
     runtime: Option<Runtime>,
     shared: Arc<Shared>,
+    listeners: [OwnedFd; 3],
+    retired: CancellationToken,
 }
 
 struct Shared {
@@ -71,8 +78,14 @@ struct Shared {
 impl Proxy {
     /// Starts it in the calling thread's network namespace, which its threads inherit. Blocks.
     pub fn start(config: Config) -> io::Result<Self> {
-        let Config { address, subnet, name_servers, allowed_private, upstream, max_connections, count } =
-            config;
+        let proxy = Self::prepare(config, None)?;
+        proxy.open().map(|()| proxy)
+    }
+
+    /// Like [`Self::start`], but it waits for [`Self::open`], and may take the listeners of a [retired](Self::retire) proxy.
+    pub fn prepare(config: Config, listeners: Option<[OwnedFd; 3]>) -> io::Result<Self> {
+        let listeners = listeners.map_or_else(|| bind(config.address), Ok)?;
+        let Config { subnet, name_servers, allowed_private, upstream, max_connections, count, .. } = config;
         let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
         let runtime =
             Builder::new_multi_thread().worker_threads(threads).thread_name("egress").enable_all().build()?;
@@ -84,14 +97,54 @@ impl Proxy {
             max_connections,
             count,
         });
-        let udp = std::net::UdpSocket::bind((address, DNS_PORT))?;
-        udp.set_nonblocking(true)?;
-        runtime.spawn(Arc::clone(&shared).answer(Arc::new(UdpSocket::from_std(udp)?)));
-        for port in [TCP_PORT, DNS_PORT] {
-            runtime.spawn(Arc::clone(&shared).accept(listen((address, port).into())?, port == DNS_PORT));
-        }
         drop(entered);
-        Ok(Self { runtime: Some(runtime), shared })
+        let retired = CancellationToken::new();
+        Ok(Self { runtime: Some(runtime), shared, listeners, retired })
+    }
+
+    /// Begins to accept connections and queries. Until then, they wait in the listeners.
+    pub fn open(&self) -> io::Result<()> {
+        let _entered = self.runtime.as_ref().map(Runtime::enter);
+        let [udp, tcp, dns] = &self.listeners;
+        let answer = Arc::clone(&self.shared).answer(Arc::new(UdpSocket::from_std(udp.try_clone()?.into())?));
+        tokio::spawn(self.retired.clone().run_until_cancelled_owned(answer));
+        for (listener, is_dns) in [(tcp, false), (dns, true)] {
+            let accept =
+                Arc::clone(&self.shared).accept(TcpListener::from_std(listener.try_clone()?.into())?, is_dns);
+            tokio::spawn(self.retired.clone().run_until_cancelled_owned(accept));
+        }
+        Ok(())
+    }
+
+    /// Stops accepting, and returns the listeners for a successor. Open connections go on. May be repeated.
+    pub async fn retire(&self) -> io::Result<Vec<OwnedFd>> {
+        self.retired.cancel();
+        // The successor needs the answers to the queries in progress.
+        let sandboxes: Vec<_> = self.shared.sandboxes.lock().values().cloned().collect();
+        let answered = async {
+            for sandbox in sandboxes {
+                drop(sandbox.queries.acquire_many(MAX_QUERIES as u32).await);
+            }
+        };
+        let _ = tokio::time::timeout(QUERIES_TIMEOUT, answered).await;
+        self.listeners.iter().map(OwnedFd::try_clone).collect()
+    }
+
+    /// Whether any connection is open.
+    pub fn is_in_use(&self) -> bool {
+        self.shared.connections.available_permits() < self.shared.max_connections
+    }
+
+    /// The addresses that the sandbox at `address` was given for names, with the most recent last.
+    pub fn answers(&self, address: Ipv4Addr) -> Vec<(Ipv4Addr, Name)> {
+        self.shared.sandbox(address.into()).map(|sandbox| sandbox.answers()).unwrap_or_default()
+    }
+
+    /// Adds one of the [answers](Self::answers) of a retired proxy.
+    pub fn remember(&self, address: Ipv4Addr, answer: Ipv4Addr, name: &Name) {
+        if let Some(sandbox) = self.shared.sandbox(address.into()) {
+            sandbox.remember(answer, name);
+        }
     }
 
     /// Whether it serves the sandbox at `address`.
@@ -202,12 +255,18 @@ impl Shared {
     }
 }
 
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind(address: Ipv4Addr) -> io::Result<[OwnedFd; 3]> {
+    let udp = std::net::UdpSocket::bind((address, DNS_PORT))?;
+    udp.set_nonblocking(true)?;
+    Ok([udp.into(), listen((address, TCP_PORT).into())?, listen((address, DNS_PORT).into())?])
+}
+
+fn listen(address: SocketAddr) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)?;
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
-    TcpListener::from_std(socket.into())
+    Ok(socket.into())
 }
 
 async fn pause(error: &io::Error) {

@@ -135,6 +135,10 @@ impl Sandbox {
         });
     }
 
+    pub(crate) fn answers(&self) -> Vec<(Ipv4Addr, Name)> {
+        self.state.lock().answers.iter().cloned().collect()
+    }
+
     pub(crate) fn remember(&self, address: Ipv4Addr, name: &Name) {
         let answers = &mut self.state.lock().answers;
         answers.retain(|known| (known.0, &known.1) != (address, name));

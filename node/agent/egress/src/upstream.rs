@@ -11,7 +11,7 @@ use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
-use percent_encoding::percent_decode_str;
+use percent_encoding::{NON_ALPHANUMERIC, percent_decode_str, percent_encode};
 use url::Url;
 
 use crate::stream::Stream;
@@ -25,6 +25,15 @@ pub struct UpstreamProxy {
 }
 
 impl UpstreamProxy {
+    /// The text that parses to this, with the credentials.
+    pub fn to_url(&self) -> String {
+        let decode =
+            |value: &HeaderValue| BASE64_STANDARD.decode(value.as_bytes().strip_prefix(b"Basic ")?).ok();
+        let Some(pair) = self.authorization.as_ref().and_then(decode) else { return self.to_string() };
+        let pair = percent_encode(&pair, NON_ALPHANUMERIC).to_string().replacen("%3A", ":", 1);
+        format!("http://{pair}@{}", self.address)
+    }
+
     /// Adds the credentials to a request for the proxy.
     pub(crate) fn authorize<B>(&self, request: &mut Request<B>) {
         if let Some(authorization) = &self.authorization {

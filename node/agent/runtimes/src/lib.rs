@@ -12,11 +12,14 @@
 )]
 
 pub mod config;
+mod duplex;
 pub mod history;
 pub mod job;
 pub mod network;
 pub mod readiness;
 pub mod runtime;
+mod shared_shim;
+pub mod stages;
 pub mod tunnel;
 pub mod tunnel_connections;
 pub mod usage;

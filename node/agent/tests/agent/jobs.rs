@@ -89,8 +89,10 @@ async fn a_job_runs_once_whatever_happens_to_its_tunnels_and_its_agent() {
     pair.agent.stop().await;
     let mut pair = Pair::start(dir.path(), 2).await;
     assert_eq!(result(pair.send(&finished, script, long).await).await, first);
-    let lost = result(pair.send(&interrupted, script, long).await).await;
-    assert!(lost.status() == JobStatus::Failed && lost.error.contains("agent restarted"), "{lost:?}");
+    let waiting = pair.send(&interrupted, script, long).await;
+    std::fs::write(file(&interrupted, "go"), "").unwrap();
+    let continued = result(waiting).await;
+    assert_eq!((continued.exit_code, &continued.stdout), (Some(3), &first.stdout), "{continued:?}");
     for id in [&finished, &interrupted] {
         assert_eq!(runs(id), "run\n");
         pair.terminate(id).await;

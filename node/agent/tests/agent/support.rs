@@ -82,7 +82,9 @@ impl Tunnel {
 
     pub async fn say(&self, input: Input) {
         let input = Some(v1::ExecInput { input: Some(input) });
-        soon("the tunnel takes a message", self.down.send(Ok(v1::TunnelDown { input }))).await.unwrap();
+        soon("the tunnel takes a message", self.down.send(Ok(v1::TunnelDown { input, frame: None })))
+            .await
+            .unwrap();
     }
 }
 

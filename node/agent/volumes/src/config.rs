@@ -18,7 +18,7 @@ pub struct Config {
 }
 
 /// Disk space that does not count as free, because it is left to other programs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[non_exhaustive]
 pub enum Reserve {
     /// A fixed size.

@@ -1,11 +1,14 @@
 //! `FileService`. Its open-ended streams are in `files.rs`.
 
 use prost::Message as _;
+use sandkeeper_proto::rpc::Unary;
 use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::file_operation::Operation;
 
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
 use crate::stubs;
+use crate::task::file_task;
 
 /// The most that one list collects. A sandbox is not trusted to keep to its own limit.
 const MAX_LIST_ENTRIES: usize = 100_000;
@@ -44,7 +47,12 @@ impl Client {
 
     /// Moves or renames a file or directory of a sandbox, at most once.
     pub async fn move_file(&self, request: v1::MoveFileRequest) -> Result<v1::MoveFileResponse, ClientError> {
-        self.unary_to_agent(Kind::ONCE, &request).await
+        let operation = Operation::Move(v1::MoveOperation {
+            destination: request.destination.clone(),
+            parents: request.parents,
+        });
+        let task = file_task(request.file.clone(), operation);
+        self.once(&request, task, |mut result| v1::MoveFileResponse { file: result.files.pop() }).await
     }
 
     /// Removes a file or directory of a sandbox, at most once.
@@ -52,7 +60,9 @@ impl Client {
         &self,
         request: v1::RemoveFileRequest,
     ) -> Result<v1::RemoveFileResponse, ClientError> {
-        self.unary_to_agent(Kind::ONCE, &request).await
+        let operation = Operation::Remove(v1::RemoveOperation { recursive: request.recursive });
+        let task = file_task(request.file.clone(), operation);
+        self.once(&request, task, |_| v1::RemoveFileResponse {}).await
     }
 
     /// Creates a directory in a sandbox, at most once.
@@ -60,7 +70,12 @@ impl Client {
         &self,
         request: v1::MakeDirectoryRequest,
     ) -> Result<v1::MakeDirectoryResponse, ClientError> {
-        self.unary_to_agent(Kind::ONCE, &request).await
+        let operation = Operation::MakeDirectory(v1::MakeDirectoryOperation {
+            mode: request.mode,
+            parents: request.parents,
+        });
+        let task = file_task(request.file.clone(), operation);
+        self.once(&request, task, |mut result| v1::MakeDirectoryResponse { file: result.files.pop() }).await
     }
 
     /// Starts a watch whose events the sandbox keeps until they are polled, at most once.
@@ -68,7 +83,16 @@ impl Client {
         &self,
         request: v1::CreateWatcherRequest,
     ) -> Result<v1::CreateWatcherResponse, ClientError> {
-        self.unary_to_agent(Kind::ONCE, &request).await
+        let operation = Operation::CreateWatcher(v1::WatchOperation {
+            recursive: request.recursive,
+            describe: request.describe,
+        });
+        let task = file_task(request.file.clone(), operation);
+        self.once(&request, task, |mut result| v1::CreateWatcherResponse {
+            watcher_id: result.watcher_id,
+            file: result.files.pop(),
+        })
+        .await
     }
 
     /// Returns a watcher's events since its last poll. If the call fails, those events may be lost.
@@ -76,7 +100,13 @@ impl Client {
         &self,
         request: v1::PollWatcherRequest,
     ) -> Result<v1::PollWatcherResponse, ClientError> {
-        self.unary_to_agent(Kind::ONCE, &request).await
+        let operation = Operation::PollWatcher(v1::WatcherRef { watcher_id: request.watcher_id.clone() });
+        let task = file_task(Some(any_file(request.sandbox.clone())), operation);
+        self.once(&request, task, |mut result| v1::PollWatcherResponse {
+            events: result.file_events,
+            file: result.files.pop(),
+        })
+        .await
     }
 
     /// Stops a watcher, at most once.
@@ -84,6 +114,26 @@ impl Client {
         &self,
         request: v1::RemoveWatcherRequest,
     ) -> Result<v1::RemoveWatcherResponse, ClientError> {
-        self.unary_to_agent(Kind::ONCE, &request).await
+        let operation = Operation::RemoveWatcher(v1::WatcherRef { watcher_id: request.watcher_id.clone() });
+        let task = file_task(Some(any_file(request.sandbox.clone())), operation);
+        self.once(&request, task, |_| v1::RemoveWatcherResponse {}).await
     }
+
+    /// Runs a call that must not be repeated as a resumable task, or else sends its request.
+    pub(super) async fn once<R: Unary>(
+        &self,
+        request: &R,
+        task: v1::ExecStart,
+        respond: fn(v1::TaskResult) -> R::Response,
+    ) -> Result<R::Response, ClientError> {
+        match self.run_task(&task).await? {
+            Some(result) => Ok(respond(result)),
+            None => self.unary_to_agent(Kind::ONCE, request).await,
+        }
+    }
+}
+
+/// For the operations that ignore their path.
+fn any_file(sandbox: Option<v1::SandboxRef>) -> v1::FileRef {
+    v1::FileRef { sandbox, path: "/".to_owned(), ..Default::default() }
 }

@@ -1,9 +1,11 @@
 //! `ProcessService`, and the statistics of a sandbox. [`Client::attach_process`] is in `exec.rs`.
 
 use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_task::Task;
 
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
+use crate::task::{Rpc, task_in};
 
 impl Client {
     /// Starts a process that outlives this client. It never starts twice: if the outcome is unknown, the call fails.
@@ -13,6 +15,10 @@ impl Client {
         target: v1::SandboxRef,
         start: v1::StartTask,
     ) -> Result<v1::StartProcessResponse, ClientError> {
+        let task = task_in(target.clone(), Task::Start(v1::StartTask { detach: true, ..start.clone() }));
+        if let Some(started) = self.start_task(&task, Rpc::Other).await? {
+            return Ok(v1::StartProcessResponse { process: started.first.process });
+        }
         let request = v1::StartProcessRequest { r#ref: Some(target), start: Some(start) };
         self.unary_to_agent(Kind::ONCE, &request).await
     }
@@ -32,8 +38,10 @@ impl Client {
         target: v1::SandboxRef,
         signal: v1::SignalTask,
     ) -> Result<v1::SignalProcessResponse, ClientError> {
+        let task = task_in(target.clone(), Task::Signal(signal.clone()));
         let request = v1::SignalProcessRequest { r#ref: Some(target), signal: Some(signal) };
-        self.unary_to_agent(Kind::ONCE, &request).await
+        self.once(&request, task, |mut result| v1::SignalProcessResponse { process: result.processes.pop() })
+            .await
     }
 
     /// Measures what a running or suspended sandbox uses now.

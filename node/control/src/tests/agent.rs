@@ -127,6 +127,7 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
         up.send(v1::TunnelUp { output, ..v1::TunnelUp::default() }).await.unwrap();
     };
     match open.kind.unwrap() {
+        Kind::Resumable(_) => unreachable!("these tests make plain calls"),
         Kind::Logs(_) => send(Output::Stdout(LOG.into())).await,
         Kind::Exec(v1::ExecTask { task: Some(Task::Command(command)), .. })
             if command.command == [MISSING] =>
@@ -137,7 +138,7 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
         }
         Kind::Exec(_) => {
             send(Output::Started(v1::ExecStarted { stdin_window: 1_024, ..Default::default() })).await;
-            while let Some(v1::TunnelDown { input: Some(input) }) = down.message().await.unwrap() {
+            while let Some(v1::TunnelDown { input: Some(input), .. }) = down.message().await.unwrap() {
                 match input.input.unwrap() {
                     Input::Stdin(bytes) => send(Output::Stdout(bytes)).await,
                     Input::EndOfStdin(_) => break,

@@ -8,7 +8,7 @@ use sandkeeper_egress::Policy;
 use sandkeeper_proto::v1;
 
 /// A parsed plan. Its secrets are neither printed nor stored. Cheap to clone.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub struct EgressPlan {
     /// Identifies the plan to the leader. 0: there are no rules.
     pub digest: u64,
@@ -16,6 +16,17 @@ pub struct EgressPlan {
     pub policy: Arc<Policy>,
     /// The encoded plan without its secrets.
     pub stored: Arc<[u8]>,
+    /// The plan with them, for the proxy.
+    pub whole: Arc<v1::EgressPlan>,
+}
+
+impl std::fmt::Debug for EgressPlan {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("EgressPlan")
+            .field("digest", &self.digest)
+            .field("policy", &self.policy)
+            .finish_non_exhaustive()
+    }
 }
 
 impl EgressPlan {
@@ -25,6 +36,7 @@ impl EgressPlan {
     /// The error is a message for users.
     pub fn new(mut plan: v1::EgressPlan) -> Result<Self, String> {
         let policy = Arc::new(Policy::new(&plan).map_err(|error| format!("egress: {error}"))?);
+        let whole = Arc::new(plan.clone());
         for host in &mut plan.hosts {
             let unavailable =
                 "the agent has restarted, and waits for the leader to send the headers".to_owned();
@@ -35,7 +47,7 @@ impl EgressPlan {
                 ..Default::default()
             };
         }
-        Ok(Self { digest: plan.digest, policy, stored: plan.encode_to_vec().into() })
+        Ok(Self { digest: plan.digest, policy, stored: plan.encode_to_vec().into(), whole })
     }
 
     /// The plan that allows only these networks.

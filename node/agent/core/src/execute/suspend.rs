@@ -90,7 +90,7 @@ impl<R: Runtime> Executor<R> {
                 task: Some(v1::exec_task::Task::Stats(_) | v1::exec_task::Task::EgressLog(_)),
                 ..
             }) => None,
-            v1::open_tunnel::Kind::Exec(_) => self.enter(sandbox_id),
+            v1::open_tunnel::Kind::Exec(_) | v1::open_tunnel::Kind::Resumable(_) => self.enter(sandbox_id),
         }
     }
 

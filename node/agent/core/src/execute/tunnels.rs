@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::table::Phase;
 use sandkeeper_agent_runtimes::runtime::Runtime;
-use sandkeeper_agent_runtimes::tunnel::{self, Purpose, Source};
+use sandkeeper_agent_runtimes::tunnel::{self, Caller, Purpose, Source};
 use sandkeeper_proto::v1;
+use sandkeeper_transport::replay::RESUME_WITHIN;
 use sandkeeper_transport::shares::Claim;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +24,7 @@ impl<R: Runtime> Executor<R> {
     pub(crate) fn open_tunnel(&mut self, session: u64, request: v1::OpenTunnel) {
         use v1::exec_task::Task;
         use v1::open_tunnel::Kind;
+        use v1::run_task_request::Message;
         let Some(link) = self.links.get(&session) else { return };
         let (server, connections) = (link.server, link.tunnels.clone());
         let v1::OpenTunnel { tunnel_id, sandbox_id, kind, for_operator, mut namespace } = request;
@@ -40,7 +42,12 @@ impl<R: Runtime> Executor<R> {
         }
         let claim =
             if for_operator { Claim::operator(Some(&namespace)) } else { Claim::namespace(&namespace) };
-        let permit = (!is_job).then(|| self.tunnels.take(&claim)).transpose();
+        // The tunnel that a resume replaces may still be open. The shim bounds its tasks.
+        let is_resume = matches!(
+            &kind,
+            Some(Kind::Resumable(v1::RunTaskRequest { message: Some(Message::Resume(_)), .. }))
+        );
+        let permit = (!is_job && !is_resume).then(|| self.tunnels.take(&claim)).transpose();
         let buffer = tunnel::input::InputBuffer::new(self.tunnel_input.clone(), claim);
         let purpose = match kind {
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
@@ -54,13 +61,9 @@ impl<R: Runtime> Executor<R> {
                 self.build_log(&sandbox_id).map_or(Purpose::NotRunning, |log| Purpose::BuildLog(log, task))
             }
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::EgressLog(_)), .. })) => {
-                let log = || {
-                    self.runtime
-                        .networks()
-                        .map(|networks| networks.egress_log(&sandbox_id))
-                        .unwrap_or_default()
-                };
-                self.state.table.get(&sandbox_id).map_or(Purpose::NotRunning, |_| Purpose::EgressLog(log()))
+                self.state.table.get(&sandbox_id).map_or(Purpose::NotRunning, |_| {
+                    Purpose::EgressLog(Arc::clone(&self.runtime), sandbox_id.clone())
+                })
             }
             Some(Kind::Exec(task)) => Purpose::of_task(
                 Arc::clone(&self.runtime),
@@ -69,15 +72,31 @@ impl<R: Runtime> Executor<R> {
                 task,
                 history,
             ),
+            Some(Kind::Resumable(v1::RunTaskRequest { message, owner })) => {
+                let caller =
+                    Caller { owner, namespace, is_operator: for_operator, max_tunnels: self.max_tunnels };
+                Purpose::of_resumable(
+                    Arc::clone(&self.runtime),
+                    self.state.table.get(&sandbox_id),
+                    message,
+                    caller,
+                )
+            }
             None => Purpose::Unknown,
         };
         let token = self.token.clone();
         self.tasks.spawn(async move {
-            let (_held, purpose) = match permit {
+            let (held, purpose) = match permit {
                 Ok(permit) => (permit, Ok(purpose)),
                 Err(full) => (None, Err(full.into())),
             };
-            tunnel::run(server, &connections, tunnel_id, purpose, buffer, in_use, token).await;
+            let waiting =
+                tunnel::run(server, &connections, tunnel_id, purpose, buffer, in_use, token.clone()).await;
+            drop((held, connections));
+            // A sandbox is not idle while a task waits for its caller.
+            if waiting.is_some() {
+                token.run_until_cancelled(tokio::time::sleep(RESUME_WITHIN)).await;
+            }
         });
     }
 

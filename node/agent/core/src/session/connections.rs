@@ -19,7 +19,7 @@ pub(crate) const STREAMS_PER_CONNECTION: usize = 500;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Detects a control node that has gone silent.
 const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
-/// A forwarded connection cannot be resumed, so a tunnel must outlast a brief stall. There may also be thousands to ping.
+/// A plain task cannot be resumed, so a tunnel must outlast a brief stall. There may also be thousands to ping.
 const TUNNEL_KEEPALIVE: Keepalive =
     Keepalive { interval: Duration::from_secs(10), timeout: Duration::from_secs(20) };
 

@@ -1,4 +1,5 @@
-//! Keeps the blobs of jobs, and the temporary files of their runs, in `DATA/job-data/`. It starts empty.
+//! Keeps the blobs of jobs in `DATA/job-data/`, which starts empty. The shim of jobs has a cache of its own, with links to
+//! the blobs in use and the temporary files of runs.
 
 use std::collections::HashMap;
 use std::fs::{File, Permissions};
@@ -37,7 +38,7 @@ pub(super) type Entry = Arc<OnceCell<(TempPath, u64)>>;
 
 pub(super) struct Cache {
     dir: PathBuf,
-    reserve: Reserve,
+    pub(super) reserve: Reserve,
     /// By namespace and digest, with the time of the last use.
     entries: Mutex<HashMap<(String, String), (Entry, Instant)>>,
     read_only: OnceLock<File>,
@@ -154,7 +155,8 @@ impl Cache {
         Ok((self.reserve.usable(free, total).saturating_sub(LEFT_TO_OTHERS), total))
     }
 
-    fn require_space(&self, bytes: u64) -> io::Result<()> {
+    /// Evicts blobs if the disk lacks space for `bytes`. Blocks.
+    pub(super) fn require_space(&self, bytes: u64) -> io::Result<()> {
         if self.space()?.0 <= bytes {
             self.shrink_to(0);
             if self.space()?.0 <= bytes {
@@ -194,6 +196,13 @@ impl Cache {
         // Any user of a run may reopen it as /dev/stdin.
         file.as_file().set_permissions(Permissions::from_mode(0o644))?;
         Ok(file)
+    }
+
+    /// Links a blob of another cache into this one, until the entry is dropped. Blocks.
+    pub(super) fn link(&self, path: &Path, size: u64) -> io::Result<Entry> {
+        files::create_private_directory(&self.dir).map_err(|fault| fault.source)?;
+        let link = tempfile::Builder::new().make_in(&self.dir, |link| std::fs::hard_link(path, link))?;
+        Ok(Arc::new((link.into_temp_path(), size).into()))
     }
 
     /// Opens a file of the cache for a run. Even a run that owns the file cannot change it through this. Blocks.

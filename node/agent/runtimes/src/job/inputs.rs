@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read as _, Seek as _, SeekFrom};
 use std::path::Path;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,6 +15,8 @@ use sandkeeper_proto::v1;
 
 use super::cache::{Cache, Entry};
 
+/// The most input in one message to a supervisor.
+const CHUNK_BYTES: usize = 64 * 1024;
 /// The concurrent downloads of one job.
 const DOWNLOADS: usize = 4;
 
@@ -23,6 +26,9 @@ pub(super) struct Inputs {
     pub(super) namespace: String,
     blobs: HashMap<String, Entry>,
 }
+
+/// The digest, the file and the size of each blob.
+pub(super) type Blobs = Vec<(String, PathBuf, u64)>;
 
 pub(super) fn stdin_of(task: &v1::JobTask) -> v1::JobData {
     v1::JobData { content: task.stdin.clone(), blob: task.stdin_blob.clone() }
@@ -75,6 +81,19 @@ impl Inputs {
         Ok(inputs)
     }
 
+    pub(super) fn blobs(&self) -> Blobs {
+        let describe = |(digest, entry): (&String, &Entry)| {
+            entry.get().map(|(path, size)| (digest.clone(), path.to_path_buf(), *size))
+        };
+        self.blobs.iter().filter_map(describe).collect()
+    }
+
+    /// Takes the blobs that another process has fetched. Blocks.
+    pub(super) fn link(cache: Arc<Cache>, namespace: String, blobs: Blobs) -> io::Result<Self> {
+        let link = |(digest, path, size): (String, PathBuf, u64)| Ok((digest, cache.link(&path, size)?));
+        Ok(Self { blobs: blobs.into_iter().map(link).collect::<io::Result<_>>()?, cache, namespace })
+    }
+
     /// The file of a blob, the length of the range, and whether that is the whole file.
     fn locate(&self, range: &v1::BlobRange) -> io::Result<(&Path, u64, bool)> {
         let (path, size) =
@@ -95,22 +114,21 @@ impl Inputs {
         Ok(Box::new(BufReader::with_capacity(64 << 10, file.take(length))))
     }
 
-    /// The data in parts of at most `size` bytes.
+    /// The data in parts.
     pub(super) fn stream(
         self: &Arc<Self>,
         data: &v1::JobData,
-        size: u64,
     ) -> stream::BoxStream<'static, io::Result<Bytes>> {
         if data.blob.is_none() {
             let parts: Vec<_> =
-                data.content.chunks(size as usize).map(|part| Ok(data.content.slice_ref(part))).collect();
+                data.content.chunks(CHUNK_BYTES).map(|part| Ok(data.content.slice_ref(part))).collect();
             return stream::iter(parts).boxed();
         }
         let (inputs, data) = (Arc::clone(self), data.clone());
         let next = move |mut reader: Box<dyn BufRead + Send>| {
             blocking(move || {
                 let mut part = Vec::new();
-                (&mut reader).take(size).read_to_end(&mut part)?;
+                (&mut reader).take(CHUNK_BYTES as u64).read_to_end(&mut part)?;
                 io::Result::Ok((!part.is_empty()).then(|| (part.into(), reader)))
             })
         };

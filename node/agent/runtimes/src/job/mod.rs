@@ -1,7 +1,7 @@
 //! Runs the job of a sandbox: at most once, and independently of the tunnels that wait for its result.
 //!
-//! The file `job` in the sandbox's directory holds an encoded `JobResult`. Before the command starts, that is the result of
-//! an interrupted job. An agent that finds the file therefore has its answer, and never runs the command again.
+//! The agent does what can be repeated: it fetches, writes, collects and uploads files. The [`shim`] does the rest, and holds
+//! the job's lock meanwhile. An agent that gets the lock therefore finds either a result, or a job that has not started.
 
 pub mod build;
 mod cache;
@@ -9,14 +9,19 @@ mod cases;
 mod command;
 mod compare;
 mod cpus;
+mod exchange;
+mod files;
 mod inputs;
 mod interactive;
 mod outputs;
 mod program;
 mod record;
+pub(crate) mod shim;
 mod verdict;
 
+use std::fs::{File, TryLockError};
 use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,21 +31,22 @@ use sandkeeper_agent_images::cluster_client::ClusterClient;
 use sandkeeper_agent_images::images::digest;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{self, JobStatus};
-use tokio::sync::{oneshot, watch};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 
 use self::cache::Cache;
 use self::command::Command;
-use self::cpus::Cpus;
+use self::files::Files;
 use self::inputs::Inputs;
-use self::program::Context;
 use self::record::Record;
+use self::shim::{Order, RAN, Ran, STARTED, Work, failed, interrupted};
 use crate::config::AgentConfig;
 use crate::runtime::Runtime;
-use crate::runtime::oci::Runners;
+use crate::shared_shim::message;
 
-/// The name of the record in the sandbox's directory.
-const RECORD: &str = "job";
+/// The lock of a job, in its sandbox's directory.
+const LOCK: &str = "job.lock";
+/// How often an agent checks on a job that the shim of an earlier agent runs.
+const LOCK_RETRY: Duration = Duration::from_millis(100);
 /// How long the leader has to fetch the result of a command that may still be running, before the agent kills the sandbox.
 const KILL_DELAY: Duration = Duration::from_secs(3);
 /// How long the upload of a large result may take.
@@ -53,18 +59,12 @@ pub type PendingResult = watch::Receiver<Option<v1::TaskResult>>;
 pub struct Jobs {
     cluster: ClusterClient,
     cache: Arc<Cache>,
-    cpus: Arc<Cpus>,
 }
 
 impl Jobs {
     pub async fn open(config: &AgentConfig, cluster: ClusterClient) -> Self {
         let (dir, reserve) = (config.data_dir.clone(), config.volumes.disk_reserve);
-        blocking(move || Self {
-            cluster,
-            cache: Cache::open(&dir, reserve).into(),
-            cpus: Cpus::find().into(),
-        })
-        .await
+        blocking(move || Self { cluster, cache: Cache::open(&dir, reserve).into() }).await
     }
 
     /// Runs a job unless it has run before, and publishes its result.
@@ -97,22 +97,20 @@ impl Jobs {
     ) -> Result<v1::JobResult, String> {
         let directory =
             runtime.directory(&sandbox.sandbox_id).ok_or("this agent's runtime cannot run jobs")?;
-        let (record, most) = (Record(directory.join(RECORD)), task.max_result_bytes as usize);
-        if let Some(result) = record.load::<v1::JobResult>().await? {
-            return Ok(if result.status() == JobStatus::Unspecified { interrupted() } else { result });
-        }
-        let inputs = Inputs::fetch(&self.cache, &self.cluster, &sandbox.namespace, &task).await?;
-        let result = if task.run_memory_limit == 0 {
-            let command = Command::prepare(runtime, sandbox, &task, inputs).await?;
-            let cpu = self.cpus.take_if(task.pin_cpu, &sandbox.namespace).await;
-            record.store(&interrupted()).await?;
-            command.run(cpu.as_ref().map(|cpu| cpu.number)).await
-        } else {
-            let runners = runtime.runners(&sandbox.sandbox_id, &task.user).await?;
-            record.store(&interrupted()).await?;
-            self.run_cases(task, runners, inputs).await
+        let lock =
+            lock(directory.join(LOCK)).await.map_err(|error| format!("cannot lock the job: {error}"))?;
+        let mut files = Files { runtime, sandbox, job: &task, working_dir: String::new() };
+        let ran = match Record(directory.join(STARTED)).load::<v1::JobResult>().await? {
+            None => Box::pin(self.run_in_shim(&mut files, &directory, lock)).await?,
+            // Earlier releases have stored the final result there.
+            result => Record(directory.join(RAN)).load().await?.unwrap_or(Ran { result, working_dir: None }),
         };
-        let mut result = result.unwrap_or_else(failed);
+        let mut result =
+            ran.result.filter(|result| result.status() != JobStatus::Unspecified).unwrap_or_else(interrupted);
+        if let Some(working_dir) = ran.working_dir.filter(|_| result.exit_code.is_some()) {
+            Files { working_dir, ..files }.collect(&mut result).await;
+        }
+        let most = task.max_result_bytes as usize;
         if most > 0 && result.encoded_len() > most {
             match self.upload(&sandbox.namespace, result.clone()).await {
                 Ok(digest) => {
@@ -128,27 +126,41 @@ impl Jobs {
             }
             outputs::shrink(&mut result, most);
         }
-        record.finish(&result).await;
         Ok(result)
     }
 
-    /// Each job has a thread, because it would hold one of the blocking pool for too long. The slots bound their number.
-    async fn run_cases(
+    /// After an error, the command was not started.
+    async fn run_in_shim<R: Runtime>(
         &self,
-        task: v1::JobTask,
-        runners: Runners,
-        inputs: Inputs,
-    ) -> Result<v1::JobResult, String> {
-        let ((sender, result), cancelled, cpus) =
-            (oneshot::channel(), CancellationToken::new(), Arc::clone(&self.cpus));
-        let _cancel_on_drop = cancelled.clone().drop_guard();
-        let judge = move || {
-            let context = Context { task: &task, runners: &runners, inputs: &inputs, cancelled: &cancelled };
-            drop(sender.send(cases::run(context, &cpus)));
+        files: &mut Files<'_, R>,
+        dir: &Path,
+        lock: File,
+    ) -> Result<Ran, String> {
+        let (runtime, sandbox, task) = (files.runtime, files.sandbox, files.job);
+        let (id, cannot_reach) =
+            (&sandbox.sandbox_id, |error| format!("cannot reach the shim of jobs: {error}"));
+        let guards = runtime.guards().ok_or("this agent's runtime cannot run jobs")?;
+        let liveness = guards.liveness(id).ok_or("the sandbox is not running")?;
+        let inputs = Arc::new(Inputs::fetch(&self.cache, &self.cluster, &sandbox.namespace, task).await?);
+        let (work, mut open) = if task.run_memory_limit == 0 {
+            let stdin_path = files.write(&inputs).await?;
+            let subject = runtime.subject(id).await.map_err(|error| error.to_string())?.for_shim().await;
+            let channel = files.connect().await.map_err(|failure| failure.reason)?;
+            let (checks, open) = channel.into_parts().map_err(cannot_reach)?;
+            let command = Command { checks, subject, working_dir: files.working_dir.clone(), stdin_path };
+            (Work::Command(Box::new(command)), open)
+        } else {
+            // The shim cannot evict blobs. It reports a lack of space if a case needs that.
+            let (cache, bytes) = (Arc::clone(&self.cache), task.max_output);
+            let _ = blocking(move || cache.require_space(bytes)).await;
+            (Work::Cases(Box::new(runtime.runners(id, &task.user).await?)), Vec::new())
         };
-        let started = std::thread::Builder::new().name("job".to_owned()).spawn(judge);
-        started.map_err(|error| format!("cannot start a thread: {error}"))?;
-        result.await.map_err(|_| "the job's thread panicked".to_owned())
+        open.push(lock.into());
+        let (blobs, reserve) = (inputs.blobs(), self.cache.reserve);
+        let order = Order { sandbox: sandbox.clone(), dir: dir.to_owned(), liveness, blobs, reserve, work };
+        let (_, mut socket) = guards.job_shim.connect().await.map_err(cannot_reach)?;
+        message::send(&mut socket, &order, task, open).await.map_err(cannot_reach)?;
+        Ok(message::receive(&mut socket).await.map(|((), ran, _)| ran).unwrap_or_default())
     }
 
     /// Returns the digest.
@@ -168,10 +180,13 @@ impl Jobs {
     }
 }
 
-fn interrupted() -> v1::JobResult {
-    failed("the agent restarted while the command was running; the job is not run again".to_owned())
-}
-
-fn failed(error: String) -> v1::JobResult {
-    v1::JobResult { status: JobStatus::Failed.into(), error, ..v1::JobResult::default() }
+/// The job's limits and the end of its sandbox bound the wait.
+async fn lock(path: PathBuf) -> io::Result<File> {
+    let file = blocking(move || File::create(path)).await?;
+    loop {
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => tokio::time::sleep(LOCK_RETRY).await,
+            locked => return Ok(locked.map(|()| file)?),
+        }
+    }
 }

@@ -26,7 +26,8 @@ impl Networks {
                 ))
             }
             NetworkMode::Bridge => {
-                let log = self.egress_log(&spec.sandbox_id).entries;
+                let log =
+                    tokio::runtime::Handle::current().block_on(self.egress_log(&spec.sandbox_id)).entries;
                 let refused = log.iter().rev().filter(|entry| entry.outcome() == EgressOutcome::Refused);
                 let hosts: BTreeSet<_> =
                     refused.take(NAMED_REFUSALS).map(|entry| entry.host.as_str()).collect();

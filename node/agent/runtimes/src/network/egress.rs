@@ -1,46 +1,47 @@
 //! Applies the egress rules of sandboxes to the packet filter and to the proxy.
 //!
-//! The proxy is part of the agent's process. While that is down, the filter redirects to closed ports.
+//! While no proxy runs, the filter redirects to closed ports.
 
 use std::collections::HashMap;
-use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
+use std::time::Duration;
 
-use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use prost::Message as _;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
+use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::EgressPlan;
-use sandkeeper_agent_base::{metrics, netns};
 use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_async::blocking;
-use sandkeeper_egress::{Config, Log, Proxy};
 use sandkeeper_proto::v1;
-use tokio::runtime::Handle;
 
-use super::{NetworkFault, Networks, Record, plan};
+use super::proxy::Proxies;
+use super::{NetworkFault, Networks, Record};
 
 /// A sandbox's rules without their secrets, in its network's directory.
 const PLAN_FILE: &str = "egress.pb";
-/// The most connections through the proxy. They may also take at most half of the agent's file descriptors.
-const MAX_CONNECTIONS: u64 = 16_384;
+/// How often the proxies are checked, and their counters read.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What an agent keeps for sandboxes whose traffic goes through the proxy.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Proxied {
-    /// It starts with the first such sandbox.
-    proxy: tokio::sync::Mutex<Option<Arc<Proxy>>>,
+    pub(super) proxies: Arc<tokio::sync::Mutex<Proxies>>,
     /// A log outlives its sandbox's network, so that it can explain an exit.
-    logs: Mutex<HashMap<String, Log>>,
+    logs: Mutex<HashMap<String, v1::EgressLog>>,
     /// Plans that have arrived before their generation was connected.
     early: Mutex<HashMap<String, (u64, EgressPlan)>>,
 }
 
 impl Proxied {
-    pub(super) async fn remove(&self, address: Ipv4Addr) {
-        if let Some(proxy) = &*self.proxy.lock().await {
-            proxy.remove(address);
+    pub(super) fn new(proxies: Proxies) -> Self {
+        Self { proxies: Arc::new(proxies.into()), logs: Mutex::default(), early: Mutex::default() }
+    }
+
+    pub(super) async fn remove(&self, id: &str, address: Ipv4Addr) {
+        if let Some(log) = Box::pin(self.proxies.lock().await.remove(address)).await {
+            self.logs.lock().insert(id.to_owned(), log);
         }
     }
 
@@ -48,8 +49,18 @@ impl Proxied {
         self.logs.lock().remove(id);
     }
 
-    pub(super) async fn stop(&self) {
-        self.proxy.lock().await.take();
+    /// Pings the proxies for as long as this exists.
+    pub(super) fn keep_pinging(&self) -> impl Future<Output = ()> + use<> {
+        let proxies = Arc::downgrade(&self.proxies);
+        async move {
+            loop {
+                tokio::time::sleep(PING_INTERVAL).await;
+                let Some(proxies) = proxies.upgrade() else { return };
+                if let Err(error) = proxies.lock().await.ping().await {
+                    tracing::error!(%error, "cannot restart the egress proxy; retrying");
+                }
+            }
+        }
     }
 }
 
@@ -73,8 +84,12 @@ impl Networks {
     }
 
     /// What the proxy has decided about a sandbox.
-    pub fn egress_log(&self, id: &str) -> v1::EgressLog {
-        self.proxied.logs.lock().get(id).map(Log::read).unwrap_or_default()
+    pub async fn egress_log(&self, id: &str) -> v1::EgressLog {
+        // The address cannot pass to another sandbox under this lock.
+        let mut proxies = self.proxied.proxies.lock().await;
+        let address = self.addresses().of(id);
+        let live = if let Some(address) = address { proxies.log(address).await } else { None };
+        live.or_else(|| self.proxied.logs.lock().get(id).cloned()).unwrap_or_default()
     }
 
     /// Drops what is kept after a sandbox's network is gone.
@@ -95,6 +110,16 @@ impl Networks {
         let path = self.dir.join(id).join(PLAN_FILE);
         let Some(stored) = blocking(move || files::read_if_there(&path)).await? else { return Ok(()) };
         let plan = v1::EgressPlan::decode(&stored[..]).map_err(|error| error.to_string());
+        // The previous proxy has passed on the secrets, which are not stored.
+        let address = self.addresses().of(id).unwrap_or(Ipv4Addr::UNSPECIFIED);
+        let whole = self
+            .proxied
+            .proxies
+            .lock()
+            .await
+            .plan(address)
+            .filter(|whole| whole.digest > EgressPlan::UNKNOWN);
+        let plan = plan.map(|stored| whole.filter(|whole| whole.digest == stored.digest).unwrap_or(stored));
         self.change_egress(id, &EgressPlan::or_closed(plan)).await
     }
 
@@ -132,38 +157,7 @@ impl Networks {
     ) -> Result<(), NetworkFault> {
         let (path, stored) = (self.dir.join(id).join(PLAN_FILE), Arc::clone(&plan.stored));
         blocking(move || files::replace(&path, &stored, Durability::UntilReboot)).await?;
-        let proxy = if plan.policy.needs_proxy() {
-            self.proxy().await?
-        } else {
-            // It still carries the connections of an earlier plan.
-            self.proxied.proxy.lock().await.clone().filter(|proxy| proxy.knows(address))
-        };
-        if let Some(proxy) = proxy {
-            let log = self.proxied.logs.lock().entry(id.to_owned()).or_default().clone();
-            proxy.set_policy(address, Arc::clone(&plan.policy), &log).await;
-        }
-        Ok(())
-    }
-
-    /// `None`: the agent allows no egress.
-    async fn proxy(&self) -> Result<Option<Arc<Proxy>>, NetworkFault> {
-        let Some(nat) = &self.hub.nat else { return Ok(None) };
-        let mut proxy = self.proxied.proxy.lock().await;
-        if proxy.is_none() {
-            let open_files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
-            let config = Config {
-                address: plan::gateway(self.hub.subnet),
-                subnet: self.hub.subnet,
-                name_servers: nat.dns.clone(),
-                allowed_private: nat.allow.clone(),
-                upstream: nat.proxy.clone().map(|proxy| (proxy, Handle::current())),
-                max_connections: MAX_CONNECTIONS.min(open_files / 4) as usize,
-                count: metrics::count_egress,
-            };
-            let hub = self.hub.path.clone();
-            let start = move || -> io::Result<_> { netns::enter(&hub).and_then(|()| Proxy::start(config)) };
-            *proxy = Some(Arc::new(self.change_networks("cannot start the egress proxy", start).await?));
-        }
-        Ok(proxy.clone())
+        let set = Box::pin(self.proxied.proxies.lock().await.set(address, plan)).await;
+        set.map_err(NetworkFault::of("cannot start the egress proxy"))
     }
 }

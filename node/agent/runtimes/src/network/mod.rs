@@ -26,6 +26,7 @@ mod nat;
 mod pasta;
 mod plan;
 mod port_filter;
+pub(crate) mod proxy;
 mod recovery;
 mod spares;
 mod tap;
@@ -188,9 +189,15 @@ impl Networks {
         let names = Names::new(data_dir);
         let nat = if config.nat { Some(prepare_nat(data_dir, &names.uplink(), config).await?) } else { None };
         let (path, subnet, uplink) = (netns::path(names.hub()), config.subnet, names.uplink());
+        let hub = Hub { path, subnet, uplink, nat, host_forwarding: HostForwarding::new(data_dir, boot_id) };
+        let proxied = egress::Proxied::new(proxy::Proxies::open(program, data_dir, hub.clone()).await?);
+        let (tasks, released) = (TaskTracker::new(), CancellationToken::new());
+        if config.nat {
+            tasks.spawn(released.clone().run_until_cancelled_owned(proxied.keep_pinging()));
+        }
         Ok(Self {
             resolv_conf: config.nat.then(|| data_dir.join(RESOLV_CONF)),
-            hub: Hub { path, subnet, uplink, nat, host_forwarding: HostForwarding::new(data_dir, boot_id) },
+            hub,
             can_filter: netns::on_a_thread(port_filter::probe).await.is_ok(),
             has_guests: false,
             ids: IdMap::Identity,
@@ -205,10 +212,10 @@ impl Networks {
             places: Mutex::default(),
             addresses: Mutex::new(addresses),
             connections: tokio::sync::Mutex::default(),
-            proxied: egress::Proxied::default(),
+            proxied,
             permits: Semaphore::new(CONCURRENT_CHANGES),
-            tasks: TaskTracker::new(),
-            released: CancellationToken::new(),
+            tasks,
+            released,
         })
     }
 
@@ -295,7 +302,6 @@ impl Networks {
         self.tasks.close();
         self.tasks.wait().await;
         self.spares.lock().clear();
-        self.proxied.stop().await;
         if let Err(fault) = self.remove_hub().await {
             tracing::warn!(
                 fault = with_causes(&fault),
@@ -312,6 +318,7 @@ impl Networks {
         if self.places().is_empty() && blocking(move || netns::is_named(&path)).await {
             let hub = self.hub.clone();
             *there = false;
+            self.proxied.proxies.lock().await.keep_newest(0).await;
             self.change_networks("cannot remove the agent's network", move || hub.remove()).await?;
         }
         Ok(())
@@ -457,7 +464,7 @@ impl Networks {
             let (hub, address) = (self.hub.path.clone(), self.addresses().of(id));
             let record = dir.join("network.json");
             if let Some(address) = address {
-                self.proxied.remove(address).await;
+                self.proxied.remove(id, address).await;
             }
             // Deleting a link takes tens of milliseconds. The kernel does it in the background when the namespace ends.
             let may_defer = self.has_spares && self.addresses().has_plenty();

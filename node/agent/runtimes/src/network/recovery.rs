@@ -47,7 +47,10 @@ impl Networks {
             }
             made => made?,
         }
-        // Until this succeeds, the filter keeps the earlier rules, and the proxy refuses the sandbox.
+        if let Err(error) = Box::pin(self.proxied.proxies.lock().await.take_over()).await {
+            tracing::error!(%error, "cannot replace the egress proxy");
+        }
+        // Until this succeeds, the filter and the proxy keep the earlier rules.
         for id in running {
             if let Err(fault) = self.resume_egress(id).await {
                 tracing::error!(

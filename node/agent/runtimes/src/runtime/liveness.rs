@@ -1,24 +1,40 @@
 //! What an open task needs to know about its sandbox.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::PathBuf;
+use std::time::Duration;
 
+use sandkeeper_agent_shim::shim::{SandboxDir, ShimProcess};
+use sandkeeper_async::blocking;
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-/// Whether a sandbox has exited or is frozen. Clones share their state.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Liveness {
-    /// Cancelled when the sandbox's guard has exited.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Whether a sandbox has exited or is frozen. It can be sent to a shim.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Liveness {
+    /// Cancelled when the sandbox's guard has exited, but only in the agent.
+    #[serde(skip)]
     pub(super) ended: CancellationToken,
-    frozen: Arc<AtomicBool>,
+    dir: PathBuf,
+    guard: ShimProcess,
 }
 
 impl Liveness {
-    pub(super) fn is_frozen(&self) -> bool {
-        self.frozen.load(Ordering::Relaxed)
+    pub(super) fn new(dir: &SandboxDir, guard: ShimProcess) -> Self {
+        Self { ended: CancellationToken::new(), dir: dir.path().to_owned(), guard }
     }
 
-    pub(super) fn set_frozen(&self, frozen: bool) {
-        self.frozen.store(frozen, Ordering::Relaxed);
+    pub(super) async fn is_frozen(&self) -> bool {
+        let dir = SandboxDir::new(self.dir.clone());
+        blocking(move || dir.is_marked_frozen()).await
+    }
+
+    /// Returns when the guard has exited, in any process.
+    pub(crate) async fn until_ended(&self) {
+        let guard = self.guard;
+        while !self.ended.is_cancelled() && blocking(move || guard.is_running()).await {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
     }
 }

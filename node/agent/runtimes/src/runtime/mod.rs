@@ -36,15 +36,17 @@ use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_images::images::{ContainerdFault, ImageError, Images};
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
-use tokio::net::{TcpStream, UnixStream};
-use tokio_util::either::Either;
+use tokio::net::TcpStream;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
+pub(crate) use self::liveness::Liveness;
+pub(crate) use self::shim_client::Guards;
 pub use self::shim_client::Swept;
 pub use self::stats::Counters;
-use self::stats::Meter;
+pub(crate) use self::stats::{Meter, Subject};
 use self::supervisor::Channel;
 pub use self::volumes::{SandboxVolumes, clean_up_volumes};
+use crate::duplex::Duplex;
 use crate::network::{Connection, NetworkFault, Networks};
 
 const CANNOT_BUILD: &str = "only the oci runtime can build images";
@@ -158,9 +160,6 @@ impl Recovered {
     }
 }
 
-/// A connection to a port of a sandbox: direct, or through the runner of a virtual machine.
-pub type PortStream = Either<TcpStream, UnixStream>;
-
 /// How an agent runs sandboxes.
 ///
 /// For one sandbox, `create` and `remove` never overlap, and `end`, `instruct` and `deliver` are called only after
@@ -171,7 +170,7 @@ pub trait Runtime: Send + Sync + 'static {
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String>;
 
     /// The helper processes that enforce deadlines while the agent is down. `None`: this runtime starts none.
-    fn guards(&self) -> Option<&shim_client::Guards>;
+    fn guards(&self) -> Option<&Guards>;
 
     /// The features that depend on what the runtime has found on this host.
     fn features(&self) -> Vec<String> {
@@ -200,8 +199,8 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         _sandbox: &SandboxSpec,
         port: u16,
-    ) -> impl Future<Output = std::io::Result<PortStream>> + Send {
-        async move { TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.map(PortStream::Left) }
+    ) -> impl Future<Output = std::io::Result<Duplex>> + Send {
+        async move { TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await.map(Duplex::Tcp) }
     }
 
     /// Like [`Self::dial`], but also reaches a program that listens only on the sandbox's own loopback interface.
@@ -209,7 +208,7 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         sandbox: &SandboxSpec,
         port: u16,
-    ) -> impl Future<Output = std::io::Result<PortStream>> + Send {
+    ) -> impl Future<Output = std::io::Result<Duplex>> + Send {
         self.dial(sandbox, port)
     }
 
@@ -223,8 +222,8 @@ pub trait Runtime: Send + Sync + 'static {
         async { None }
     }
 
-    /// Starts to measure a running sandbox from outside, for a job.
-    fn meter(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<Meter, ExecError>> + Send {
+    /// What leads to the counters of a running sandbox, for a job.
+    fn subject(&self, _sandbox_id: &str) -> impl Future<Output = Result<Subject, ExecError>> + Send {
         async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
     }
 
@@ -233,7 +232,7 @@ pub trait Runtime: Send + Sync + 'static {
         &self,
         _sandbox_id: &str,
         _user: &str,
-    ) -> impl Future<Output = Result<oci::Runners, String>> + Send {
+    ) -> impl Future<Output = Result<oci::RunnersSpec, String>> + Send {
         async { Err(CANNOT_RUN_CASES.to_owned()) }
     }
 

@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -13,11 +14,11 @@ use sandkeeper_transport::shares::Full;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tonic::Streaming;
 
 use super::input::{InputBuffer, Space};
-use super::{Failure, Gone, Tunnel, Up};
-use crate::runtime::{PortStream, Runtime};
+use super::{Down, Failure, Gone, Tunnel, Up};
+use crate::duplex::Duplex;
+use crate::runtime::Runtime;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most bytes in one message to the caller.
@@ -36,20 +37,18 @@ impl From<Gone> for Broken {
     }
 }
 
-/// Connects, and relays until both directions are closed.
-pub(super) async fn run<R: Runtime>(
-    tunnel: &mut Tunnel,
-    buffer: &InputBuffer,
+/// Connects to a port.
+pub(super) async fn dial<R: Runtime>(
     runtime: &R,
     sandbox: &SandboxSpec,
     task: v1::ConnectTask,
-) -> Result<(), Failure> {
+) -> Result<Duplex, Failure> {
     if !runtime.runs_workloads() {
         return Err(Failure::new(TunnelFailureKind::NotSupported, "a simulated sandbox has no ports"));
     }
     let port = reachable_port(sandbox, task.port)?;
     let connected = timeout(CONNECT_TIMEOUT, runtime.dial_inside(sandbox, port)).await;
-    let mut socket = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())).map_err(|error| {
+    connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())).map_err(|error| {
         if error.kind() == ErrorKind::QuotaExceeded {
             return Failure::new(TunnelFailureKind::TooMany, error.to_string());
         }
@@ -58,10 +57,19 @@ pub(super) async fn run<R: Runtime>(
             sandbox.name
         );
         Failure::new(TunnelFailureKind::ConnectionRefused, reason)
-    })?;
+    })
+}
+
+/// Relays until both directions are closed.
+pub(super) async fn run(
+    tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
+    mut socket: Duplex,
+    port: i32,
+) -> Result<(), Failure> {
     let Err(broken) = relay(tunnel, buffer, &mut socket).await else { return Ok(()) };
     // A reset tells the program that its input is incomplete. If the socket has failed, it knows already.
-    if let PortStream::Left(socket) = &socket {
+    if let Duplex::Tcp(socket) = &socket {
         let _ = socket.set_zero_linger();
     }
     match broken {
@@ -87,9 +95,9 @@ fn reachable_port(sandbox: &SandboxSpec, port: i32) -> Result<u16, Failure> {
     })
 }
 
-async fn relay(tunnel: &mut Tunnel, buffer: &InputBuffer, socket: &mut PortStream) -> Result<(), Broken> {
+async fn relay(tunnel: &mut Tunnel, buffer: &InputBuffer, socket: &mut Duplex) -> Result<(), Broken> {
     let Tunnel { up, down } = tunnel;
-    if let PortStream::Left(socket) = socket {
+    if let Duplex::Tcp(socket) = socket {
         socket.set_nodelay(true).map_err(Broken::Port)?;
     }
     let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
@@ -114,13 +122,9 @@ async fn relay(tunnel: &mut Tunnel, buffer: &InputBuffer, socket: &mut PortStrea
 type Queued = (Bytes, Space);
 
 /// Queues the caller's bytes, until the caller has gone or they do not fit.
-async fn receive(
-    down: &mut Streaming<v1::TunnelDown>,
-    buffer: &InputBuffer,
-    queue: mpsc::UnboundedSender<Queued>,
-) -> Broken {
+async fn receive(down: &mut Down, buffer: &InputBuffer, queue: mpsc::UnboundedSender<Queued>) -> Broken {
     let mut queue = Some(queue);
-    while let Ok(Some(message)) = down.message().await {
+    while let Some(message) = down.next().await {
         match (message.input.and_then(|input| input.input), &queue) {
             (Some(Input::Stdin(bytes)), Some(open)) => match buffer.reserve(bytes.len()).await {
                 // The receiver is closed after a failed write.

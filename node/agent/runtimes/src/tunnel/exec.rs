@@ -2,16 +2,16 @@
 
 use std::convert::Infallible;
 
+use futures::StreamExt;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use tokio::sync::mpsc;
-use tonic::Streaming;
 
 use super::input::{InputBuffer, Space};
-use super::{Failure, Tunnel, Up, legacy};
+use super::{Down, Failure, Tunnel, Up, legacy};
 use crate::runtime::Runtime;
-use crate::runtime::supervisor::{Inputs, Outputs, Task};
+use crate::runtime::supervisor::{Channel, Inputs, Outputs, Task};
 
 /// A message that waits for the supervisor.
 type Queued = (v1::ExecInput, Space);
@@ -30,7 +30,17 @@ pub(super) async fn run<R: Runtime>(
     let Some(connection) = runtime.connect(sandbox_id).await? else {
         return legacy::run(tunnel, buffer, runtime, sandbox_id, task).await;
     };
-    let Task { started, inputs, outputs } = connection.start(&task).await?;
+    relay(tunnel, buffer, connection, &task).await
+}
+
+/// Like [`run`], on a connection to the supervisor.
+pub(super) async fn relay(
+    tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
+    connection: Channel,
+    task: &v1::ExecTask,
+) -> Result<(), Failure> {
+    let Task { started, inputs, outputs } = connection.start(task).await?;
     let Tunnel { up, down } = tunnel;
     let (queue, queued) = mpsc::unbounded_channel();
     tokio::select! {
@@ -44,11 +54,11 @@ pub(super) async fn run<R: Runtime>(
 
 /// Queues the caller's messages until the caller is gone.
 async fn read_input(
-    down: &mut Streaming<v1::TunnelDown>,
+    down: &mut Down,
     buffer: &InputBuffer,
     queue: &mpsc::UnboundedSender<Queued>,
 ) -> Result<(), Failure> {
-    while let Ok(Some(message)) = down.message().await {
+    while let Some(message) = down.next().await {
         let Some(input) = message.input else { continue };
         let data = if let Some(Input::Stdin(data)) = &input.input { data.len() } else { 0 };
         let space = buffer.reserve(data).await.map_err(|full| Failure::interrupted(&full))?;

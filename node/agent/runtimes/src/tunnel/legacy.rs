@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -11,10 +12,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::Streaming;
 
 use super::input::{InputBuffer, Space};
-use super::{CHUNK, Failure, Gone, Tunnel, Up};
+use super::{CHUNK, Down, Failure, Gone, Tunnel, Up};
 use crate::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
 use crate::runtime::{Runtime, needs_supervisor};
 
@@ -61,12 +61,7 @@ fn size(wire: v1::TerminalSize) -> Size {
     Size { rows: most(wire.rows), columns: most(wire.columns) }
 }
 
-async fn join(
-    up: &Up,
-    down: &mut Streaming<v1::TunnelDown>,
-    buffer: &InputBuffer,
-    exec: Exec,
-) -> Result<(), Failure> {
+async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Result<(), Failure> {
     let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
     let is_terminal = stderr.is_none();
     let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
@@ -124,8 +119,8 @@ struct InputReader<'a> {
 
 impl InputReader<'_> {
     /// Runs until the caller is gone.
-    async fn listen(mut self, down: &mut Streaming<v1::TunnelDown>) -> Result<(), Failure> {
-        while let Ok(Some(message)) = down.message().await {
+    async fn listen(mut self, down: &mut Down) -> Result<(), Failure> {
+        while let Some(message) = down.next().await {
             let request = match message.input.and_then(|input| input.input) {
                 Some(Input::Stdin(bytes)) => {
                     self.take(bytes).await?;

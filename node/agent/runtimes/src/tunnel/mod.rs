@@ -10,13 +10,18 @@ pub mod input;
 mod job;
 mod legacy;
 mod logs;
+mod resumable;
+pub(crate) mod shim;
 mod stats;
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::BoxStream;
 use input::InputBuffer;
 pub use logs::Source;
 use nix::sys::resource::{Resource, getrlimit};
@@ -24,13 +29,14 @@ use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Phase, Sandbox};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::run_task_request::Message;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 use sandkeeper_transport::shares::{Full, Pool};
+pub use shim::Caller;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::Streaming;
 
 use crate::history::History;
 use crate::job::PendingResult;
@@ -61,6 +67,10 @@ pub enum Purpose<R> {
     Exec(Arc<R>, String, Box<v1::ExecTask>),
     /// A connection to a port of a sandbox, and the variables of the sandbox's claim.
     Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>),
+    /// A command, files or a connection that can be resumed.
+    Open(Arc<R>, Arc<SandboxSpec>, Box<v1::ExecTask>, Caller),
+    /// The resume of such a task, for an owner.
+    Resume(Arc<R>, v1::ResumeTask, String),
     /// The statistics of a sandbox, and its history if the caller wants it.
     Stats(Arc<R>, Arc<SandboxSpec>, Option<Arc<History>>),
     /// The result of a job or a build.
@@ -68,7 +78,7 @@ pub enum Purpose<R> {
     /// A part of a build's log.
     BuildLog(sandkeeper_builder::Log, v1::BuildLogTask),
     /// What the proxy has decided about a sandbox.
-    EgressLog(v1::EgressLog),
+    EgressLog(Arc<R>, String),
     /// A connection, statistics or a job, but the sandbox is not running.
     NotRunning,
     /// A request that this agent does not recognize.
@@ -76,6 +86,28 @@ pub enum Purpose<R> {
 }
 
 impl<R> Purpose<R> {
+    /// The purpose of the first request of a resumable task.
+    pub fn of_resumable(
+        runtime: Arc<R>,
+        sandbox: Option<&Sandbox>,
+        request: Option<Message>,
+        caller: Caller,
+    ) -> Self {
+        match (request, sandbox) {
+            (Some(Message::Resume(resume)), _) => Self::Resume(runtime, resume, caller.owner),
+            (Some(Message::Open(v1::ExecStart { task: Some(task), .. })), Some(sandbox)) => match task.task {
+                Some(Task::Connect(_)) if sandbox.phase != Phase::Running => Self::NotRunning,
+                None
+                | Some(
+                    Task::Stats(_) | Task::Job(_) | Task::Build(_) | Task::BuildLog(_) | Task::EgressLog(_),
+                ) => Self::Unknown,
+                Some(_) => Self::Open(runtime, Arc::clone(&sandbox.order.spec), Box::new(task), caller),
+            },
+            (_, Some(_)) => Self::Unknown,
+            (_, None) => Self::NotRunning,
+        }
+    }
+
     /// Chooses who serves a task: the agent from outside, or the sandbox's supervisor.
     pub fn of_task(
         runtime: Arc<R>,
@@ -129,6 +161,12 @@ impl Failure {
     }
 }
 
+impl From<Failure> for v1::TunnelUp {
+    fn from(Failure { kind, reason }: Failure) -> Self {
+        Self { failure: Some(v1::TunnelFailure { kind: kind.into(), reason }), ..Self::default() }
+    }
+}
+
 impl From<Full> for Failure {
     fn from(full: Full) -> Self {
         Self::new(TunnelFailureKind::TooMany, full.to_string())
@@ -152,8 +190,11 @@ impl From<ExecError> for Failure {
 struct Tunnel {
     up: Up,
     /// It ends when the caller is gone.
-    down: Streaming<v1::TunnelDown>,
+    down: Down,
 }
+
+/// The messages of a caller.
+type Down = BoxStream<'static, v1::TunnelDown>;
 
 /// The queue to a caller. A slow caller backpressures the sender.
 #[derive(Clone)]
@@ -182,6 +223,8 @@ impl Up {
 
 /// Dials the control node that requested a tunnel, and serves it until it is done, the caller is gone, or the agent
 /// stops. A stop is reported to the caller, because a plain close would mean that the sandbox has ended.
+///
+/// Returns `in_use` if the tunnel has left a task that waits for a resume.
 pub async fn run<R: Runtime>(
     server: SocketAddr,
     connections: &TunnelConnections,
@@ -190,18 +233,20 @@ pub async fn run<R: Runtime>(
     buffer: InputBuffer,
     in_use: Option<InUse>,
     stop: CancellationToken,
-) {
+) -> Option<InUse> {
     let (mut tunnel, connection) = match stop.run_until_cancelled(dial(connections, &tunnel_id)).await {
-        None => return,
+        None => return None,
         Some(Ok(dialled)) => dialled,
         Some(Err(error)) => {
             tracing::warn!(tunnel_id, %server, error, "cannot open a tunnel");
-            return;
+            return None;
         }
     };
+    let mut is_waiting = false;
     let work = async {
         // This follows the dial, for which the control node allows less time.
         if let Some(in_use) = &in_use
+            && !matches!(purpose, Ok(Purpose::Resume(..)))
             && !in_use.is_thawed().await
         {
             return Err(Failure::frozen());
@@ -215,14 +260,28 @@ pub async fn run<R: Runtime>(
                 if let Some(in_use) = &in_use {
                     claim::deliver(&*runtime, &sandbox, in_use, claim_envs).await;
                 }
-                connect::run(&mut tunnel, &buffer, &*runtime, &sandbox, task).await
+                let socket = connect::dial(&*runtime, &sandbox, task).await?;
+                connect::run(&mut tunnel, &buffer, socket, task.port).await
+            }
+            Ok(Purpose::Open(runtime, sandbox, task, caller)) => {
+                let shim =
+                    Box::pin(resumable::open(&*runtime, &sandbox, *task, caller, in_use.as_ref())).await?;
+                resumable::relay(&mut tunnel, shim, &mut is_waiting).await
+            }
+            Ok(Purpose::Resume(runtime, resume, owner)) => {
+                let shim = Box::pin(resumable::resume(&*runtime, resume, owner)).await?;
+                resumable::relay(&mut tunnel, shim, &mut is_waiting).await
             }
             Ok(Purpose::Stats(runtime, sandbox, history)) => {
                 stats::run(&tunnel.up, &*runtime, &sandbox, history.as_deref()).await
             }
             Ok(Purpose::Job(result)) => job::run(&mut tunnel, result).await,
             Ok(Purpose::BuildLog(log, task)) => job::read_log(&mut tunnel, &log, &task).await,
-            Ok(Purpose::EgressLog(log)) => {
+            Ok(Purpose::EgressLog(runtime, sandbox_id)) => {
+                let log = match runtime.networks() {
+                    Some(networks) => Box::pin(networks.egress_log(&sandbox_id)).await,
+                    None => v1::EgressLog::default(),
+                };
                 tunnel
                     .up
                     .send_result(v1::TaskResult { egress_log: Some(log.into()), ..Default::default() })
@@ -245,6 +304,7 @@ pub async fn run<R: Runtime>(
         () = tunnel.finish(result) => connections.keep(connection),
         () = too_late => {}
     }
+    in_use.filter(|_| is_waiting)
 }
 
 /// Opens a tunnel on an idle connection, or else on a new one. A tunnel id works once, so a second attempt is safe.
@@ -269,7 +329,13 @@ async fn open(
     up.try_send(first).map_err(|error| error.to_string())?;
     let opened = timeout(DIAL_TIMEOUT, connection.client.tunnel(ReceiverStream::new(queue))).await;
     match opened {
-        Ok(Ok(response)) => Ok((Tunnel { up: Up(up), down: response.into_inner() }, connection)),
+        Ok(Ok(response)) => Ok((
+            Tunnel {
+                up: Up(up),
+                down: response.into_inner().scan((), |(), message| ready(message.ok())).fuse().boxed(),
+            },
+            connection,
+        )),
         Ok(Err(status)) => Err(status.to_string()),
         Err(_) => Err(format!("no response within {DIAL_TIMEOUT:?}")),
     }
@@ -277,16 +343,15 @@ async fn open(
 
 impl Tunnel {
     /// Waits until the caller is gone.
-    async fn gone(down: &mut Streaming<v1::TunnelDown>) {
-        while let Ok(Some(_)) = down.message().await {}
+    async fn gone(down: &mut Down) {
+        while down.next().await.is_some() {}
     }
 
     /// Sends the result, and waits until the node has received everything and closed its side.
     async fn finish(mut self, result: Result<(), Failure>) {
-        if let Err(Failure { kind, reason }) = result {
-            let failure = Some(v1::TunnelFailure { kind: kind.into(), reason });
+        if let Err(failure) = result {
             // The caller may be gone.
-            let _ = self.up.0.send(v1::TunnelUp { failure, ..v1::TunnelUp::default() }).await;
+            let _ = self.up.0.send(failure.into()).await;
         }
         drop(self.up);
         Self::gone(&mut self.down).await;

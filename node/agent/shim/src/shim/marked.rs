@@ -30,17 +30,34 @@ pub fn kill_marked(spec: &ShimSpec) -> io::Result<usize> {
 /// The marked processes, their descendants, and those of `shim`, each with whether it is marked. Parents precede their
 /// children.
 pub fn members(spec: &ShimSpec, shim: Option<ShimProcess>) -> io::Result<Vec<(Stat, bool)>> {
+    members_given(spec, shim, marked_outside(spec).as_ref())
+}
+
+/// The marked processes, if this process is in a user namespace that hides their marks. Without the server outside it,
+/// the shim's descendants are still found.
+pub fn marked_outside(spec: &ShimSpec) -> Option<HashSet<i32>> {
+    let (id, generation) = mark(spec);
+    list_outside(ForkClient::outside().filter(|_| spec.container.is_none())?, id, generation).ok()
+}
+
+fn mark(spec: &ShimSpec) -> (&str, &str) {
+    (&spec.sandbox.sandbox_id, spec.envs.get(GENERATION_VARIABLE).map_or("", String::as_str))
+}
+
+/// Like [`members`], with a result of [`marked_outside`].
+#[expect(clippy::implicit_hasher, reason = "the set comes from this module")]
+pub fn members_given(
+    spec: &ShimSpec,
+    shim: Option<ShimProcess>,
+    listed: Option<&HashSet<i32>>,
+) -> io::Result<Vec<(Stat, bool)>> {
     let mut children: HashMap<i32, Vec<(Stat, bool)>> = HashMap::new();
     let mut pids = HashSet::new();
-    let (id, generation) =
-        (&spec.sandbox.sandbox_id, spec.envs.get(GENERATION_VARIABLE).map_or("", String::as_str));
-    let outside = ForkClient::outside().filter(|_| spec.container.is_none());
-    // Without that server, the shim's descendants are still found.
-    let listed = outside.and_then(|client| list_outside(client, id, generation).ok());
+    let (id, generation) = mark(spec);
     for process in all_processes().map_err(io::Error::other)?.flatten() {
         if let Ok(stat) = process.stat() {
             pids.insert(stat.pid);
-            let marked = listed.as_ref().map_or_else(
+            let marked = listed.map_or_else(
                 || is_marked(&process, id.as_ref(), generation.as_ref()),
                 |pids| pids.contains(&stat.pid),
             );

@@ -55,7 +55,7 @@ pub use files::{
 };
 pub(crate) use fork_server::{BEGUN, ForkResponse};
 pub use forward::Forwarding;
-pub use marked::{kill_marked, members};
+pub use marked::{kill_marked, marked_outside, members, members_given};
 use sandkeeper_agent_base::files::FileFault;
 pub use second_stage::timers_of_sandboxes;
 pub use socket::{receive_any, send};

@@ -43,6 +43,40 @@ pub(crate) fn log_if_refused(status: &Status) {
     });
 }
 
+/// The line of a call whose outcome is known only after its response has begun. Dropping it logs a cancellation.
+pub(crate) struct Deferred(Option<Arc<Audit>>);
+
+impl Deferred {
+    /// Holds back the line of the current call.
+    pub(crate) fn current() -> Self {
+        Self(CURRENT.try_with(Arc::clone).ok().filter(|audit| audit.is_due.swap(false, Ordering::Relaxed)))
+    }
+
+    /// Only the first call writes a line.
+    pub(crate) fn log(&mut self, error: Option<&Status>) {
+        if let Some(audit) = self.release() {
+            audit.log(error);
+        }
+    }
+
+    /// For a call that has done nothing, and that its caller repeats in another form.
+    pub(crate) fn discard(mut self) {
+        self.0 = None;
+    }
+
+    fn release(&mut self) -> Option<Arc<Audit>> {
+        self.0.take().inspect(|audit| audit.is_due.store(true, Ordering::Relaxed))
+    }
+}
+
+impl Drop for Deferred {
+    fn drop(&mut self) {
+        if let Some(audit) = self.release() {
+            audit.write(Outcome::Cancelled, None);
+        }
+    }
+}
+
 /// Keeps the current call for `work`, which another task will run.
 pub(crate) fn in_current_call<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
     let (audit, work) = (CURRENT.try_with(Arc::clone), Box::pin(work));

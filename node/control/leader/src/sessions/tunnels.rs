@@ -37,20 +37,22 @@ pub enum Relayed {
     Output(Output),
     /// Log data with its position.
     Log(v1::LogChunk),
+    /// A message of a resumable task, and the failure that it reports.
+    Frame(Box<v1::RunTaskResponse>, Option<v1::TunnelFailure>),
 }
 
 /// The client's end of a tunnel. When it is dropped, the agent stops what it started for the tunnel.
 #[derive(Debug)]
 pub struct Tunnel {
     pub up: mpsc::Receiver<FromAgent>,
-    pub down: mpsc::Sender<v1::ExecInput>,
+    pub down: mpsc::Sender<v1::TunnelDown>,
     /// Cancelled when this is dropped, or by whoever finds that the caller has gone.
     pub end: CancellationToken,
     _guard: DropGuard,
 }
 
 impl Tunnel {
-    pub fn new(up: mpsc::Receiver<FromAgent>, down: mpsc::Sender<v1::ExecInput>) -> Self {
+    pub fn new(up: mpsc::Receiver<FromAgent>, down: mpsc::Sender<v1::TunnelDown>) -> Self {
         let end = CancellationToken::new();
         Self { up, down, _guard: end.clone().drop_guard(), end }
     }
@@ -64,7 +66,7 @@ pub struct Expected {
     /// Whether that agent's session has a certificate.
     certified: bool,
     up: mpsc::Sender<FromAgent>,
-    down: mpsc::Receiver<v1::ExecInput>,
+    down: mpsc::Receiver<v1::TunnelDown>,
     dialled: oneshot::Sender<()>,
     permit: Permit,
     backlog: Backlog,
@@ -148,13 +150,12 @@ impl Tunnels {
             session.outbox.send(Ok(message)).await.map_err(|_| gone())?;
             dial.await.map_err(|_| gone())
         };
-        match timeout_at(deadline, asked).await {
-            Ok(Ok(())) => Ok(Tunnel::new(from_agent, to_agent)),
-            Ok(Err(why)) => Err(why),
+        match timeout_at(deadline, session.ended.run_until_cancelled(asked)).await {
+            Ok(Some(Ok(()))) => Ok(Tunnel::new(from_agent, to_agent)),
+            Ok(Some(Err(why))) => Err(why),
             // The agent dialled at the last moment and may start a command, so the call must not be repeated.
-            Err(_) if self.expected.lock().remove(&tunnel_id).is_none() => {
-                Ok(Tunnel::new(from_agent, to_agent))
-            }
+            _ if self.expected.lock().remove(&tunnel_id).is_none() => Ok(Tunnel::new(from_agent, to_agent)),
+            Ok(None) => Err(gone()),
             Err(_) => Err(NotOpened::Agent(format!("agent {agent} did not open the tunnel in time"))),
         }
     }
@@ -183,10 +184,7 @@ impl Expected {
         let close = stop.child_token();
         // If the caller has given up, its end is closed, and the agent will notice.
         let _ = dialled.send(());
-        let to_agent = ReceiverStream::new(down)
-            .map(|input| Ok(v1::TunnelDown { input: Some(input) }))
-            .take_until(close.clone().cancelled_owned())
-            .boxed();
+        let to_agent = ReceiverStream::new(down).map(Ok).take_until(close.clone().cancelled_owned()).boxed();
         let pass_on = async move {
             let _held = permit;
             let relay = async {
@@ -229,6 +227,7 @@ async fn next_message(inbound: &mut Streaming<v1::TunnelUp>, unfinished: &mut bo
                 *unfinished = true;
                 Ok(Relayed::Log(chunk))
             }
+            Ok(Some(v1::TunnelUp { frame: Some(frame), failure, .. })) => Ok(Relayed::Frame(frame, failure)),
             Ok(Some(v1::TunnelUp { failure: Some(failure), .. })) => Err(failure),
             Ok(Some(v1::TunnelUp { output, .. })) => match output.and_then(|output| output.output) {
                 Some(output) => {

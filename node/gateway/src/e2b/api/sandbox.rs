@@ -291,9 +291,7 @@ pub(super) async fn until_running(client: &Client, sandbox: v1::Sandbox) -> Resu
     }
     // A sandbox that was resumed during its save stays SUSPENDED until the save has ended.
     let suspended = (sandbox.suspension() != v1::Suspension::Saving).then_some(Phase::Suspended);
-    let phases = [Phase::Running, Phase::Stopped, Phase::Failed, Phase::Lost, Phase::Gone]
-        .into_iter()
-        .chain(suspended);
+    let phases = [Phase::Running, Phase::Stopped, Phase::Failed, Phase::Gone].into_iter().chain(suspended);
     let reached = client.with_deadline(START_DEADLINE).wait(by_id(&sandbox.sandbox_id), phases).await?;
     let reached = reached.sandbox.unwrap_or_default();
     match reached.phase() {

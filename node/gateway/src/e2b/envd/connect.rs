@@ -38,6 +38,9 @@ pub(super) struct EnvdError(pub ApiError);
 
 impl From<ApiError> for EnvdError {
     fn from(error: ApiError) -> Self {
+        if matches!(error.reason.as_str(), "AGENT_LOST" | "AGENT_NOT_CONNECTED") {
+            return Self(ApiError { status: StatusCode::SERVICE_UNAVAILABLE, ..error });
+        }
         if !matches!(error.reason.as_str(), "SANDBOX_NOT_FOUND" | "NOT_RUNNING") {
             return Self(error);
         }

@@ -25,7 +25,8 @@ const DEFAULT_SIZE: v1::TerminalSize = v1::TerminalSize { rows: 24, columns: 80 
 /// Run a command in a running sandbox
 ///
 /// The command runs alongside the sandbox's main command, in the same environment and under the same limits. If
-/// `sandkeeper exec` is killed or loses its connection, the command is asked to stop, and is killed after 3 s.
+/// `sandkeeper exec` is killed, the command is asked to stop, and is killed after 3 s. If a control node or the agent is
+/// lost, the command continues, and its streams resume within 2 minutes.
 /// --deadline applies only to starting the command, which can then run until its --timeout.
 ///
 /// With --detach, the command keeps running on its own, and its process ID is printed. See `sandkeeper process`.

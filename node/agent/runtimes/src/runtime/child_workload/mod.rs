@@ -188,7 +188,7 @@ impl Shims {
             dir.read_spec().ok()?.zip(first.or_else(|| Some(Host::under(&shim).ok()??.pid)))
         });
         let (spec, member) = found.await.ok_or(ExecError::NotRunning)?;
-        Ok(Subject { member, shim: Some((Arc::new(spec), shim)) })
+        Ok(Subject { member, shim: Some((Arc::new(spec), shim)), marked: None })
     }
 
     /// See [`super::Runtime::release`].

@@ -31,9 +31,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
-use super::fifos::{Fifos, Stdin};
+use super::fifos::{self, Fifos, Stdin};
 use super::{RUNC, Shared, call};
+use crate::duplex::Duplex;
 use crate::runtime::container::spec::capabilities;
+use crate::runtime::container::supervisor::RELAY_GRACE;
 use crate::runtime::container::user::User;
 use crate::runtime::exec::{
     Exec, ExecEnd, ExecError, ExecRequest, ExecSpec, FilesTask, REQUESTS, start_copy,
@@ -74,12 +76,12 @@ pub(super) async fn in_time<T>(start: impl Future<Output = Result<T, ExecError>>
 }
 
 /// Starts a process from its OCI spec.
-pub(super) async fn start(
+async fn launch(
     shared: &Arc<Shared>,
     container: &Container,
     process: &Value,
     stdin: bool,
-) -> Result<Exec, ExecError> {
+) -> Result<(Running, Fifos, pipe::Receiver, Option<pipe::Receiver>), ExecError> {
     let (id, by_runc) = (container.id.as_str(), is_run_by_runc(container));
     let exec_id = Uuid::new_v4().simple().to_string();
     let dir = shared.guards.dir(id).path().join(format!("{DIR_PREFIX}{exec_id}"));
@@ -100,6 +102,7 @@ pub(super) async fn start(
         dir,
         group: None,
         is_over: AtomicBool::new(false),
+        is_left: false,
         _held: held,
     };
     let request = ExecProcessRequest {
@@ -111,8 +114,6 @@ pub(super) async fn start(
         terminal,
         spec: Some(Any { type_url: PROCESS_TYPE.to_owned(), value: process.to_string().into_bytes() }),
     };
-    let failed =
-        |error: io::Error| ExecError::CanNotStart(format!("cannot open the command's pipes: {error}"));
     // containerd waits for their readers.
     let (stdout, stderr) = fifos.open_outputs().map_err(failed)?;
     let mut tasks = shared.client.tasks();
@@ -120,7 +121,36 @@ pub(super) async fn start(
     let request = StartRequest { container_id: running.id.clone(), exec_id: running.exec_id.clone() };
     let started = call("start a command", tasks.start(request)).await.map_err(|fault| classify(&fault))?;
     running.group = i32::try_from(started.pid).ok().filter(|pid| by_runc && *pid > 1).map(Pid::from_raw);
-    let running = Arc::new(running);
+    Ok((running, fifos, stdout, stderr))
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn failed(error: io::Error) -> ExecError {
+    ExecError::CanNotStart(format!("cannot open the command's pipes: {error}"))
+}
+
+/// Starts a relay, which runs for as long as any process has the connection.
+pub(super) async fn start_relay(
+    shared: &Arc<Shared>,
+    container: &Container,
+    process: &Value,
+) -> Result<Duplex, ExecError> {
+    let (running, fifos, reader, _) = launch(shared, container, process, true).await?;
+    let dir = running.dir.clone();
+    let held = blocking(move || fifos::hold(&dir)).await.map_err(failed)?;
+    let writer = fifos.open_input().map_err(failed)?;
+    running.stop_when_unused();
+    Ok(Duplex::Relay { reader, writer, held })
+}
+
+async fn start(
+    shared: &Arc<Shared>,
+    container: &Container,
+    process: &Value,
+    stdin: bool,
+) -> Result<Exec, ExecError> {
+    let (running, fifos, stdout, stderr) = launch(shared, container, process, stdin).await?;
+    let (running, terminal) = (Arc::new(running), stderr.is_none());
     let (requests, queue) = mpsc::channel(REQUESTS);
     let closed = CancellationToken::new();
     let stdin = fifos.open_input().map_err(failed)?.map(|pipe| {
@@ -266,11 +296,31 @@ struct Running {
     group: Option<Pid>,
     /// It has ended by itself.
     is_over: AtomicBool,
+    /// It keeps running for the next agent.
+    is_left: bool,
     /// The input of a terminal.
     _held: Option<File>,
 }
 
 impl Running {
+    /// Stops a relay once no process has its connection, and any other command at once.
+    fn stop_when_unused(mut self) {
+        Arc::clone(&self.shared).guards.spawn(async move {
+            let was_relay = self.shared.guards.unless_released(fifos::until_unused(self.dir.clone())).await;
+            self.is_left = was_relay.is_none();
+            if was_relay == Some(true) {
+                // It exits by itself when its input ends.
+                let closed = CancellationToken::new();
+                closed.cancel();
+                let _ = tokio::time::timeout(
+                    RELAY_GRACE,
+                    Arc::new(self).until_the_end(mpsc::channel(1).1, closed),
+                )
+                .await;
+            }
+        });
+    }
+
     async fn until_the_end(
         self: Arc<Self>,
         mut queue: mpsc::Receiver<ExecRequest>,
@@ -342,6 +392,9 @@ async fn send_request(shared: &Shared, id: &str, exec_id: &str, group: Option<Pi
 
 impl Drop for Running {
     fn drop(&mut self) {
+        if self.is_left {
+            return;
+        }
         let (shared, id, exec_id) = (Arc::clone(&self.shared), self.id.clone(), self.exec_id.clone());
         let (dir, group) = (self.dir.clone(), self.group);
         let is_over = self.is_over.load(Ordering::Relaxed);
@@ -371,7 +424,7 @@ impl Drop for Running {
     }
 }
 
-/// Stops the commands that a killed agent left in a container. Their callers are gone, and may have started them again.
+/// Stops the commands that a killed agent left in a container. Only the relays of tasks that a shim has go on.
 pub(super) async fn end_left_over(shared: &Arc<Shared>, container: &Container) {
     let dir = shared.guards.dir(&container.id).path().to_owned();
     let listed = dir.clone();
@@ -398,17 +451,19 @@ pub(super) async fn end_left_over(shared: &Arc<Shared>, container: &Container) {
             sandbox_id = container.id,
             exec_id,
             is_over,
-            "removing a command left from before the agent restarted"
+            "found a command left from before the agent restarted"
         );
-        drop(Running {
+        let running = Running {
             shared: Arc::clone(shared),
             id: container.id.clone(),
             exec_id: exec_id.to_owned(),
             dir: dir.join(&name),
             group: pid.filter(|pid| is_run_by_runc(container) && *pid > 1).map(Pid::from_raw),
             is_over: AtomicBool::new(is_over),
+            is_left: false,
             _held: None,
-        });
+        };
+        running.stop_when_unused();
     }
 }
 

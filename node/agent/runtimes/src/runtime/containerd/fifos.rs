@@ -2,10 +2,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
 use std::path::PathBuf;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use sandkeeper_async::blocking;
+use tokio::io::AsyncReadExt;
 use tokio::io::AsyncWrite;
 use tokio::net::unix::pipe;
 use tokio_util::sync::DropGuard;
@@ -53,6 +57,25 @@ impl Fifos {
         let open = |_: &File| pipe::OpenOptions::new().open_sender(self.dir.join("stdin"));
         self.stdin.as_ref().map(open).transpose()
     }
+}
+
+/// Creates the FIFO whose writers use the relay in `dir`, and returns the first. Blocks.
+pub(super) fn hold(dir: &Path) -> io::Result<OwnedFd> {
+    make_fifo(&dir.join("held")).map_err(|fault| fault.source)?;
+    Ok(OpenOptions::new().read(true).write(true).open(dir.join("held"))?.into())
+}
+
+/// Waits until that FIFO has no writer. Returns false if there is no such FIFO.
+pub(super) async fn until_unused(dir: PathBuf) -> bool {
+    let Ok(mut held) = blocking(move || pipe::OpenOptions::new().open_receiver(dir.join("held"))).await
+    else {
+        return false;
+    };
+    // A FIFO that was opened without a writer never becomes ready.
+    if rustix::io::read(&held, &mut [0]).is_err() {
+        let _ = held.read_u8().await;
+    }
+    true
 }
 
 /// A command's input. containerd's shim also holds it open, so it must be closed explicitly.

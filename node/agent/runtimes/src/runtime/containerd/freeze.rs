@@ -11,7 +11,6 @@ use sandkeeper_async::blocking;
 use super::{RuntimeFault, Shared, call, recover};
 
 pub(super) async fn set_frozen(shared: &Shared, id: &str, frozen: bool) -> Result<(), RuntimeFault> {
-    shared.guards.announce_frozen(id, frozen);
     let guard_thaws = shared.guards.handle(id).is_some_and(|guard| guard.process().thaws);
     let (dir, named) = (shared.guards.dir(id), id.to_owned());
     let signalled = blocking(move || set_stopped(&dir, &named, guard_thaws, frozen)).await;

@@ -57,11 +57,12 @@ use super::container::{class_of, seccomp};
 use super::exec::{Exec, ExecError, ExecSpec, FilesTask};
 use super::images::{self, call, stop_signal, wait_for_containerd};
 use super::shim_client::{self, Guarded, Guards, Swept, Traces};
-use super::stats::{Counters, Meter, Scans};
+use super::stats::{Counters, Scans, Subject};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
-use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes};
+use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
+use crate::duplex::Duplex;
 
 /// The containerd shim of the default class.
 const RUNC: &str = "io.containerd.runc.v2";
@@ -252,12 +253,12 @@ impl Runtime for ContainerdRuntime {
         super::validate_command(spec)
     }
 
-    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
-        self.shared.guards.networks.dial(sandbox, port).await.map(PortStream::Left)
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
+        self.shared.guards.networks.dial(sandbox, port).await.map(Duplex::Tcp)
     }
 
-    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
-        self.shared.guards.networks.dial_inside(sandbox, port).await.map(PortStream::Left)
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
+        self.shared.guards.networks.dial_inside(sandbox, port).await.map(Duplex::Tcp)
     }
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
@@ -268,8 +269,8 @@ impl Runtime for ContainerdRuntime {
         Counters::find(sandbox_id, stats::subject(&self.shared, sandbox_id).await.ok()?).await
     }
 
-    async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {
-        Meter::start(&sandbox.sandbox_id, stats::subject(&self.shared, &sandbox.sandbox_id).await?).await
+    async fn subject(&self, sandbox_id: &str) -> Result<Subject, ExecError> {
+        stats::subject(&self.shared, sandbox_id).await
     }
 
     fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {

@@ -13,7 +13,7 @@ use crate::runtime::stats::{SCAN_LIMIT, Subject, measure, volumes};
 pub(super) async fn subject(shared: &Shared, sandbox_id: &str) -> Result<Subject, ExecError> {
     let dir = shared.guards.dir(sandbox_id);
     let task = blocking(move || dir.read_task()).await.ok().flatten().ok_or(ExecError::NotRunning)?;
-    Ok(Subject { member: task.pid, shim: None })
+    Ok(Subject { member: task.pid, shim: None, marked: None })
 }
 
 pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::SandboxStats, ExecError> {

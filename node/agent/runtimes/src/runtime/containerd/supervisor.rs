@@ -17,12 +17,11 @@ use sandkeeper_agent_images::images::{self, Image};
 use sandkeeper_agent_shim::shim::enter::Host;
 use sandkeeper_async::blocking;
 use serde_json::Value;
-use tokio_util::sync::CancellationToken;
 
 use super::{RuntimeFault, Shared, call, exec};
 use crate::runtime::container::supervisor::program::Copies;
-use crate::runtime::container::supervisor::{RELAY_GRACE, open_socket, spec};
-use crate::runtime::exec::{Exec, ExecError};
+use crate::runtime::container::supervisor::{open_socket, spec};
+use crate::runtime::exec::ExecError;
 use crate::runtime::images::StartError;
 use crate::runtime::liveness::Liveness;
 use crate::runtime::shim_client::Guards;
@@ -160,19 +159,5 @@ async fn relay(
     let name = container.labels.get(LABEL).ok_or(ExecError::NotRunning)?;
     let mut described = exec::own_spec(container)?;
     let process = spec::relay(described["process"].take(), name, has_own_network(&described));
-    let Exec { stdin, stdout, end, .. } = exec::start(shared, container, &process, true).await?;
-    let stdin = stdin.ok_or(ExecError::NotRunning)?;
-    let closed = CancellationToken::new();
-    let guard = closed.clone().drop_guard();
-    shared.guards.spawn(async move {
-        let abandoned = async {
-            closed.cancelled().await;
-            tokio::time::sleep(RELAY_GRACE).await;
-        };
-        tokio::select! {
-            _ = end => {}
-            () = abandoned => {}
-        }
-    });
-    Ok(Channel::relayed((stdout, stdin), guard, liveness, oom_kills))
+    Ok(Channel::new(exec::start_relay(shared, container, &process).await?, liveness, oom_kills))
 }

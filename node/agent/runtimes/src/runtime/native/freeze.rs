@@ -7,7 +7,6 @@ use super::{RuntimeFault, Shims};
 
 /// A shim of release 0.1.0 never thaws its sandbox. It has no version 1 freezer either, so its SIGKILL still works.
 pub(super) async fn set_frozen(shims: &Shims, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
-    shims.guards.announce_frozen(sandbox_id, frozen);
     let dir = shims.guards.dir(sandbox_id);
     let changed = blocking(move || match (dir.read_spec()?, dir.read_process()?) {
         (Some(spec), Some(shim)) if frozen => freezer::freeze(&spec, shim),

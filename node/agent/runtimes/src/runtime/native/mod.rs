@@ -25,10 +25,11 @@ use super::child_workload::{self, Shims};
 use super::exec::ExecError;
 use super::oci::{self, Containers};
 use super::shim_client::{self, Guards, Swept};
-use super::stats::{Counters, Meter};
+use super::stats::{Counters, Subject};
 use super::supervisor::Channel;
-use super::{CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
+use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
+use crate::duplex::Duplex;
 
 /// The runtime of one agent.
 #[derive(Debug)]
@@ -91,19 +92,19 @@ impl Runtime for NativeRuntime {
         super::validate_command(spec)
     }
 
-    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
         if sandbox.network == NetworkMode::None {
             return self.dial_inside(sandbox, port).await;
         }
-        self.shims.guards.networks.dial(sandbox, port).await.map(PortStream::Left)
+        self.shims.guards.networks.dial(sandbox, port).await.map(Duplex::Tcp)
     }
 
-    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
         match (self.shims.guards.networks.dial_inside(sandbox, port).await, self.kind(sandbox)) {
             (Err(_), Ok(Kind::Container(containers))) if containers.has_own_stack(sandbox) => {
-                oci::dial_loopback(&self.shims, &sandbox.sandbox_id, port).await.map(PortStream::Right)
+                oci::dial_loopback(&self.shims, &sandbox.sandbox_id, port).await
             }
-            (dialled, _) => dialled.map(PortStream::Left),
+            (dialled, _) => dialled.map(Duplex::Tcp),
         }
     }
 
@@ -115,11 +116,11 @@ impl Runtime for NativeRuntime {
         Counters::find(sandbox_id, self.shims.subject(sandbox_id).await.ok()?).await
     }
 
-    async fn meter(&self, sandbox: &SandboxSpec) -> Result<Meter, ExecError> {
-        Meter::start(&sandbox.sandbox_id, self.shims.subject(&sandbox.sandbox_id).await?).await
+    async fn subject(&self, sandbox_id: &str) -> Result<Subject, ExecError> {
+        self.shims.subject(sandbox_id).await
     }
 
-    async fn runners(&self, sandbox_id: &str, user: &str) -> Result<oci::Runners, String> {
+    async fn runners(&self, sandbox_id: &str, user: &str) -> Result<oci::RunnersSpec, String> {
         let containers = Arc::clone(self.containers.as_ref().ok_or(super::CANNOT_RUN_CASES)?);
         let (sandbox_id, user) = (sandbox_id.to_owned(), user.to_owned());
         blocking(move || containers.runners(&sandbox_id, &user))

@@ -17,11 +17,10 @@ use sandkeeper_agent_shim::shim::supervisor::{DIAL, RELAY};
 use sandkeeper_agent_shim::shim::{self, SandboxDir, ShimProcess};
 use sandkeeper_async::blocking;
 use serde_json::Value;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, Interest, copy};
-use tokio::net::UnixStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
-use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::duplex::Duplex;
 use crate::runtime::child_workload::Shims;
 use crate::runtime::container::supervisor::{RELAY_GRACE, open_socket, program, spec};
 use crate::runtime::exec::ExecError;
@@ -46,59 +45,34 @@ pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, id: &str) -> Result<
         // The relay runs inside the sandbox, so it is safe wherever the socket's path leads.
         Err(_) => {}
     }
-    let (reader, writer, guard) = relay(shims, dir, RELAY).await.map_err(|error| cannot_reach(&error))?;
-    Ok(Channel::relayed((Box::new(reader), Box::new(writer)), guard, liveness, oom_kills))
+    let relay = relay(shims, dir, RELAY).await.map_err(|error| cannot_reach(&error))?;
+    Ok(Channel::new(relay, liveness, oom_kills))
 }
 
 /// Connects to a loopback port of a container whose network stack is not the host's.
-pub(in crate::runtime) async fn dial_loopback(
-    shims: &Arc<Shims>,
-    id: &str,
-    port: u16,
-) -> io::Result<UnixStream> {
-    let (mut reader, mut writer, guard) = relay(shims, shims.guards.dir(id), DIAL).await?;
-    writer.write_u16(port).await?;
-    reader.read_u8().await.map_err(|_| ErrorKind::ConnectionRefused)?;
-    let ((mut own, callers), owner) = (UnixStream::pair()?, Arc::clone(shims));
-    shims.guards.spawn(async move {
-        let ((mut from_caller, mut to_caller), _guard) = (own.split(), guard);
-        let send = async move {
-            // After an error, the response may still be unread.
-            let _ = copy(&mut from_caller, &mut writer).await;
-            drop(writer);
-            // Only a hang-up ends this. A caller that has closed one direction may wait for a long response.
-            while from_caller.ready(Interest::WRITABLE).await.is_ok_and(|ready| !ready.is_write_closed()) {
-                tokio::time::sleep(RELAY_GRACE).await;
-            }
-        };
-        let both = async {
-            tokio::select! { () = send => {} _ = copy(&mut reader, &mut to_caller) => {} }
-        };
-        owner.guards.unless_released(both).await;
-    });
-    Ok(callers)
+pub(in crate::runtime) async fn dial_loopback(shims: &Arc<Shims>, id: &str, port: u16) -> io::Result<Duplex> {
+    let mut relay = relay(shims, shims.guards.dir(id), DIAL).await?;
+    relay.write_u16(port).await?;
+    relay.read_u8().await.map_err(|_| ErrorKind::ConnectionRefused)?;
+    Ok(relay)
 }
 
-/// Runs a stage of the supervisor's program in a container, until shortly after the guard is dropped.
-async fn relay(
-    shims: &Arc<Shims>,
-    dir: SandboxDir,
-    stage: &'static str,
-) -> io::Result<(pipe::Receiver, pipe::Sender, DropGuard)> {
+/// Runs a stage of the supervisor's program in a container, until shortly after the connection is closed.
+async fn relay(shims: &Arc<Shims>, dir: SandboxDir, stage: &'static str) -> io::Result<Duplex> {
+    let (held, mut closed) = pipe::pipe()?;
     let starting = Arc::clone(shims);
     let (relay, reader, writer) = blocking(move || start_relay(&starting, &dir, stage)).await?;
-    let closed = CancellationToken::new();
-    let (guard, owner) = (closed.clone().drop_guard(), Arc::clone(shims));
+    let owner = Arc::clone(shims);
     shims.guards.spawn(async move {
         let abandoned = async {
-            closed.cancelled().await;
+            let _ = closed.read_u8().await;
             tokio::time::sleep(RELAY_GRACE).await;
         };
         if owner.guards.unless_released(abandoned).await.is_some() {
             blocking(move || relay.signal(Signal::SIGKILL)).await;
         }
     });
-    Ok((reader, writer, guard))
+    Ok(Duplex::Relay { reader, writer: Some(writer), held: held.into_nonblocking_fd()? })
 }
 
 /// Blocks.

@@ -22,7 +22,6 @@ use std::sync::{Arc, OnceLock};
 
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
-use parking_lot::Mutex;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_agent_images::images::{Images, Slots};
@@ -32,8 +31,8 @@ use tokio::sync::Semaphore;
 
 pub(super) use self::connect::{connect, dial_loopback};
 pub use self::host::{ContainerSupport, check_containers};
-pub use self::runner::Runners;
-pub(crate) use self::runner::{Measured, Runner, Sink};
+pub use self::runner::RunnersSpec;
+pub(crate) use self::runner::{Measured, Runner, Runners, Sink};
 use super::RuntimeFault;
 use super::child_workload::Shims;
 use super::container::cgroup_lock::CgroupLock;
@@ -63,7 +62,6 @@ pub(super) struct Containers {
     seccomp: LinuxSeccomp,
     /// That profile in base64, as crun has compiled it for the first container. Compiling takes longer than a start.
     compiled_seccomp: OnceLock<String>,
-    runner_server: Mutex<Option<Arc<runner::Server>>>,
     starts: Semaphore,
     cgroup_lock: CgroupLock,
 }
@@ -104,7 +102,6 @@ impl Containers {
             seccomp: seccomp::profile(config.allow_socketcall)
                 .expect("the profile is complete: a test builds it"),
             compiled_seccomp: OnceLock::new(),
-            runner_server: Mutex::default(),
             starts: Semaphore::new(
                 STARTS_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from),
             ),

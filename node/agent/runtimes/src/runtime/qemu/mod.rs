@@ -39,10 +39,9 @@ use super::container::RUNTIME_CLASS;
 use super::exec::ExecError;
 use super::shim_client::{self, Guards, Swept};
 use super::supervisor::{Channel, OomKills, cannot_reach};
-use super::{
-    CreateError, Exited, PortStream, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats,
-};
+use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats};
 use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
+use crate::duplex::Duplex;
 
 /// How long a guest with volumes has to write its changes before it is asked to stop.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(5);
@@ -117,9 +116,9 @@ impl QemuRuntime {
     }
 
     /// Connects to a port on the guest's loopback interface.
-    async fn dial_loopback(&self, sandbox_id: &str, port: u16) -> io::Result<PortStream> {
+    async fn dial_loopback(&self, sandbox_id: &str, port: u16) -> io::Result<Duplex> {
         match runner(&self.shims, sandbox_id).tcp(port).await {
-            Ok(stream) => Ok(PortStream::Right(stream)),
+            Ok(stream) => Ok(Duplex::Unix(stream)),
             Err(error) if error.is_full() => Err(io::Error::new(io::ErrorKind::QuotaExceeded, error)),
             Err(client::Error::Refused(reason)) => {
                 Err(io::Error::new(io::ErrorKind::ConnectionRefused, reason))
@@ -212,14 +211,14 @@ impl Runtime for QemuRuntime {
         download.or_else(|| waiting.step(sandbox_id).map(str::to_owned))
     }
 
-    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
         if sandbox.network == NetworkMode::None {
             return self.dial_loopback(&sandbox.sandbox_id, port).await;
         }
-        self.shims.guards.networks.dial(sandbox, port).await.map(PortStream::Left)
+        self.shims.guards.networks.dial(sandbox, port).await.map(Duplex::Tcp)
     }
 
-    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<PortStream> {
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
         match self.dial_loopback(&sandbox.sandbox_id, port).await {
             Err(_) if sandbox.network == NetworkMode::Bridge => self.dial(sandbox, port).await,
             dialled => dialled,
@@ -260,7 +259,6 @@ impl Runtime for QemuRuntime {
     async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
         let client = runner(&self.shims, sandbox_id);
         let change = async {
-            self.shims.guards.announce_frozen(sandbox_id, frozen);
             match if frozen { client.pause().await } else { client.resume().await } {
                 Err(client::Error::Gone) if !frozen => Ok(()),
                 changed => changed.map_err(|error| fault(sandbox_id, &error)),

@@ -48,12 +48,12 @@ impl GuardHandle {
         instructions: Instructions,
     ) -> Self {
         Self {
+            liveness: Liveness::new(&dir, process),
             sandbox_id,
             dir,
             process,
             wanted: Mutex::new(instructions),
             delivering: tokio::sync::Mutex::default(),
-            liveness: Liveness::default(),
         }
     }
 

@@ -46,9 +46,11 @@ pub(super) use self::handle::{
 pub use self::janitor::Swept;
 pub(super) use self::janitor::{Traces, note, sweep};
 pub(super) use self::start::Start;
+use super::liveness::Liveness;
 use super::{CreateError, Exited, Recovered, RuntimeFault};
 use crate::config::{AgentConfig, RuntimeConfig};
 use crate::network::{Attached, Networks};
+use crate::shared_shim::{self, SharedShim};
 
 /// How long a start or a lease change waits for acknowledgements to be written. That normally takes milliseconds.
 const LEASE_DEADLINE: Duration = Duration::from_secs(5);
@@ -65,6 +67,8 @@ pub struct Guards {
     pub(super) networks: Networks,
     /// The program that runs as guards.
     program: PathBuf,
+    pub(crate) task_shim: SharedShim,
+    pub(crate) job_shim: SharedShim,
     /// Forks the guards.
     pub(super) fork_client: Arc<ForkClient>,
     /// The time between SIGTERM and SIGKILL when the guard ends a sandbox by itself.
@@ -138,6 +142,8 @@ impl Guards {
                 RuntimeConfig::Oci(ref oci) => networks.for_containers(IdMap::new(oci.userns)),
                 _ => networks.with_ids(IdMap::new(userns)),
             },
+            task_shim: SharedShim::open(shared_shim::TASKS, &program, &data_dir).await?.0,
+            job_shim: SharedShim::open(shared_shim::JOBS, &program, &data_dir).await?.0,
             fork_client: Arc::new(ForkClient::new(program.clone(), data_dir.clone())),
             data_dir,
             boot_id,
@@ -191,11 +197,9 @@ impl Guards {
         self.handles().get(sandbox_id).cloned()
     }
 
-    /// Tells the open tasks of a sandbox that it is about to be frozen or thawed.
-    pub(super) fn announce_frozen(&self, sandbox_id: &str, frozen: bool) {
-        if let Some(handle) = self.handle(sandbox_id) {
-            handle.liveness().set_frozen(frozen);
-        }
+    /// `None`: the sandbox has no guard.
+    pub(crate) fn liveness(&self, sandbox_id: &str) -> Option<Liveness> {
+        Some(self.handle(sandbox_id)?.liveness())
     }
 
     /// The sandboxes with a running guard.

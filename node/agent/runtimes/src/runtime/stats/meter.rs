@@ -40,7 +40,7 @@ pub struct Used {
 }
 
 impl Meter {
-    pub(in crate::runtime) async fn start(sandbox_id: &str, subject: Subject) -> Result<Self, ExecError> {
+    pub(crate) async fn start(sandbox_id: &str, subject: Subject) -> Result<Self, ExecError> {
         let sandbox_id = sandbox_id.to_owned();
         blocking(move || {
             // The files of a process disappear when it exits.
@@ -113,7 +113,7 @@ impl Meter {
 /// The CPU time of a process sandbox according to /proc. Blocks.
 fn summed_cpu_time(subject: &Subject) -> Option<Duration> {
     let (spec, shim) = subject.shim.as_ref()?;
-    processes::sample(spec, *shim).ok()?.cpu_time
+    processes::sample(spec, *shim, subject.marked.as_ref()).ok()?.cpu_time
 }
 
 fn read_number(mut file: File) -> Option<u64> {

@@ -6,14 +6,16 @@ mod disks;
 mod meter;
 mod processes;
 
+use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec};
+use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec, marked_outside};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
+use serde::{Deserialize, Serialize};
 
 pub(super) use self::cgroups::Groups;
 pub use self::counters::Counters;
@@ -25,12 +27,25 @@ use super::exec::ExecError;
 const CPU_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The processes that lead to a sandbox's counters.
-#[derive(Clone)]
-pub(super) struct Subject {
+#[derive(Clone, Serialize, Deserialize)]
+pub struct Subject {
     /// A process in the sandbox's control groups.
     pub(super) member: i32,
     /// The shim of a process sandbox, whose groups may be missing.
     pub(super) shim: Option<(Arc<ShimSpec>, ShimProcess)>,
+    /// The marked processes, for a reader that cannot see marks.
+    pub(super) marked: Option<HashSet<i32>>,
+}
+
+impl Subject {
+    /// Adds what only the agent's own process can find out.
+    pub(crate) async fn for_shim(self) -> Self {
+        blocking(move || Self {
+            marked: self.shim.as_ref().and_then(|(spec, _)| marked_outside(spec)),
+            ..self
+        })
+        .await
+    }
 }
 
 /// The counters at one moment. `None`: unknown.
@@ -82,7 +97,7 @@ fn sample(sandbox_id: &str, subject: Subject) -> io::Result<Sample> {
     let counted = Groups::of(subject.member, sandbox_id)?.sample();
     let is_complete = counted.cpu_time.is_some() && counted.memory_bytes.is_some() && counted.tasks.is_some();
     let Some((spec, shim)) = subject.shim.filter(|_| !is_complete) else { return Ok(counted) };
-    let summed = processes::sample(&spec, shim)?;
+    let summed = processes::sample(&spec, shim, marked_outside(&spec).as_ref())?;
     Ok(Sample {
         cpu_time: counted.cpu_time.or(summed.cpu_time),
         memory_bytes: counted.memory_bytes.or(summed.memory_bytes),

@@ -1,20 +1,25 @@
 //! Sums up the processes of a process sandbox from /proc, where no control group counts for it.
 
+use std::collections::HashSet;
 use std::io;
 use std::time::Duration;
 
 use procfs::process::{Process, Stat};
-use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec, members};
+use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec, members_given};
 
 use super::Sample;
 
 /// Pages that processes share are counted for each of them. Blocks.
-pub(super) fn sample(spec: &ShimSpec, shim: ShimProcess) -> io::Result<Sample> {
+pub(super) fn sample(
+    spec: &ShimSpec,
+    shim: ShimProcess,
+    marked: Option<&HashSet<i32>>,
+) -> io::Result<Sample> {
     let reaped = |stat: &Stat| (stat.cutime + stat.cstime) as u64;
     // The shim reaps the sandbox's orphans, but is no part of it.
     let mut ticks = reaped(&Process::new(shim.pid).and_then(|shim| shim.stat()).map_err(io::Error::other)?);
     let (mut pages, mut tasks) = (0, 0);
-    for (stat, _) in members(spec, Some(shim))? {
+    for (stat, _) in members_given(spec, Some(shim), marked)? {
         ticks += stat.utime + stat.stime + reaped(&stat);
         pages += stat.rss;
         tasks += stat.num_threads as u64;

@@ -12,29 +12,31 @@ pub(super) mod testing;
 #[cfg(test)]
 mod tests;
 
+use std::io;
+use std::os::fd::OwnedFd;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::net::UnixStream as StdStream;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use std::{fmt, io};
 
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::{self, TunnelFailure, TunnelFailureKind};
 use sandkeeper_supervisor::frame;
+use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
-use tokio_util::sync::DropGuard;
 
-use self::frames::Frames;
+pub(crate) use self::frames::Frames;
 pub(super) use self::oom::{OomKills, oom_counters};
 pub use self::outputs::Outputs;
 pub(super) use self::protocol::printable;
 use self::protocol::{Protocol, Unacknowledged, failure};
 use super::exec::ExecError;
 use super::liveness::Liveness;
+use crate::duplex::Duplex;
 
 /// How long a supervisor may take to start a task.
 const START_DEADLINE: Duration = Duration::from_secs(10);
@@ -43,22 +45,20 @@ type Reader = Box<dyn AsyncRead + Send + Unpin>;
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// A connection to a supervisor that has no task yet.
+#[derive(Debug)]
 pub struct Channel {
-    reader: Reader,
-    writer: Writer,
+    stream: Duplex,
+    checks: Checks,
+}
+
+/// What checks a supervisor's reports from outside.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Checks {
     liveness: Liveness,
     oom_kills: OomKills,
-    /// Stops the relay that carries the connection, if there is one.
-    relay: Option<DropGuard>,
 }
 
-impl fmt::Debug for Channel {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Channel").field("relayed", &self.relay.is_some()).finish_non_exhaustive()
-    }
-}
-
-/// A task that has started. Dropping `inputs` tells the supervisor that the caller is gone.
+/// A task that has started. Dropping it tells the supervisor that the caller is gone.
 pub struct Task {
     /// The first message.
     pub started: v1::ExecStarted,
@@ -73,7 +73,6 @@ pub struct Inputs {
     writer: Writer,
     buffer: Vec<u8>,
     unacknowledged: Arc<Unacknowledged>,
-    _relay: Option<DropGuard>,
 }
 
 impl Channel {
@@ -83,28 +82,37 @@ impl Channel {
         liveness: Liveness,
         oom_kills: OomKills,
     ) -> Result<Self, ExecError> {
-        let (reader, writer) =
-            UnixStream::from_std(socket).map_err(|error| cannot_reach(&error))?.into_split();
-        Ok(Self { reader: Box::new(reader), writer: Box::new(writer), liveness, oom_kills, relay: None })
+        let socket = UnixStream::from_std(socket).map_err(|error| cannot_reach(&error))?;
+        Ok(Self::new(Duplex::Unix(socket), liveness, oom_kills))
     }
 
-    /// A connection over the standard streams of a relay.
-    pub(super) fn relayed(
-        (reader, writer): (Reader, Writer),
-        relay: DropGuard,
-        liveness: Liveness,
-        oom_kills: OomKills,
-    ) -> Self {
-        Self { reader, writer, liveness, oom_kills, relay: Some(relay) }
+    pub(super) fn new(stream: Duplex, liveness: Liveness, oom_kills: OomKills) -> Self {
+        Self { stream, checks: Checks { liveness, oom_kills } }
+    }
+
+    /// Takes it apart, for a shim.
+    pub(crate) fn into_parts(self) -> io::Result<(Checks, Vec<OwnedFd>)> {
+        Ok((self.checks, self.stream.into_files()?))
+    }
+
+    pub(crate) fn from_parts(checks: Checks, files: Vec<OwnedFd>) -> io::Result<Self> {
+        Ok(Self { stream: Duplex::from_files(files)?, checks })
     }
 
     /// Sends the task, and waits until it has started.
     pub async fn start(self, task: &v1::ExecTask) -> Result<Task, TunnelFailure> {
-        let Self { reader, writer, liveness, oom_kills, relay } = self;
+        let (reader, writer) = tokio::io::split(self.stream);
+        self.checks.start(Box::new(reader), Box::new(writer), task).await
+    }
+}
+
+impl Checks {
+    async fn start(self, reader: Reader, writer: Writer, task: &v1::ExecTask) -> Result<Task, TunnelFailure> {
+        let Self { liveness, oom_kills } = self;
         let unacknowledged = Arc::new(Unacknowledged::default());
         let protocol = Protocol::new(task, Arc::clone(&unacknowledged));
         let mut outputs = Outputs::new(Frames::new(reader), protocol, liveness, oom_kills);
-        let mut inputs = Inputs { writer, buffer: Vec::new(), unacknowledged, _relay: relay };
+        let mut inputs = Inputs { writer, buffer: Vec::new(), unacknowledged };
         let starting = async {
             // A supervisor that refuses the task may close the connection first. Its response says why.
             let _ = inputs.write(task).await;

@@ -7,6 +7,7 @@ use nix::sys::signal::Signal;
 use sandkeeper_agent_shim::shim::cgroup::Group;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{ProcessLimit, ProcessUsage};
+use serde::{Deserialize, Serialize};
 
 /// The files in which these control groups count out-of-memory kills, in either version.
 pub(in crate::runtime) fn oom_counters(groups: &[Group]) -> Vec<PathBuf> {
@@ -15,7 +16,7 @@ pub(in crate::runtime) fn oom_counters(groups: &[Group]) -> Vec<PathBuf> {
 }
 
 /// A sandbox's count of out-of-memory kills.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(in crate::runtime) struct OomKills {
     counters: Vec<PathBuf>,
     /// The count before the task started.

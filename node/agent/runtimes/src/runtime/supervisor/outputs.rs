@@ -61,7 +61,7 @@ impl Outputs {
         // A command does not survive its connection, and no process survives its sandbox.
         if self.protocol.kind != Kind::Command {
             let closed = self.closed().await;
-            if self.protocol.kind == Kind::Operation || !self.liveness.ended.is_cancelled() {
+            if self.protocol.kind == Kind::Operation || closed.kind() != TunnelFailureKind::NotRunning {
                 return Err(closed);
             }
         }
@@ -93,7 +93,9 @@ impl Outputs {
             let counted_from = Instant::now().max(overtime.begins);
             let read = timeout_at(counted_from + overtime.time.min(OVERTIME_STEP), self.frames.next()).await;
             let waited = Instant::now().checked_duration_since(counted_from);
-            if let Some(waited) = waited.filter(|_| !self.liveness.is_frozen()) {
+            if let Some(waited) = waited
+                && !self.liveness.is_frozen().await
+            {
                 overtime.time = overtime.time.saturating_sub(waited);
             }
             match read {
@@ -111,7 +113,7 @@ impl Outputs {
 
     /// Why the connection has closed before the end of its task.
     async fn closed(&mut self) -> TunnelFailure {
-        match timeout(EXIT_DELAY, self.liveness.ended.cancelled()).await {
+        match timeout(EXIT_DELAY, self.liveness.until_ended()).await {
             Ok(()) => failure(TunnelFailureKind::NotRunning, ExecError::NotRunning.to_string()),
             Err(_) => failure(
                 TunnelFailureKind::Unspecified,

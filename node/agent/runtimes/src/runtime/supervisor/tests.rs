@@ -1,5 +1,6 @@
 //! A supervisor that sends nonsense.
 
+use sandkeeper_agent_shim::shim::{SandboxDir, ShimProcess};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task as Wanted;
 
@@ -26,17 +27,28 @@ fn list() -> Wanted {
     Wanted::ListProcesses(v1::ListProcessesTask {})
 }
 
+struct Connection {
+    reader: Reader,
+    liveness: Liveness,
+    oom_kills: OomKills,
+    dir: tempfile::TempDir,
+}
+
 /// A connection on which the supervisor sends `bytes`, and then `rest`.
-fn connection(bytes: Vec<u8>, rest: impl AsyncRead + Send + Unpin + 'static) -> Channel {
+fn connection(bytes: Vec<u8>, rest: impl AsyncRead + Send + Unpin + 'static) -> Connection {
     let reader = Box::new(tokio::io::AsyncReadExt::chain(io::Cursor::new(bytes), rest));
-    let (liveness, oom_kills) = (Liveness::default(), OomKills::default());
-    Channel { reader, writer: Box::new(tokio::io::sink()), liveness, oom_kills, relay: None }
+    let dir = tempfile::tempdir().unwrap();
+    let guard = ShimProcess::of(std::process::id().cast_signed()).unwrap();
+    let liveness = Liveness::new(&SandboxDir::new(dir.path().into()), guard);
+    Connection { reader, liveness, oom_kills: OomKills::default(), dir }
 }
 
 /// Runs a task to its end, and sends it five bytes of input.
-async fn run(connection: Channel, task: Wanted) -> Result<v1::ExecExited, String> {
+async fn run(connection: Connection, task: Wanted) -> Result<v1::ExecExited, String> {
     let running = async {
-        let mut task = connection.start(&v1::ExecTask::from(task)).await?;
+        let checks = Checks { liveness: connection.liveness, oom_kills: connection.oom_kills };
+        let mut task =
+            checks.start(connection.reader, Box::new(tokio::io::sink()), &v1::ExecTask::from(task)).await?;
         assert_eq!(task.started.stdin_window, sandkeeper_supervisor::STDIN_WINDOW as u64);
         task.send(Input::Stdin("hello".into())).await;
         loop {
@@ -133,7 +145,7 @@ async fn a_process_cannot_outlast_its_timeout_by_keeping_the_supervisor_busy_or_
     let (silent, _open) = tokio::io::duplex(1);
     let (frozen, _also_open) = tokio::io::duplex(1);
     let frozen = connection(frames([started()]), frozen);
-    frozen.liveness.set_frozen(true);
+    SandboxDir::new(frozen.dir.path().into()).mark_frozen(true).unwrap();
     let (frozen, busy, silent) = tokio::join!(
         timeout(Duration::from_secs(6), run(frozen, timed())),
         run(connection(flood, tokio::io::empty()), timed()),

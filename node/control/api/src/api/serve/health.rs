@@ -29,13 +29,14 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SshKeyService",
 ];
 /// The public services that were added later.
-const LATER_SERVICES: [&str; 6] = [
+const LATER_SERVICES: [&str; 7] = [
     "sandkeeper.v1.BlobService",
     "sandkeeper.v1.ImageService",
     "sandkeeper.v1.BuildService",
     "sandkeeper.v1.SecretService",
     "sandkeeper.v1.NamespaceService",
     "sandkeeper.v1.EgressService",
+    "sandkeeper.v1.TaskService",
 ];
 
 /// The peer protocol, which reflection omits.

@@ -29,6 +29,7 @@ use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::secret_service_server::SecretServiceServer;
 use sandkeeper_proto::v1::ssh_key_service_server::SshKeyServiceServer;
+use sandkeeper_proto::v1::task_service_server::TaskServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_telemetry::trace::grpc::ServerLayer;
@@ -109,6 +110,7 @@ pub async fn serve<A: AgentService>(
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ProcessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(TaskServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FileServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(CertificateServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

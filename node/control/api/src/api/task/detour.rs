@@ -3,6 +3,8 @@
 use std::error::Error as _;
 use std::time::Duration;
 
+use futures::TryStreamExt;
+use futures::future::ready;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{StreamExt, stream};
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
@@ -10,6 +12,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_sandbox_request::Message;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
+use sandkeeper_proto::v1::task_service_client::TaskServiceClient;
 use sandkeeper_statemachine::AgentId;
 use sandkeeper_transport::shares::{Claim, Full, Permit};
 use sandkeeper_transport::tls::Dialer;
@@ -39,7 +42,7 @@ const AHEAD: usize = 4;
 
 /// A dedicated connection to a node that has a session with the agent.
 pub(in crate::api) struct Detour {
-    client: SandboxServiceClient<Channel>,
+    channel: Channel,
     deadline: Instant,
     for_operator: bool,
     permit: Permit,
@@ -66,8 +69,7 @@ impl Api {
         let until = deadline.min(Instant::now() + SURVEY_TIMEOUT);
         while let Ok(Some(answer)) = timeout_at(until, survey.next()).await {
             if let Some(channel) = answer {
-                let client = SandboxServiceClient::new(channel);
-                return Ok(Some(Detour { client, deadline, for_operator: claim.is_operator(), permit }));
+                return Ok(Some(Detour { channel, deadline, for_operator: claim.is_operator(), permit }));
             }
         }
         Ok(None)
@@ -94,13 +96,17 @@ impl Detour {
 
     /// Relays the other node's log stream until it ends or this node stops.
     pub(in crate::api) async fn logs(
-        mut self,
+        self,
         request: v1::StreamLogsRequest,
         stop: CancellationToken,
     ) -> Result<BoxStream<'static, Result<v1::StreamLogsResponse, Status>>, Status> {
         let failed = |status| passed_on(status, unavailable);
         let request = self.request(request);
-        let responses = self.client.stream_logs(request).await.map_err(failed)?.into_inner();
+        let responses = SandboxServiceClient::new(self.channel.clone())
+            .stream_logs(request)
+            .await
+            .map_err(failed)?
+            .into_inner();
         let relayed =
             stream::try_unfold((responses, stop, self), move |(mut responses, stop, detour)| async move {
                 let next = stop.run_until_cancelled(responses.message()).await.ok_or_else(shutting_down)?;
@@ -112,33 +118,65 @@ impl Detour {
     /// Starts a task through the other node, and presents the call as a tunnel. `broken` builds the error for a
     /// failure after which the task may have started.
     pub(in crate::api) async fn exec(
-        mut self,
+        self,
         start: v1::ExecStart,
         tasks: &TaskTracker,
         broken: fn(&str) -> Status,
     ) -> Result<Tunnel, Status> {
         let (down, inputs) = mpsc::channel(AHEAD);
-        let messages =
-            stream::iter([Message::Start(start)]).chain(ReceiverStream::new(inputs).map(Message::Input));
+        let messages = stream::iter([Message::Start(start)]).chain(
+            ReceiverStream::new(inputs)
+                .map(|down: v1::TunnelDown| Message::Input(down.input.unwrap_or_default())),
+        );
         let request = self.request(messages.map(|message| v1::ExecSandboxRequest { message: Some(message) }));
-        let opened = self.client.exec_sandbox(request).await;
-        let mut responses = opened.map_err(|status| passed_on(status, broken))?.into_inner();
+        let opened = SandboxServiceClient::new(self.channel.clone()).exec_sandbox(request).await;
+        let responses = opened.map_err(|status| passed_on(status, broken))?.into_inner();
+        let outputs = responses.try_filter_map(|response| {
+            ready(Ok(response.output.and_then(|output| output.output).map(Relayed::Output)))
+        });
+        Ok(self.into_tunnel(outputs.boxed(), down, tasks))
+    }
+
+    /// Like [`Self::exec`], for the first request of a resumable task.
+    pub(in crate::api) async fn run_task(
+        self,
+        first: v1::RunTaskRequest,
+        tasks: &TaskTracker,
+    ) -> Result<Tunnel, Status> {
+        let (down, frames) = mpsc::channel(AHEAD);
+        let frames =
+            ReceiverStream::new(frames).map(|down: v1::TunnelDown| down.frame.unwrap_or_default().into());
+        let request = self.request(stream::iter([first]).chain(frames));
+        let opened = TaskServiceClient::new(self.channel.clone()).run_task(request).await;
+        let responses = opened.map_err(|status| passed_on(status, unavailable))?.into_inner();
+        Ok(self.into_tunnel(
+            responses.map_ok(|frame| Relayed::Frame(Box::new(frame), None)).boxed(),
+            down,
+            tasks,
+        ))
+    }
+
+    fn into_tunnel(
+        self,
+        mut responses: BoxStream<'static, Result<Relayed, Status>>,
+        down: mpsc::Sender<v1::TunnelDown>,
+        tasks: &TaskTracker,
+    ) -> Tunnel {
         let (outputs, up) = mpsc::channel(AHEAD);
         let tunnel = Tunnel::new(up, down);
         tasks.spawn(tunnel.end.clone().run_until_cancelled_owned(async move {
             let _permit = self.permit;
             while let Some(response) = responses.next().await {
-                let output = match response.map(|response| response.output.and_then(|output| output.output)) {
-                    Ok(Some(output)) => Ok(Relayed::Output(output)),
-                    Ok(None) => continue,
-                    Err(status) => Err(failure_of(&passed_on(status, broken))),
-                };
-                if outputs.send(output).await.is_err() {
+                if outputs
+                    .send(response.map_err(|status| failure_of(&passed_on(status, unavailable))))
+                    .await
+                    .is_err()
+                {
                     return;
                 }
             }
         }));
-        Ok(tunnel)
+        tunnel
     }
 }
 

@@ -49,9 +49,13 @@ impl Api {
     /// Opens a sandbox's log, or resumes it at a position.
     pub(in crate::api) async fn logs(
         &self,
-        mut wire: v1::StreamLogsRequest,
+        wire: v1::StreamLogsRequest,
         call: &Call,
     ) -> Result<Logs, Status> {
+        self.once_reachable(call, || Box::pin(self.open_logs(wire.clone(), call))).await
+    }
+
+    async fn open_logs(&self, mut wire: v1::StreamLogsRequest, call: &Call) -> Result<Logs, Status> {
         let from = Position::read(&wire.position)?;
         if let Some(from) = &from {
             // Another sandbox may have taken the name since the first request.
@@ -110,7 +114,7 @@ impl Api {
             Relayed::Output(Output::Stdout(data)) => {
                 Some(v1::StreamLogsResponse { data: data.into(), ..Default::default() })
             }
-            Relayed::Output(_) => None,
+            Relayed::Output(_) | Relayed::Frame(..) => None,
         };
         Ok(relay(tunnel, stop, "LOGS_FAILED", v1::StreamLogsResponse::default, response))
     }

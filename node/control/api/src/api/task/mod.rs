@@ -8,6 +8,7 @@ pub(super) mod file;
 pub(super) mod forward;
 pub(super) mod logs;
 pub(super) mod process;
+mod resumable;
 mod running;
 mod sandbox_end;
 mod session;
@@ -17,7 +18,8 @@ mod wake;
 use std::time::Duration;
 
 use failure::failed;
-use sandkeeper_control_leader::sessions::Relayed;
+use futures::StreamExt;
+use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -26,7 +28,7 @@ use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_statemachine::{AgentId, Phase, Sandbox, State, check_not_warm};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
-use tunnel::Route;
+use tunnel::{AGENT_LOST, Route};
 
 use self::running::EXEC_BROKEN;
 pub(super) use self::running::{RunningTask, TaskInput, TaskOutputs, broken};
@@ -47,6 +49,13 @@ const WAKE_REPEATS: u32 = 2;
 
 const SHUTTING_DOWN: &str = "this node is shutting down, which stops the command";
 
+/// A task that its agent has accepted.
+struct Opened {
+    first: Relayed,
+    tunnel: Tunnel,
+    sandbox: Sandbox,
+}
+
 impl Api {
     /// Reads the first message of a request stream. `None`: the stream is empty.
     pub(super) async fn first_message<T>(&self, inbound: &mut Streaming<T>) -> Result<Option<T>, Status> {
@@ -58,48 +67,68 @@ impl Api {
     pub(super) async fn start_task(
         &self,
         call: &Call,
-        mut sandbox: Option<v1::SandboxRef>,
+        sandbox: Option<v1::SandboxRef>,
         task: Task,
     ) -> Result<RunningTask, Status> {
-        audit::note(|subject| subject.task(sandbox.as_ref(), &task));
-        sandbox.confine(&call.scope())?;
-        // The agent serves these itself.
-        let enters = !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_));
-        let outlasts_exit = matches!(task, Task::EgressLog(_));
-        let task = exec_task(Some(v1::ExecTask::from(task))).map_err(rejected)?;
-        let wanted = only_sandbox_ref(sandbox.as_ref()).map_err(rejected)?;
-        let is_command = matches!(task.task, Some(Task::Command(_) | Task::Start(_) | Task::Attach(_)));
-        let mut repeats = 0;
-        let (mut running, sandbox) = loop {
-            let (state, sandbox) = Box::pin(self.started(&wanted, call, enters)).await?;
-            let agent = match (sandbox.status.phase, &sandbox.status.agent) {
-                (Phase::Failed, Some(agent)) if outlasts_exit => agent,
-                _ => agent_of_running(&sandbox, enters)?,
-            };
-            if enters {
-                let allowed =
-                    call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, &sandbox));
-                allowed.and_then(|()| check_not_warm(&sandbox)).map_err(rejected)?;
-            }
-            // Its name is visible before its create returns. After a detour, the other node asks the agent.
-            if enters && state.is_claim_with_egress(&sandbox) && self.parts().sessions.get(agent).is_some() {
-                Box::pin(self.confirm_egress(&sandbox.id, state.revision(), None, call.deadline)).await?;
-            }
-            // The node that the caller has reached wakes the sandbox, and reports its end.
-            match Box::pin(self.open_task(call, &state, agent, &sandbox, task.clone())).await {
-                opened if call.forwarded || !enters => return opened,
-                Err(status) if repeats < WAKE_REPEATS && self.was_asleep(&sandbox, &status) => repeats += 1,
-                opened => break (opened?, sandbox),
-            }
+        let (enters, is_connection) = (enters(&task), matches!(task, Task::Connect(_)));
+        let is_command = matches!(task, Task::Command(_) | Task::Start(_) | Task::Attach(_));
+        let Opened { first, tunnel, sandbox } = self.open_task(call, sandbox, task, None).await?;
+        let Relayed::Output(Output::Started(started)) = first else {
+            return Err(broken("the agent sent output before it started the command"));
         };
+        let mut running = RunningTask::new(started, tunnel, self.parts().stop.clone());
+        // The node that the caller has reached wakes the sandbox, and reports its end.
+        if call.forwarded || !enters {
+            return Ok(running);
+        }
         running.outputs = self.undo_late_suspend(running.outputs, &sandbox, call);
-        if matches!(task.task, Some(Task::Connect(_))) {
-            running.outputs = self.end_at_pause(running.outputs, &sandbox);
+        if is_connection {
+            running.outputs = running.outputs.take_until(self.until_paused(&sandbox)).boxed();
         }
         if is_command && running.started.process.as_ref().is_none_or(|process| process.exit_code.is_none()) {
             running.outputs = self.report_sandbox_end(running.outputs, sandbox);
         }
         Ok(running)
+    }
+
+    /// Checks a task, and sends it once its sandbox runs and is reachable. With an `owner`, it is resumable.
+    async fn open_task(
+        &self,
+        call: &Call,
+        mut sandbox: Option<v1::SandboxRef>,
+        task: Task,
+        owner: Option<&str>,
+    ) -> Result<Opened, Status> {
+        audit::note(|subject| subject.task(sandbox.as_ref(), &task));
+        sandbox.confine(&call.scope())?;
+        let (enters, outlasts_exit) = (enters(&task), matches!(task, Task::EgressLog(_)));
+        let task = &exec_task(Some(v1::ExecTask::from(task))).map_err(rejected)?;
+        let wanted = &only_sandbox_ref(sandbox.as_ref()).map_err(rejected)?;
+        let attempt = move || async move {
+            let mut repeats = if call.forwarded || !enters { 0 } else { WAKE_REPEATS };
+            loop {
+                let (state, sandbox) = Box::pin(self.started(wanted, call, enters)).await?;
+                let agent = match (sandbox.status.phase, &sandbox.status.agent) {
+                    (Phase::Failed, Some(agent)) if outlasts_exit => agent,
+                    _ => agent_of_running(&sandbox, enters)?,
+                };
+                if enters {
+                    check_entry(call, &state, &sandbox)?;
+                }
+                // Its name is visible before its create returns. After a detour, the other node asks the agent.
+                if enters
+                    && state.is_claim_with_egress(&sandbox)
+                    && self.parts().sessions.get(agent).is_some()
+                {
+                    Box::pin(self.confirm_egress(&sandbox.id, state.revision(), None, call.deadline)).await?;
+                }
+                match Box::pin(self.send_task(call, &state, agent, &sandbox, task.clone(), owner)).await {
+                    Err(status) if repeats > 0 && self.was_asleep(&sandbox, &status) => repeats -= 1,
+                    sent => return sent.map(|(first, tunnel)| Opened { first, tunnel, sandbox }),
+                }
+            }
+        };
+        self.once_reachable(call, || Box::pin(attempt())).await
     }
 
     /// Runs a task that takes no input until the call's deadline, and returns its merged results.
@@ -126,44 +155,65 @@ impl Api {
     }
 
     /// Sends a checked task to the sandbox's agent, directly or through another node.
-    async fn open_task(
+    async fn send_task(
         &self,
         call: &Call,
         state: &State,
         agent: &AgentId,
         sandbox: &Sandbox,
         task: v1::ExecTask,
-    ) -> Result<RunningTask, Status> {
+        owner: Option<&str>,
+    ) -> Result<(Relayed, Tunnel), Status> {
         // The start has its own deadline once the sandbox runs.
         let call = Call { deadline: Instant::now() + DEFAULT_DEADLINE, ..call.clone() };
         let sandbox_id = sandbox.id.to_string();
         // After a detour, the other node adds the variables.
         let direct =
             claimed::with_variables(&task, &sandbox.spec, &self.parts().secrets).map(session::marked);
-        let kind = Kind::Exec(
-            direct.map_err(|why| Problem::new(Code::FailedPrecondition, "CAN_NOT_START", why).status())?,
-        );
+        let direct =
+            direct.map_err(|why| Problem::new(Code::FailedPrecondition, "CAN_NOT_START", why).status())?;
+        // The other node trusts this one, so it gets the id of the sandbox that was checked here.
+        let r#ref = Some(v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() });
+        if let Some(owner) = owner {
+            let open = |task| v1::RunTaskRequest {
+                message: Some(v1::run_task_request::Message::Open(v1::ExecStart {
+                    r#ref: r#ref.clone(),
+                    task: Some(task),
+                })),
+                owner: owner.to_owned(),
+            };
+            let route = self
+                .route(state, agent, sandbox, Kind::Resumable(open(direct)), &call, "the sandbox")
+                .await?;
+            return self.attach(route, open(task)).await;
+        }
+        let kind = Kind::Exec(direct);
         let mut tunnel = match self.route(state, agent, sandbox, kind, &call, "the sandbox").await? {
             Route::Direct(tunnel) => tunnel,
             Route::Detour(detour) => {
-                // The other node trusts this one, so it gets the id of the sandbox that was checked here.
-                let r#ref = Some(v1::SandboxRef { sandbox_id, ..v1::SandboxRef::default() });
                 let opened =
                     detour.exec(v1::ExecStart { r#ref, task: Some(task) }, &self.inner.tasks, broken);
                 self.unless_stopped(opened).await.map_err(|_| broken(SHUTTING_DOWN))??
             }
         };
         match self.unless_stopped(timeout(START, tunnel.up.recv())).await {
-            Ok(Ok(Some(Ok(Relayed::Output(Output::Started(started)))))) => {
-                Ok(RunningTask::new(started, tunnel, self.parts().stop.clone()))
-            }
-            Ok(Ok(Some(Ok(_)))) => Err(broken("the agent sent output before it started the command")),
+            Ok(Ok(Some(Ok(first)))) => Ok((first, tunnel)),
             Ok(Ok(Some(Err(failure)))) => Err(failed(session::explained(failure), EXEC_BROKEN)),
             Ok(Ok(None)) => Err(broken("the agent closed the tunnel")),
             Ok(Err(_)) => Err(broken("the agent did not start the command in time")),
             Err(_) => Err(broken(SHUTTING_DOWN)),
         }
     }
+}
+
+/// The agent serves the other tasks itself.
+fn enters(task: &Task) -> bool {
+    !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_))
+}
+
+fn check_entry(call: &Call, state: &State, sandbox: &Sandbox) -> Result<(), Status> {
+    let allowed = call.actor.principal().map_or(Ok(()), |principal| state.may_enter(principal, sandbox));
+    allowed.and_then(|()| check_not_warm(sandbox)).map_err(rejected)
 }
 
 /// The agent of a running sandbox. A task that does not enter the sandbox also works while it is suspended.
@@ -175,6 +225,14 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
         return Ok(agent);
     }
     let name = sandbox.status.phase_name();
+    if let (Phase::Lost, Some(agent)) = (is, sandbox.holder()) {
+        let text = format!(
+            "sandbox {} is unreachable, because agent {agent} is lost; it may still be running",
+            sandbox.spec.name
+        );
+        let problem = Problem::new(Code::FailedPrecondition, AGENT_LOST, text);
+        return Err(problem.with("agent_id", agent).with("phase", &name).status());
+    }
     let advice = match is {
         _ if sandbox.status.is_saved() => "resume it first (`sandkeeper resume`)",
         Phase::Running => "resume it first (`sandkeeper resume`)",

@@ -48,7 +48,7 @@ pub(in crate::api) struct RunningTask {
 /// The input side of a task.
 #[derive(Clone)]
 pub(in crate::api) struct TaskInput {
-    down: mpsc::Sender<v1::ExecInput>,
+    down: mpsc::Sender<v1::TunnelDown>,
     end: CancellationToken,
     /// The space in the agent's buffer. Input waits for it here, because a tunnel that is full could not tell the
     /// agent that the caller has gone.
@@ -161,7 +161,10 @@ impl TaskInput {
             let taken = self.capacity.acquire_many(permits_for(bytes.len()) as u32).await;
             taken.expect("the semaphore is never closed").forget();
         }
-        self.down.send(v1::ExecInput { input: Some(input) }).await.is_ok()
+        self.down
+            .send(v1::TunnelDown { input: Some(v1::ExecInput { input: Some(input) }), frame: None })
+            .await
+            .is_ok()
     }
 }
 

@@ -31,15 +31,19 @@ impl Api {
             stream::unfold((outputs, self.clone(), sandbox), |(mut outputs, api, sandbox)| async move {
                 let mut output = outputs.next().await?;
                 if let Ok(Output::Exited(exited)) = &mut output {
-                    let end = Box::pin(api.sandbox_end(&sandbox, exited)).await;
-                    // The sandbox's own claim does not count.
-                    if end.is_some() || exited.usage.is_some() {
-                        exited.usage.get_or_insert_default().set_sandbox_end(end.unwrap_or_default());
-                    }
+                    Box::pin(api.set_sandbox_end(&sandbox, exited)).await;
                 }
                 Some((output, (outputs, api, sandbox)))
             });
         all.fuse().boxed()
+    }
+
+    /// Sets `sandbox_end` in one exit. The sandbox's own claim does not count.
+    pub(super) async fn set_sandbox_end(&self, sandbox: &Sandbox, exited: &mut v1::ExecExited) {
+        let end = self.sandbox_end(sandbox, exited).await;
+        if end.is_some() || exited.usage.is_some() {
+            exited.usage.get_or_insert_default().set_sandbox_end(end.unwrap_or_default());
+        }
     }
 
     async fn sandbox_end(&self, sandbox: &Sandbox, exited: &v1::ExecExited) -> Option<SandboxEnd> {

@@ -2,14 +2,17 @@
 
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{StreamExt, stream};
+use sandkeeper_async::Backoff;
 use sandkeeper_control_leader::sessions::{FromAgent, NotOpened, Relayed, Tunnel};
 use sandkeeper_proto::v1::open_tunnel;
 use sandkeeper_statemachine::{AgentId, AgentStatus, Sandbox, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
+use tonic_types::StatusExt;
 
 use super::detour::{Detour, too_many_tunnels};
 use super::failure::failed;
@@ -19,6 +22,13 @@ use crate::api::status::{Problem, shutting_down, unavailable};
 
 /// The reason when this node has no session with the agent.
 pub const AGENT_NOT_CONNECTED: &str = "AGENT_NOT_CONNECTED";
+/// The reason when the leader has declared the agent lost.
+pub(super) const AGENT_LOST: &str = "AGENT_LOST";
+/// A wait ends this long before the deadline, so that the caller learns what it has waited for.
+pub(super) const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
+/// The pauses between attempts to reach an agent that is away.
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const LONGEST_PAUSE: Duration = Duration::from_secs(1);
 /// How long the agent may take to dial before other nodes are tried. The session may be dead without being closed.
 const FIRST_DIAL: Duration = Duration::from_secs(2);
 
@@ -31,6 +41,31 @@ pub(in crate::api) enum Route {
 }
 
 impl Api {
+    /// Repeats `attempt` until the call's deadline, for as long as it fails because the agent is away.
+    pub(super) async fn once_reachable<'a, T>(
+        &self,
+        call: &Call,
+        attempt: impl Fn() -> BoxFuture<'a, Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let is_away = |status: &Status| {
+            status
+                .get_details_error_info()
+                .is_some_and(|info| [AGENT_NOT_CONNECTED, AGENT_LOST].contains(&&*info.reason))
+        };
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        loop {
+            let status = match attempt().await {
+                Err(status) if !call.forwarded && is_away(&status) => status,
+                result => return result,
+            };
+            let left = || call.deadline.saturating_duration_since(Instant::now() + RESPONSE_MARGIN);
+            self.unless_stopped(sleep(backoff.advance().min(left()))).await?;
+            if left().is_zero() {
+                return Err(status);
+            }
+        }
+    }
+
     /// Asks an agent for a tunnel, or finds a node that can. `missed` names what is unreachable without the agent.
     pub(in crate::api) async fn route(
         &self,
@@ -46,13 +81,13 @@ impl Api {
         let claim = call.share_in(&sandbox.spec.name.namespace);
         let open = |deadline| {
             let sessions = &self.parts().sessions;
-            self.unless_stopped(sessions.open_tunnel(
+            self.unless_stopped(Box::pin(sessions.open_tunnel(
                 agent,
                 sandbox.id.to_string(),
                 kind.clone(),
                 &claim,
                 deadline,
-            ))
+            )))
         };
         let first = if call.forwarded { deadline } else { deadline.min(Instant::now() + FIRST_DIAL) };
         let mut opened = open(first).await?;
@@ -77,7 +112,7 @@ impl Api {
         }
         let (reason, what) = match state.agent(agent).map(|agent| agent.status) {
             None => ("AGENT_REMOVED", "was removed"),
-            Some(AgentStatus::Lost) => ("AGENT_LOST", "is lost"),
+            Some(AgentStatus::Lost) => (AGENT_LOST, "is lost"),
             Some(AgentStatus::Ready) => (AGENT_NOT_CONNECTED, "is not connected"),
         };
         let text = format!("agent {agent} {what}, so {missed} is unreachable");
@@ -136,7 +171,7 @@ pub(in crate::api) mod tests {
     use super::*;
 
     /// A tunnel, and its agent's ends.
-    pub(in crate::api) fn tunnel() -> (Tunnel, mpsc::Sender<FromAgent>, mpsc::Receiver<v1::ExecInput>) {
+    pub(in crate::api) fn tunnel() -> (Tunnel, mpsc::Sender<FromAgent>, mpsc::Receiver<v1::TunnelDown>) {
         let (sender, up) = mpsc::channel(4);
         let (down, receiver) = mpsc::channel(4);
         (Tunnel::new(up, down), sender, receiver)

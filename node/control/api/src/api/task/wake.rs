@@ -6,21 +6,21 @@
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Actor, Phase, Rejection, Sandbox, SandboxRef, State, Suspension};
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::TaskOutputs;
 use super::failure::failure_of;
+use super::tunnel::RESPONSE_MARGIN;
 use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::convert::sandbox_request;
 use crate::api::status::rejected;
 
-/// The wait for a starting sandbox ends this long before the deadline, so that the caller learns its phase.
-const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 /// How long after the start of a task an earlier idle report may still suspend its sandbox.
 const LATE_SUSPEND: Duration = Duration::from_mins(1);
 /// The length of one wait for a pause. The waits repeat for as long as the connection is open.
@@ -75,12 +75,12 @@ impl Api {
 
     /// Resumes the sandbox if it is suspended under a task that has just started. The task may have arrived between the
     /// agent's idle report and the freeze, and would then hang.
-    pub(super) fn undo_late_suspend(
+    pub(super) fn undo_late_suspend<T: 'static>(
         &self,
-        outputs: TaskOutputs,
+        outputs: BoxStream<'static, T>,
         sandbox: &Sandbox,
         call: &Call,
-    ) -> TaskOutputs {
+    ) -> BoxStream<'static, T> {
         if sandbox.idle_policy().is_none() {
             return outputs;
         }
@@ -105,24 +105,28 @@ impl Api {
         outputs.take_until(watch).boxed()
     }
 
-    /// Ends a connection to a port when its sandbox is paused, if a new connection would resume the sandbox. A client that
-    /// reused the old one would wait forever.
-    pub(super) fn end_at_pause(&self, outputs: TaskOutputs, sandbox: &Sandbox) -> TaskOutputs {
+    /// Returns when the sandbox is paused, if a new connection would resume it. Its connections to ports must end then,
+    /// because a client that reused one would wait forever.
+    pub(super) fn until_paused(&self, sandbox: &Sandbox) -> BoxFuture<'static, ()> {
         if !resumes_automatically(sandbox) {
-            return outputs;
+            return Box::pin(std::future::pending());
         }
         let (api, id) = (self.clone(), sandbox.id.clone());
-        let paused = async move {
+        Box::pin(async move {
             let look =
                 |view: &View| view.state.sandbox(&id).is_some_and(|now| now.status.is_paused()).then_some(());
             let (waiters, replica) = (&api.parts().waiters, api.parts().raft.replica());
             while waiters.until(&id, replica, Instant::now() + PAUSE_WAIT, look).await.is_none() {}
-        };
-        outputs.take_until(paused).boxed()
+        })
     }
 
     /// Resumes or starts a sandbox, unless it has changed.
-    async fn wake(&self, sandbox: &Sandbox, actor: &Actor, deadline: Instant) -> Result<(), Status> {
+    pub(super) async fn wake(
+        &self,
+        sandbox: &Sandbox,
+        actor: &Actor,
+        deadline: Instant,
+    ) -> Result<(), Status> {
         let (namespace, sandbox_id) = (sandbox.spec.name.namespace.to_string(), sandbox.id.to_string());
         let r#ref = Some(v1::SandboxRef { namespace, sandbox_id, ..Default::default() });
         let (expected_revision, retention) = (sandbox.status.revision, &self.parts().retention);

@@ -38,6 +38,10 @@ async fn health(access: SandboxAccess) -> Result<StatusCode, EnvdError> {
     match sandbox.phase() {
         _ if crate::wake::wakes_on_use(&sandbox) => Ok(StatusCode::NO_CONTENT),
         v1::Phase::Running | v1::Phase::Pending | v1::Phase::Allocated => Ok(StatusCode::NO_CONTENT),
+        // This waits for the agent, and else reports the sandbox as unreachable.
+        v1::Phase::Lost => {
+            Ok(access.client.stats(access.sandbox.clone()).await.map(|_| StatusCode::NO_CONTENT)?)
+        }
         phase => {
             let message = format!("it is {}", phase.as_str_name().trim_start_matches("PHASE_"));
             Err(ApiError::new(StatusCode::CONFLICT, "NOT_RUNNING", message).into())

@@ -427,10 +427,10 @@ impl Cluster {
         // Read the records first: an exiting shim removes the one that identifies its workload.
         let recorded = self.recorded();
         let left = || processes::of_cluster(self.layout.root(), &recorded);
-        if left().is_empty() {
-            return Ok(());
+        let count = left().iter().filter(|process| !process.waits_for_agent()).count();
+        if count > 0 {
+            note(format!("Stopping leftover processes: {count}"));
         }
-        note(format!("Stopping leftover processes: {}", left().len()));
         for (signal, grace) in [(Signal::SIGTERM, LEFT_OVER_GRACE), (Signal::SIGKILL, LEFT_OVER_GRACE)] {
             processes::signal(&left(), signal);
             let began = Instant::now();

@@ -34,6 +34,11 @@ impl Process {
             && [SHIM, GUARD].contains(&self.name.as_str())
     }
 
+    /// Whether it is a shim of all sandboxes, which outlives its agent for a moment.
+    pub fn waits_for_agent(&self) -> bool {
+        ["shim-tasks", "shim-jobs", "shim-egress", SERVER].contains(&self.name.as_str())
+    }
+
     /// Whether it is a node, agent, gateway or shim of this directory. A process that only reads a file there is not.
     fn works_in(&self, dir: &Path) -> bool {
         let works = |argument: &String| {

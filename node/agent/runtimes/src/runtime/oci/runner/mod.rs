@@ -12,15 +12,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use oci_spec::runtime::Spec;
+use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::overlay::open_read_only;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::shim::cgroup::Group;
 use sandkeeper_agent_shim::shim::container::Flavor;
 use sandkeeper_agent_shim::shim::enter::Host;
 use sandkeeper_agent_shim::shim::runner::protocol::{NewFile, Setup};
 use sandkeeper_agent_shim::shim::{self, supervisor};
 use sandkeeper_supervisor::program::PROGRAM;
+use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::client::{Measured, Runner, Sink};
@@ -38,23 +41,37 @@ const DEFAULT_WORKING_DIR: &str = "/box";
 /// The shim server of runners. A run can execute `/proc/self/exe`, and so open the program of its parent. This server
 /// therefore runs from a read-only mount.
 #[derive(Debug)]
-pub(super) struct Server {
+struct Server {
     client: ForkClient,
     _mount: File,
 }
 
+/// The server of this process. It starts with the first job that has cases.
+static SERVER: Mutex<Option<Arc<Server>>> = Mutex::new(None);
+
+/// What the agent finds out for [`Runners`].
+#[derive(Serialize, Deserialize)]
+pub struct RunnersSpec {
+    /// The directory with a copy of this program.
+    copy: PathBuf,
+    data_dir: PathBuf,
+    setup: Setup,
+    groups: Vec<Group>,
+    bound: Vec<(PathBuf, String)>,
+}
+
 /// What the runners of one sandbox share.
-pub struct Runners {
+pub(crate) struct Runners {
     server: Arc<Server>,
     setup: Setup,
     groups: Parents,
     /// The files in `/etc` that the sandbox has as mounts, and their paths there.
-    bound: Vec<(PathBuf, &'static str)>,
+    bound: Vec<(PathBuf, String)>,
 }
 
 impl Containers {
     /// See [`crate::runtime::Runtime::runners`].
-    pub(in crate::runtime) fn runners(&self, sandbox_id: &str, user: &str) -> io::Result<Runners> {
+    pub(in crate::runtime) fn runners(&self, sandbox_id: &str, user: &str) -> io::Result<RunnersSpec> {
         let (dir, ended) = (self.shims.guards.dir(sandbox_id), || io::Error::other("the sandbox has ended"));
         let (spec, first) = dir.read_spec()?.zip(dir.read_first_process()?).ok_or_else(ended)?;
         let container = spec.container.ok_or_else(|| io::Error::other("the sandbox has no image"))?;
@@ -109,23 +126,31 @@ impl Containers {
         };
         let mut bound = init_layer::binds(dir.path(), &spec.sandbox, true);
         bound.retain(|(source, path)| path.starts_with("/etc/") && source.exists());
-        Ok(Runners { server: self.runner_server()?, setup, groups: Parents::prepare(spec.groups)?, bound })
+        let bound = bound.into_iter().map(|(source, path)| (source, path.to_owned())).collect();
+        let copy = self.supervisors.current().map_err(|fault| io::Error::other(with_causes(&fault)))?;
+        let (copy, data_dir) = (self.supervisors.path(&copy), self.shims.guards.data_dir.clone());
+        Ok(RunnersSpec { copy, data_dir, setup, groups: spec.groups, bound })
     }
+}
 
-    fn runner_server(&self) -> io::Result<Arc<Server>> {
-        let mut server = self.runner_server.lock();
+impl Server {
+    fn get(copy: &Path, data_dir: PathBuf) -> io::Result<Arc<Self>> {
+        let mut server = SERVER.lock();
         if let Some(server) = &*server {
             return Ok(Arc::clone(server));
         }
-        let copy = self.supervisors.current().map_err(|fault| io::Error::other(with_causes(&fault)))?;
-        let mount = open_read_only(&self.supervisors.path(&copy))?;
+        let mount = open_read_only(copy)?;
         let program = format!("/proc/self/fd/{}/{PROGRAM}", mount.as_raw_fd());
-        let client = ForkClient::new(program.into(), self.shims.guards.data_dir.clone());
-        Ok(Arc::clone(server.insert(Arc::new(Server { client, _mount: mount }))))
+        let client = ForkClient::new(program.into(), data_dir);
+        Ok(Arc::clone(server.insert(Arc::new(Self { client, _mount: mount }))))
     }
 }
 
 impl Runners {
+    pub(crate) fn new(RunnersSpec { copy, data_dir, setup, groups, bound }: RunnersSpec) -> io::Result<Self> {
+        Ok(Self { server: Server::get(&copy, data_dir)?, setup, groups: Parents::prepare(groups)?, bound })
+    }
+
     /// Starts a runner that has these files. Its runs fail once `cancelled` is.
     pub(crate) fn start<'a>(
         &'a self,
@@ -138,7 +163,7 @@ impl Runners {
         drop(theirs);
         let runner = Runner::connect(socket, &self.setup, &self.groups, cancelled)?;
         let bound = self.bound.iter().map(|(source, path)| {
-            Ok((NewFile { path: (*path).to_owned(), executable: false }, File::open(source)?))
+            Ok((NewFile { path: path.clone(), executable: false }, File::open(source)?))
         });
         runner.write(bound.chain(files))?;
         Ok(runner)

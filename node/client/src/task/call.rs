@@ -1,0 +1,109 @@
+//! One `RunTask` call: opens or resumes a task through any server.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::run_task_request::Message;
+use sandkeeper_transport::replay::RESUME_WITHIN;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::{Code, Status, Streaming};
+
+use crate::agent_call::Attempt;
+use crate::client::{Client, Kind};
+use crate::connections::Reusable;
+use crate::error::{ClientError, ServerFailure, ServerFailureKind};
+use crate::failure::{EXEC_BROKEN, reason};
+use crate::stubs;
+
+/// The reason of a resume whose task has not started, and never will.
+pub(super) const NOT_STARTED: &str = "TASK_NOT_STARTED";
+
+pub(super) struct Call {
+    pub(super) server: String,
+    pub(super) connection: Option<Reusable>,
+    pub(super) responses: Streaming<v1::RunTaskResponse>,
+    /// The windows bound it.
+    requests: mpsc::UnboundedSender<v1::RunTaskRequest>,
+    task: v1::TaskAttached,
+}
+
+impl Call {
+    pub(super) async fn open(client: &Client, start: &v1::ExecStart) -> Result<Self, ClientError> {
+        client.call_agent(Kind::TASK, |attempt| Self::attach(attempt, Message::Open(start.clone()))).await
+    }
+
+    /// Returns the call that replaces this one, which must stay open until then: its end would stop the task.
+    pub(super) async fn resume(
+        &self,
+        client: &Client,
+        attempts: &AtomicU64,
+        acknowledged: u64,
+    ) -> Result<Self, ClientError> {
+        let mut client = client.with_deadline(RESUME_WITHIN);
+        client.unreachable_after = None;
+        client.prefer(client.servers().position(|server| server == self.server).map_or(0, |index| index + 1));
+        let resumed = client.call_agent(Kind::TASK, |attempt| async {
+            let resume = v1::ResumeTask {
+                sandbox_id: self.task.sandbox_id.clone(),
+                task_id: self.task.task_id.clone(),
+                attempt: attempts.fetch_add(1, Ordering::Relaxed) + 1,
+                acknowledged,
+            };
+            Self::attach(attempt, Message::Resume(resume)).await.map_err(|status| {
+                if is_final(&status) { status } else { Status::unavailable(status.message()) }
+            })
+        });
+        resumed.await.map_err(|error| self.lost(error))
+    }
+
+    async fn attach(attempt: Attempt<'_>, first: Message) -> Result<Self, Status> {
+        let (requests, queue) = mpsc::unbounded_channel();
+        let _ = requests.send(v1::RunTaskRequest { message: Some(first), owner: String::new() });
+        let request = attempt.request(UnboundedReceiverStream::new(queue));
+        let mut responses = stubs::task(attempt.transport()).run_task(request).await?.into_inner();
+        let task = responses.message().await?.and_then(|response| response.attached);
+        let task =
+            task.ok_or_else(|| Status::unavailable("the stream ended before the task was attached"))?;
+        Ok(Self {
+            server: attempt.server.to_owned(),
+            connection: attempt.connection,
+            responses,
+            requests,
+            task,
+        })
+    }
+
+    /// If the call has ended, its responses say why.
+    pub(super) fn send(&self, frame: v1::CallerFrame) {
+        let _ = self.requests.send(frame.into());
+    }
+
+    /// The error after a failed resume. It must not read as if the task had not started.
+    fn lost(&self, error: ClientError) -> ClientError {
+        let explain = |cause: &str| format!("cannot resume the task, so its outcome is unknown: {cause}");
+        let is_denied = matches!(error.code(), Some(Code::Unauthenticated | Code::PermissionDenied));
+        match error {
+            _ if is_denied || error.reason() == Some(NOT_STARTED) => error,
+            ClientError::Refused(mut refusal) => {
+                (refusal.code, refusal.reason) = (Code::Aborted, Some(EXEC_BROKEN.to_owned()));
+                refusal.message = explain(&refusal.message);
+                ClientError::Refused(refusal)
+            }
+            _ => ClientError::Unreachable(vec![ServerFailure {
+                server: self.server.clone(),
+                kind: ServerFailureKind::Unavailable,
+                message: explain(&error.to_string()),
+            }]),
+        }
+    }
+}
+
+/// Whether a status rules out a resume. One without a reason comes from the connection or from a proxy.
+pub(super) fn is_final(status: &Status) -> bool {
+    use Code::{Aborted, FailedPrecondition, InvalidArgument, NotFound, PermissionDenied, Unauthenticated};
+    matches!(
+        status.code(),
+        Aborted | FailedPrecondition | InvalidArgument | NotFound | PermissionDenied | Unauthenticated
+    ) && reason(status).is_some()
+}

@@ -1,0 +1,237 @@
+//! The caller's end of a resumable task. It runs in the background, so that the task also resumes while nobody reads.
+
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+use prost::Message as _;
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_input::Input;
+use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_transport::replay::{ACKNOWLEDGE_AFTER, Position, Replay, WINDOW, weight};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::call::{Call, is_final};
+use crate::client::Client;
+use crate::error::{ClientError, Refusal};
+
+/// The silence before a ping. It doubles while the task is idle, and stays below the 15 s that the other end allows.
+const FIRST_PING: Duration = Duration::from_secs(1);
+const LAST_PING: Duration = Duration::from_secs(8);
+/// How long a ping may go unanswered. It doubles until one is answered in time, because the path may merely be slow.
+const PING_TIMEOUT: Duration = Duration::from_secs(3);
+const LONGEST_PING_TIMEOUT: Duration = Duration::from_secs(24);
+/// The least time between two resumes.
+const RESUME_PAUSE: Duration = Duration::from_millis(100);
+
+/// An output, and the position after it.
+pub(super) type Delivered = Result<(Output, Position), ClientError>;
+
+/// What connects a driver to the program.
+pub(super) struct Channels {
+    pub(super) inputs: mpsc::Receiver<v1::ExecInput>,
+    /// The window bounds it.
+    pub(super) outputs: mpsc::UnboundedSender<Delivered>,
+    pub(super) consumed: watch::Receiver<Position>,
+    pub(super) dropped: CancellationToken,
+    /// The end of `inputs` closes the task's standard input.
+    pub(super) end_closes_stdin: bool,
+    /// The program needs `StdinTaken`.
+    pub(super) counts_stdin: bool,
+}
+
+pub(super) struct Driver {
+    client: Client,
+    call: Call,
+    attempts: AtomicU64,
+    channels: Channels,
+    inputs: Replay<v1::ExecInput>,
+    has_inputs: bool,
+    /// How far the outputs were received, given to the program, and acknowledged.
+    received: Position,
+    delivered: Position,
+    acknowledged: Position,
+    last_sent: Instant,
+    ping_interval: Duration,
+    ping_timeout: Duration,
+}
+
+/// Why a call is no longer used.
+enum End {
+    Finished,
+    Dropped,
+    Broken,
+}
+
+impl Driver {
+    pub(super) fn new(client: Client, call: Call, channels: Channels) -> Self {
+        Self {
+            client,
+            call,
+            attempts: AtomicU64::new(0),
+            channels,
+            inputs: Replay::default(),
+            has_inputs: true,
+            received: Position::default(),
+            delivered: Position::default(),
+            acknowledged: Position::default(),
+            last_sent: Instant::now(),
+            ping_interval: FIRST_PING,
+            ping_timeout: PING_TIMEOUT,
+        }
+    }
+
+    /// Starts the task, and runs until it has ended, the program has dropped it, or a resume has failed.
+    pub(super) async fn run(mut self) {
+        // A close that is not confirmed is repeated once, so that a dropped command does not run on.
+        let mut repeats_close = true;
+        let error = loop {
+            let began = Instant::now();
+            match self.exchange().await {
+                Ok(End::Broken) => {}
+                Ok(end) => {
+                    if self.close().await
+                        || matches!(end, End::Finished)
+                        || !std::mem::take(&mut repeats_close)
+                    {
+                        return;
+                    }
+                }
+                Err(error) => break error,
+            }
+            tracing::debug!(server = self.call.server, "resuming a task");
+            sleep_until(began + RESUME_PAUSE).await;
+            self.acknowledged = self.consumed();
+            match Box::pin(self.call.resume(&self.client, &self.attempts, self.acknowledged.sequence)).await {
+                Ok(call) => self.call = call,
+                Err(error) => break error,
+            }
+            self.inputs.rewind();
+        };
+        let _ = self.channels.outputs.send(Err(error));
+    }
+
+    async fn exchange(&mut self) -> Result<End, ClientError> {
+        // This starts the task, or confirms the resume.
+        self.send(v1::CallerFrame::default());
+        let (mut heard, mut pinged) = (Instant::now(), None);
+        loop {
+            self.flush();
+            let due =
+                pinged.map_or(heard.min(self.last_sent) + self.ping_interval, |at| at + self.ping_timeout);
+            tokio::select! {
+                biased;
+                () = self.channels.dropped.cancelled() => return Ok(End::Dropped),
+                input = self.channels.inputs.recv(), if self.has_inputs && self.inputs.has_space() => self.push(input),
+                response = self.call.responses.message() => {
+                    let response = match response {
+                        Ok(Some(response)) => response,
+                        Err(status) if is_final(&status) => return Err(ClientError::refused(&self.call.server, &status)),
+                        Ok(None) | Err(_) => return Ok(End::Broken),
+                    };
+                    heard = Instant::now();
+                    if pinged.take().is_some_and(|at| heard < at + PING_TIMEOUT) {
+                        self.ping_timeout = PING_TIMEOUT;
+                    }
+                    if let Some(end) = self.receive(response) {
+                        return Ok(end);
+                    }
+                }
+                Ok(()) = self.channels.consumed.changed() => {}
+                () = sleep_until(due) => {
+                    if pinged.replace(Instant::now()).is_some() {
+                        self.ping_timeout = LONGEST_PING_TIMEOUT.min(2 * self.ping_timeout);
+                        return Ok(End::Broken);
+                    }
+                    self.ping_interval = LAST_PING.min(2 * self.ping_interval);
+                    self.send(v1::CallerFrame { ping: true, ..Default::default() });
+                }
+            }
+        }
+    }
+
+    /// `None`: the program sends no more.
+    fn push(&mut self, input: Option<v1::ExecInput>) {
+        (self.has_inputs, self.ping_interval) = (input.is_some(), FIRST_PING);
+        let end = v1::ExecInput { input: Some(Input::EndOfStdin(v1::EndOfInput {})) };
+        if let Some(input) = input.or(self.channels.end_closes_stdin.then_some(end)) {
+            let weight = weight(input.encoded_len());
+            self.inputs.push(input, weight);
+        }
+    }
+
+    fn receive(&mut self, response: v1::RunTaskResponse) -> Option<End> {
+        self.inputs.acknowledge(response.acknowledged);
+        if response.sequence != self.received.sequence + 1 {
+            return (response.sequence > self.received.sequence).then_some(End::Broken);
+        }
+        self.received.advance(if response.awaits_acknowledgement {
+            WINDOW
+        } else {
+            weight(response.encoded_len())
+        });
+        self.ping_interval = FIRST_PING;
+        let output = match (response.error, response.output.and_then(|output| output.output)) {
+            (Some(error), _) => {
+                Err(ClientError::Refused(Box::new(Refusal::of_stream(&self.call.server, error))))
+            }
+            (None, Some(Output::StdinTaken(_))) if !self.channels.counts_stdin => return None,
+            (None, output) => Ok((output?, self.received)),
+        };
+        let is_last = matches!(output, Ok((Output::Exited(_), _)) | Err(_));
+        // The program's next task then finds the connection.
+        if let Some(connection) = self.call.connection.take_if(|_| is_last) {
+            connection.release();
+        }
+        self.delivered = self.received;
+        let _ = self.channels.outputs.send(output);
+        is_last.then_some(End::Finished)
+    }
+
+    /// Outputs that the program does not get count as consumed with those before them.
+    fn consumed(&self) -> Position {
+        let consumed = *self.channels.consumed.borrow();
+        if consumed == self.delivered {
+            self.received
+        } else {
+            std::cmp::max_by_key(consumed, self.acknowledged, |position| position.sequence)
+        }
+    }
+
+    fn flush(&mut self) {
+        while let Some((sequence, input)) = self.inputs.next_unsent() {
+            let input = Some(input.clone());
+            self.send(v1::CallerFrame { sequence, input, ..Default::default() });
+        }
+        if self.consumed().weight >= self.acknowledged.weight + ACKNOWLEDGE_AFTER {
+            self.send(v1::CallerFrame::default());
+        }
+    }
+
+    fn send(&mut self, frame: v1::CallerFrame) {
+        (self.acknowledged, self.last_sent) = (self.consumed(), Instant::now());
+        self.call.send(v1::CallerFrame { acknowledged: self.acknowledged.sequence, ..frame });
+    }
+
+    /// Sends the last inputs, and closes the task. Returns whether the call has ended in good order.
+    async fn close(&mut self) -> bool {
+        self.channels.inputs.close();
+        while self.inputs.has_space()
+            && let Ok(input) = self.channels.inputs.try_recv()
+        {
+            self.push(Some(input));
+        }
+        self.flush();
+        self.send(v1::TaskClose::Now.into());
+        let drained = async {
+            while self.call.responses.message().await.ok()?.is_some() {}
+            Some(())
+        };
+        let has_ended = matches!(timeout(self.ping_timeout, drained).await, Ok(Some(())));
+        if let Some(connection) = self.call.connection.take_if(|_| has_ended) {
+            connection.release();
+        }
+        has_ended
+    }
+}
