@@ -153,6 +153,21 @@ async fn unread_input_has_a_share_on_the_agent() {
         ["namespace busy", "bytes of input", "`max_tunnels`"].iter().all(|part| error.contains(part)),
         "{error}"
     );
+
+    // More connections than the share has are abandoned with full buffers. Each must free its place.
+    for _ in 0..8 {
+        eventually("a connection fills its buffers", || async {
+            let (writer, _reader) =
+                client.forward_port(by_id(&id), port as u16).await.map_err(|error| error.to_string())?;
+            let flood = async { while writer.write(vec![0; 1 << 20].into()).await {} };
+            timeout(std::time::Duration::from_millis(300), flood)
+                .await
+                .err()
+                .map(drop)
+                .ok_or("it has failed".to_owned())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -126,6 +126,9 @@ async fn a_resume_repeats_only_unacknowledged_output_and_a_wrong_one_disturbs_no
     }
     second.write(6, "f", 1);
     assert_eq!(second.read().await, "the next input must have sequence 5, not 6");
+    let mut invalid = Call::open(&ann, &id, "touch ran").await;
+    invalid.write(5, "", 0);
+    assert!(invalid.read().await.contains("sequence 1"));
     assert!(!cluster.cli("exec web -- ls").await.contains("ran"));
 }
 

@@ -144,7 +144,7 @@ async fn a_refusal_is_logged_once_by_whoever_decides_it() {
 
     let log = || cluster.log_of(0) + &gateways.log(0);
     let expected = [
-        "principal=token viewer, method=ExecSandbox, reason=PERMISSION_DENIED",
+        "principal=token viewer, method=RunTask, reason=PERMISSION_DENIED",
         "principal=token other, action=exec, namespace=default, sandbox=web",
         "principal=token other, method=ListProcesses, sandbox=web, reason=SANDBOX_NOT_FOUND",
         "principal=token other, method=CreateSandboxes, namespace=default",

@@ -24,6 +24,7 @@ pub struct Usage {
     /// The number of open tunnels that count as use.
     tunnels: watch::Sender<usize>,
     frozen: watch::Sender<bool>,
+    resumes: watch::Sender<()>,
     claim_delivered: Arc<OnceCell<()>>,
 }
 
@@ -32,6 +33,12 @@ pub struct Usage {
 pub struct InUse(Usage);
 
 impl InUse {
+    /// Notes whether this tunnel resumes a task. The receiver changes when a later one does.
+    pub fn later_resumes(&self, is_resume: bool) -> watch::Receiver<()> {
+        self.0.resumes.send_if_modified(|()| is_resume);
+        self.0.resumes.subscribe()
+    }
+
     /// Set once the sandbox's supervisor has the variables of its claim.
     pub(crate) fn claim_delivered(&self) -> &OnceCell<()> {
         &self.0.claim_delivered

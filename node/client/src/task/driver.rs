@@ -62,6 +62,8 @@ enum End {
     Finished,
     Dropped,
     Broken,
+    /// It may only be slow.
+    Silent,
 }
 
 impl Driver {
@@ -88,8 +90,10 @@ impl Driver {
         let mut repeats_close = true;
         let error = loop {
             let began = Instant::now();
-            match self.exchange().await {
-                Ok(End::Broken) => {}
+            let ended = self.exchange().await;
+            let is_open = matches!(ended, Ok(End::Silent));
+            match ended {
+                Ok(End::Broken | End::Silent) => {}
                 Ok(end) => {
                     if self.close().await
                         || matches!(end, End::Finished)
@@ -105,6 +109,8 @@ impl Driver {
             self.acknowledged = self.consumed();
             match Box::pin(self.call.resume(&self.client, &self.attempts, self.acknowledged.sequence)).await {
                 Ok(call) => self.call = call,
+                // An open call outlasts the rotation of its token. After a revocation, its node ends it.
+                Err(error) if is_open && error.code() == Some(tonic::Code::Unauthenticated) => continue,
                 Err(error) => break error,
             }
             self.inputs.rewind();
@@ -142,7 +148,7 @@ impl Driver {
                 () = sleep_until(due) => {
                     if pinged.replace(Instant::now()).is_some() {
                         self.ping_timeout = LONGEST_PING_TIMEOUT.min(2 * self.ping_timeout);
-                        return Ok(End::Broken);
+                        return Ok(End::Silent);
                     }
                     self.ping_interval = LAST_PING.min(2 * self.ping_interval);
                     self.send(v1::CallerFrame { ping: true, ..Default::default() });

@@ -59,9 +59,9 @@ async fn every_call_of_a_derived_client_carries_the_credentials() {
     let gateway = client(&first).acting_for("team", "ssh key 1").unwrap();
     let derived = gateway.to_builder().servers([&second.address]).build().unwrap();
     every_kind_of_call(&derived).await.into_iter().for_each(Result::unwrap);
-    assert_eq!(sent(&second, "authorization"), vec![format!("Bearer {SECRET}"); 5]);
-    assert_eq!(sent(&second, "sandkeeper-acting-namespace"), ["team"; 5]);
-    assert_eq!(sent(&second, "sandkeeper-actor"), ["ssh key 1"; 5]);
+    assert_eq!(sent(&second, "authorization"), vec![format!("Bearer {SECRET}"); 6]);
+    assert_eq!(sent(&second, "sandkeeper-acting-namespace"), ["team"; 6]);
+    assert_eq!(sent(&second, "sandkeeper-actor"), ["ssh key 1"; 6]);
 
     client(&first).with_token("skt_other\n").unwrap().revision().await.unwrap();
     assert_eq!(sent(&first, "authorization"), ["Bearer skt_other"]);
@@ -76,7 +76,7 @@ async fn denials_are_not_retried() {
         (Code::ResourceExhausted, "QUOTA_EXCEEDED"),
     ] {
         let fake = Fake::start().await;
-        fake.script().rejections.extend(vec![status(code, reason, None); 5]);
+        fake.script().rejections.extend(vec![status(code, reason, None); 6]);
         for result in every_kind_of_call(&client(&fake)).await {
             assert_eq!(result.unwrap_err().reason(), Some(reason));
         }
@@ -102,7 +102,8 @@ async fn a_rate_limit_is_retried_after_its_hint() {
     after_the_hint(Box::pin(async { client.revision().await.map(drop) })).await;
     after_the_hint(Box::pin(async { watch.next().await.map(drop) })).await;
     after_the_hint(Box::pin(async { client.exec(v1::SandboxRef::default(), task).await.map(drop) })).await;
-    assert_eq!(fake.script().metadata.len(), 6);
+    // The fake lacks RunTask, so the command takes one more call.
+    assert_eq!(fake.script().metadata.len(), 7);
 
     // A retry delay beyond the deadline is left to the caller.
     fake.script().rejections.push_back(status(

@@ -74,7 +74,7 @@ async fn files_are_read_changed_and_watched() {
     assert!(cli.ok("files stat web:site").await.contains("0750 (drwxr-x---)"));
     assert_eq!(cli.ok("files ls web:site").await.lines().count(), 3);
 
-    // The Rust client writes through ExecSandbox, so WriteFile is called directly.
+    // The Rust client writes through RunTask, so WriteFile is called directly.
     let target = |path: &str| {
         let sandbox = Some(v1::SandboxRef { name: "web".into(), ..Default::default() });
         Some(v1::FileRef { sandbox, path: path.into(), ..Default::default() })

@@ -54,6 +54,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             Enters,
             one(json!({"start": {"ref": job, "task": {"command": {"command": ["true"]}}}})),
         ),
+        ("RunTask", Enters, one(json!({"open": {"ref": job, "task": {"command": {"command": ["true"]}}}}))),
         ("GetSandboxStats", Reads, one(json!({"ref": job}))),
         ("GetEgressLog", Reads, one(json!({"ref": job}))),
         ("ListEgressPolicies", Reads, one(json!({}))),

@@ -84,6 +84,7 @@ impl<R: Runtime> Executor<R> {
             }
             None => Purpose::Unknown,
         };
+        let resumes = in_use.as_ref().map(|in_use| in_use.later_resumes(is_resume));
         let token = self.token.clone();
         self.tasks.spawn(async move {
             let (held, purpose) = match permit {
@@ -94,8 +95,8 @@ impl<R: Runtime> Executor<R> {
                 tunnel::run(server, &connections, tunnel_id, purpose, buffer, in_use, token.clone()).await;
             drop((held, connections));
             // A sandbox is not idle while a task waits for its caller.
-            if waiting.is_some() {
-                token.run_until_cancelled(tokio::time::sleep(RESUME_WITHIN)).await;
+            if let Some((_in_use, mut resumes)) = waiting.zip(resumes) {
+                token.run_until_cancelled(tokio::time::timeout(RESUME_WITHIN, resumes.changed())).await;
             }
         });
     }

@@ -6,7 +6,6 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_shim::shim::Outcome;
 use sandkeeper_proto::v1::exec_output::Output;

@@ -4,7 +4,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt as _;
 use futures::stream::empty;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_proto::v1::exec_output::Output;

@@ -10,6 +10,7 @@ mod server;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, PipeWriter};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -153,7 +154,9 @@ impl SharedShim {
             // If this fails for a file that exists, so does the next call.
             let _ = fs::remove_file(&unnamed);
             let listener = OwnedFd::from(UnixListener::bind(&unnamed)?);
-            let errors = File::options().append(true).create(true).open(format!("{prefix}.err"))?;
+            fs::set_permissions(&unnamed, fs::Permissions::from_mode(0o600))?;
+            let errors =
+                File::options().append(true).create(true).mode(0o600).open(format!("{prefix}.err"))?;
             command
                 .envs(INHERITED.into_iter().filter_map(given))
                 .stdin(reader)

@@ -112,6 +112,8 @@ async fn relay(tunnel: &mut Tunnel, buffer: &InputBuffer, socket: &mut Duplex) -
     tokio::select! {
         relayed = both => relayed?,
         broken = receive(down, buffer, queue) => return Err(broken),
+        // The end of the input may be stuck behind bytes that the port does not read.
+        () = up.0.closed() => return Err(Broken::Caller),
     }
     // Everything is delivered, whether or not the caller is still there.
     let _ = up.send(Output::Exited(v1::ExecExited::default())).await;

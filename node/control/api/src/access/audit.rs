@@ -44,6 +44,7 @@ pub(crate) fn log_if_refused(status: &Status) {
 }
 
 /// The line of a call whose outcome is known only after its response has begun. Dropping it logs a cancellation.
+#[derive(Default)]
 pub(crate) struct Deferred(Option<Arc<Audit>>);
 
 impl Deferred {

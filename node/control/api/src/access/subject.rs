@@ -56,6 +56,11 @@ impl Subject {
         self.detail("object", name);
     }
 
+    /// Sets the resume of a task. The node that started it may have died before it wrote its line.
+    pub(crate) fn resume(&mut self, sandbox_id: &str) {
+        (self.action, self.id) = (Some("task.resume"), sandbox_id.parse().ok());
+    }
+
     /// Sets a task, and the sandbox as the request names it.
     pub(crate) fn task(&mut self, sandbox: Option<&v1::SandboxRef>, task: &Task) {
         if let Some(sandbox) = sandbox {

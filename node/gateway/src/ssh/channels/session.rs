@@ -291,7 +291,9 @@ async fn suspended_by_hand(target: &Target) {
 
 async fn has_stopped(target: &Target) -> bool {
     match target.client.get(target.sandbox.clone(), v1::ReadOptions::default()).await {
-        Ok(found) => found.sandbox.is_none_or(|sandbox| sandbox.phase() != Phase::Running),
+        Ok(found) => {
+            found.sandbox.is_none_or(|sandbox| !matches!(sandbox.phase(), Phase::Running | Phase::Lost))
+        }
         Err(error) => error.code() == Some(sandkeeper_client::Code::NotFound),
     }
 }

@@ -92,10 +92,15 @@ pub async fn follow(
         // The local write failed.
         Err(error) => return Err(error),
     };
-    let sandbox = wait::or_stopped(&context.client_with_deadline(report), &this, &ended)
-        .await?
-        .sandbox
-        .unwrap_or_default();
+    let sandbox = loop {
+        let reached = wait::or_stopped(&context.client_with_deadline(report), &this, &ended).await?;
+        let reached = reached.sandbox.unwrap_or_default();
+        // A lost agent gets one deadline to return.
+        let back = [Phase::Running, Phase::Failed, Phase::Gone];
+        if reached.phase() != Phase::Lost || wait::or_stopped(&context.client, &this, &back).await.is_err() {
+            break reached;
+        }
+    };
     if let Some(stream) = &mut stream {
         // The agent has reported the exit, so it is reachable again.
         if !is_whole && sandbox.exit_code.is_some() {

@@ -105,7 +105,12 @@ async fn find(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, 
     let resumes = sandbox.phase() == v1::Phase::Suspended
         && sandbox.options.as_ref().is_some_and(|all| all.auto_resume);
     let wakes = sandbox.idle_timed_out || resumes;
-    if !wakes && !matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running) {
+    if !wakes
+        && !matches!(
+            sandbox.phase(),
+            v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running | v1::Phase::Lost
+        )
+    {
         let phase = human::phase(&sandbox);
         return Err(
             anyhow!("cannot forward to sandbox {}: it is {phase}, and must be RUNNING", args.name).into()

@@ -39,6 +39,8 @@ pub(super) struct Proxies {
     /// Oldest first.
     running: Vec<ShimProcess>,
     current: Option<ShimProcess>,
+    /// The agent has recovered or created its network.
+    has_hub: bool,
     plans: HashMap<Ipv4Addr, v1::EgressPlan>,
 }
 
@@ -51,13 +53,14 @@ impl fmt::Debug for Proxies {
 impl Proxies {
     pub(super) async fn open(program: &Path, data_dir: &Path, hub: Hub) -> Result<Self, FileFault> {
         let (shim, running) = SharedShim::open(EGRESS, program, data_dir).await?;
-        let mut proxies = Self { shim, hub, running, current: None, plans: HashMap::new() };
+        let mut proxies = Self { shim, hub, running, current: None, has_hub: false, plans: HashMap::new() };
         proxies.keep_newest(if proxies.hub.nat.is_some() { MAX_RETIRED } else { 0 }).await;
         Ok(proxies)
     }
 
     /// Takes over from the proxies of earlier runs, if there are any. The hub must exist.
     pub(super) async fn take_over(&mut self) -> io::Result<()> {
+        self.has_hub = true;
         if self.running.is_empty() { Ok(()) } else { self.ensure_current().await }
     }
 
@@ -94,7 +97,7 @@ impl Proxies {
 
     /// Tells the proxies that the agent is alive, and replaces the current one if it has died.
     pub(super) async fn ping(&mut self) -> io::Result<()> {
-        if self.current.is_none() && self.plans.is_empty() {
+        if self.plans.is_empty() && (self.running.is_empty() || !self.has_hub) {
             return Ok(());
         }
         let (logs, _) = self.ask_all(&Request::Ping, &Sandboxes::default()).await;

@@ -235,10 +235,14 @@ impl Session {
         (call.is_confirmed, call.is_pinged) = (true, call.is_pinged || frame.ping);
         self.deadline = Instant::now() + SILENCE;
         self.kept.acknowledge(frame.acknowledged);
+        self.take_input(frame);
         if let Start::Pending(start, tunnel) = std::mem::replace(&mut self.start, Start::Done) {
             // Its receiver lives as long as this session.
             let _ = start.send(tunnel);
         }
+    }
+
+    fn take_input(&mut self, frame: v1::CallerFrame) {
         let (expected, taken) = (self.received.sequence + 1, *self.taken.borrow());
         if frame.input.is_none() || (1..expected).contains(&frame.sequence) {
             return;
@@ -262,6 +266,8 @@ impl Session {
     fn fail(&mut self, failure: Failure) {
         if !self.outputs.is_closed() {
             self.keep(failure.into());
+            // A task that has not started never will.
+            self.start = Start::Done;
             (self.inputs, self.outputs) = (mpsc::unbounded_channel().0, mpsc::channel(1).1);
         }
     }

@@ -24,7 +24,7 @@ use super::failure::failed;
 use super::running::{EXEC_BROKEN, broken};
 use super::tunnel::Route;
 use super::{Opened, START, check_entry, session};
-use crate::access::audit::Deferred;
+use crate::access::audit::{self, Deferred};
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
 use crate::api::convert::exec::no_task;
@@ -56,6 +56,7 @@ impl TaskService for Api {
         if let Some(principal) = call.actor.principal() {
             owner = format!("{}/{principal}", principal.namespace.as_ref().map_or("", Label::as_str));
         }
+        let opens = matches!(message, Some(Message::Open(_)));
         let opened = match message {
             Some(Message::Open(start)) => {
                 let task = start.task.and_then(|task| task.task).ok_or_else(|| rejected(no_task()))?;
@@ -72,12 +73,13 @@ impl TaskService for Api {
         let Opened { first: Relayed::Frame(first, _), tunnel, sandbox } = opened? else {
             return Err(broken("the agent sent output before it attached the task"));
         };
+        let audit = opens.then(Deferred::current).unwrap_or_default();
         self.forward_frames(inbound, &tunnel, call.forwarded);
         // The node that the caller has reached wakes the sandbox, and reports its end.
         if call.forwarded {
-            return Ok(Response::new(self.responses(first, tunnel, None)));
+            return Ok(Response::new(self.responses(first, tunnel, None, audit)));
         }
-        let responses = self.responses(first, tunnel, Some(sandbox.clone()));
+        let responses = self.responses(first, tunnel, Some(sandbox.clone()), audit);
         Ok(Response::new(self.undo_late_suspend(responses, &sandbox, &call)))
     }
 }
@@ -85,6 +87,7 @@ impl TaskService for Api {
 impl Api {
     /// The sandbox need not run, because the task's last outputs may be waiting.
     async fn resume_task(&self, call: &Call, resume: &v1::ResumeTask, owner: &str) -> Result<Opened, Status> {
+        audit::note(|subject| subject.resume(&resume.sandbox_id));
         if !(1..=MAX_TASK_ID_BYTES).contains(&resume.task_id.len()) {
             return Err(rejected(invalid(
                 "resume.task_id",
@@ -190,10 +193,11 @@ impl Api {
     fn responses(
         &self,
         first: Box<v1::RunTaskResponse>,
-        mut tunnel: Tunnel,
+        tunnel: Tunnel,
         mut sandbox: Option<Sandbox>,
+        mut audit: Deferred,
     ) -> Responses {
-        let (api, mut audit) = (self.clone(), Deferred::current());
+        let api = self.clone();
         let of_connection =
             sandbox.take_if(|_| first.attached.as_ref().is_some_and(|task| task.is_connection));
         let mut paused = match of_connection {
@@ -201,6 +205,8 @@ impl Api {
             None => Box::pin(std::future::pending()),
         };
         let responses = stream! {
+            // All of it must move here, because dropping its guard would end the requests.
+            let mut tunnel = tunnel;
             yield Ok(*first);
             let status = loop {
                 let received = tokio::select! {

@@ -73,7 +73,8 @@ pub(super) async fn mount(gateway: &Gateway, client: &Client, id: &str) -> Resul
                     return Err(error.into());
                 }
             }
-            Phase::Running => {
+            // The file call waits for a lost agent.
+            Phase::Running | Phase::Lost => {
                 let mount = holder.volumes.iter().find(|mount| mount.volume_id == volume.volume_id);
                 let Some(path) = mount.map(|mount| mount.path.clone()) else { continue };
                 let renewal =
