@@ -4,7 +4,7 @@
 ///
 /// A method that returns a stream also has an associated type, which cannot have a default. Add such a method only to
 /// a new service.
-const ADDED_METHODS: [&str; 19] = [
+const ADDED_METHODS: [&str; 20] = [
     "adopt_volumes",
     "claim_job_callback",
     "finish_job_callback",
@@ -16,6 +16,7 @@ const ADDED_METHODS: [&str; 19] = [
     "list_jobs",
     "list_sandbox_tokens",
     "list_url_signers",
+    "find_url_signer",
     "resume_sandbox",
     "revert_volume",
     "rotate_token",

@@ -64,7 +64,7 @@ const ARROWS: [(&str, &[&str]); 26] = [
     ("egress", &["proto", "transport"]),
     ("enrolment", &["async", "pki", "proto", "transport"]),
     ("failpoints", &[]),
-    ("gateway", &["async", "client", "egress", "proto", "telemetry", "transport"]),
+    ("gateway", &["async", "client", "egress", "pki", "proto", "telemetry", "transport"]),
     ("guest", &["supervisor"]),
     ("ioctls", &[]),
     ("load", &["client"]),

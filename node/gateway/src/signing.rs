@@ -8,6 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use ring::hmac;
 use sandkeeper_client::v1;
+use sandkeeper_pki::gateway_token::{Claims, SANDBOX_PREFIX, grant_bits};
 
 /// The position of a grant is its bit in [`Issuer`]. Issued tokens depend on it.
 const GRANTS: [v1::Grant; 3] = [v1::Grant::HostNetwork, v1::Grant::HostPorts, v1::Grant::Process];
@@ -27,8 +28,7 @@ impl Issuer {
     pub(crate) const GATEWAY: Self = Self { grants: (1 << GRANTS.len()) - 1, token_id: String::new() };
 
     pub(crate) fn new(token_id: &str, grants: &[i32]) -> Self {
-        let held = GRANTS.into_iter().enumerate().filter(|(_, grant)| grants.contains(&i32::from(*grant)));
-        Self { grants: held.map(|(bit, _)| 1_u8 << bit).sum(), token_id: token_id.to_owned() }
+        Self { grants: grant_bits(grants), token_id: token_id.to_owned() }
     }
 
     /// One issuer for each set of grants. A token does not name its grants, so a check tries them all.
@@ -65,7 +65,7 @@ impl Purpose {
     /// Lets secret scanners and people recognize the token.
     fn prefix(self) -> &'static str {
         match self {
-            Self::Sandbox => "sks_",
+            Self::Sandbox => SANDBOX_PREFIX,
             Self::Preview => "skp_",
             Self::Volume => "skv_",
             Self::BuildFiles => "skf_",
@@ -98,8 +98,7 @@ impl SigningKey {
 
     /// The token for `subject` and `issuer`, which is always the same.
     pub(crate) fn sign(&self, purpose: Purpose, subject: &str, issuer: &Issuer) -> String {
-        let tag = hmac::sign(&self.key, message(purpose, subject, issuer).as_bytes());
-        format!("{}{}{}", purpose.prefix(), URL_SAFE_NO_PAD.encode(tag), issuer.token_id)
+        claims(purpose, subject, issuer).sign(&self.key)
     }
 
     /// Checks a token's MAC without revealing the valid ones through timing. The cluster checks the issuer in every call
@@ -107,15 +106,12 @@ impl SigningKey {
     pub(crate) fn verify(&self, purpose: Purpose, subject: &str, token: &str) -> Option<Issuer> {
         let (tag, token_id) = token.strip_prefix(purpose.prefix())?.split_at_checked(TAG_CHARS)?;
         let tag = URL_SAFE_NO_PAD.decode(tag).ok()?;
-        Issuer::candidates(token_id).find(|issuer| {
-            hmac::verify(&self.key, message(purpose, subject, issuer).as_bytes(), &tag).is_ok()
-        })
+        Issuer::candidates(token_id).find(|issuer| claims(purpose, subject, issuer).verify(&self.key, &tag))
     }
 }
 
-/// The grants are one digit, and no signed ID or subject has a colon, so a message has only one reading.
-fn message(purpose: Purpose, subject: &str, issuer: &Issuer) -> String {
-    format!("{}{}{}:{subject}", purpose.prefix(), issuer.grants, issuer.token_id)
+fn claims<'a>(purpose: Purpose, subject: &str, issuer: &'a Issuer) -> Claims<'a> {
+    Claims::new(purpose.prefix(), issuer.grants, &issuer.token_id, subject)
 }
 
 impl fmt::Debug for SigningKey {

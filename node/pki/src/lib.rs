@@ -9,6 +9,7 @@ mod error;
 pub mod files;
 #[cfg(test)]
 mod fuzz;
+pub mod gateway_token;
 mod identity;
 mod interception;
 mod keys;

@@ -36,8 +36,12 @@ async fn begin_shutdown(gateways: &Gateways) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_signed_url_works_at_a_gateway_that_has_not_seen_its_sandbox() {
-    let cluster = cluster(1).await;
-    let gateways = Gateways::start(&cluster, 2).await;
+    let security = cluster_tests::Security::Secured;
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, security, ..Default::default() }).await;
+    let mut gateways = Gateways::start(&cluster, 3).await;
+    gateways.write_token_file(2, &cluster.create_token("third", v1::Role::Gateway, "").await);
+    gateways.restart(2).await;
     cluster.cli("create web --mode strong -- exec sleep 600").await;
     let id = gateways.http(0).get("/v1/sandboxes/web").await.json(200)["id"].take();
     let connect = format!("/sandboxes/{}/connect", id.as_str().unwrap());
@@ -45,13 +49,19 @@ async fn a_signed_url_works_at_a_gateway_that_has_not_seen_its_sandbox() {
     std::fs::write(&file, "note").unwrap();
 
     let other = gateways.http(1).without_token();
-    for (name, role, namespace) in [("ada", v1::Role::User, "default"), ("ops", v1::Role::Operator, "")] {
-        let http = gateways.http(0).with_token(&cluster.create_token(name, role, namespace).await);
+    for (name, role, namespace, issuer, revoked) in [
+        ("ada", v1::Role::User, "default", 0, "ada"),
+        ("ops", v1::Role::Operator, "", 0, "ops"),
+        // This gateway has another token, and so another signing key.
+        ("bob", v1::Role::User, "default", 2, "bob"),
+        ("eve", v1::Role::User, "default", 2, "third"),
+    ] {
+        let http = gateways.http(issuer).with_token(&cluster.create_token(name, role, namespace).await);
         let access = http.post(&connect, &json!({})).await.json(200)["envdAccessToken"].take();
         let url =
             format!("/files?path={file}&signature={}", signature(&file, access.as_str().unwrap()).await);
         assert_eq!(other.get(&url).await.text, "note");
-        cluster.revoke_token(name).await;
+        cluster.revoke_token(revoked).await;
         assert_eq!(other.get(&url).await.status, 401);
     }
 

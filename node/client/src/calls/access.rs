@@ -64,6 +64,14 @@ impl Client {
         self.unary(Kind::SHORT, &v1::ListUrlSignersRequest {}).await
     }
 
+    /// For gateways: checks a signed URL against the signing keys of other gateways.
+    pub async fn find_url_signer(
+        &self,
+        request: v1::FindUrlSignerRequest,
+    ) -> Result<v1::FindUrlSignerResponse, ClientError> {
+        self.unary(Kind::SHORT, &request).await
+    }
+
     /// Deletes a token, and ends the calls that use it.
     pub async fn revoke_token(
         &self,

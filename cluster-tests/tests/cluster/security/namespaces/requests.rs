@@ -239,6 +239,9 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("UploadBlobStart", "alias")
         | ("BuildRef", "build_id")
         | ("ListBuildsRequest" | "GetUsageRequest" | "ListNamespacesRequest", "page_token")
+        // The server replaces it with the caller.
+        | ("RunTaskRequest", "owner")
+        | ("ResumeTask", "task_id")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
@@ -283,10 +286,11 @@ pub fn slots(message: &MessageDescriptor) -> Vec<Slot> {
         if field.full_name() == "sandkeeper.v1.SubmitJobRequest.sandbox" {
             found.retain(|slot| matches!(slot.named, Named::Snapshot | Named::Volume | Named::Template));
         }
-        // The server rejects the task, and every name in the sandbox.
+        // The server rejects the task, and every name in the sandbox. `exec::resumable` tests resumes.
         if matches!(
             field.full_name(),
-            "sandkeeper.v1.ExecTask.build"
+            "sandkeeper.v1.RunTaskRequest.resume"
+                | "sandkeeper.v1.ExecTask.build"
                 | "sandkeeper.v1.ExecTask.job"
                 | "sandkeeper.v1.StartBuildRequest.sandbox"
         ) {

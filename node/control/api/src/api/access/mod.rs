@@ -147,6 +147,19 @@ impl AccessService for Api {
         Ok(Response::new(v1::ListUrlSignersResponse { header: Some(self.header(&read)), sandboxes, tokens }))
     }
 
+    async fn find_url_signer(
+        &self,
+        request: Request<v1::FindUrlSignerRequest>,
+    ) -> Answer<v1::FindUrlSignerResponse> {
+        let (call, secrets) = (Call::of(&request, DEFAULT_DEADLINE)?, self.parts().secrets.clone());
+        let (read, url) = (self.read(None, call.deadline).await?, request.into_inner());
+        let found = read.scan(move |state| Ok(signers::find(state, &secrets, &call.actor, &url))).await?;
+        Ok(Response::new(v1::FindUrlSignerResponse {
+            header: Some(self.header(&read)),
+            ..found.unwrap_or_default()
+        }))
+    }
+
     async fn revoke_token(
         &self,
         request: Request<v1::RevokeTokenRequest>,

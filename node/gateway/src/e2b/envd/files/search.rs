@@ -1,13 +1,15 @@
 //! Finds the sandbox of a signed URL that names none.
 //!
 //! The gateway first tries the access tokens that it remembers. Then it derives the access token of each sandbox of the
-//! cluster, for each caller who may use it. Anybody can cause such a search, so its size and its rate are bounded.
+//! cluster, for each caller who may use it. Last, the cluster tries the keys of other gateways.
+//! Anybody can cause such a search, so its size and its rate are bounded.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
 use sandkeeper_client::{Code, v1};
+use sandkeeper_pki::gateway_token::url_matcher;
 use sandkeeper_transport::shares::Claim;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,10 +28,10 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 /// Returns the id of the sandbox whose access token matches.
 pub(super) async fn find(
     gateway: &Gateway,
-    matches: impl Fn(&str) -> bool + Clone + Send + 'static,
+    url: v1::FindUrlSignerRequest,
 ) -> Result<Option<String>, ApiError> {
     let signers = &gateway.identities().signers;
-    if let Some(found) = signers.find(matches.clone()).await? {
+    if let Some(found) = signers.find(matcher(&url)).await? {
         return Ok(Some(found));
     }
     let address = audit::address().map(|address| address.to_string()).unwrap_or_default();
@@ -39,7 +41,7 @@ pub(super) async fn find(
     // A task holds the turn, so that a client cannot skip the pause by disconnecting.
     let search = gateway.tasks().spawn(async move {
         let began = Instant::now();
-        let found = search_cluster(&owned, matches).await;
+        let found = search_cluster(&owned, url).await;
         if !matches!(found, Ok(Some(_))) {
             sleep(began.elapsed().clamp(SHORTEST_PAUSE, LONGEST_PAUSE)).await;
         }
@@ -51,20 +53,38 @@ pub(super) async fn find(
 
 async fn search_cluster(
     gateway: &Gateway,
-    matches: impl Fn(&str) -> bool + Clone + Send + 'static,
+    url: v1::FindUrlSignerRequest,
 ) -> Result<Option<String>, ApiError> {
     let signers = &gateway.identities().signers;
     // The previous search may have found the same token.
-    if let Some(found) = signers.find(matches.clone()).await? {
+    if let Some(found) = signers.find(matcher(&url)).await? {
         return Ok(Some(found));
     }
     let listed = match gateway.own_client().list_url_signers().await {
         Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
         listed => listed?,
     };
-    let key = gateway.key();
+    let (key, matches) = (gateway.key(), matcher(&url));
     let found = try_blocking(move || derive(&key, &listed, matches)).await.ok().flatten();
-    Ok(found.inspect(|(id, token)| signers.remember(id, token)).map(|(id, _)| id))
+    let Some((id, token)) = found else { return Ok(of_other_gateway(gateway, url).await?.map(|(id, _)| id)) };
+    signers.remember(&id, &token);
+    Ok(Some(id))
+}
+
+pub(super) fn matcher(url: &v1::FindUrlSignerRequest) -> impl Fn(&str) -> bool + Send + use<> {
+    url_matcher(&url.before, &url.after, &url.signature)
+}
+
+/// Has the cluster try the keys of gateways with other tokens. Returns the sandbox's id and the issuer.
+pub(super) async fn of_other_gateway(
+    gateway: &Gateway,
+    url: v1::FindUrlSignerRequest,
+) -> Result<Option<(String, Issuer)>, ApiError> {
+    let found = match gateway.own_client().find_url_signer(url).await {
+        Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
+        found => found?,
+    };
+    Ok(found.token.map(|token| (found.sandbox_id, Issuer::new(&token.token_id, &token.grants))))
 }
 
 /// Returns the sandbox's id and the access token that matches.

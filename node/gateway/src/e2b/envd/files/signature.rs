@@ -2,11 +2,8 @@
 //!
 //! A URL does not say which access token signed it. The gateway therefore tries those of all callers who may use the sandbox.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD_NO_PAD;
-use ring::digest::{Context, SHA256, digest};
 use sandkeeper_async::try_blocking;
-use sandkeeper_client::Code;
+use sandkeeper_client::{Code, v1};
 
 use super::search;
 use crate::error::ApiError;
@@ -63,7 +60,8 @@ impl SignedUrl<'_> {
             Err(error) if error.code() == Some(Code::Unimplemented) => Vec::new(),
             listed => listed?.tokens,
         };
-        let is_signer = self.matcher(signature);
+        let url = self.describe(sandbox_id, signature);
+        let is_signer = search::matcher(&url);
         let (key, sandbox_id) = (gateway.key(), sandbox_id.to_owned());
         let search = move || {
             let issuers = tokens.iter().map(|token| Issuer::new(&token.token_id, &token.grants));
@@ -71,12 +69,15 @@ impl SignedUrl<'_> {
                 .chain(Issuer::candidates(""))
                 .find(|issuer| is_signer(&key.sign(Purpose::Sandbox, &sandbox_id, issuer)))
         };
-        Ok(try_blocking(search).await.ok().flatten())
+        if let Ok(Some(issuer)) = try_blocking(search).await {
+            return Ok(Some(issuer));
+        }
+        Ok(search::of_other_gateway(gateway, url).await?.map(|(_, issuer)| issuer))
     }
 
     /// Finds the sandbox of a URL that names none. The result must still be [verified](Self::verify).
     pub(super) async fn sandbox_id(&self, gateway: &Gateway, signature: &str) -> Result<String, ApiError> {
-        search::find(gateway, self.matcher(signature)).await?.ok_or_else(|| {
+        search::find(gateway, self.describe("", signature)).await?.ok_or_else(|| {
             ApiError::unauthenticated(
                 "the URL names no sandbox, and its signature is not valid for any that the gateway has tried; \
                  connect to the sandbox again, or add the header E2b-Sandbox-Id",
@@ -84,20 +85,13 @@ impl SignedUrl<'_> {
         })
     }
 
-    /// Returns a test of whether an access token has made the signature.
-    fn matcher(&self, signature: &str) -> impl Fn(&str) -> bool + Clone + Send + use<> {
+    fn describe(&self, sandbox_id: &str, signature: &str) -> v1::FindUrlSignerRequest {
         let Self { path, operation, user, expiration } = self;
-        let mut start = Context::new(&SHA256);
-        start.update(format!("{path}:{operation}:{user}:").as_bytes());
-        let end = expiration.map(|time| format!(":{time}")).unwrap_or_default();
-        // The time that a comparison of digests takes reveals nothing about the expected signature.
-        let presented = digest(&SHA256, signature.as_bytes());
-        move |token: &str| {
-            let mut signed = start.clone();
-            signed.update(token.as_bytes());
-            signed.update(end.as_bytes());
-            let expected = format!("v1_{}", STANDARD_NO_PAD.encode(signed.finish()));
-            presented.as_ref() == digest(&SHA256, expected.as_bytes()).as_ref()
+        v1::FindUrlSignerRequest {
+            sandbox_id: sandbox_id.to_owned(),
+            before: format!("{path}:{operation}:{user}:"),
+            after: expiration.map(|time| format!(":{time}")).unwrap_or_default(),
+            signature: signature.to_owned(),
         }
     }
 }
