@@ -20,6 +20,8 @@ const FIRST_PROBE: Duration = Duration::from_millis(500);
 const LAST_PROBE: Duration = Duration::from_secs(8);
 /// The timeout of such a probe. It doubles with each failure, because all servers may merely be slow.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A resume that takes longer probably waits for its agent, and must not hold up the others.
+const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// How often a call without effects is repeated after its tunnel broke. The sandbox itself may be the cause.
 const BROKEN_REPEATS: u32 = 3;
 
@@ -62,10 +64,14 @@ impl Client {
             && self.server_count() > 1
             && self.selection == Selection::Sticky;
         let mut attempts = Attempts::through_agent(self);
-        let is_watched = kind.span == Span::Task && self.server_count() > 1;
+        let is_watched = matches!(kind.span, Span::Task | Span::Resume) && self.server_count() > 1;
         let mut probe_timeout = PROBE_TIMEOUT;
         let mut repeats = if kind.retry == Retry::Always { BROKEN_REPEATS } else { 0 };
         loop {
+            let turn = match kind.span {
+                Span::Resume => timeout(attempts.budget(kind.span), self.resume_turns.acquire()).await.ok(),
+                _ => None,
+            };
             if attempts.budget(kind.span).is_zero() {
                 return Err(attempts.give_up());
             }
@@ -89,6 +95,7 @@ impl Client {
             let sent = tokio::select! {
                 biased;
                 sent = timeout(budget, send(attempt)) => sent,
+                never = hold(turn), if kind.span == Span::Resume => match never {},
                 failure = until_silent(server, transport, probe_timeout), if is_watched => {
                     probe_timeout = probe_timeout.saturating_mul(2);
                     attempts.failed(failure, Retry::Always).await?;
@@ -111,6 +118,13 @@ impl Client {
             attempts.failed(failure, retry).await?;
         }
     }
+}
+
+/// Ends a turn after [`LONGEST_TURN`].
+async fn hold(turn: impl Sized) -> std::convert::Infallible {
+    tokio::time::sleep(LONGEST_TURN).await;
+    drop(turn);
+    std::future::pending().await
 }
 
 /// Probes a server until that fails.

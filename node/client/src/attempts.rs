@@ -153,7 +153,7 @@ impl<'a> Attempts<'a> {
     pub(crate) fn budget(&self, span: Span) -> Duration {
         let left = self.left();
         match span {
-            Span::Long | Span::SlowStream | Span::Task => left,
+            Span::Long | Span::SlowStream | Span::Task | Span::Resume => left,
             Span::Short | Span::Stream => {
                 left.min(SHORTEST_TRY.max(self.client.deadline() / SHARE_OF_ONE_TRY))
             }

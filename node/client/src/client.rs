@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::connections::Connections;
@@ -14,6 +15,9 @@ use crate::metadata::Metadata;
 
 /// The default time limit for a call that waits for a checkpoint to be uploaded.
 pub const DEFAULT_UPLOAD_DEADLINE: Duration = Duration::from_mins(30);
+
+/// Each resume needs two new connections. Thousands of handshakes at once would all time out, again and again.
+const CONCURRENT_RESUMES: usize = 32;
 
 /// Which server a call tries first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -48,6 +52,7 @@ pub struct Client {
     pub(crate) unreachable_after: Option<Duration>,
     pub(crate) metadata: Metadata,
     pub(crate) resumes_tasks: bool,
+    pub(crate) resume_turns: Arc<Semaphore>,
 }
 
 /// Whether a call that may have been received can be retried.
@@ -77,11 +82,13 @@ pub(crate) enum Span {
     SlowStream,
     /// Like that, but an attempt has no effect, so it is abandoned if its server stops responding.
     Task,
+    /// Like that, and each attempt waits for a turn.
+    Resume,
 }
 
 impl Span {
     pub(crate) fn is_stream(self) -> bool {
-        matches!(self, Self::Stream | Self::SlowStream | Self::Task)
+        matches!(self, Self::Stream | Self::SlowStream | Self::Task | Self::Resume)
     }
 }
 
@@ -98,6 +105,7 @@ impl Kind {
     pub(crate) const ONCE: Self = Self { retry: Retry::NotSent, span: Span::Long };
     pub(crate) const STREAM_ONCE: Self = Self { retry: Retry::NotSent, span: Span::SlowStream };
     pub(crate) const TASK: Self = Self { retry: Retry::Always, span: Span::Task };
+    pub(crate) const RESUME: Self = Self { retry: Retry::Always, span: Span::Resume };
     pub(crate) const SLOW_STREAM: Self = Self { retry: Retry::Always, span: Span::SlowStream };
 }
 
@@ -121,6 +129,7 @@ impl Client {
             unreachable_after,
             metadata,
             resumes_tasks: true,
+            resume_turns: Arc::new(Semaphore::new(CONCURRENT_RESUMES)),
         }
     }
 

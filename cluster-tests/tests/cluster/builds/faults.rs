@@ -99,7 +99,8 @@ async fn a_build_repeats_only_its_interrupted_step_when_its_agent_is_stopped_kil
     fs::write(&secret, "hunter2").unwrap();
     let flags = format!("--no-cache --secret id=key,src={} ", secret.display());
     let mut held = Held::with_flags(&cluster, &Uuid::new_v4().to_string(), &flags).await;
-    let follower = tokio::spawn(run_command(cluster.command(&format!("image builds logs -f {}", held.id))));
+    let follower =
+        tokio::spawn(run_command(cluster.admin_command(&format!("image builds logs -f {}", held.id))));
     // These are more kills than a build that crashes its agent gets.
     for round in 0..7 {
         if round == 0 {
@@ -125,7 +126,8 @@ async fn a_build_repeats_only_its_interrupted_step_when_its_agent_is_stopped_kil
     let log = held.finish(&cluster).await;
     let counts = ["RUN echo one", "RUN --mount", "resuming the build"].map(|text| log.matches(text).count());
     assert_eq!(counts, [1, 8, 7], "{log}");
-    assert_eq!(follower.await.unwrap().stdout, log);
+    let followed = follower.await.unwrap();
+    assert_eq!(followed.stdout, log, "{}", followed.stderr);
     wait_clean(&cluster).await;
 }
 

@@ -1,7 +1,8 @@
 //! Starts, stops, limits and failures.
 
-use cluster_tests::eventually;
+use cluster_tests::{by_name, eventually};
 use sandkeeper_client::v1::{Phase, Sandbox};
+use sandkeeper_client::{ExecEvent, ExecTask, v1};
 use tokio::net::TcpStream;
 
 use super::network::{ALLOWED, page};
@@ -33,6 +34,18 @@ pub async fn web_is_running_once_its_probe_passes(subject: &Subject<'_>) {
 pub async fn web_survives_a_restart_of_the_agent(subject: &mut Subject<'_>) {
     let before = subject.get("web").await;
     subject.cli("exec web --detach --name sleeper -- exec sleep 600").await;
+    // The first task of a container with its own init goes through a relay.
+    subject
+        .create("own", if subject.runtime == Runtime::Container { "--no-init" } else { "" }, "exec sleep 600")
+        .await;
+    let client = subject.client();
+    let cat = v1::ExecCommand { command: vec!["cat".into()], stdin: true, ..Default::default() };
+    let (input, mut output) = client.exec(by_name("own"), ExecTask::Command(cat)).await.unwrap().split();
+    let (request, mut response) = client.forward_port(by_name("web"), 8081).await.unwrap();
+    subject.cluster.stop_agent(0);
+    assert!(input.write("a".into()).await && request.write("GET /ready HTTP/1.0\r\n".into()).await);
+    subject.cluster.start_agent(0);
+    assert_eq!(output.next().await.unwrap(), ExecEvent::Stdout("a".into()));
     subject.cluster.kill_agent(0);
     assert_eq!(page(&before.endpoints[0], "/starts").await.unwrap(), "started\n");
     subject.cluster.start_agent(0);
@@ -42,6 +55,15 @@ pub async fn web_survives_a_restart_of_the_agent(subject: &mut Subject<'_>) {
     })
     .await;
     assert_eq!(starts, "started\n");
+    assert!(input.write("b".into()).await && input.end().await && request.write("\r\n".into()).await);
+    assert_eq!(output.next().await.unwrap(), ExecEvent::Stdout("b".into()));
+    assert_eq!(output.next().await.unwrap(), ExecEvent::Exited(0));
+    let mut received = Vec::new();
+    while let Some(bytes) = response.next().await.unwrap() {
+        received.extend(bytes);
+    }
+    assert!(received.ends_with(b"\r\n\r\nready\n"), "{}", String::from_utf8_lossy(&received));
+    subject.cli("terminate own --grace 0s --wait").await;
     assert_eq!(subject.reaches("web", Phase::Running).await.generation, before.generation);
     assert!(subject.cli("process list web").await.contains("sleeper"));
     assert_eq!(subject.cli("logs web").await, "out\nerr\n");

@@ -36,7 +36,7 @@ async fn one_sandbox_holds_1000_commands_and_1000_previews_while_another_namespa
     assert!(files >= 16_384, "this test needs a hard limit of 16,384 open files, and has {files}");
     setrlimit(Resource::RLIMIT_NOFILE, files, files).unwrap();
     let options = ClusterOptions { nodes: 1, agents: 1, security: Security::Secured, ..Default::default() };
-    let cluster = Cluster::start_with(options).await;
+    let mut cluster = Cluster::start_with(options).await;
     // On the host's network, the test can stand in for the sandbox's server.
     let ports = Ports::take(1);
     let (listener, port) = (TcpListener::bind(ports.socket(0)).await.unwrap(), ports.socket(0).port());
@@ -69,7 +69,9 @@ async fn one_sandbox_holds_1000_commands_and_1000_previews_while_another_namespa
     let ran = other.post("/v1/sandboxes/web/exec", &json!({ "command": ["echo", "ok"] })).await;
     assert_eq!(ran.json(200)["stdout"], "ok\n");
 
-    // All of them were still connected.
+    // All of them were still connected, and all resume at once.
+    cluster.kill_agent(0);
+    cluster.start_agent(0);
     for mut socket in served {
         socket.write_all(b"ne").await.unwrap();
     }

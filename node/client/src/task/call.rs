@@ -1,5 +1,6 @@
 //! One `RunTask` call: opens or resumes a task through any server.
 
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use sandkeeper_proto::v1;
@@ -28,33 +29,63 @@ pub(super) struct Call {
     task: v1::TaskAttached,
 }
 
+pub(super) enum Resumed {
+    Replaced(Box<Call>),
+    /// The old call was only slow. This is the response that it has delivered meanwhile.
+    Kept(Option<Box<v1::RunTaskResponse>>),
+}
+
 impl Call {
     pub(super) async fn open(client: &Client, start: &v1::ExecStart) -> Result<Self, ClientError> {
         client.call_agent(Kind::TASK, |attempt| Self::attach(attempt, Message::Open(start.clone()))).await
     }
 
-    /// Returns the call that replaces this one, which must stay open until then: its end would stop the task.
+    /// Finds the call that replaces this one, which must stay open until then: its end would stop the task.
     pub(super) async fn resume(
-        &self,
+        &mut self,
         client: &Client,
         attempts: &AtomicU64,
         acknowledged: u64,
-    ) -> Result<Self, ClientError> {
+        mut is_open: bool,
+    ) -> Result<Resumed, ClientError> {
         let mut client = client.with_deadline(RESUME_WITHIN);
         client.unreachable_after = None;
         client.prefer(client.servers().position(|server| server == self.server).map_or(0, |index| index + 1));
-        let resumed = client.call_agent(Kind::TASK, |attempt| async {
+        let (task, earlier) = (&self.task, attempts.load(Ordering::Relaxed));
+        let mut resumed = pin!(client.call_agent(Kind::RESUME, |attempt| async {
             let resume = v1::ResumeTask {
-                sandbox_id: self.task.sandbox_id.clone(),
-                task_id: self.task.task_id.clone(),
+                sandbox_id: task.sandbox_id.clone(),
+                task_id: task.task_id.clone(),
                 attempt: attempts.fetch_add(1, Ordering::Relaxed) + 1,
                 acknowledged,
             };
-            Self::attach(attempt, Message::Resume(resume)).await.map_err(|status| {
-                if is_final(&status) { status } else { Status::unavailable(status.message()) }
-            })
-        });
-        resumed.await.map_err(|error| self.lost(error))
+            let attached = Self::attach(attempt, Message::Resume(resume)).await;
+            attached.map_err(
+                |status| if is_final(&status) { status } else { Status::unavailable(status.message()) },
+            )
+        }));
+        let mut late = None;
+        let error = loop {
+            tokio::select! {
+                resumed = &mut resumed => match resumed {
+                    Ok(call) => return Ok(Resumed::Replaced(Box::new(call))),
+                    Err(error) => break error,
+                },
+                response = self.responses.message(), if is_open && late.is_none() => {
+                    late = response.ok().flatten().map(Box::new);
+                    is_open = late.is_some();
+                    if is_open && attempts.load(Ordering::Relaxed) == earlier {
+                        return Ok(Resumed::Kept(late));
+                    }
+                }
+            }
+        };
+        // An open call outlasts the rotation of its token. After a revocation, its node ends it.
+        if is_open && error.code() == Some(Code::Unauthenticated) {
+            Ok(Resumed::Kept(late))
+        } else {
+            Err(self.lost(error))
+        }
     }
 
     async fn attach(attempt: Attempt<'_>, first: Message) -> Result<Self, Status> {

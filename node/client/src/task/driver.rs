@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::call::{Call, is_final};
+use super::call::{Call, Resumed, is_final};
 use crate::client::Client;
 use crate::error::{ClientError, Refusal};
 
@@ -87,10 +87,10 @@ impl Driver {
     /// Starts the task, and runs until it has ended, the program has dropped it, or a resume has failed.
     pub(super) async fn run(mut self) {
         // A close that is not confirmed is repeated once, so that a dropped command does not run on.
-        let mut repeats_close = true;
+        let (mut repeats_close, mut late) = (true, None);
         let error = loop {
             let began = Instant::now();
-            let ended = self.exchange().await;
+            let ended = self.exchange(late.take()).await;
             let is_open = matches!(ended, Ok(End::Silent));
             match ended {
                 Ok(End::Broken | End::Silent) => {}
@@ -107,18 +107,24 @@ impl Driver {
             tracing::debug!(server = self.call.server, "resuming a task");
             sleep_until(began + RESUME_PAUSE).await;
             self.acknowledged = self.consumed();
-            match Box::pin(self.call.resume(&self.client, &self.attempts, self.acknowledged.sequence)).await {
-                Ok(call) => self.call = call,
-                // An open call outlasts the rotation of its token. After a revocation, its node ends it.
-                Err(error) if is_open && error.code() == Some(tonic::Code::Unauthenticated) => continue,
+            let resumed = self.call.resume(&self.client, &self.attempts, self.acknowledged.sequence, is_open);
+            match Box::pin(resumed).await {
+                Ok(Resumed::Replaced(call)) => {
+                    self.call = *call;
+                    self.inputs.rewind();
+                }
+                Ok(Resumed::Kept(response)) => late = response,
                 Err(error) => break error,
             }
-            self.inputs.rewind();
         };
         let _ = self.channels.outputs.send(Err(error));
     }
 
-    async fn exchange(&mut self) -> Result<End, ClientError> {
+    /// `late` is a response of this call that has been read already.
+    async fn exchange(&mut self, late: Option<Box<v1::RunTaskResponse>>) -> Result<End, ClientError> {
+        if let Some(end) = late.and_then(|response| self.receive(*response)) {
+            return Ok(end);
+        }
         // This starts the task, or confirms the resume.
         self.send(v1::CallerFrame::default());
         let (mut heard, mut pinged) = (Instant::now(), None);

@@ -107,6 +107,7 @@ struct Inner {
     serves: Sender<bool>,
     /// Owns the tasks of streams.
     tasks: TaskTracker,
+    absent_agents: task::detour::AbsentAgents,
 }
 
 /// The dependencies of the services.
@@ -153,6 +154,7 @@ impl Api {
     /// The services of a node.
     pub fn new(parts: Parts) -> Self {
         let inner = Inner {
+            absent_agents: task::detour::AbsentAgents::default(),
             gate: Gate::new(parts.raft.clone(), Arc::clone(&parts.metrics)),
             parts,
             started: Instant::now(),

@@ -78,7 +78,7 @@ async fn tasks_need_nothing_of_the_image_with_or_without_init<E: Engine>() {
         let both = tokio::join!(run(&agent.runtime, id, name.clone()), run(&agent.runtime, id, name));
         assert_eq!([both.0.text(), both.1.text()], [first_process; 2]);
         let connection = agent.runtime.connect(id).await.unwrap();
-        assert!(format!("{connection:?}").contains("relayed: false"), "{id}");
+        assert!(format!("{connection:?}").contains("stream: Unix"), "{id}");
         check_tasks(&agent, id).await;
         agent.runtime.remove(id, Duration::ZERO).await.unwrap();
     }

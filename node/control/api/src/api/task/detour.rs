@@ -1,5 +1,6 @@
 //! Forwards a log stream or a command to another node, when this node cannot reach the agent.
 
+use std::collections::HashMap;
 use std::error::Error as _;
 use std::time::Duration;
 
@@ -7,6 +8,7 @@ use futures::TryStreamExt;
 use futures::future::ready;
 use futures::stream::{BoxStream, FuturesUnordered};
 use futures::{StreamExt, stream};
+use parking_lot::Mutex;
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_sandbox_request::Message;
@@ -40,6 +42,32 @@ const KEEPALIVE: Keepalive =
 /// The messages buffered in each direction.
 const AHEAD: usize = 4;
 
+/// How long a survey that found no session counts, and how long it is remembered.
+const SURVEY_PAUSE: Duration = Duration::from_millis(500);
+const SURVEY_MEMORY: Duration = Duration::from_mins(1);
+
+/// When each agent that no node reaches was last looked for. All of its tasks wait for it, and a survey costs handshakes.
+#[derive(Default)]
+pub(in crate::api) struct AbsentAgents(Mutex<HashMap<AgentId, Instant>>);
+
+impl AbsentAgents {
+    /// Whether the caller is to survey the nodes now.
+    fn take_turn(&self, agent: &AgentId) -> bool {
+        match self.0.lock().get_mut(agent) {
+            Some(surveyed) if surveyed.elapsed() < SURVEY_PAUSE => return false,
+            Some(surveyed) => *surveyed = Instant::now(),
+            None => {}
+        }
+        true
+    }
+
+    fn record(&self, agent: &AgentId, is_absent: bool) {
+        let mut absent = self.0.lock();
+        absent.retain(|other, surveyed| other != agent && surveyed.elapsed() < SURVEY_MEMORY);
+        absent.extend(is_absent.then(|| (agent.clone(), Instant::now())));
+    }
+}
+
 /// A dedicated connection to a node that has a session with the agent.
 pub(in crate::api) struct Detour {
     channel: Channel,
@@ -60,6 +88,9 @@ impl Api {
         claim: &Claim,
         deadline: Instant,
     ) -> Result<Option<Detour>, Status> {
+        if !self.inner.absent_agents.take_turn(agent) {
+            return Ok(None);
+        }
         let permit =
             self.parts().sessions.tunnels.pool.take(claim).map_err(|full| too_many_tunnels(&full))?;
         let others = self.parts().raft.others().all();
@@ -69,9 +100,11 @@ impl Api {
         let until = deadline.min(Instant::now() + SURVEY_TIMEOUT);
         while let Ok(Some(answer)) = timeout_at(until, survey.next()).await {
             if let Some(channel) = answer {
+                self.inner.absent_agents.record(agent, false);
                 return Ok(Some(Detour { channel, deadline, for_operator: claim.is_operator(), permit }));
             }
         }
+        self.inner.absent_agents.record(agent, true);
         Ok(None)
     }
 }
