@@ -142,7 +142,7 @@ impl Scope {
             writer.write(bytes.into()).await?;
             writer.commit().await
         });
-        let v1::FileInfo { path, size_bytes, .. } = written.await?.file.unwrap_or_default();
+        let v1::FileInfo { path, size_bytes, .. } = Box::pin(written).await?.file.unwrap_or_default();
         Ok(Json(Written { path, size_bytes }))
     }
 
