@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use axum::response::Response;
 use futures::{Stream, StreamExt};
+use sandkeeper_client::v1::process_ref::Process as Key;
 use sandkeeper_client::{Exec, ExecEvent, ExecOutput, v1};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -19,6 +20,11 @@ use crate::e2b::envd::connect::{self, EnvdError, KeepAlive, Timeout};
 use crate::error::ApiError;
 use crate::gateway::Gateway;
 use crate::wake;
+
+/// How often a stream to the sandbox is reopened while one event is awaited.
+const MAX_REATTACHES: u32 = 10;
+/// The pause before the second such attempt. Later pauses are multiples of it.
+const REATTACH_PAUSE: Duration = Duration::from_millis(100);
 
 /// A request's options for its event stream.
 pub(super) struct Streaming {
@@ -76,7 +82,7 @@ fn events(
         let process = output.started().await?.cloned().ok_or_else(disconnected)?;
         yield Event::Start { pid: process.pid };
         let exit_code = loop {
-            let data = match next_event(&mut output).await? {
+            let data = match next_event(access, &process, &mut output).await? {
                 ExecEvent::Stdout(bytes) if process.terminal => Output::Pty(Base64(bytes)),
                 ExecEvent::Stdout(bytes) => Output::Stdout(Base64(bytes)),
                 ExecEvent::Stderr(bytes) => Output::Stderr(Base64(bytes)),
@@ -89,25 +95,48 @@ fn events(
     }
 }
 
-/// Waits for output or the exit.
-async fn next_event(output: &mut ExecOutput) -> Result<ExecEvent, EnvdError> {
-    let event = output.next().await;
-    if output.skipped() > 0 {
-        let message = format!(
-            "{} bytes of the command's output were lost, because they were not read in time; \
-             redirect the output to a file",
-            output.skipped()
-        );
-        return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "DATA_LOSS", message).into());
-    }
-    event.map_err(|error| {
-        tracing::debug!(%error, "the stream of a command broke");
-        if error.code() == Some(sandkeeper_client::Code::Unauthenticated) {
-            error.into()
-        } else {
-            disconnected()
+/// Waits for output or the exit. The client resumes a task by itself. Where it cannot, as with an agent of release 0.2.0
+/// or a killed shim, the process still runs, so this attaches again at the same byte.
+async fn next_event(
+    access: &SandboxAccess,
+    process: &v1::Process,
+    output: &mut ExecOutput,
+) -> Result<ExecEvent, EnvdError> {
+    for attempt in 0..MAX_REATTACHES {
+        let event = output.next().await;
+        if output.skipped() > 0 {
+            let message = format!(
+                "{} bytes of the command's output were lost, because they were not read in time; \
+                 redirect the output to a file",
+                output.skipped()
+            );
+            return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "DATA_LOSS", message).into());
         }
-    })
+        match event {
+            Ok(event) => return Ok(event),
+            Err(error) => tracing::debug!(%error, "the stream of a command broke"),
+        }
+        sleep(REATTACH_PAUSE * attempt).await;
+        let task = v1::AttachTask {
+            process: Some(v1::ProcessRef { process: Some(Key::ProcessId(process.process_id)) }),
+            offset: Some(output.offset()),
+        };
+        match access.client.attach_process(access.sandbox.clone(), task).await {
+            // A sandbox that has restarted uses the same ids again.
+            Ok(exec) if exec.process().is_some_and(|found| found.start_time == process.start_time) => {
+                *output = exec.split().1;
+            }
+            Err(error) if error.reason() == Some("EXEC_BROKEN") => {}
+            Err(error) if error.code() == Some(sandkeeper_client::Code::Unauthenticated) => {
+                return Err(error.into());
+            }
+            Err(error) if error.code() == Some(sandkeeper_client::Code::ResourceExhausted) => {
+                return Err(error.into());
+            }
+            _ => break,
+        }
+    }
+    Err(disconnected())
 }
 
 async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) -> Result<End, EnvdError> {
