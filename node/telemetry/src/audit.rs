@@ -23,6 +23,8 @@ static WRITER: OnceLock<fn(&Line)> = OnceLock::new();
 /// Anybody can cause refusals without a principal, so those have the first budget. Principals are spread over the others,
 /// so that one client's retries hide few other refusals.
 static BUDGETS: [Mutex<Budget>; 17] = [const { Mutex::new(Budget(None)) }; 17];
+/// Namespaces are spread over these, so that sandboxes cannot hide refused calls.
+static EGRESS_BUDGETS: [Mutex<Budget>; 16] = [const { Mutex::new(Budget(None)) }; 16];
 
 /// Turns the audit log on. `writer` must not block. Only the first call has an effect.
 pub fn set_writer(writer: fn(&Line)) {
@@ -92,15 +94,28 @@ impl Line {
 
 /// Logs a line without waiting. `fill` adds its other fields, and is not called for a line that goes nowhere.
 pub fn log(action: &str, outcome: Outcome, principal: Option<&str>, fill: impl FnOnce(&mut Line)) {
+    let budget = principal.map_or(&BUDGETS[0], |name| budget_of(name, &BUDGETS[1..]));
+    log_within(budget, action, outcome, |line| fill(line.add_some("principal", principal)));
+}
+
+/// Like [`log`], for traffic of a sandbox that egress rules have refused.
+pub fn log_egress_refusal(namespace: &str, fill: impl FnOnce(&mut Line)) {
+    let budget = budget_of(namespace, &EGRESS_BUDGETS);
+    log_within(budget, "egress", Outcome::Refused, |line| fill(line.add("namespace", namespace)));
+}
+
+fn budget_of<'a>(name: &str, budgets: &'a [Mutex<Budget>]) -> &'a Mutex<Budget> {
+    &budgets[BuildHasherDefault::<DefaultHasher>::new().hash_one(name) as usize % budgets.len()]
+}
+
+fn log_within(budget: &Mutex<Budget>, action: &str, outcome: Outcome, fill: impl FnOnce(&mut Line)) {
     let Some(write) = WRITER.get() else { return };
-    let hash = |name| BuildHasherDefault::<DefaultHasher>::new().hash_one(name) as usize;
-    let budget = principal.map_or(0, |name| 1 + hash(name) % (BUDGETS.len() - 1));
-    if outcome == Outcome::Refused && !BUDGETS[budget].lock().take(Instant::now()) {
+    if outcome == Outcome::Refused && !budget.lock().take(Instant::now()) {
         DROPPED_REFUSALS.fetch_add(1, Ordering::Relaxed);
         return;
     }
     let mut line = Line { outcome, fields: Vec::new() };
-    fill(line.add("action", action).add("outcome", outcome.as_str()).add_some("principal", principal));
+    fill(line.add("action", action).add("outcome", outcome.as_str()));
     write(&line);
 }
 

@@ -8,6 +8,8 @@ use parking_lot::Mutex;
 use sandkeeper_proto::v1::{self, EgressOutcome};
 
 const MAX_ENTRIES: usize = 512;
+/// The most different refusals that wait for the audit log.
+const MAX_REFUSALS: usize = 16;
 
 /// Why a query, connection or request did not pass. The texts are for users.
 #[derive(Clone, Debug)]
@@ -36,23 +38,30 @@ struct Entries {
     kept: VecDeque<v1::EgressLogEntry>,
     dropped: u64,
     recording: bool,
+    /// The refusals that wait for the audit log.
+    refusals: Vec<v1::EgressLogEntry>,
 }
 
 impl Log {
     /// Its current content.
     pub fn read(&self) -> v1::EgressLog {
-        let Entries { kept, dropped, recording } = &*self.0.lock();
+        let Entries { kept, dropped, recording, .. } = &*self.0.lock();
         v1::EgressLog { entries: kept.iter().cloned().collect(), dropped: *dropped, recording: *recording }
     }
 
     /// Removes its content, and returns it.
     pub fn take(&self) -> v1::EgressLog {
-        let Entries { kept, dropped, recording } = &mut *self.0.lock();
+        let Entries { kept, dropped, recording, .. } = &mut *self.0.lock();
         v1::EgressLog {
             entries: std::mem::take(kept).into(),
             dropped: std::mem::take(dropped),
             recording: *recording,
         }
+    }
+
+    /// The refusals since the last call. If there were too many different ones, the last entry counts the rest.
+    pub fn take_refusals(&self) -> Vec<v1::EgressLogEntry> {
+        std::mem::take(&mut self.0.lock().refusals)
     }
 
     /// Adds the content of another proxy's log.
@@ -73,10 +82,10 @@ impl Log {
     /// Merges a repeat with its first occurrence, so that retries do not displace other entries.
     pub(crate) fn add(&self, mut entry: v1::EgressLogEntry) {
         let mut log = self.0.lock();
-        let repeated = log.kept.iter().rposition(|kept| {
-            (kept.outcome, kept.protocol, kept.port, &kept.host, &kept.reason)
-                == (entry.outcome, entry.protocol, entry.port, &entry.host, &entry.reason)
-        });
+        if entry.outcome() == EgressOutcome::Refused {
+            log.count_refusal(&entry);
+        }
+        let repeated = log.kept.iter().rposition(|kept| is_repeat(kept, &entry));
         entry.count = repeated.and_then(|index| log.kept.remove(index)).map_or(1, |kept| kept.count + 1);
         entry.time = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| time.as_nanos() as i64);
         if log.kept.len() == MAX_ENTRIES {
@@ -87,9 +96,43 @@ impl Log {
     }
 }
 
+impl Entries {
+    fn count_refusal(&mut self, entry: &v1::EgressLogEntry) {
+        let index = self.refusals.iter().position(|kept| is_repeat(kept, entry)).unwrap_or(MAX_REFUSALS);
+        if let Some(kept) = self.refusals.get_mut(index) {
+            kept.count += 1;
+        } else if self.refusals.len() < MAX_REFUSALS {
+            self.refusals.push(v1::EgressLogEntry { count: 1, ..entry.clone() });
+        } else {
+            let reason = "further refusals; see `sandkeeper egress log`".to_owned();
+            self.refusals.push(v1::EgressLogEntry { count: 1, reason, ..v1::EgressLogEntry::default() });
+        }
+    }
+}
+
+fn is_repeat(a: &v1::EgressLogEntry, b: &v1::EgressLogEntry) -> bool {
+    (a.outcome, a.protocol, a.port, &a.host, &a.reason) == (b.outcome, b.protocol, b.port, &b.host, &b.reason)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refusals_beyond_the_limit_are_only_counted() {
+        let log = Log::default();
+        log.add(v1::EgressLogEntry::default());
+        for port in (1..=100).chain([1]) {
+            log.add(v1::EgressLogEntry {
+                port,
+                outcome: EgressOutcome::Refused.into(),
+                ..Default::default()
+            });
+        }
+        let counts: Vec<_> = log.take_refusals().iter().map(|entry| entry.count).collect();
+        assert_eq!(counts, [&[2][..], &[1; 15], &[84]].concat());
+        assert_eq!(log.take_refusals(), []);
+    }
 
     #[test]
     fn repeats_are_counted_and_the_oldest_entries_are_dropped() {

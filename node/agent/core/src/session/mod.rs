@@ -20,6 +20,7 @@ use sandkeeper_agent_base::lease::LeaseFlusher;
 use sandkeeper_agent_base::ledger::Incarnation;
 use sandkeeper_agent_images::images::ImageList;
 use sandkeeper_agent_runtimes::config::AgentConfig;
+use sandkeeper_agent_runtimes::network::{Networks, Refusals};
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::Volumes;
@@ -73,6 +74,7 @@ pub(crate) struct Sessions {
     lease: Option<Arc<LeaseFlusher>>,
     images: Option<watch::Receiver<Arc<ImageList>>>,
     volume_status: Option<watch::Receiver<v1::VolumeStatus>>,
+    refusals: Refusals,
     /// The number of the last session. Numbers increase across all nodes, so a node's newest session has the highest
     /// number, even if two addresses lead to it.
     last: AtomicU64,
@@ -131,6 +133,7 @@ impl Sessions {
             lease: runtime.lease(),
             images: runtime.images().map(|images| images.list()),
             volume_status: volumes.map(Volumes::status),
+            refusals: runtime.networks().map(Networks::refusals).unwrap_or_default(),
             last: AtomicU64::new(0),
             nodes: Mutex::default(),
         }

@@ -241,8 +241,16 @@ impl SessionStream<'_> {
         self.unacknowledged.push_back((self.heartbeats, self.last_heartbeat));
         let used = wire::capacity(self.sessions.agent_status.borrow().used);
         let ((image_digest, images), volumes) = (self.images(), self.volume_status());
-        let heartbeat =
-            v1::Heartbeat { number: self.heartbeats, used: Some(used), image_digest, images, volumes };
+        let (egress_refusals, dropped_egress_refusals) = self.sessions.refusals.take();
+        let heartbeat = v1::Heartbeat {
+            number: self.heartbeats,
+            used: Some(used),
+            image_digest,
+            images,
+            volumes,
+            egress_refusals,
+            dropped_egress_refusals,
+        };
         self.outbound
             .try_send(wire::message(Up::Heartbeat(heartbeat)))
             .map_err(|_| End::Lost("the control node is not reading messages".to_owned()))

@@ -1,6 +1,6 @@
 //! Applies the egress rules of sandboxes to the packet filter and to the proxy.
 //!
-//! While no proxy runs, the filter redirects to closed ports.
+//! While no proxy runs, the filter drops new connections, and redirects the rest to closed ports.
 
 use std::collections::HashMap;
 use std::net::Ipv4Addr;
@@ -14,9 +14,11 @@ use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::EgressPlan;
 use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_async::blocking;
+use sandkeeper_egress::Policy;
 use sandkeeper_proto::v1;
 
 use super::proxy::Proxies;
+use super::refusals::Refusals;
 use super::{NetworkFault, Networks, Record};
 
 /// A sandbox's rules without their secrets, in its network's directory.
@@ -28,6 +30,9 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Proxied {
     pub(super) proxies: Arc<tokio::sync::Mutex<Proxies>>,
+    refusals: Refusals,
+    /// The policies that the packet filter is known to have.
+    pub(super) filters: Mutex<HashMap<Ipv4Addr, Arc<Policy>>>,
     /// A log outlives its sandbox's network, so that it can explain an exit.
     logs: Mutex<HashMap<String, v1::EgressLog>>,
     /// Plans that have arrived before their generation was connected.
@@ -36,11 +41,18 @@ pub(super) struct Proxied {
 
 impl Proxied {
     pub(super) fn new(proxies: Proxies) -> Self {
-        Self { proxies: Arc::new(proxies.into()), logs: Mutex::default(), early: Mutex::default() }
+        Self {
+            refusals: proxies.refusals.clone(),
+            filters: Mutex::default(),
+            proxies: Arc::new(proxies.into()),
+            logs: Mutex::default(),
+            early: Mutex::default(),
+        }
     }
 
     pub(super) async fn remove(&self, id: &str, address: Ipv4Addr) {
-        if let Some(log) = Box::pin(self.proxies.lock().await.remove(address)).await {
+        self.filters.lock().remove(&address);
+        if let Some(log) = Box::pin(self.proxies.lock().await.remove(id, address)).await {
             self.logs.lock().insert(id.to_owned(), log);
         }
     }
@@ -90,6 +102,11 @@ impl Networks {
         let address = self.addresses().of(id);
         let live = if let Some(address) = address { proxies.log(address).await } else { None };
         live.or_else(|| self.proxied.logs.lock().get(id).cloned()).unwrap_or_default()
+    }
+
+    /// The queue of refusals for the audit log.
+    pub fn refusals(&self) -> Refusals {
+        self.proxied.refusals.clone()
     }
 
     /// Drops what is kept after a sandbox's network is gone.
@@ -143,9 +160,18 @@ impl Networks {
             return Ok(());
         }
         self.prepare_egress(id, address, plan).await?;
-        let (hub, policy) = (self.hub.clone(), Arc::clone(&plan.policy));
-        let filter = move || netns::enter(&hub.path).and_then(|()| hub.filter(address, &policy));
-        self.change_networks("cannot change the sandbox's egress rules", filter).await
+        // Running nft takes longer than the rest of a claim.
+        let installed = self.proxied.filters.lock().remove(&address);
+        let is_current = installed.is_some_and(|old| {
+            old.needs_proxy() == plan.policy.needs_proxy() && old.networks().eq(plan.policy.networks())
+        });
+        if !is_current {
+            let (hub, policy) = (self.hub.clone(), Arc::clone(&plan.policy));
+            let filter = move || netns::enter(&hub.path).and_then(|()| hub.filter(address, &policy));
+            self.change_networks("cannot change the sandbox's egress rules", filter).await?;
+        }
+        self.proxied.filters.lock().insert(address, Arc::clone(&plan.policy));
+        Ok(())
     }
 
     /// Stores a plan and gives it to the proxy, before the packet filter changes.
@@ -157,7 +183,7 @@ impl Networks {
     ) -> Result<(), NetworkFault> {
         let (path, stored) = (self.dir.join(id).join(PLAN_FILE), Arc::clone(&plan.stored));
         blocking(move || files::replace(&path, &stored, Durability::UntilReboot)).await?;
-        let set = Box::pin(self.proxied.proxies.lock().await.set(address, plan)).await;
+        let set = Box::pin(self.proxied.proxies.lock().await.set(id, address, plan)).await;
         set.map_err(NetworkFault::of("cannot start the egress proxy"))
     }
 }

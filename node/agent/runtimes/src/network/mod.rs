@@ -28,6 +28,7 @@ mod plan;
 mod port_filter;
 pub(crate) mod proxy;
 mod recovery;
+mod refusals;
 mod spares;
 mod tap;
 
@@ -58,6 +59,7 @@ use self::hub::Hub;
 use self::nat::Nat;
 pub use self::plan::unusable as unusable_subnet;
 use self::plan::{Addresses, Names};
+pub use self::refusals::Refusals;
 pub(crate) use self::tap::{GuestNetwork, TAP};
 use crate::config::NetworkConfig;
 
@@ -425,10 +427,13 @@ impl Networks {
         }
         let policy = self.planned(spec).is_filtered.then(|| plan.unwrap_or_default().policy);
         let (own, hub, alias) = (netns::path(&self.names.of_sandbox(id)), self.hub.clone(), id.clone());
+        let installed = policy.clone();
         self.change_networks(FAILURE, move || {
             hub.plug_in(&File::open(own)?, address, policy.as_deref(), &alias)
         })
-        .await
+        .await?;
+        self.proxied.filters.lock().extend(installed.map(|policy| (address, policy)));
+        Ok(())
     }
 
     async fn make_hub(&self) -> Result<(), NetworkFault> {

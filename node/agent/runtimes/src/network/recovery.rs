@@ -47,6 +47,10 @@ impl Networks {
             }
             made => made?,
         }
+        for id in running {
+            let address = self.addresses().of(id);
+            self.proxied.proxies.lock().await.ids.extend(address.map(|address| (address, (*id).to_owned())));
+        }
         if let Err(error) = Box::pin(self.proxied.proxies.lock().await.take_over()).await {
             tracing::error!(%error, "cannot replace the egress proxy");
         }

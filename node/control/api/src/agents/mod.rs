@@ -4,6 +4,7 @@
 
 mod admission;
 mod claims;
+mod egress_audit;
 mod gate;
 mod goodbye;
 mod hello;

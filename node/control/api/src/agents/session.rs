@@ -17,7 +17,7 @@ use tracing::{debug, info, warn};
 
 use super::gate::AgentGate;
 use super::goodbye::{farewell, goodbye, older_ledger, superseded};
-use super::{pace, prefetch};
+use super::{egress_audit, pace, prefetch};
 
 /// Runs a session until its agent disconnects, a newer session replaces it, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {
@@ -192,6 +192,7 @@ fn hear(
 ) {
     match message.body {
         Some(agent_message::Body::Heartbeat(heartbeat)) => {
+            egress_audit::log(&heartbeat, &session.spec.agent_id, gate);
             // A heartbeat with a new digest carries the list, which may be empty.
             if heartbeat.image_digest != *reported_images {
                 gate.knowledge.set_images(&session.spec.agent_id, reporter(session), heartbeat.images);

@@ -53,6 +53,7 @@ impl Planner {
         let authority = state.egress_authority().filter(|_| egress.intercept);
         v1::EgressPlan {
             digest,
+            warm: spec.template.is_warm(),
             own: Some(egress_rules(&options.egress_rules())).filter(|own| *own != v1::EgressRules::default()),
             policy: state.egress_policy(namespace).map(egress_rules),
             hosts,

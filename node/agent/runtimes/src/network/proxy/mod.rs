@@ -26,6 +26,7 @@ use tokio::time::{sleep, timeout};
 
 use self::protocol::{Reach, Request, Response, Sandbox, Sandboxes, Settings};
 use super::hub::Hub;
+use super::refusals::Refusals;
 use crate::shared_shim::{EGRESS, SharedShim, is_gone, message};
 
 /// How long a proxy may take to respond, or to die.
@@ -42,6 +43,9 @@ pub(super) struct Proxies {
     /// The agent has recovered or created its network.
     has_hub: bool,
     plans: HashMap<Ipv4Addr, v1::EgressPlan>,
+    /// The ids of the sandboxes, by address.
+    pub(super) ids: HashMap<Ipv4Addr, String>,
+    pub(super) refusals: Refusals,
 }
 
 impl fmt::Debug for Proxies {
@@ -53,7 +57,16 @@ impl fmt::Debug for Proxies {
 impl Proxies {
     pub(super) async fn open(program: &Path, data_dir: &Path, hub: Hub) -> Result<Self, FileFault> {
         let (shim, running) = SharedShim::open(EGRESS, program, data_dir).await?;
-        let mut proxies = Self { shim, hub, running, current: None, has_hub: false, plans: HashMap::new() };
+        let mut proxies = Self {
+            shim,
+            hub,
+            running,
+            current: None,
+            has_hub: false,
+            plans: HashMap::new(),
+            ids: HashMap::new(),
+            refusals: Refusals::default(),
+        };
         proxies.keep_newest(if proxies.hub.nat.is_some() { MAX_RETIRED } else { 0 }).await;
         Ok(proxies)
     }
@@ -70,12 +83,13 @@ impl Proxies {
     }
 
     /// Returns when the connections that the plan forbids are closed.
-    pub(super) async fn set(&mut self, address: Ipv4Addr, plan: &EgressPlan) -> io::Result<()> {
+    pub(super) async fn set(&mut self, id: &str, address: Ipv4Addr, plan: &EgressPlan) -> io::Result<()> {
         self.take_over().await?;
         // A proxy may still carry the connections of an earlier plan.
         if self.hub.nat.is_none() || !(plan.policy.needs_proxy() || self.plans.contains_key(&address)) {
             return Ok(());
         }
+        self.ids.insert(address, id.to_owned());
         self.plans.insert(address, (*plan.whole).clone());
         let sandbox = Sandbox { plan: self.plan(address), ..Sandbox::default() };
         self.ask_all(&Request::Set, &Sandboxes::one(address, sandbox)).await;
@@ -83,12 +97,14 @@ impl Proxies {
     }
 
     /// Closes the connections of an address, so that it can be reused. Returns its log.
-    pub(super) async fn remove(&mut self, address: Ipv4Addr) -> Option<v1::EgressLog> {
+    pub(super) async fn remove(&mut self, id: &str, address: Ipv4Addr) -> Option<v1::EgressLog> {
+        self.ids.insert(address, id.to_owned());
         // Before it has taken over, this agent does not know which addresses are served.
-        if self.plans.remove(&address).is_none() && self.current.is_some() {
-            return None;
-        }
-        self.read_log(&Request::Remove(address)).await
+        let may_be_served = self.plans.remove(&address).is_some() || self.current.is_none();
+        let log = if may_be_served { self.read_log(&Request::Remove(address)).await } else { None };
+        self.ids.remove(&address);
+        self.refusals.flush(id);
+        log
     }
 
     pub(super) async fn log(&mut self, address: Ipv4Addr) -> Option<v1::EgressLog> {
@@ -173,13 +189,19 @@ impl Proxies {
         let asked = async {
             let mut socket = self.shim.connect_to(process).await?;
             message::send(&mut socket, request, sandboxes, files).await?;
-            let (response, sandboxes, files): (Response, _, _) = message::receive(&mut socket).await?;
+            let (response, mut sandboxes, files): (Response, Sandboxes, _) =
+                message::receive(&mut socket).await?;
             for ((protocol, outcome), count) in response.map_err(io::Error::other)? {
                 metrics::count_egress(
                     protocol.try_into().unwrap_or_default(),
                     outcome.try_into().unwrap_or_default(),
                     count,
                 );
+            }
+            for (address, refused) in std::mem::take(&mut sandboxes.refusals) {
+                if let Some(id) = self.ids.get(&Ipv4Addr::from(address)) {
+                    self.refusals.add(id, refused.entries);
+                }
             }
             io::Result::Ok((sandboxes, files))
         };

@@ -51,11 +51,14 @@ pub(super) struct Sandboxes {
     /// By address.
     #[prost(btree_map = "fixed32, message", tag = "1")]
     pub(super) all: std::collections::BTreeMap<u32, Sandbox>,
+    /// In a response: the refusals that the proxy has not reported yet, by address.
+    #[prost(btree_map = "fixed32, message", tag = "2")]
+    pub(super) refusals: std::collections::BTreeMap<u32, v1::EgressLog>,
 }
 
 impl Sandboxes {
     pub(super) fn one(address: Ipv4Addr, sandbox: Sandbox) -> Self {
-        Self { all: [(address.into(), sandbox)].into() }
+        Self { all: [(address.into(), sandbox)].into(), ..Self::default() }
     }
 }
 

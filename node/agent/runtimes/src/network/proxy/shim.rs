@@ -84,6 +84,7 @@ impl Shim {
                 log.merge(earlier);
             }
             if let Some(plan) = plan {
+                let is_claimed = is_warm(kept.as_ref()) && !plan.warm;
                 proxy
                     .set_policy(
                         address.into(),
@@ -91,6 +92,9 @@ impl Shim {
                         log,
                     )
                     .await;
+                if is_claimed {
+                    log.take();
+                }
             }
             for answer in answers {
                 proxy.remember(
@@ -107,9 +111,13 @@ impl Shim {
             Request::Set => {}
             Request::Remove(address) => {
                 proxy.remove(address);
-                returned.0.all.extend(
-                    self.sandboxes.remove(&address).map(|(_, log)| (address.into(), of_log(log.read()))),
-                );
+                if let Some((plan, log)) = self.sandboxes.remove(&address) {
+                    returned.0.refusals.extend(refusals(address, &log));
+                    // A claim may be on its way.
+                    if !is_warm(plan.as_ref()) {
+                        returned.0.all.insert(address.into(), of_log(log.read()));
+                    }
+                }
             }
             Request::Log(address) => {
                 returned.0.all.extend(
@@ -131,8 +139,10 @@ impl Shim {
                     returned.0.all.insert((*address).into(), sandbox);
                 }
             }
-            // A retired proxy passes on its log, which would end with it.
             Request::Ping => {
+                let refused = self.sandboxes.iter().filter_map(|(address, (_, log))| refusals(*address, log));
+                returned.0.refusals.extend(refused);
+                // A retired proxy passes on its log, which would end with it.
                 if let Some(since) = self.retired {
                     self.is_finished = !proxy.is_in_use() || since.elapsed() > RETIRED_FOR;
                     let logs = self.sandboxes.iter().map(|(address, (_, log))| (*address, log.take()));
@@ -143,6 +153,15 @@ impl Shim {
         }
         Ok(returned)
     }
+}
+
+fn is_warm(plan: Option<&v1::EgressPlan>) -> bool {
+    plan.is_some_and(|plan| plan.warm)
+}
+
+fn refusals(address: Ipv4Addr, log: &Log) -> Option<(u32, v1::EgressLog)> {
+    let entries = log.take_refusals();
+    (!entries.is_empty()).then(|| (address.into(), v1::EgressLog { entries, ..v1::EgressLog::default() }))
 }
 
 async fn prepare(

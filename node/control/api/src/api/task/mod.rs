@@ -101,7 +101,7 @@ impl Api {
     ) -> Result<Opened, Status> {
         audit::note(|subject| subject.task(sandbox.as_ref(), &task));
         sandbox.confine(&call.scope())?;
-        let (enters, outlasts_exit) = (enters(&task), matches!(task, Task::EgressLog(_)));
+        let (enters, reads_egress_log) = (enters(&task), matches!(task, Task::EgressLog(_)));
         let task = &exec_task(Some(v1::ExecTask::from(task))).map_err(rejected)?;
         let wanted = &only_sandbox_ref(sandbox.as_ref()).map_err(rejected)?;
         let attempt = move || async move {
@@ -109,14 +109,15 @@ impl Api {
             loop {
                 let (state, sandbox) = Box::pin(self.started(wanted, call, enters)).await?;
                 let agent = match (sandbox.status.phase, &sandbox.status.agent) {
-                    (Phase::Failed, Some(agent)) if outlasts_exit => agent,
+                    (Phase::Failed, Some(agent)) if reads_egress_log => agent,
                     _ => agent_of_running(&sandbox, enters)?,
                 };
                 if enters {
                     check_entry(call, &state, &sandbox)?;
                 }
                 // Its name is visible before its create returns. After a detour, the other node asks the agent.
-                if enters
+                // The claim's plan also clears the egress log.
+                if (enters || reads_egress_log)
                     && state.is_claim_with_egress(&sandbox)
                     && self.parts().sessions.get(agent).is_some()
                 {
