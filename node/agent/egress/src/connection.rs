@@ -3,33 +3,119 @@
 use std::io;
 use std::net::SocketAddrV4;
 use std::sync::Arc;
+use std::time::Duration;
 
 use sandkeeper_proto::v1::EgressProtocol;
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::time::timeout;
 
-use crate::dial::{Content, Dialer, Io};
+use crate::dial::{CONNECT_TIMEOUT, Content, Dialer, Io, Unreached};
+use crate::handshake::Syn;
 use crate::http::{Forwarder, relay};
 use crate::log::Stopped;
 use crate::name::Name;
-use crate::sandbox::{Connection, Socket};
+use crate::policy::Destination;
+use crate::sandbox::{Connection, Slot, Socket};
 use crate::sniff::{Protocol, sniff};
+use crate::stream::Stream;
 
 /// The fatal TLS alert `access_denied`.
 const ACCESS_DENIED: [u8; 7] = [0x15, 3, 3, 0, 2, 2, 49];
+/// How long a connection without a server may wait for its first byte. With a server, that decides.
+const UNUSED_TIMEOUT: Duration = Duration::from_mins(5);
 
-/// `chosen` is the address that the sandbox connected to.
+/// How a connection has reached the proxy.
+pub(crate) enum Arrival {
+    /// The sandbox's `connect` waits for the proxy.
+    Held(Syn),
+    /// This host cannot hold handshakes, or another proxy has released this one.
+    Accepted(Stream),
+}
+
+impl Arrival {
+    async fn accept(self, slot: Slot) -> io::Result<Socket> {
+        let stream = match self {
+            Self::Accepted(stream) => stream,
+            Self::Held(syn) => {
+                let stream = slot.connection.expect_stream();
+                syn.release()?;
+                timeout(CONNECT_TIMEOUT, stream).await?.map_err(io::Error::other)?
+            }
+        };
+        Ok(slot.fill(stream))
+    }
+
+    fn reject(self, cause: io::ErrorKind) -> io::Result<()> {
+        match self {
+            Self::Held(syn) => syn.reject(cause),
+            // Dropping it resets it.
+            Self::Accepted(_) => Ok(()),
+        }
+    }
+}
+
+/// `chosen` is the address that the sandbox connects to.
 pub(crate) async fn serve(
     dialer: Arc<Dialer>,
+    slot: Slot,
+    arrival: Arrival,
+    chosen: SocketAddrV4,
+) -> io::Result<()> {
+    let connection = slot.connection.clone();
+    let sandbox = Arc::clone(&connection.sandbox);
+    let name = dialer.identify(&sandbox, chosen).await;
+    let host = || name.as_ref().map_or_else(|| chosen.ip().to_string(), Name::to_string);
+    let fail = |arrival: Arrival, Unreached { stopped, cause }| {
+        sandbox.record(EgressProtocol::Tcp, host(), chosen.port(), Err(&stopped));
+        arrival.reject(cause)
+    };
+    if !sandbox.policy().inspects(name.as_ref(), chosen.port()) {
+        let server = match dialer.reach(&connection, name.as_ref(), chosen, Content::Opaque).await {
+            Ok(server) => server,
+            Err(unreached) => return fail(arrival, unreached),
+        };
+        sandbox.record(EgressProtocol::Tcp, host(), chosen.port(), Ok(""));
+        relay(&connection, arrival.accept(slot).await?, server.stream).await;
+        return Ok(());
+    }
+    let early = match dialer.dial_early(&connection, name.as_ref(), chosen).await {
+        Ok(early) => early,
+        Err(unreached) => return fail(arrival, unreached),
+    };
+    let mut client = BufReader::with_capacity(1, arrival.accept(slot).await?);
+    let Some(mut server) = early else {
+        // A server may speak first only under an address rule. The timeout of `sniff` then lets it.
+        let to = Destination { name: None, address: Some(*chosen.ip()), port: chosen.port() };
+        if sandbox.policy().check(&to).is_err() {
+            timeout(UNUSED_TIMEOUT, client.fill_buf()).await??;
+        }
+        return inspect(dialer, connection, client, chosen).await;
+    };
+    let (is_client_first, has_closed) = tokio::select! {
+        biased;
+        first = client.fill_buf() => (true, first?.is_empty()),
+        first = server.fill_buf() => (false, first?.is_empty()),
+    };
+    if has_closed {
+        sandbox.record(EgressProtocol::Tcp, host(), chosen.port(), Ok(""));
+        return tokio::try_join!(client.shutdown(), server.shutdown()).map(drop);
+    }
+    connection.replace_early(Some(server));
+    if is_client_first {
+        inspect(dialer, connection, client, chosen).await
+    } else {
+        pass(&dialer, &connection, Box::new(client), None, chosen, Content::Opaque).await
+    }
+}
+
+/// Serves a connection according to the server that its first bytes name.
+async fn inspect(
+    dialer: Arc<Dialer>,
     connection: Connection,
-    socket: Socket,
+    socket: BufReader<Socket>,
     chosen: SocketAddrV4,
 ) -> io::Result<()> {
     let sandbox = Arc::clone(&connection.sandbox);
-    // The server may speak first, and then only the sandbox's own lookups tell its name.
-    let name = sandbox.name_of(*chosen.ip(), chosen.port());
-    if !sandbox.policy().inspects(name.as_ref(), chosen.port()) {
-        return pass(&dialer, &connection, Box::new(socket), name, chosen, Content::Opaque).await;
-    }
     match sniff(socket).await? {
         (Protocol::Http, client) => Forwarder::new(dialer, connection, chosen).serve_plain(client).await,
         (Protocol::Other, client) => pass(&dialer, &connection, client, None, chosen, Content::Opaque).await,

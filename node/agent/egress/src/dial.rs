@@ -3,7 +3,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{NameServerConfig, ResolveHosts, ResolverConfig};
@@ -15,9 +15,10 @@ use ipnet::Ipv4Net;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader};
 use tokio::net::TcpStream;
 use tokio::runtime::Handle;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -25,7 +26,8 @@ use tokio_rustls::client::TlsStream;
 use crate::log::Stopped;
 use crate::name::Name;
 use crate::policy::{Destination, Policy};
-use crate::sandbox::{Connection, Route};
+use crate::rule::WEB_PORTS;
+use crate::sandbox::{Connection, Route, Sandbox};
 use crate::stream::Stream;
 use crate::upstream::UpstreamProxy;
 
@@ -49,8 +51,16 @@ pub(crate) const PLACEHOLDERS: Ipv4Net = network([198, 18, 0, 0], 15);
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most addresses of a name that are tried.
 const MAX_ATTEMPTS: usize = 3;
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A connection that is idle for this long is probed, so that a vanished server frees it.
+/// The most addresses of a name that are remembered.
+pub(crate) const MAX_ADDRESSES: usize = 256;
+/// The limit on each of two attempts to look up a name. The C library waits 5 s twice.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same with an upstream proxy. A placeholder must arrive before the sandbox gives up.
+const UPSTREAM_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The most names that are looked up to identify an address, and how often that happens for a port.
+const MAX_SEARCHED: usize = 16;
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// A connection that is idle for this long is probed, so that a vanished peer frees it.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
 const fn network([a, b, c, d]: [u8; 4], prefix: u8) -> Ipv4Net {
@@ -80,6 +90,19 @@ pub(crate) struct Dialed {
     pub proxy: Option<UpstreamProxy>,
 }
 
+/// Why there is no connection to a server.
+pub(crate) struct Unreached {
+    pub stopped: Stopped,
+    /// How the sandbox's `connect` fails.
+    pub cause: io::ErrorKind,
+}
+
+impl From<Stopped> for Unreached {
+    fn from(stopped: Stopped) -> Self {
+        Self { stopped, cause: io::ErrorKind::ConnectionRefused }
+    }
+}
+
 pub(crate) struct Dialer {
     resolver: TokioResolver,
     /// An address rule for it allows all lookups.
@@ -103,8 +126,13 @@ impl Dialer {
         let config = ResolverConfig::from_name_servers(servers.collect());
         let mut resolver = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
         let options = resolver.options_mut();
-        (options.timeout, options.attempts, options.use_hosts_file) =
-            (LOOKUP_TIMEOUT, 1, ResolveHosts::Never);
+        (options.attempts, options.use_hosts_file) = (1, ResolveHosts::Never);
+        if upstream.is_some() {
+            options.timeout = UPSTREAM_LOOKUP_TIMEOUT;
+        } else {
+            // A cache would hide new records, and the name server's rotation of addresses.
+            (options.timeout, options.cache_size) = (LOOKUP_TIMEOUT, 0);
+        }
         let tls = crate::tls::client_config().map_err(io::Error::other)?;
         let resolver = resolver.build().map_err(io::Error::other)?;
         Ok(Self {
@@ -132,6 +160,67 @@ impl Dialer {
         self.resolver.lookup(DnsName::from_ascii(format!("{name}."))?, kind).await
     }
 
+    /// The name that a connection is for, as far as its address tells.
+    ///
+    /// A program may have the address from before its rules, a move or the loss of a proxy. Where no SNI or `Host`
+    /// follows, the proxy then looks up the names that the rules allow on the port.
+    pub(crate) async fn identify(self: &Arc<Self>, sandbox: &Sandbox, chosen: SocketAddrV4) -> Option<Name> {
+        let (policy, address, port) = (sandbox.policy(), *chosen.ip(), chosen.port());
+        let known = Destination { name: sandbox.name_of(address, port), address: Some(address), port };
+        if WEB_PORTS.contains(&port) || policy.check(&known).is_ok() {
+            return known.name;
+        }
+        let mut names = policy.names_for(address, port);
+        names.retain(|name| self.check_lookup(&policy, name).is_ok());
+        if names.is_empty() {
+            return known.name;
+        }
+        let search = async {
+            let mut searched = sandbox.searched.lock().await;
+            searched.retain(|_, time| time.elapsed() < SEARCH_INTERVAL);
+            if searched.contains_key(&port) {
+                return;
+            }
+            let mut lookups = JoinSet::new();
+            for name in names.into_iter().take(MAX_SEARCHED) {
+                let (this, name) = (Arc::clone(self), name.clone());
+                lookups.spawn(async move { (this.look_up(&name, RecordType::A).await, name) });
+            }
+            while let Some(done) = lookups.join_next().await {
+                if let Ok((Ok(found), name)) = done {
+                    addresses(&found)
+                        .take(MAX_ADDRESSES)
+                        .for_each(|address| sandbox.remember(address, &name));
+                }
+            }
+            searched.insert(port, Instant::now());
+        };
+        let _ = timeout(LOOKUP_TIMEOUT, search).await;
+        sandbox.name_of(address, port)
+    }
+
+    /// Connects to the chosen address before the sandbox has named its server. `name` is from [`Self::identify`].
+    /// `None`: that address may not be where the connection leads.
+    pub(crate) async fn dial_early(
+        &self,
+        connection: &Connection,
+        name: Option<&Name>,
+        chosen: SocketAddrV4,
+    ) -> Result<Option<BufReader<Stream>>, Unreached> {
+        let address = *chosen.ip();
+        let to = Destination { name: name.cloned(), address: Some(address), port: chosen.port() };
+        let may_be_denied = name.is_none() && connection.sandbox.policy().denies_names();
+        if may_be_denied
+            || self.is_behind_upstream(address)
+            || self.check(address).is_err()
+            || connection.follow(Route { to, is_by_name: name.is_some(), passes_tls: false }).is_err()
+        {
+            return Ok(None);
+        }
+        let stream = attempt(async { tuned(TcpStream::connect(chosen).await?) }).await?;
+        Ok(Some(BufReader::with_capacity(1, stream)))
+    }
+
     /// Connects to the server that a sandbox wants, if it may. `chosen` is the address that the sandbox connected to.
     pub(crate) async fn dial(
         &self,
@@ -140,39 +229,62 @@ impl Dialer {
         chosen: SocketAddrV4,
         content: Content,
     ) -> Result<Dialed, Stopped> {
-        let mut failure = None;
-        for route in self.routes(&connection.sandbox.policy(), name, chosen, content).await? {
-            connection.follow(route.clone())?;
-            match timeout(CONNECT_TIMEOUT, self.connect(&route, content)).await {
-                Ok(Ok(dialed)) => return Ok(dialed),
-                Ok(Err(error)) => failure = Some(format!("cannot connect: {error}")),
-                Err(_) => failure = Some(format!("cannot connect: no response within {CONNECT_TIMEOUT:?}")),
-            }
-        }
-        Err(Stopped::Failed(failure.unwrap_or_else(|| "the name has no IPv4 address".to_owned())))
+        self.reach(connection, name, chosen, content).await.map_err(|unreached| unreached.stopped)
     }
 
-    /// The permitted ways to the server, in the order in which they are tried.
+    /// Like [`Self::dial`], with the cause of a failure.
+    pub(crate) async fn reach(
+        &self,
+        connection: &Connection,
+        name: Option<&Name>,
+        chosen: SocketAddrV4,
+        content: Content,
+    ) -> Result<Dialed, Unreached> {
+        let mut early = connection.replace_early(None);
+        let mut failure = Unreached::from(Stopped::Failed("the name has no IPv4 address".to_owned()));
+        for route in self.routes(&connection.sandbox, name, chosen, content).await? {
+            connection.follow(route.clone())?;
+            if let Some(stream) = early.take().filter(|_| route.to.address == Some(*chosen.ip())) {
+                return Ok(Dialed { stream: Box::new(stream), proxy: None });
+            }
+            match attempt(self.connect(&route, content)).await {
+                Ok(dialed) => return Ok(dialed),
+                Err(unreached) => failure = unreached,
+            }
+        }
+        Err(failure)
+    }
+
+    /// The permitted ways to the server, in the order in which they are tried. If the chosen address is one of the
+    /// name's, it is the only one, and the sandbox falls back to others by itself.
     async fn routes(
         &self,
-        policy: &Policy,
+        sandbox: &Sandbox,
         name: Option<&Name>,
         chosen: SocketAddrV4,
         content: Content,
     ) -> Result<Vec<Route>, Stopped> {
+        let policy = &sandbox.policy();
         let route = |address, is_by_name| Route {
             to: Destination { name: name.cloned(), address, port: chosen.port() },
             is_by_name,
             passes_tls: content == Content::PassedTls,
         };
         let direct = route(Some(*chosen.ip()), false);
+        let check = |route: &Route| {
+            route.check(policy).and_then(|()| route.to.address.map_or(Ok(()), |to| self.check(to)))
+        };
         // An upstream proxy has rules for names, and the chosen address may be a placeholder.
-        let is_far = !is_in(&self.allowed_private, *chosen.ip());
-        let is_for_upstream = |name| self.has_upstream() && is_far && self.check_lookup(policy, name).is_ok();
+        let is_far = self.is_behind_upstream(*chosen.ip());
+        let is_for_upstream = |name| is_far && self.check_lookup(policy, name).is_ok();
+        let resolved = route(Some(*chosen.ip()), true);
+        // After its handshake a client no longer falls back, so the proxy replaces a forbidden address.
+        let is_final = !is_far && (content == Content::Opaque || check(&resolved).is_ok());
         let needs_name =
             |name| content == Content::Https || direct.check(policy).is_err() || is_for_upstream(name);
         let mut routes = match name.filter(|name| needs_name(name)) {
             None => vec![direct],
+            Some(name) if is_final && sandbox.recall(*chosen.ip(), name) => vec![resolved],
             Some(name) => {
                 self.check_lookup(policy, name)?;
                 match self.look_up(name, RecordType::A).await {
@@ -183,13 +295,16 @@ impl Dialer {
             }
         };
         let mut refusal = None;
-        routes.retain(|route| {
-            let checked =
-                route.check(policy).and_then(|()| route.to.address.map_or(Ok(()), |to| self.check(to)));
-            checked.map_err(|reason| refusal = Some(reason)).is_ok()
-        });
+        routes.retain(|route| check(route).map_err(|reason| refusal = Some(reason)).is_ok());
+        if let Some(index) = routes.iter().position(|route| route.to.address == Some(*chosen.ip())) {
+            return Ok(vec![routes.swap_remove(index)]);
+        }
         routes.truncate(MAX_ATTEMPTS);
         refusal.filter(|_| routes.is_empty()).map_or(Ok(routes), |reason| Err(Stopped::Refused(reason)))
+    }
+
+    fn is_behind_upstream(&self, address: Ipv4Addr) -> bool {
+        self.has_upstream() && !is_in(&self.allowed_private, address)
     }
 
     /// Applies the agent's own rules. Its packet filter also keeps the proxy from the host's addresses.
@@ -247,6 +362,16 @@ impl Dialer {
     }
 }
 
+async fn attempt<T>(connecting: impl Future<Output = io::Result<T>>) -> Result<T, Unreached> {
+    let silence =
+        || io::Error::new(io::ErrorKind::TimedOut, format!("no response within {CONNECT_TIMEOUT:?}"));
+    let connected = timeout(CONNECT_TIMEOUT, connecting).await.unwrap_or_else(|_| Err(silence()));
+    connected.map_err(|error| Unreached {
+        stopped: Stopped::Failed(format!("cannot connect: {error}")),
+        cause: error.kind(),
+    })
+}
+
 /// The IPv4 addresses in an answer.
 pub(crate) fn addresses(found: &Lookup) -> impl Iterator<Item = Ipv4Addr> {
     found.answers().iter().filter_map(|record| match &record.data {
@@ -267,7 +392,7 @@ fn is_in(networks: &[Ipv4Net], address: Ipv4Addr) -> bool {
     networks.iter().any(|network| network.contains(&address))
 }
 
-fn tuned(stream: TcpStream) -> io::Result<Stream> {
+pub(crate) fn tuned(stream: TcpStream) -> io::Result<Stream> {
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     Stream::new(stream)
 }

@@ -5,23 +5,22 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use hickory_resolver::proto::op::{Message, MessageType, Metadata, OpCode, Query, ResponseCode};
+use hickory_resolver::net::{DnsError, NetError};
+use hickory_resolver::proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_resolver::proto::rr::{DNSClass, RData, Record, RecordType};
 use sandkeeper_proto::v1::EgressProtocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::dial::{Dialer, PLACEHOLDERS, addresses, lookup_failure};
+use crate::dial::{Dialer, MAX_ADDRESSES, PLACEHOLDERS, lookup_failure};
 use crate::log::Stopped;
 use crate::name::Name;
 use crate::sandbox::{Sandbox, Socket};
 
-/// A larger query is ignored.
+/// A larger query is ignored, and a larger response over UDP is truncated.
 pub(crate) const MAX_QUERY_BYTES: usize = 1_232;
-/// The most addresses in an answer, which then fits in 512 bytes.
-const MAX_ADDRESSES: usize = 12;
-/// The lifetime of addresses in the sandbox's caches, in seconds. It is short, because rules change.
-const TTL: u32 = 10;
+/// The longest lifetime of records in the sandbox's caches, in seconds. It is short, because sandboxes move.
+const MAX_TTL: u32 = 10;
 /// How long a TCP connection may take to send a query.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,25 +39,43 @@ pub(crate) async fn respond(
     let mut response = Message::response(asked.id, asked.op_code);
     response.metadata = Metadata::response_from_request(&asked);
     response.metadata.recursion_available = true;
+    if request.edns.is_some() {
+        response.edns.insert(Edns::new()).set_max_payload(MAX_QUERY_BYTES as u16);
+    }
     let answered = match request.queries.as_slice() {
         [query] if asked.op_code == OpCode::Query && query.query_class == DNSClass::IN => {
             response.queries.push(query.clone());
-            answer(dialer, sandbox, query).await
+            answer(dialer, sandbox, query, &mut response).await
         }
         _ => Err(ResponseCode::NotImp),
     };
-    match answered {
-        Ok(records) => response.answers = records,
-        Err(code) => response.metadata.response_code = code,
+    response.metadata.response_code = answered.err().unwrap_or(ResponseCode::NoError);
+    // An alias must not outlive its address, or a client would ask for its target, which no rule may allow.
+    let ttl =
+        response.answers.iter().chain(&response.authorities).fold(MAX_TTL, |ttl, record| ttl.min(record.ttl));
+    for record in response.answers.iter_mut().chain(&mut response.authorities) {
+        record.ttl = ttl;
     }
-    let encoded = response.to_vec().ok()?;
-    if is_udp && encoded.len() > usize::from(request.max_payload()) {
-        return response.truncate().to_vec().ok();
+    let limit = if is_udp { usize::from(request.max_payload()).min(MAX_QUERY_BYTES) } else { usize::MAX };
+    loop {
+        let encoded = response.to_vec().ok()?;
+        if encoded.len() <= limit {
+            return Some(encoded);
+        }
+        // Some records stay, for clients that do not repeat a query over TCP.
+        response.metadata.truncation = true;
+        response.authorities.clear();
+        response.answers.truncate(response.answers.len() * limit / encoded.len());
     }
-    Some(encoded)
 }
 
-async fn answer(dialer: &Dialer, sandbox: &Sandbox, query: &Query) -> Result<Vec<Record>, ResponseCode> {
+/// Adds the records to `response`.
+async fn answer(
+    dialer: &Dialer,
+    sandbox: &Sandbox,
+    query: &Query,
+    response: &mut Message,
+) -> Result<(), ResponseCode> {
     let stop = |host: String, stopped: Stopped, code| {
         sandbox.record(EgressProtocol::Dns, host, 0, Err(&stopped));
         code
@@ -73,29 +90,48 @@ async fn answer(dialer: &Dialer, sandbox: &Sandbox, query: &Query) -> Result<Vec
     let kind = query.query_type;
     match kind {
         // Sandboxes have no IPv6, and service bindings would offer them QUIC and an encrypted server name.
-        RecordType::AAAA | RecordType::HTTPS | RecordType::SVCB => return Ok(Vec::new()),
+        RecordType::AAAA | RecordType::HTTPS | RecordType::SVCB if dialer.has_upstream() => return Ok(()),
+        RecordType::AAAA | RecordType::HTTPS | RecordType::SVCB => {
+            let found = dialer.look_up(&name, RecordType::A).await;
+            return found.map(drop).or_else(|error| negative_answer(&error, response));
+        }
         RecordType::ANY | RecordType::AXFR | RecordType::IXFR => return Err(ResponseCode::NotImp),
         _ => {}
     }
-    let found = match dialer.look_up(&name, kind).await {
-        Ok(found) if kind != RecordType::A => {
-            sandbox.record(EgressProtocol::Dns, name.to_string(), 0, Ok(""));
-            return Ok(found.answers().to_vec());
+    match dialer.look_up(&name, kind).await {
+        Ok(found) => response.answers = found.answers().iter().take(MAX_ADDRESSES).cloned().collect(),
+        Err(_) if kind == RecordType::A && dialer.has_upstream() => {
+            let address = RData::A(placeholder(&name).into());
+            response.answers.push(Record::from_rdata(query.name.clone(), MAX_TTL, address));
         }
-        Ok(found) => addresses(&found).take(MAX_ADDRESSES).collect(),
-        Err(_) if kind == RecordType::A && dialer.has_upstream() => vec![placeholder(&name)],
-        Err(error) if error.is_no_records_found() && !error.is_nx_domain() => Vec::new(),
         Err(error) => {
-            let code = if error.is_nx_domain() { ResponseCode::NXDomain } else { ResponseCode::ServFail };
-            return Err(stop(name.to_string(), lookup_failure(&error), code));
+            negative_answer(&error, response)
+                .map_err(|code| stop(name.to_string(), lookup_failure(&error), code))?;
         }
-    };
+    }
     sandbox.record(EgressProtocol::Dns, name.to_string(), 0, Ok(""));
-    let record = |address: Ipv4Addr| {
-        sandbox.remember(address, &name);
-        Record::from_rdata(query.name.clone(), TTL, RData::A(address.into()))
-    };
-    Ok(found.into_iter().map(record).collect())
+    for record in &mut response.answers {
+        // This restores the case of the query.
+        if record.name == query.name {
+            record.name.clone_from(&query.name);
+        }
+        if let (RData::A(address), RecordType::A) = (&record.data, kind) {
+            sandbox.remember(address.0, &name);
+        }
+    }
+    Ok(())
+}
+
+/// Passes on the name server's response without records. `Ok`: the name has only records of other types.
+fn negative_answer(error: &NetError, response: &mut Message) -> Result<(), ResponseCode> {
+    match error {
+        NetError::Dns(DnsError::NoRecordsFound(none)) => {
+            response.authorities.extend(none.soa.clone().map(|soa| soa.into_record_of_rdata()));
+            if error.is_nx_domain() { Err(ResponseCode::NXDomain) } else { Ok(()) }
+        }
+        NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)) => Err(ResponseCode::Refused),
+        _ => Err(ResponseCode::ServFail),
+    }
 }
 
 fn placeholder(name: &Name) -> Ipv4Addr {
@@ -107,14 +143,14 @@ fn placeholder(name: &Name) -> Ipv4Addr {
 /// Answers the queries of a TCP connection, one at a time.
 pub(crate) async fn serve(dialer: &Dialer, sandbox: &Sandbox, mut socket: Socket) -> io::Result<()> {
     let mut buffer = [0; MAX_QUERY_BYTES];
-    loop {
-        let length = timeout(IDLE_TIMEOUT, socket.read_u16()).await??;
+    while let Ok(Ok(length)) = timeout(IDLE_TIMEOUT, socket.read_u16()).await {
         let query = buffer.get_mut(..length.into()).ok_or(io::ErrorKind::InvalidData)?;
         timeout(IDLE_TIMEOUT, socket.read_exact(query)).await??;
         let response = respond(dialer, sandbox, query, false).await.ok_or(io::ErrorKind::InvalidData)?;
         let framed = [&(response.len() as u16).to_be_bytes()[..], &response].concat();
         timeout(IDLE_TIMEOUT, socket.write_all(&framed)).await??;
     }
+    socket.shutdown().await
 }
 
 #[cfg(test)]

@@ -7,10 +7,12 @@
 mod connection;
 mod dial;
 mod dns;
+mod handshake;
 mod header;
 mod http;
 mod log;
 mod name;
+mod nflog;
 mod policy;
 mod proxy;
 mod rule;
@@ -22,9 +24,11 @@ mod tls;
 mod upstream;
 
 pub use dial::PRIVATE_NETWORKS;
+pub use handshake::can_hold_handshakes;
 pub use header::{HeaderRule, check_secret_name, check_secret_value};
 pub use log::Log;
 pub use name::Name;
+pub use nflog::SYN_LOG_GROUP;
 pub use policy::{NetworkRules, Policy};
 pub use proxy::{Config, DNS_PORT, Proxy, TCP_PORT};
 pub use rule::{NameRule, Rule};

@@ -1,5 +1,6 @@
 //! What one sandbox may reach. Pure.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -128,6 +129,21 @@ impl Policy {
             }
         }
         Ok(())
+    }
+
+    /// The exact names under which a connection to this address and port would be allowed.
+    pub(crate) fn names_for(&self, address: Ipv4Addr, port: u16) -> BTreeSet<&Name> {
+        let rules = self.layers.iter().flat_map(|layer| layer.allow.iter().flatten());
+        let names = rules.filter_map(|rule| match rule {
+            Rule::Name(rule) if rule.allows_port(port) => rule.exact_name(),
+            _ => None,
+        });
+        let to = |name: &Name| Destination { name: Some(name.clone()), address: Some(address), port };
+        names.filter(|name| self.check(&to(name)).is_ok()).collect()
+    }
+
+    pub(crate) fn denies_names(&self) -> bool {
+        self.layers.iter().flat_map(|layer| &layer.deny).any(|rule| matches!(rule, Rule::Name(_)))
     }
 
     /// Whether connections to this port must be recognized by their TLS or HTTP host name.

@@ -1,7 +1,7 @@
 //! The proxy's listeners, and its table of sandboxes.
 
 use std::collections::HashMap;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,14 +17,15 @@ use tokio::sync::Semaphore;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use crate::dial::Dialer;
+use crate::connection::Arrival;
+use crate::dial::{Dialer, tuned};
+use crate::handshake::{HandshakeId, Syn, can_hold_handshakes};
 use crate::log::{Log, Stopped};
 use crate::name::Name;
 use crate::policy::Policy;
-use crate::sandbox::{Counter, MAX_QUERIES, Sandbox};
-use crate::stream::Stream;
+use crate::sandbox::{Counter, MAX_QUERIES, Sandbox, Slot};
 use crate::upstream::UpstreamProxy;
-use crate::{connection, dns};
+use crate::{connection, dns, nflog};
 
 /// The port to which the packet filter redirects TCP connections.
 pub const TCP_PORT: u16 = 15_001;
@@ -63,10 +64,13 @@ pub struct Proxy {
     runtime: Option<Runtime>,
     shared: Arc<Shared>,
     listeners: [OwnedFd; 3],
+    /// Receives the SYNs that the packet filter holds back, if this host supports that.
+    syns: Option<OwnedFd>,
     retired: CancellationToken,
 }
 
 struct Shared {
+    address: Ipv4Addr,
     /// By source address, which the packet filter checks.
     sandboxes: Mutex<HashMap<IpAddr, Arc<Sandbox>>>,
     dialer: Arc<Dialer>,
@@ -78,19 +82,25 @@ struct Shared {
 impl Proxy {
     /// Starts it in the calling thread's network namespace, which its threads inherit. Blocks.
     pub fn start(config: Config) -> io::Result<Self> {
-        let proxy = Self::prepare(config, None)?;
+        let proxy = Self::prepare(config, Vec::new())?;
         proxy.open().map(|()| proxy)
     }
 
     /// Like [`Self::start`], but it waits for [`Self::open`], and may take the listeners of a [retired](Self::retire) proxy.
-    pub fn prepare(config: Config, listeners: Option<[OwnedFd; 3]>) -> io::Result<Self> {
-        let listeners = listeners.map_or_else(|| bind(config.address), Ok)?;
-        let Config { subnet, name_servers, allowed_private, upstream, max_connections, count, .. } = config;
+    pub fn prepare(config: Config, mut listeners: Vec<OwnedFd>) -> io::Result<Self> {
+        let syns = match listeners.split_off(listeners.len().min(3)).pop() {
+            None if can_hold_handshakes() => nflog::subscribe()?,
+            inherited => inherited,
+        };
+        let listeners = <[OwnedFd; 3]>::try_from(listeners).or_else(|_| bind(config.address))?;
+        let Config { address, subnet, name_servers, allowed_private, upstream, max_connections, count } =
+            config;
         let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
         let runtime =
             Builder::new_multi_thread().worker_threads(threads).thread_name("egress").enable_all().build()?;
         let entered = runtime.enter();
         let shared = Arc::new(Shared {
+            address,
             sandboxes: Mutex::default(),
             dialer: Arc::new(Dialer::new(&name_servers, subnet, allowed_private, upstream)?),
             connections: Arc::new(Semaphore::new(max_connections)),
@@ -99,7 +109,7 @@ impl Proxy {
         });
         drop(entered);
         let retired = CancellationToken::new();
-        Ok(Self { runtime: Some(runtime), shared, listeners, retired })
+        Ok(Self { runtime: Some(runtime), shared, listeners, syns, retired })
     }
 
     /// Begins to accept connections and queries. Until then, they wait in the listeners.
@@ -112,6 +122,11 @@ impl Proxy {
             let accept =
                 Arc::clone(&self.shared).accept(TcpListener::from_std(listener.try_clone()?.into())?, is_dns);
             tokio::spawn(self.retired.clone().run_until_cancelled_owned(accept));
+        }
+        if let Some(syns) = &self.syns {
+            // Receiving works alike for all datagram sockets.
+            let hold = Arc::clone(&self.shared).hold(UdpSocket::from_std(syns.try_clone()?.into())?);
+            tokio::spawn(self.retired.clone().run_until_cancelled_owned(hold));
         }
         Ok(())
     }
@@ -127,7 +142,7 @@ impl Proxy {
             }
         };
         let _ = tokio::time::timeout(QUERIES_TIMEOUT, answered).await;
-        self.listeners.iter().map(OwnedFd::try_clone).collect()
+        self.listeners.iter().chain(&self.syns).map(OwnedFd::try_clone).collect()
     }
 
     /// Whether any connection is open.
@@ -199,29 +214,63 @@ impl Shared {
         }
     }
 
-    /// `None`: the connection is closed at once.
+    /// `None`: the connection is closed, or its held handshake has taken it.
     fn serve(&self, stream: TcpStream, from: SocketAddr, is_dns: bool) -> Option<()> {
         let sandbox = self.sandbox(from.ip())?;
         let chosen = SockRef::from(&stream).original_dst_v4().ok()?.as_socket_ipv4()?;
-        let stream = Stream::new(stream).ok()?;
-        let accepted = if let Ok(share) = Arc::clone(&self.connections).try_acquire_owned() {
-            sandbox.accept(stream, share)
-        } else {
-            Err(Stopped::Refused(format!(
-                "the agent has too many connections (limit {})",
-                self.max_connections
-            )))
-        };
-        let record = |stopped| {
-            sandbox.record(EgressProtocol::Tcp, chosen.ip().to_string(), chosen.port(), Err(&stopped))
-        };
-        let ((connection, socket), dialer) = (accepted.map_err(record).ok()?, Arc::clone(&self.dialer));
+        let stream = sandbox.hand_over(tuned(stream).ok()?, from.port(), chosen)?;
+        let slot = self.admit(&sandbox, chosen, None)?;
         if is_dns {
-            connection.spawn(async move { dns::serve(&dialer, &sandbox, socket).await });
+            let (connection, dialer) = (slot.connection.clone(), Arc::clone(&self.dialer));
+            connection.spawn(async move { dns::serve(&dialer, &sandbox, slot.fill(stream)).await });
         } else {
-            connection.spawn(Box::pin(connection::serve(dialer, connection.clone(), socket, chosen)));
+            self.spawn(slot, Arrival::Accepted(stream), chosen);
         }
         Some(())
+    }
+
+    async fn hold(self: Arc<Self>, syns: UdpSocket) {
+        let mut buffer = [0; nflog::MESSAGE_BYTES];
+        loop {
+            match syns.recv(&mut buffer).await {
+                Ok(length) => drop(self.begin(&buffer[..length])),
+                // The queue has overflowed.
+                Err(error) if error.raw_os_error() == Some(rustix::io::Errno::NOBUFS.raw_os_error()) => {}
+                Err(error) => pause(&error).await,
+            }
+        }
+    }
+
+    /// Serves the connection of a logged SYN, unless that is a repeat.
+    fn begin(&self, message: &[u8]) -> Option<()> {
+        let syn = Syn::parse(nflog::packet(message)?, self.address)?;
+        let id = syn.id;
+        let sandbox = self.sandbox((*id.from.ip()).into()).filter(|sandbox| !sandbox.has_handshake(id))?;
+        match self.admit(&sandbox, id.to, Some(id)) {
+            Some(slot) => self.spawn(slot, Arrival::Held(syn), id.to),
+            None => syn.reject(io::ErrorKind::ConnectionRefused).ok()?,
+        }
+        Some(())
+    }
+
+    /// `None`: a limit is reached, which this logs.
+    fn admit(
+        &self,
+        sandbox: &Arc<Sandbox>,
+        to: SocketAddrV4,
+        handshake: Option<HandshakeId>,
+    ) -> Option<Slot> {
+        let share = Arc::clone(&self.connections).try_acquire_owned().map_err(|_| {
+            Stopped::Refused(format!("the agent has too many connections (limit {})", self.max_connections))
+        });
+        let record =
+            |stopped| sandbox.record(EgressProtocol::Tcp, to.ip().to_string(), to.port(), Err(&stopped));
+        share.and_then(|share| sandbox.admit(share, handshake)).map_err(record).ok()
+    }
+
+    fn spawn(&self, slot: Slot, arrival: Arrival, chosen: SocketAddrV4) {
+        let connection = slot.connection.clone();
+        connection.spawn(Box::pin(connection::serve(Arc::clone(&self.dialer), slot, arrival, chosen)));
     }
 
     async fn answer(self: Arc<Self>, socket: Arc<UdpSocket>) {

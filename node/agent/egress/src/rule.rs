@@ -33,6 +33,11 @@ impl NameRule {
         if self.is_wildcard { name.is_below(&self.domain) } else { *name == self.domain }
     }
 
+    /// Its name, unless it is a wildcard.
+    pub(crate) fn exact_name(&self) -> Option<&Name> {
+        (!self.is_wildcard).then_some(&self.domain)
+    }
+
     pub(crate) fn allows_port(&self, port: u16) -> bool {
         self.port.map_or(WEB_PORTS.contains(&port), |own| own == port)
     }

@@ -2,17 +2,19 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use sandkeeper_proto::v1::{self, EgressOutcome, EgressProtocol};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::io::{AsyncRead, AsyncWrite, BufReader, ReadBuf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::handshake::HandshakeId;
 use crate::log::{Log, Stopped};
 use crate::name::Name;
 use crate::policy::{Destination, Policy};
@@ -20,8 +22,6 @@ use crate::stream::Stream;
 
 const MAX_CONNECTIONS: usize = 256;
 pub(crate) const MAX_QUERIES: usize = 64;
-/// The most decrypted HTTP/2 connections, whose buffers are larger. Further ones use HTTP/1.1.
-const MAX_HTTP2_CONNECTIONS: usize = 32;
 /// The most DNS answers that are remembered.
 const MAX_ANSWERS: usize = 1_024;
 
@@ -32,7 +32,8 @@ pub(crate) type Counter = fn(EgressProtocol, EgressOutcome);
 pub(crate) struct Sandbox {
     state: Mutex<State>,
     pub queries: Arc<Semaphore>,
-    pub http2_connections: Arc<Semaphore>,
+    /// When the proxy last looked up the names that the rules allow on each port.
+    pub searched: tokio::sync::Mutex<HashMap<u16, Instant>>,
     /// The parent of its connections' tokens.
     pub gone: CancellationToken,
     pub log: Log,
@@ -52,6 +53,11 @@ struct State {
 struct Open {
     /// `None`: it has not reached a server yet.
     route: Option<Route>,
+    handshake: Option<HandshakeId>,
+    /// Set from the release of its SYN until the listener has accepted it.
+    waiter: Option<oneshot::Sender<Stream>>,
+    /// The connection to the chosen address that was opened during the handshake, until it is used.
+    early: Option<BufReader<Stream>>,
     cancel: CancellationToken,
     closed: CancellationToken,
 }
@@ -82,7 +88,7 @@ impl Sandbox {
         Self {
             state,
             queries: Arc::new(Semaphore::new(MAX_QUERIES)),
-            http2_connections: Arc::new(Semaphore::new(MAX_HTTP2_CONNECTIONS)),
+            searched: tokio::sync::Mutex::default(),
             gone: CancellationToken::new(),
             log,
             count,
@@ -148,20 +154,49 @@ impl Sandbox {
         answers.push_back((address, name.clone()));
     }
 
-    /// The name for which the sandbox got `address`: the most recent one that may use `port`, or else the most recent.
+    /// Whether the proxy has resolved `name` to `address` for this sandbox. An answer that is in use is forgotten last.
+    pub(crate) fn recall(&self, address: Ipv4Addr, name: &Name) -> bool {
+        let answers = &mut self.state.lock().answers;
+        let index = answers.iter().rposition(|known| (known.0, &known.1) == (address, name));
+        let found = index.and_then(|index| answers.remove(index));
+        answers.extend(found);
+        index.is_some()
+    }
+
+    /// The name for which the sandbox got `address`. It prefers one that may use `port`, then one with a header rule,
+    /// and then the most recent.
     pub(crate) fn name_of(&self, address: Ipv4Addr, port: u16) -> Option<Name> {
-        let state = self.state.lock();
-        let mut names = state.answers.iter().rev().filter(|known| known.0 == address).map(|known| &known.1);
+        let State { answers, policy, .. } = &*self.state.lock();
+        let names = answers.iter().filter(|known| known.0 == address).map(|known| &known.1);
         let to = |name: &Name| Destination { name: Some(name.clone()), address: Some(address), port };
-        names.clone().find(|name| state.policy.check(&to(name)).is_ok()).or_else(|| names.next()).cloned()
+        names.max_by_key(|name| (policy.check(&to(name)).is_ok(), policy.host(name, port).is_some())).cloned()
+    }
+
+    pub(crate) fn has_handshake(&self, id: HandshakeId) -> bool {
+        self.state.lock().open.values().any(|open| open.handshake == Some(id))
+    }
+
+    /// Gives a stream from the sandbox's `port` to the connection that waits for it. Returns it if there is none.
+    pub(crate) fn hand_over(&self, stream: Stream, port: u16, to: SocketAddrV4) -> Option<Stream> {
+        let mut state = self.state.lock();
+        let waiting = state
+            .open
+            .values_mut()
+            .filter(|open| open.waiter.is_some() && open.handshake.is_some_and(|id| id.to == to));
+        // NAT changes a port that the sandbox also uses for another server.
+        let found = waiting.max_by_key(|open| open.handshake.is_some_and(|id| id.from.port() == port));
+        match found.and_then(|open| open.waiter.take()) {
+            Some(waiter) => waiter.send(stream).err(),
+            None => Some(stream),
+        }
     }
 
     /// Registers a new connection, which holds a `share` of the agent's limit. `Err`: the limit that is reached.
-    pub(crate) fn accept(
+    pub(crate) fn admit(
         self: &Arc<Self>,
-        stream: Stream,
         share: OwnedSemaphorePermit,
-    ) -> Result<(Connection, Socket), Stopped> {
+        handshake: Option<HandshakeId>,
+    ) -> Result<Slot, Stopped> {
         let mut state = self.state.lock();
         if state.open.len() >= MAX_CONNECTIONS {
             return Err(Stopped::Refused(format!(
@@ -170,9 +205,19 @@ impl Sandbox {
         }
         let (id, cancel, closed) = (state.next_id, self.gone.child_token(), CancellationToken::new());
         state.next_id += 1;
-        state.open.insert(id, Open { route: None, cancel: cancel.clone(), closed: closed.clone() });
+        state.open.insert(
+            id,
+            Open {
+                route: None,
+                handshake,
+                waiter: None,
+                early: None,
+                cancel: cancel.clone(),
+                closed: closed.clone(),
+            },
+        );
         let connection = Connection { sandbox: Arc::clone(self), id, cancel };
-        Ok((connection.clone(), Socket { stream, connection, _closed: closed.drop_guard(), _share: share }))
+        Ok(Slot { connection, _closed: closed.drop_guard(), _share: share })
     }
 }
 
@@ -195,6 +240,18 @@ impl Connection {
         Ok(())
     }
 
+    /// Yields the sandbox's stream once the listener has accepted it.
+    pub(crate) fn expect_stream(&self) -> oneshot::Receiver<Stream> {
+        let (waiter, stream) = oneshot::channel();
+        self.sandbox.state.lock().open.entry(self.id).and_modify(|open| open.waiter = Some(waiter));
+        stream
+    }
+
+    /// Replaces the unused connection to the chosen address.
+    pub(crate) fn replace_early(&self, early: Option<BufReader<Stream>>) -> Option<BufReader<Stream>> {
+        std::mem::replace(&mut self.sandbox.state.lock().open.get_mut(&self.id)?.early, early)
+    }
+
     /// Resets the connection, and ends its tasks.
     pub(crate) fn abort(&self) {
         self.cancel.cancel();
@@ -209,29 +266,40 @@ impl Connection {
     }
 }
 
-impl<F: Future + Send + 'static> hyper::rt::Executor<F> for Connection {
-    fn execute(&self, task: F) {
-        self.spawn(task);
-    }
-}
-
-/// The sandbox's side of a connection. Dropping it ends the connection's tasks.
+/// A connection's place within the limits. Dropping it ends the connection's tasks.
 #[derive(Debug)]
-pub(crate) struct Socket {
-    stream: Stream,
-    connection: Connection,
+pub(crate) struct Slot {
+    pub connection: Connection,
     _closed: DropGuard,
     _share: OwnedSemaphorePermit,
 }
 
-impl Drop for Socket {
+impl Slot {
+    pub(crate) fn fill(self, stream: Stream) -> Socket {
+        Socket { stream, slot: self }
+    }
+}
+
+impl Drop for Slot {
     fn drop(&mut self) {
         let Connection { sandbox, id, cancel } = &self.connection;
-        if cancel.is_cancelled() {
-            self.stream.reset_on_close();
-        }
         cancel.cancel();
         sandbox.state.lock().open.remove(id);
+    }
+}
+
+/// The sandbox's side of a connection.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    stream: Stream,
+    slot: Slot,
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        if self.slot.connection.cancel.is_cancelled() {
+            self.stream.reset_on_close();
+        }
     }
 }
 

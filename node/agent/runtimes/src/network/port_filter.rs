@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
 use nix::sched::{CloneFlags, unshare};
-use sandkeeper_egress::{DNS_PORT, NetworkRules, Policy, TCP_PORT};
+use sandkeeper_egress::{DNS_PORT, NetworkRules, Policy, SYN_LOG_GROUP, TCP_PORT, can_hold_handshakes};
 
 use super::nat::{list, nft};
 use super::plan;
@@ -25,9 +25,25 @@ const RATE: u32 = 1_000;
 /// acknowledgement. `None`: the kernel forbids rewriting packets, as some do in a user namespace.
 static INVALIDATE: LazyLock<Option<&str>> = LazyLock::new(|| {
     let rule = "oifname \"bridge\" tcp flags & rst == 0 tcp sequence set 0";
-    let probe = format!("table ip probe {{ chain probe {{ {rule}; }}; }}\ndelete table ip probe\n");
-    nft(&probe).is_ok().then_some(rule)
+    is_supported(rule).then_some(rule)
 });
+
+/// Hands a SYN to the proxy, which connects to the server first. `None`: this host does not support that.
+static HOLD: LazyLock<Option<String>> = LazyLock::new(|| {
+    let rule = format!("log group {SYN_LOG_GROUP} drop");
+    let works = can_hold_handshakes() && is_supported(&rule);
+    if !works {
+        tracing::warn!(
+            "under egress rules with names, connections to closed ports are accepted and then reset; the agent \
+             needs CAP_NET_RAW, and the kernel modules nft_log and nfnetlink_log"
+        );
+    }
+    works.then_some(rule)
+});
+
+fn is_supported(rule: &str) -> bool {
+    nft(&format!("table ip probe {{ chain probe {{ {rule}; }}; }}\ndelete table ip probe\n")).is_ok()
+}
 
 /// Lets the sandbox at `address` send only from its own addresses, and only what `policy` allows. `name_servers` is
 /// empty if the agent has no proxy.
@@ -146,15 +162,20 @@ fn rules(link: &str, address: Ipv4Addr, policy: &Policy) -> String {
 /// Sends TCP and DNS to the proxy. Connections to published ports come from the gateway, and stay as they are.
 fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, name_servers: &[Ipv4Addr]) -> String {
     let (from, servers) = ("iifname \"bridge\" ip saddr @proxied", list(name_servers));
-    let redirects = [
-        format!(
-            "{from} ip daddr {{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{DNS_PORT}"
-        ),
-        format!("{from} ip daddr != {gateway} meta l4proto tcp redirect to :{TCP_PORT}"),
-    ];
     // All sandboxes share the queues of the listeners.
     let limit =
         format!("update @rates {{ ip saddr limit rate over {RATE}/second burst {RATE} packets }} drop");
+    let tcp = format!("{from} ip daddr != {gateway} meta l4proto tcp");
+    let mut redirects = vec![format!(
+        "{from} ip daddr {{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{DNS_PORT}"
+    )];
+    if let Some(hold) = &*HOLD {
+        redirects
+            .extend([&limit, hold].map(|action| format!("{tcp} tcp flags & (syn | ack) == syn {action}")));
+    }
+    redirects.push(format!("{tcp} redirect to :{TCP_PORT}"));
+    // Connection tracking then translates the rest of a connection whose SYN the proxy has released.
+    let released = format!("oifname \"lo\" ip saddr @proxied meta l4proto tcp dnat to {gateway}:{TCP_PORT}");
     let limits = [format!("udp dport {DNS_PORT}"), "tcp flags & (syn | ack) == syn".to_owned()]
         .map(|packets| format!("iifname \"bridge\" {packets} {limit}"));
     [
@@ -162,6 +183,7 @@ fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, name_servers: &[Ipv4Addr]) 
             "add set {TABLE} rates {{ type ipv4_addr; size 4096; flags dynamic, timeout; timeout 10s; }}\n"
         ),
         chain("prerouting", "{ type nat hook prerouting priority dstnat; }", redirects),
+        chain("output", "{ type nat hook output priority -100; }", [released]),
         chain("input", "{ type filter hook input priority filter; }", limits),
         format!("add element {TABLE} proxied {{ {address} }}\n"),
     ]

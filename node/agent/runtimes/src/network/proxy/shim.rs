@@ -179,8 +179,5 @@ async fn prepare(
         max_connections: MAX_CONNECTIONS.min(open_files / 4) as usize,
         count: |protocol, outcome| *COUNTS.lock().entry((protocol.into(), outcome.into())).or_default() += 1,
     };
-    netns::on_a_thread(move || {
-        netns::enter(&hub).and_then(|()| Proxy::prepare(config, listeners.try_into().ok()))
-    })
-    .await
+    netns::on_a_thread(move || netns::enter(&hub).and_then(|()| Proxy::prepare(config, listeners))).await
 }
