@@ -54,6 +54,9 @@ pub struct Usage {
     pub(crate) kept_bytes: u64,
 }
 
+/// The advice for a request that alone exceeds a quota or a maximum.
+const ASK_FOR_LESS: &str = "ask for less";
+
 impl Quota {
     pub(crate) fn changed(self, change: QuotaChange) -> Self {
         Self {
@@ -74,15 +77,22 @@ impl Quota {
         ]
     }
 
+    /// Whether a `QuotaExceeded` rejection with this `why` would also occur in an empty namespace. The rejection's
+    /// released encoding has only the text.
+    pub fn never_admits(why: &str) -> bool {
+        [ASK_FOR_LESS, "each sandbox needs", "its sandboxes must have"].iter().any(|part| why.contains(part))
+    }
+
     /// Why a usage change is rejected. A namespace over its quota may still make changes that do not raise its usage.
     pub(crate) fn objection(&self, before: &Usage, after: &Usage) -> Option<String> {
         for (name, limit, part, format) in self.dimensions() {
             let (used, wanted) = (part(before), part(after));
             if let Some(limit) = limit.filter(|limit| wanted > used && wanted > *limit) {
+                let advice = if wanted - used > limit { ASK_FOR_LESS } else { "remove what is not needed" };
                 let (limit, more, used) = (format(limit), format(wanted - used), format(used));
                 return Some(format!(
-                    "its quota for {name} is {limit}, it uses {used}, and the request needs {more} more; remove what \
-                     is not needed, or ask an operator to raise the quota"
+                    "its quota for {name} is {limit}, it uses {used}, and the request needs {more} more; {advice}, or \
+                     ask an operator to raise the quota"
                 ));
             }
         }

@@ -67,7 +67,10 @@ pub(super) async fn batch(
                 entries.push(json!({ "token": job.job_id }));
                 status = StatusCode::CREATED;
             }
-            Err(error @ Error::Attributes(_)) => entries.push(error.body()),
+            Err(
+                error @ (Error::Attributes(_)
+                | Error::Request(ApiError { status: StatusCode::UNPROCESSABLE_ENTITY, .. })),
+            ) => entries.push(error.body()),
             Err(error) if status != StatusCode::CREATED => return Err(error),
             // The remaining ones would most likely fail too, each after its own deadline.
             Err(error) => {
@@ -115,6 +118,7 @@ async fn submit(
 
 fn explain(call: &Call, key: &str, error: ClientError) -> ApiError {
     let is_unconfirmed = error.may_have_taken_effect();
+    let is_permanent = error.refusal().is_some_and(|refusal| refusal.details.contains_key("permanent"));
     let error = ApiError::from(error);
     let (template, namespace) = (&call.config().template, call.caller.namespace());
     let message = match error.reason.as_str() {
@@ -127,6 +131,9 @@ fn explain(call: &Call, key: &str, error: ClientError) -> ApiError {
             "namespace {namespace} has no template {template}; run `sandkeeper template install judge -n {namespace}`, \
              or change `judge0_template` on the gateway"
         ),
+        "QUOTA_EXCEEDED" if is_permanent => {
+            return ApiError { status: StatusCode::UNPROCESSABLE_ENTITY, retry_after: None, ..error };
+        }
         "TOO_MANY_JOBS" | "QUOTA_EXCEEDED" => format!("queue is full: {}", error.message),
         _ if is_unconfirmed => format!(
             "the cluster did not confirm the submission, which may still run; to learn its token, repeat the request \

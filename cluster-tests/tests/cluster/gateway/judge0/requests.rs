@@ -181,3 +181,25 @@ async fn a_gateway_with_other_settings_echoes_the_request() {
     });
     assert_eq!(echoed.json(200), expected);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_quota_that_can_admit_a_submission_later_is_a_full_queue() {
+    let (gateways, cluster) = start(1).await;
+    let (http, small) = (gateways.http(0), bash("true", json!({})));
+    for (rule, cause) in [
+        ("--sandboxes 0", "quota for sandboxes"),
+        ("--cpu 4", "needs a CPU limit"),
+        ("--runtime-class runsc", "runsc"),
+    ] {
+        cluster.cli(&format!("quota set -n default {rule}")).await;
+        let reply = http.post(SUBMISSIONS, &small).await;
+        assert!([400, 422].contains(&reply.status) && reply.text.contains(cause), "{}", reply.text);
+        cluster.cli("quota delete -n default").await;
+    }
+    cluster.cli("quota set -n default --memory 512MiB").await;
+    let large = bash("true", json!({ "memory_limit": 1_000_000 }));
+    let batch = http.post(BATCH, &json!({ "submissions": [large, small] })).await.json(201);
+    assert!(batch[0]["error"].is_string() && batch[1]["token"].is_string(), "{batch}");
+    assert_error(&http.post(SUBMISSIONS, &large).await, 422, "ask for less");
+    assert_error(&http.post(SUBMISSIONS, &small).await, 503, "queue is full");
+}

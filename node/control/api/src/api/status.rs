@@ -230,6 +230,9 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         Rejection::SecretNotFound { name, .. } | Rejection::SecretExists(name) => {
             problem.with("secret", name)
         }
+        Rejection::QuotaExceeded { namespace, why } if sandkeeper_statemachine::Quota::never_admits(why) => {
+            problem.with("namespace", namespace).with("permanent", &true)
+        }
         Rejection::QuotaExceeded { namespace, .. } => problem.with("namespace", namespace),
         Rejection::TokenNotFound(name) | Rejection::TokenExists(name) => problem.with("name", name),
         Rejection::RolledBack { .. }
