@@ -31,6 +31,7 @@ fn tests_are_found_in_the_usual_layouts_and_encodings() {
             ("c/input9.txt", "c/output9.txt"),
             ("c/input10.txt", "c/output10.txt"),
             ("d/input/input00.txt", "d/output/output00.txt"),
+            ("e/in/2.large.txt", "e/out/2.large.txt"),
             ("e/in/x.txt", "e/out/x.txt"),
             ("f/sum.in.1a", "f/sum.out.1a"),
             ("g/1/input.txt", "g/1/answer.txt"),
@@ -50,6 +51,11 @@ fn tests_are_found_in_the_usual_layouts_and_encodings() {
         std::os::unix::fs::symlink("..", work.path("all/a/loop")).unwrap();
         let report = work.expect("cat.sh --tests all", "accepted").await;
         assert_eq!(report["tests"], json!(layouts.map(|(input, _)| input)));
+        for name in ["1.in", "1.ans", "1.desc", "2.q", "2.r", "3.ans", ".old/4.in", "valid_output/5.in"] {
+            work.write(&format!("odd/{name}"), "");
+        }
+        let ended = work.judge("cat.sh --tests odd").await;
+        assert!(ended.stderr.contains("ignored: .old, 2.q, 2.r, 3.ans, valid_output\n"), "{ended:?}");
 
         // The last CRLF straddles two reads.
         let long = "a".repeat(65_535) + "\r\n";

@@ -1,6 +1,6 @@
 //! Finds the tests in a directory, and pairs inputs with answers by their names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -12,8 +12,14 @@ use crate::output::warning;
 const MAX_TESTS: usize = 1000;
 /// The most directory entries that are examined.
 const MAX_ENTRIES: usize = 100_000;
-/// Kattis keeps the tests of its validators in the first three.
-const IGNORED: [&str; 4] = ["invalid_input", "invalid_output", "valid_output", "__MACOSX"];
+/// Kattis keeps the tests of its validators in these directories.
+const OF_VALIDATORS: [&str; 3] = ["invalid_input", "invalid_output", "valid_output"];
+/// The beginnings of names that are ignored without a warning.
+const METADATA: [&str; 5] = ["._", ".DS_Store", ".git", "__MACOSX", "README"];
+/// The extensions of files that describe tests. They cause no warning either.
+const DESCRIPTIONS: [&str; 3] = ["desc", "hint", "yaml"];
+/// The most files that the warning names.
+const MAX_NAMED: usize = 50;
 
 /// The files of a test, relative to the directory.
 #[derive(Debug)]
@@ -32,15 +38,31 @@ enum Role {
     Unmarked,
 }
 
-/// Returns the tests in natural order. This blocks.
+/// Returns the tests in natural order, and warns of the other files. This blocks.
 pub fn find(directory: &Path, needs_answers: bool) -> Result<Vec<Test>> {
-    list(directory)
-        .and_then(|files| pair(files, needs_answers))
-        .with_context(|| format!("cannot use the tests in {}", directory.display()))
+    let context = || format!("cannot use the tests in {}", directory.display());
+    let (files, mut unused) = list(directory).with_context(context)?;
+    unused.extend(files.iter().cloned());
+    let tests = pair(files, needs_answers).with_context(context)?;
+    for file in tests.iter().flat_map(|test| [&test.input].into_iter().chain(&test.answer)) {
+        unused.remove(file);
+    }
+    unused.retain(|file| {
+        !DESCRIPTIONS.iter().any(|known| file.extension().is_some_and(|found| found == *known))
+    });
+    if !unused.is_empty() {
+        let mut names: Vec<_> =
+            unused.iter().take(MAX_NAMED).map(|file| file.display().to_string()).collect();
+        names.extend((unused.len() > MAX_NAMED).then(|| format!("and {} more", unused.len() - MAX_NAMED)));
+        warning(&format!("these belong to no test, and are ignored: {}", names.join(", ")));
+    }
+    Ok(tests)
 }
 
-fn list(root: &Path) -> Result<Vec<PathBuf>> {
-    let (mut files, mut pending, mut seen) = (Vec::new(), vec![PathBuf::new()], 0);
+/// Returns the files that may belong to tests, and the files and directories that were skipped.
+fn list(root: &Path) -> Result<(Vec<PathBuf>, BTreeSet<PathBuf>)> {
+    let (mut files, mut skipped) = (Vec::new(), BTreeSet::new());
+    let (mut pending, mut seen) = (vec![PathBuf::new()], 0);
     while let Some(directory) = pending.pop() {
         let real = root.join(&directory).canonicalize()?;
         for entry in fs::read_dir(&real)? {
@@ -51,17 +73,20 @@ fn list(root: &Path) -> Result<Vec<PathBuf>> {
             );
             let entry = entry?;
             let name = entry.file_name();
-            if name.as_encoded_bytes().starts_with(b".") || IGNORED.iter().any(|ignored| name == *ignored) {
+            let starts_with = |start: &str| name.as_encoded_bytes().starts_with(start.as_bytes());
+            if METADATA.into_iter().any(starts_with) {
                 continue;
             }
-            if !entry.path().is_dir() {
+            if starts_with(".") || OF_VALIDATORS.iter().any(|known| name == *known) {
+                skipped.insert(directory.join(name));
+            } else if !entry.path().is_dir() {
                 files.push(directory.join(name));
             } else if !real.starts_with(entry.path().canonicalize()?) {
                 pending.push(directory.join(name));
             }
         }
     }
-    Ok(files)
+    Ok((files, skipped))
 }
 
 fn pair(files: Vec<PathBuf>, needs_answers: bool) -> Result<Vec<Test>> {
@@ -80,10 +105,7 @@ fn pair(files: Vec<PathBuf>, needs_answers: bool) -> Result<Vec<Test>> {
                 bail!("{} has no answer file; add one, or pass --checker or --interactor", input.display())
             }
             (Some(input), answer) => tests.push(Test { input, answer }),
-            (None, Some(answer)) => {
-                warning(&format!("{} has no input file, and is ignored", answer.display()))
-            }
-            (None, None) => {}
+            (None, _) => {}
         }
     }
     ensure!(
@@ -110,7 +132,8 @@ fn classify(path: &str) -> (String, Role) {
     let of_directory = parts.iter().rev().find_map(|part| role_of(part));
     parts.retain(|part| role_of(part).is_none());
 
-    let name = name.strip_suffix(".txt").or(name.strip_suffix(".TXT")).unwrap_or(name);
+    let of_text = name.strip_suffix(".txt").or(name.strip_suffix(".TXT"));
+    let name = of_text.unwrap_or(name);
     let (stem, extension) = name.rsplit_once('.').unwrap_or((name, ""));
     let of_extension = match extension.to_lowercase().as_str() {
         "a" | "ok" | "sol" => Some(Role::Answer),
@@ -119,7 +142,8 @@ fn classify(path: &str) -> (String, Role) {
     let (name, role) = if of_extension.is_some() {
         (stem.to_owned(), of_extension)
     } else if extension.starts_with(char::is_alphabetic) {
-        (name.to_owned(), None)
+        // `in/2.large.txt` is an input only if it has an answer.
+        (name.to_owned(), of_text.and(of_directory).filter(|role| *role != Role::Input))
     } else {
         let mut words = runs(name, u8::is_ascii_alphabetic);
         let marker = words.iter().rposition(|word| role_of(word).is_some()).map(|at| words.remove(at));
