@@ -1,5 +1,7 @@
 //! Safe wrappers of the few system calls that no library wraps. This is the only crate that may use `unsafe`.
 
+pub mod seccomp;
+
 use std::ffi::c_int;
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -18,6 +18,8 @@ use super::{body, callbacks};
 
 /// Precedes a command whose stderr goes to its stdout. The shell replaces itself, so that signals are still reported.
 const JOIN_STREAMS: [&str; 4] = ["/bin/sh", "-c", r#"exec "$@" 2>&1"#, "sh"];
+/// Precedes a submission's own compile script. Its exit code 127 would otherwise mean that the image lacks a compiler.
+const OWN_COMPILER: [&str; 4] = ["bash", "-c", r#""$@" || exit 1"#, "bash"];
 
 /// Returns the job, without a request id, and the callback. This may take long, so it must run on a blocking thread.
 pub(super) fn translate(
@@ -63,7 +65,8 @@ pub(super) fn translate(
         let run = script(&files, "run", arguments);
         let run =
             run.ok_or_else(|| archive::invalid("must have a Bash script named `run` at its top level"))?;
-        (script(&files, "compile", options), run)
+        let compile = script(&files, "compile", options);
+        (compile.map(|words| OWN_COMPILER.map(str::to_owned).into_iter().chain(words).collect()), run)
     };
     archive::check_tree(&files)?;
     task.files = files.into_values().collect();

@@ -43,7 +43,7 @@ async fn each_outcome_has_its_status() {
         ("echo a", json!({ "expected_output": "" }), 4, "exit_code", json!(0)),
         ("while :; do :; done", json!({ "cpu_time_limit": 0.1 }), 5, "message", json!("Time limit exceeded")),
         ("sleep 99", json!({ "wall_time_limit": "0.2" }), 5, "wall_time_limit", json!("0.2")),
-        ("", project("echo bad >&2; exit 1"), 6, "compile_output", json!("bad\n")),
+        ("", project("echo bad >&2; exit 127"), 6, "compile_output", json!("bad\n")),
         ("kill -SEGV $$", json!({ "redirect_stderr_to_stdout": true }), 7, "exit_signal", json!(11)),
         ("yes é", json!({ "max_file_size": 1 }), 8, "stdout", json!("é\n".repeat(341))),
         ("exec yes >f", json!({}), 8, "exit_signal", json!(25)),
@@ -63,7 +63,7 @@ async fn each_outcome_has_its_status() {
         assert_eq!((&result["status"]["id"], &result[field]), (&json!(status), &value), "{result}");
         assert_eq!(result["time"].is_string() && result["memory"].is_u64(), status != 6, "{result}");
     }
-    for (language, missing) in [(50, "gcc"), (63, "node")] {
+    for (language, missing) in [(50, "gcc"), (60, "go"), (62, "javac"), (63, "node"), (73, "rustc")] {
         let result = run(&http, &json!({ "language_id": language, "source_code": ";" })).await;
         assert!(result["status_id"] == 13 && result["message"].to_string().contains(missing), "{result}");
     }

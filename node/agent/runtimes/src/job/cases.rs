@@ -1,19 +1,18 @@
 //! Compiles a job's programs once, and judges its cases one after the other. Everything here blocks.
 
 use std::fs::File;
-use std::io::{self, BufReader, Read as _};
+use std::io::{self, BufReader, Read as _, Seek as _};
 use std::os::fd::AsFd as _;
 
 use futures::executor::block_on;
 use sandkeeper_proto::v1::{self, CaseStatus, JobStatus};
-use tempfile::NamedTempFile;
 
 use super::cpus::Cpus;
 use super::inputs::stdin_of;
 use super::interactive::interact;
 use super::outputs::{Budget, Capture, MAX_MESSAGE, cut_text};
-use super::program::{Context, Program, Streams};
-use super::{compare, verdict};
+use super::program::{Context, JURY_KEPT, Program, Streams};
+use super::{compare, jury, verdict};
 
 /// A job that fails keeps the cases that it has judged.
 pub(super) fn run(context: Context<'_>, cpus: &Cpus) -> v1::JobResult {
@@ -32,9 +31,15 @@ fn fill(context: Context<'_>, cpus: &Cpus, result: &mut v1::JobResult) -> io::Re
     result.compile = compiled.map(Box::new);
     if let Some(failed) = result.compile.as_mut().filter(|run| run.status() != CaseStatus::Accepted) {
         cut_text(&mut failed.message, MAX_MESSAGE);
-        // A compiler that is missing is not the submission's fault.
-        if failed.exit_code.is_none() {
-            return Err(io::Error::other(failed.message.clone()));
+        // A compiler that is missing is not the submission's fault. A shell or `env` reports that with 127.
+        match failed.exit_code {
+            None => return Err(io::Error::other(failed.message.clone())),
+            Some(127) => {
+                let mut cause = String::from_utf8_lossy(&failed.stderr).trim().to_owned();
+                cut_text(&mut cause, MAX_MESSAGE);
+                return Err(io::Error::other(format!("cannot start the compiler: {cause}")));
+            }
+            Some(_) => {}
         }
         result.set_status(JobStatus::CompileError);
         return Ok(());
@@ -74,10 +79,13 @@ impl Judge<'_> {
         let Context { task, inputs, cancelled, .. } = self.context;
         let is_checked =
             self.checker.is_some() || (case.expected_output.is_some() && self.interactor.is_none());
-        let _space = is_checked.then(|| inputs.cache.reserve(task.max_output, cancelled)).transpose()?;
-        let output = is_checked.then(|| inputs.cache.temporary(0)).transpose()?;
-        let (input, spool) =
-            (inputs.expose(case.stdin.as_ref())?, output.as_ref().map(NamedTempFile::as_file));
+        let needs_file = is_checked || self.interactor.is_none();
+        let space = match needs_file.then(|| inputs.cache.reserve(task.max_output, cancelled)).transpose() {
+            Err(_) if !is_checked => None,
+            space => space?,
+        };
+        let output = space.as_ref().map(|_| inputs.cache.temporary(0)).transpose()?;
+        let (input, spool) = (inputs.expose(case.stdin.as_ref())?, output.as_ref());
 
         let cpu = block_on(cancelled.run_until_cancelled(self.cpus.take_if(task.pin_cpu, &inputs.namespace)));
         let cpu = cpu.ok_or_else(|| io::Error::other("the job was cancelled"))?;
@@ -87,7 +95,14 @@ impl Judge<'_> {
         }
         let (mut result, files) = if let Some(interactor) = &self.interactor {
             let answer = inputs.expose(case.expected_output.as_ref())?;
-            interact(&self.submission, interactor, &[Some(input.as_fd()), None, Some(answer.as_fd())], spool)?
+            let jury = &[Some(input.as_fd()), None, Some(answer.as_fd())];
+            // An interactor works if it gets as far as reading from the submission.
+            let works = || {
+                let mut line = inputs.expose(Some(&v1::JobData { content: "\n".into(), blob: None }))?;
+                interactor.run(Streams { jury, ..Streams::reading(line.as_fd()) })?;
+                Ok(line.stream_position()? > 0)
+            };
+            interact(&self.submission, interactor, jury, spool, works)?
         } else {
             self.submission.run(Streams { spool, ..Streams::reading(input.as_fd()) })?
         };
@@ -104,7 +119,7 @@ impl Judge<'_> {
             io::copy(&mut file.take(self.budget.0 as u64 + 1), &mut content)?;
             result.files.extend(self.budget.keep_file(path, content));
         }
-        if let Some(output) = output.filter(|_| result.status() == CaseStatus::Accepted) {
+        if let Some(output) = output.filter(|_| is_checked && result.status() == CaseStatus::Accepted) {
             let (status, message) = self.check(case, &input, &inputs.cache.expose(output.path())?)?;
             (result.status, result.message) = (status.into(), message);
         }
@@ -112,7 +127,7 @@ impl Judge<'_> {
         Ok(result)
     }
 
-    fn check(&self, case: &v1::JobCase, input: &File, output: &File) -> io::Result<(CaseStatus, String)> {
+    fn check(&self, case: &v1::JobCase, input: &File, mut output: &File) -> io::Result<(CaseStatus, String)> {
         let Context { task, inputs, .. } = self.context;
         let Some(checker) = &self.checker else {
             let mut expected = inputs.read(&case.expected_output.clone().unwrap_or_default())?;
@@ -127,8 +142,13 @@ impl Judge<'_> {
             );
         };
         let answer = inputs.expose(case.expected_output.as_ref())?;
-        let jury = &[input, output, &answer].map(|file| Some(file.as_fd()));
-        let (run, _) = checker.run(Streams { jury, ..Streams::reading(output.as_fd()) })?;
-        verdict::of_jury("checker", &run).map_err(io::Error::other)
+        let run_on = |output: &File| {
+            let jury = &[input, output, &answer].map(|file| Some(file.as_fd()));
+            checker.run(Streams { jury, ..Streams::reading(output.as_fd()) }).map(|(run, _)| run)
+        };
+        let (run, mut start) = (run_on(output)?, Vec::new());
+        output.rewind()?;
+        output.take(JURY_KEPT as u64).read_to_end(&mut start)?;
+        jury::verdict("checker", &run, &start, || Ok(jury::has_decided(&run_on(&answer)?, &[])))
     }
 }

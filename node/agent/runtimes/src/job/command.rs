@@ -111,8 +111,13 @@ impl Command {
             outcome = running => outcome.unwrap_or_else(Outcome::Failed),
             () = overdue => Outcome::Failed("the command did not exit after it was killed".to_owned()),
         };
-        let measured =
-            Measured { outcome, wall_time: began.elapsed(), used: meter.finish().await, output_bytes };
+        let measured = Measured {
+            outcome,
+            wall_time: began.elapsed(),
+            lost_time: Duration::ZERO,
+            used: meter.finish().await,
+            output_bytes,
+        };
         let mut run = verdict::of_run(&measured, &limits);
         (run.stdout, run.stdout_truncated) = stdout.finish();
         (run.stderr, run.stderr_truncated) = stderr.finish();

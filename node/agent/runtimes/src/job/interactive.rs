@@ -1,41 +1,52 @@
 //! Runs a submission together with its interactor, and decides whose failure counts. Everything here blocks.
 
-use std::fs::File;
 use std::io::{self, PipeReader, Read as _};
 use std::os::fd::{AsFd as _, BorrowedFd};
-use std::sync::mpsc::channel;
-use std::time::Duration;
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::time::{Duration, Instant};
 
+use nix::fcntl::{FcntlArg, fcntl};
 use sandkeeper_proto::v1::CaseStatus;
+use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
+use super::jury;
 use super::program::{Finished, Program, Streams, pipe};
-use super::verdict;
+use crate::runtime::oci::{Clock, Delay};
 
 /// How long an interactor may take to exit after a submission has crashed. Many crash when they are told that they lost.
 const GRACE: Duration = Duration::from_millis(500);
-/// This much unread output means that a submission floods its interactor: half of a pipe.
+/// This much unread output means that a submission floods its interactor: half of a default pipe.
 const FLOOD_BYTES: u64 = 32 << 10;
+/// The largest pipe that needs no privilege. Node.js loses what a pipe has not taken when the program exits.
+const PIPE_BYTES: i32 = 1 << 20;
 
-/// The interactor's verdict counts, unless the submission fails before the interactor rejects it.
+/// The interactor's verdict counts, unless the submission fails before the interactor rejects it. For `works`, see
+/// [`jury::verdict`].
 pub(super) fn interact(
     submission: &Program<'_>,
     interactor: &Program<'_>,
     jury: &[Option<BorrowedFd<'_>>],
-    spool: Option<&File>,
+    spool: Option<&NamedTempFile>,
+    works: impl FnOnce() -> io::Result<bool>,
 ) -> io::Result<Finished> {
     let (stop, most) = (&CancellationToken::new(), submission.run.limits.output.unwrap_or(u64::MAX));
     let status = |finished: &io::Result<Finished>| finished.as_ref().ok().map(|(run, _)| run.status());
     let ((questions, to_submission), (answers, to_interactor), (ending, ended)) =
         (pipe()?, pipe()?, channel::<()>());
+    for pipe in [&questions, &answers] {
+        let _ = fcntl(pipe, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES));
+    }
     // The interactor sees the end of its input only when this is dropped, so it cannot reject a crash as a wrong answer.
     let held = to_interactor.try_clone()?;
+    let (of_submission, of_interactor) = (&Delay::default(), &Delay::default());
     let judge = move || {
         let judged = interactor.run(Streams {
             stdin: answers.as_fd(),
             stdout: Some(to_submission),
             jury,
             spool,
+            clock: Clock::with_peer(of_interactor, of_submission),
             stop: Some(stop),
         });
         if status(&judged) != Some(CaseStatus::Accepted) {
@@ -50,11 +61,15 @@ pub(super) fn interact(
         let judging = std::thread::Builder::new().spawn_scoped(scope, judge)?;
         let submitted = submission.run(Streams {
             stdout: Some(to_interactor),
+            clock: Clock::with_peer(of_submission, of_interactor),
             stop: Some(stop),
             ..Streams::reading(questions.as_fd())
         });
         if status(&submitted) == Some(CaseStatus::RuntimeError) {
-            let _ = ended.recv_timeout(GRACE);
+            let (crashed, before) = (Instant::now(), of_interactor.get().unwrap_or_default());
+            let has_time =
+                || of_interactor.get().is_none_or(|delay| crashed.elapsed() + before < GRACE + delay);
+            while ended.recv_timeout(GRACE / 5) == Err(RecvTimeoutError::Timeout) && has_time() {}
         }
         let failed_first = status(&submitted) != Some(CaseStatus::Accepted) && !stop.is_cancelled();
         if failed_first {
@@ -69,7 +84,7 @@ pub(super) fn interact(
             (result.status, result.message) =
                 (CaseStatus::OutputLimit.into(), "the output floods the interactor".to_owned());
         } else if !failed_first {
-            let (status, message) = verdict::of_jury("interactor", &judged).map_err(io::Error::other)?;
+            let (status, message) = jury::verdict("interactor", &judged, &[], works)?;
             (result.status, result.message) = (status.into(), message);
         }
         Ok((result, files))

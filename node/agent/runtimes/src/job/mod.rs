@@ -13,6 +13,7 @@ mod exchange;
 mod files;
 mod inputs;
 mod interactive;
+mod jury;
 mod outputs;
 mod program;
 mod record;

@@ -1,27 +1,31 @@
 //! One program of a job with cases: the submission, the checker or the interactor. Everything here blocks.
 
 use std::fs::File;
-use std::io::{self, PipeReader, PipeWriter};
-use std::os::fd::{AsFd as _, BorrowedFd};
+use std::io::{self, PipeReader, PipeWriter, Read as _};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
+use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use rustix::fs::{Mode, fchmod};
 use sandkeeper_agent_shim::shim::runner::protocol::{JURY_PATHS, Limits, NewFile, Run};
 use sandkeeper_proto::v1;
+use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
 use super::inputs::{Inputs, content_of};
 use super::outputs::Capture;
 use super::verdict::{self, USUAL_STACK};
-use crate::runtime::oci::{Runner, Runners, Sink};
+use crate::runtime::oci::{Clock, Outputs, Runner, Runners};
 
 /// How much of each stream of a compiler is kept, and how much it may write.
 const COMPILER_KEPT: usize = 64 << 10;
 const COMPILER_OUTPUT: u64 = 16 << 20;
 /// How much of each stream of a checker or an interactor is kept, and the least that it may write.
-const JURY_KEPT: usize = 1 << 10;
+pub(super) const JURY_KEPT: usize = 64 << 10;
 const JURY_OUTPUT: u64 = 128 << 20;
 /// The processes and threads of all three.
 const TOOL_PROCESSES: u64 = 512;
+/// Lets any user of a run reopen a stream, for example as `/dev/stdout`.
+const ANY_USER: Mode = Mode::from_raw_mode(0o666);
 
 pub(super) struct Program<'a> {
     runner: Runner<'a>,
@@ -38,14 +42,15 @@ pub(super) struct Streams<'a> {
     /// The files of [`JURY_PATHS`]. One that is `None` is captured.
     pub(super) jury: &'a [Option<BorrowedFd<'a>>],
     /// Gets all that is captured.
-    pub(super) spool: Option<&'a File>,
+    pub(super) spool: Option<&'a NamedTempFile>,
+    pub(super) clock: Clock<'a>,
     /// Kills the run.
     pub(super) stop: Option<&'a CancellationToken>,
 }
 
 impl<'a> Streams<'a> {
     pub(super) fn reading(stdin: BorrowedFd<'a>) -> Self {
-        Self { stdin, stdout: None, jury: &[], spool: None, stop: None }
+        Self { stdin, stdout: None, jury: &[], spool: None, clock: Clock::default(), stop: None }
     }
 }
 
@@ -128,18 +133,36 @@ fn tool_limits(time: Option<prost_types::Duration>, memory: u64, output: u64) ->
 impl Program<'_> {
     pub(super) fn run(&self, streams: Streams<'_>) -> io::Result<Finished> {
         let ((output, to_output), (errors, to_errors)) = (pipe()?, pipe()?);
-        let kept = if streams.stdout.is_none() { self.kept } else { 0 };
-        let stdout = streams.stdout.map_or_else(|| to_output.try_clone(), Ok)?;
+        let mut run = Run { is_interactive: streams.stdout.is_some(), ..self.run.clone() };
+        let kept = if run.is_interactive { 0 } else { self.kept };
+        let direct = streams.spool.filter(|file| can_write_directly(&run, file));
+        let stdout: OwnedFd = match (streams.stdout, direct) {
+            (Some(pipe), _) => pipe.into(),
+            (None, Some(file)) => {
+                // One more byte shows that a program which ignores SIGXFSZ has exceeded the output limit.
+                if run.limits.file_size == run.limits.output {
+                    run.limits.file_size = run.limits.file_size.map(|bytes| bytes + 1);
+                }
+                fchmod(file, ANY_USER)?;
+                file.reopen()?.into()
+            }
+            (None, None) => to_output.try_clone()?.into(),
+        };
         // The write ends of the captured pipes stay open here, so that polling never reports a hang-up.
-        let mut files =
-            vec![streams.stdin.try_clone_to_owned()?, stdout.into(), to_errors.try_clone()?.into()];
+        let mut files = vec![streams.stdin.try_clone_to_owned()?, stdout, to_errors.try_clone()?.into()];
         for file in streams.jury {
             files.push(file.unwrap_or(to_output.as_fd()).try_clone_to_owned()?);
         }
-        let (mut stdout, mut stderr) = (Capture::new(kept, streams.spool), Capture::new(self.kept, None));
-        let mut sinks: [Sink<'_>; 2] = [(output, &mut stdout), (errors, &mut stderr)];
-        let (measured, collected) = self.runner.run(&self.run, files, &mut sinks, streams.stop)?;
-        drop(sinks);
+        let file = direct.map(NamedTempFile::as_file);
+        let spool = streams.spool.filter(|_| file.is_none()).map(NamedTempFile::as_file);
+        let (mut stdout, mut stderr) = (Capture::new(kept, spool), Capture::new(self.kept, None));
+        let outputs = Outputs { pipes: [(output, &mut stdout), (errors, &mut stderr)], file };
+        let (measured, collected) = self.runner.run(&run, files, outputs, streams.clock, streams.stop)?;
+        if let Some(file) = file {
+            // A command that runs as root may have changed the mode.
+            fchmod(file, ANY_USER)?;
+            io::copy(&mut file.take(kept as u64 + 1), &mut stdout)?;
+        }
         let mut result = verdict::of_run(&measured, &self.run.limits);
         (result.stdout, result.stdout_truncated) = stdout.finish();
         (result.stderr, result.stderr_truncated) = stderr.finish();
@@ -147,9 +170,16 @@ impl Program<'_> {
     }
 }
 
-/// A pipe that any user of a run can reopen, for example as `/dev/stdout`.
+/// Whether `file` itself can be standard output. A pipe takes its place if the output would otherwise fall under a lower
+/// limit on files, or under the memory limit.
+fn can_write_directly(run: &Run, file: &NamedTempFile) -> bool {
+    !run.is_interactive
+        && run.limits.file_size.is_none_or(|bytes| Some(bytes) >= run.limits.output)
+        && fstatfs(file).is_ok_and(|found| found.filesystem_type() != TMPFS_MAGIC)
+}
+
 pub(super) fn pipe() -> io::Result<(PipeReader, PipeWriter)> {
     let (reader, writer) = io::pipe()?;
-    fchmod(&reader, Mode::from_raw_mode(0o666))?;
+    fchmod(&reader, ANY_USER)?;
     Ok((reader, writer))
 }

@@ -43,7 +43,7 @@ pub(super) fn of_run(run: &Measured, limits: &Limits) -> v1::CaseResult {
         (CaseStatus::OutputLimit, format!("the output exceeds {limit} bytes"))
     } else if let Some(limit) = limits.cpu_time.filter(|limit| run.used.cpu_time > Some(*limit)) {
         (CaseStatus::TimeLimit, format!("the CPU time exceeds {limit:?}"))
-    } else if run.wall_time > limits.wall_time {
+    } else if run.wall_time > limits.wall_time + run.lost_time {
         (CaseStatus::TimeLimit, format!("the wall-clock time exceeds {:?}", limits.wall_time))
     } else if let Some(limit) = limits.file_size.filter(|_| exit_code == Some(128 + Signal::SIGXFSZ as i32)) {
         // A shell exits with this code too if its child is killed.
@@ -113,18 +113,4 @@ pub(super) fn sum_up(result: &mut v1::JobResult, total: usize) {
     result.wall_time = cases().map(|case| case.wall_time).max_by_key(|wire| time(*wire)).flatten();
     result.cpu_time = cases().map(|case| case.cpu_time).max_by_key(|wire| time(*wire)).flatten();
     result.peak_memory_bytes = cases().filter_map(|case| case.peak_memory_bytes).max();
-}
-
-/// Interprets the run of a checker or an interactor by testlib's exit codes. Returns its verdict and comment.
-pub(super) fn of_jury(role: &str, run: &v1::CaseResult) -> Result<(CaseStatus, String), String> {
-    let comment = String::from_utf8_lossy(if run.stderr.is_empty() { &run.stdout } else { &run.stderr })
-        .trim()
-        .to_owned();
-    match (run.status(), run.exit_code) {
-        (CaseStatus::Accepted, _) => Ok((CaseStatus::Accepted, comment)),
-        // Wrong answer, presentation error, extra output, partial points, and unexpected end of file.
-        (CaseStatus::RuntimeError, Some(1 | 2 | 4 | 7 | 8)) => Ok((CaseStatus::WrongAnswer, comment)),
-        _ if comment.is_empty() => Err(format!("the {role} failed: {}", run.message)),
-        _ => Err(format!("the {role} failed: {}: {comment}", run.message)),
-    }
 }

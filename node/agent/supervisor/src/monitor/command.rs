@@ -89,13 +89,17 @@ impl<'a> Command<'a> {
         let is_session = session.is_some();
         let (launch, words) =
             session.map_or((Launch::Program, spec.command), |found| (found.launch, found.command));
-        let (stdio, streams) = if let Some(size) = spec.terminal {
+        let (mut stdio, streams) = if let Some(size) = spec.terminal {
             envs.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
             Stdio::terminal(size, uid)
                 .map_err(|error| Failure::cannot_start("cannot open a terminal", error))?
         } else {
             Stdio::pipes(spec.stdin).map_err(|error| Failure::cannot_start("cannot create a pipe", error))?
         };
+
+        if task.job_setup.is_some() {
+            stdio.maximize_outputs();
+        }
 
         let adopts_orphans = prctl::set_child_subreaper(true).is_ok();
         if !adopts_orphans {

@@ -22,7 +22,7 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use self::caller::Caller;
 use self::command::Command;
-use self::stdio::Stdio;
+use self::stdio::{MAX_PIPE_BYTES, Stdio};
 use self::tail::Tail;
 use crate::config::Config;
 use crate::connection::Connection;
@@ -38,8 +38,6 @@ const INPUTS_PER_TURN: usize = 64;
 /// After a command has exited, its background processes may hold its pipes. The output ends when the monitor has waited
 /// this long for more, or when a stream has delivered [`MAX_PIPE_BYTES`]. See [`Monitor::awaits_eof`] for sessions.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
-/// The most that a pipe can hold (`fs.pipe-max-size`).
-const MAX_PIPE_BYTES: usize = 1024 * 1024;
 
 /// A command to run.
 pub(crate) struct Start {

@@ -27,6 +27,8 @@ const MAX_INPUT_BYTES: usize = 2 * STDIN_WINDOW;
 const MESSAGE_OVERHEAD: usize = 64;
 /// The default capacity of a pipe.
 const PIPE_BYTES: usize = 64 * 1024;
+/// The most that a pipe can hold (`fs.pipe-max-size`).
+pub(super) const MAX_PIPE_BYTES: usize = 1024 * 1024;
 /// Ctrl-D, which ends the input of a terminal.
 const END_OF_TRANSMISSION: Bytes = Bytes::from_static(b"\x04");
 
@@ -85,6 +87,13 @@ impl Stdio {
         };
         ours.resize(size);
         Ok((ours, [slave.try_clone()?, slave.try_clone()?, slave]))
+    }
+
+    /// Lets the pipes take as much as possible at once. Node.js loses the rest of a write if the program then exits.
+    pub(super) fn maximize_outputs(&mut self) {
+        for pipe in &mut self.outputs {
+            pipe.enlarged = fcntl(&pipe.fd, FcntlArg::F_SETPIPE_SZ(MAX_PIPE_BYTES as i32)).is_ok();
+        }
     }
 
     /// Does nothing without a terminal.

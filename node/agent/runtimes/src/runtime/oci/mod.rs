@@ -32,7 +32,7 @@ use tokio::sync::Semaphore;
 pub(super) use self::connect::{connect, dial_loopback};
 pub use self::host::{ContainerSupport, check_containers};
 pub use self::runner::RunnersSpec;
-pub(crate) use self::runner::{Measured, Runner, Runners, Sink};
+pub(crate) use self::runner::{Clock, Delay, Measured, Outputs, Runner, Runners};
 use super::RuntimeFault;
 use super::child_workload::Shims;
 use super::container::cgroup_lock::CgroupLock;

@@ -71,6 +71,15 @@ impl Groups {
         self.field("memory.events", "oom_kill").or_else(|| self.field("memory.oom_control", "oom_kill"))
     }
 
+    /// Whether the memory in use has ever been at the limit.
+    pub(in crate::runtime) fn has_reached_memory_limit(&self) -> bool {
+        if let Some(times) = self.field("memory.events", "max") {
+            return times > 0;
+        }
+        // Version 1 does not count every failure. The charge that fails may be that of a huge page.
+        self.peak_memory_bytes().map(|peak| peak + (2 << 20)) >= self.number("memory.limit_in_bytes")
+    }
+
     /// Allows at most `more` further processes. Returns the control file and its previous value.
     pub(super) fn limit_tasks(&self, more: u64) -> Option<(PathBuf, u64)> {
         let path = self.0.iter().map(|group| group.join("pids.max")).find(|path| path.exists())?;

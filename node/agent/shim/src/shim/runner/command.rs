@@ -99,15 +99,18 @@ fn confine(setup: &Setup, filter: &RunFilter, run: &Run, groups: &[File]) -> io:
         (Resource::RLIMIT_NPROC, groups.is_empty().then_some(setup.processes)),
     ] {
         if let Some(limit) = limit {
-            let limit = limit.min(getrlimit(resource)?.1);
-            setrlimit(resource, limit, limit)?;
+            let hard = getrlimit(resource)?.1;
+            let limit = limit.min(hard);
+            // Many solutions ask for an unlimited stack. The memory limit still bounds it.
+            let may_rise = resource == Resource::RLIMIT_STACK && limit >= run.limits.memory;
+            setrlimit(resource, limit, if may_rise { hard } else { limit })?;
         }
     }
     setup.user.assume()?;
     // The filter sets no_new_privs, so even root regains none of them.
     let none = CapabilitySet::empty();
     set_capabilities(None, CapabilitySets { effective: none, permitted: none, inheritable: none })?;
-    filter.apply(run.cpu.is_some()).map_err(io::Error::other)?;
+    filter.apply(run).map_err(io::Error::other)?;
     Ok(SigSet::empty().thread_set_mask()?)
 }
 

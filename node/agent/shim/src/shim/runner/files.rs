@@ -47,13 +47,18 @@ pub(super) fn collect(setup: &Setup, paths: &[String], socket: &UnixStream) -> i
     setfsgid(Gid::from_raw(setup.user.gid));
     setfsuid(Uid::from_raw(setup.user.uid));
     for path in paths {
-        if let Ok(file) = open(&resolve(setup, path), OFlags::RDONLY)
+        if let Ok(file) = read(setup, path)
             && file.metadata()?.is_file()
         {
             send(socket, path, &[file.as_fd()])?;
         }
     }
     Ok(())
+}
+
+/// Opens a file for reading.
+pub(super) fn read(setup: &Setup, path: &str) -> io::Result<File> {
+    open(&resolve(setup, path), OFlags::RDONLY)
 }
 
 fn resolve(setup: &Setup, path: &str) -> PathBuf {

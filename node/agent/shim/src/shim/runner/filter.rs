@@ -6,12 +6,15 @@
 use std::collections::BTreeMap;
 
 use nix::errno::Errno;
+use nix::libc::{F_SETFL, FIONBIO, O_NONBLOCK};
 use oci_spec::runtime::{LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompOperator};
 use seccompiler::{
     BpfProgram, Error, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
     SeccompRule, apply_filter,
 };
 use syscalls::Sysno;
+
+use super::protocol::Run;
 
 /// For each call, the alternatives that match it. A call without alternatives always matches.
 type Rules = BTreeMap<i64, Vec<SeccompRule>>;
@@ -23,11 +26,15 @@ const RUNNER_CALLS: [Sysno; 4] = [Sysno::mount, Sysno::setns, Sysno::unshare, Sy
 pub(super) struct RunFilter {
     unpinned: BpfProgram,
     pinned: BpfProgram,
+    blocking_output: BpfProgram,
 }
 
 impl RunFilter {
-    pub(super) fn apply(&self, is_pinned: bool) -> Result<(), Error> {
-        apply_filter(if is_pinned { &self.pinned } else { &self.unpinned })
+    pub(super) fn apply(&self, run: &Run) -> Result<(), Error> {
+        if !run.is_interactive {
+            apply_filter(&self.blocking_output)?;
+        }
+        apply_filter(if run.cpu.is_some() { &self.pinned } else { &self.unpinned })
     }
 }
 
@@ -48,6 +55,7 @@ pub(super) fn install(profile: &LinuxSeccomp) -> Result<RunFilter, Error> {
         }
     }
     apply_filter(&compile(allowed, SeccompAction::Allow, SeccompAction::Errno(Errno::EPERM as u32))?)?;
+    apply_filter(&without_preallocation()?)?;
 
     let deny = |rules| compile(rules, SeccompAction::Errno(Errno::ENOSYS as u32), SeccompAction::Allow);
     // A command that runs as root could otherwise lower the limits of its process 1.
@@ -55,7 +63,37 @@ pub(super) fn install(profile: &LinuxSeccomp) -> Result<RunFilter, Error> {
     denied.insert(Sysno::prlimit64.id().into(), vec![SeccompRule::new(vec![of_init])?]);
     let unpinned = deny(denied.clone())?;
     denied.insert(Sysno::sched_setaffinity.id().into(), Vec::new());
-    Ok(RunFilter { unpinned, pinned: deny(denied)? })
+    Ok(RunFilter { unpinned, pinned: deny(denied)?, blocking_output: blocking_output()? })
+}
+
+/// Standard output is a file of the host, in which one call could otherwise allocate the whole disk.
+fn without_preallocation() -> Result<BpfProgram, Error> {
+    // Every file system has XFS's requests for this.
+    let of_xfs = SeccompRule::new(vec![masked(1, 0xff00, i32::from(b'X') << 8)?])?;
+    let rules = [(Sysno::fallocate.id().into(), Vec::new()), (Sysno::ioctl.id().into(), vec![of_xfs])];
+    compile(rules.into(), SeccompAction::Errno(Errno::EOPNOTSUPP as u32), SeccompAction::Allow)
+}
+
+/// Makes `O_NONBLOCK` have no effect on standard output and error, as for files. Node.js sets it on a pipe, and loses
+/// what the pipe has not taken when the program exits.
+fn blocking_output() -> Result<BpfProgram, Error> {
+    let mut rules = Rules::new();
+    for stream in [1, 2] {
+        for (call, mut conditions) in [
+            (Sysno::ioctl, vec![masked(1, !0, FIONBIO as i32)?]),
+            (Sysno::fcntl, vec![masked(1, !0, F_SETFL)?, masked(2, O_NONBLOCK, O_NONBLOCK)?]),
+        ] {
+            conditions.push(masked(0, !0, stream)?);
+            rules.entry(call.id().into()).or_default().push(SeccompRule::new(conditions)?);
+        }
+    }
+    compile(rules, SeccompAction::Errno(0), SeccompAction::Allow)
+}
+
+/// Matches if the bits `mask` of an argument equal `value`.
+pub(super) fn masked(argument: u8, mask: i32, value: i32) -> Result<SeccompCondition, Error> {
+    let [mask, value] = [mask, value].map(|bits| u64::from(bits as u32));
+    Ok(SeccompCondition::new(argument, SeccompCmpArgLen::Dword, SeccompCmpOp::MaskedEq(mask), value)?)
 }
 
 /// The library calls `newfstatat` by its generic name on Arm.
@@ -79,6 +117,10 @@ fn condition(argument: &LinuxSeccompArg) -> Result<SeccompCondition, Error> {
     Ok(SeccompCondition::new(argument.index() as u8, SeccompCmpArgLen::Qword, operator, value)?)
 }
 
-fn compile(rules: Rules, matched: SeccompAction, otherwise: SeccompAction) -> Result<BpfProgram, Error> {
+pub(super) fn compile(
+    rules: Rules,
+    matched: SeccompAction,
+    otherwise: SeccompAction,
+) -> Result<BpfProgram, Error> {
     Ok(SeccompFilter::new(rules, otherwise, matched, std::env::consts::ARCH.try_into()?)?.try_into()?)
 }

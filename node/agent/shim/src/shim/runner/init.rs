@@ -12,14 +12,15 @@ use nix::sys::signal::{Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::time::TimeValLike as _;
 use nix::unistd::Pid;
-use procfs::process::all_processes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::WaitOptions;
 use sandkeeper_agent_base::boottime::BootTime;
 
+use super::allocations::HugeAllocations;
 use super::command::{self, Started};
 use super::filter::RunFilter;
-use super::protocol::{Action, FILES_BYTES, Limits, Report, Setup};
+use super::protocol::{Action, FILES_BYTES, Limits, MAX_OVERTIME, Report, Setup};
+use super::sample::Sample;
 use super::{files, root};
 use crate::shim::children::next_ended;
 use crate::shim::socket::send;
@@ -27,6 +28,9 @@ use crate::shim::{Outcome, StageError};
 
 /// How often the processes of a run without control groups are measured.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
+/// Other runs are sampled this many times within their wall-clock limit, and at least at this interval.
+const SAMPLES: u32 = 100;
+const MAX_INTERVAL: Duration = Duration::from_millis(100);
 /// The most processes that are reaped between two checks of the limits.
 const REAPED_AT_ONCE: usize = 64;
 
@@ -34,6 +38,7 @@ const REAPED_AT_ONCE: usize = 64;
 pub(super) fn run(
     setup: &Setup,
     filter: &RunFilter,
+    allocations: &HugeAllocations,
     action: &Action,
     socket: &UnixStream,
     groups: &[File],
@@ -50,16 +55,19 @@ pub(super) fn run(
         enter(true, FILES_BYTES)?;
         command::join(groups).map_err(StageError::of("cannot join the control groups"))?;
         files::write_all(setup, socket)?;
-        return respond(Outcome::Exited(0).into());
+        return respond(Report::default());
     };
     enter(run.keeps_files, run.limits.memory)?;
     isolate(setup).map_err(StageError::of("cannot create namespaces"))?;
     let started = command::start(setup, filter, run, groups, streams)
         .map_err(StageError::of("cannot confine the command"))?;
-    respond(
-        attend(started, &run.limits, socket, groups.is_empty())
-            .map_err(StageError::of("cannot wait for the command"))?,
-    )?;
+    let mut report = attend(started, &run.limits, socket, allocations.listener.as_ref(), groups.is_empty())
+        .map_err(StageError::of("cannot wait for the command"))?;
+    if report.outcome == Some(Outcome::Signalled(Signal::SIGSEGV as i32)) {
+        let program = files::read(setup, &run.command[0]);
+        report.has_huge_allocation |= program.and_then(|file| allocations.are_in(&file)).unwrap_or(false);
+    }
+    respond(report)?;
     files::collect(setup, &run.collect, socket).map_err(StageError::of("cannot collect files"))
 }
 
@@ -72,35 +80,55 @@ fn isolate(setup: &Setup) -> io::Result<()> {
     Ok(())
 }
 
-/// Waits until the command exits, exceeds a limit or is cancelled. Then kills and reaps all processes.
-fn attend(started: Started, limits: &Limits, socket: &UnixStream, samples: bool) -> io::Result<Report> {
+/// Sends interim reports until the command exits or is cancelled. Then kills and reaps all processes. With `enforces`,
+/// it also applies the limits that control groups otherwise would.
+fn attend(
+    started: Started,
+    limits: &Limits,
+    socket: &UnixStream,
+    allocations: Option<&OwnedFd>,
+    enforces: bool,
+) -> io::Result<Report> {
     let exits = SignalFd::with_flags(&Signal::SIGCHLD.into(), SfdFlags::SFD_NONBLOCK)?;
     let elapsed = || Duration::from_nanos(BootTime::now().0.saturating_sub(started.at.0));
-    let mut report = Report::from(Outcome::Signalled(Signal::SIGKILL as i32));
+    let longest = if enforces { SAMPLE_INTERVAL } else { MAX_INTERVAL };
+    let interval = (limits.wall_time / SAMPLES).clamp(Duration::from_millis(1), longest);
+    let (mut report, mut last) = (Report::default(), Sample { is_active: true, ..Sample::default() });
+    send(socket, &Ok::<_, String>(&report), &[])?;
     loop {
         exits.read_signal()?;
         let reaping = std::iter::from_fn(|| next_ended(WaitOptions::NOHANG).ok().flatten());
         let reaped: Vec<_> = reaping.take(REAPED_AT_ONCE).collect();
         if let Some((_, outcome)) = reaped.iter().find(|(pid, _)| *pid == started.pid) {
-            report.outcome = started.failure.map_or_else(|| outcome.clone(), Outcome::Failed);
+            report.outcome = Some(started.failure.map_or_else(|| outcome.clone(), Outcome::Failed));
             break;
         }
-        let Some(left) = limits.wall_time.checked_sub(elapsed()) else { break };
-        if samples && !sample(&mut report, limits)? {
-            break;
+        if elapsed() >= report.wall_time + interval {
+            last = Sample::after(&last)?;
+            advance(&mut report, elapsed(), &last);
+            add_usage(&mut report, last.cpu_time, last.memory)?;
+            let exceeds = last.threads > limits.processes
+                || report.peak_memory > limits.memory
+                || limits.cpu_time.is_some_and(|limit| report.cpu_time > limit);
+            if (enforces && exceeds) || report.wall_time > limits.wall_time + MAX_OVERTIME {
+                break;
+            }
+            send(socket, &Ok::<_, String>(&report), &[])?;
         }
-        let pause = match (reaped.len(), samples) {
-            (REAPED_AT_ONCE, _) => Duration::ZERO,
-            (_, true) => left.min(SAMPLE_INTERVAL),
-            (_, false) => left,
-        };
-        let mut sources = [PollFd::new(socket, PollFlags::IN), PollFd::new(&exits, PollFlags::IN)];
+        let next = if reaped.len() == REAPED_AT_ONCE { Duration::ZERO } else { report.wall_time + interval };
+        let pause = next.saturating_sub(elapsed());
+        let mut sources = vec![PollFd::new(socket, PollFlags::IN), PollFd::new(&exits, PollFlags::IN)];
+        sources.extend(allocations.map(|listener| PollFd::new(listener, PollFlags::IN)));
         rustix::io::retry_on_intr(|| poll(&mut sources, Timespec::try_from(pause).ok().as_ref()))?;
         if !sources[0].revents().is_empty() {
             break;
         }
+        if let Some(listener) = allocations.filter(|_| sources[2].revents().contains(PollFlags::IN)) {
+            report.has_huge_allocation |= sandkeeper_ioctls::seccomp::resume(listener).is_ok();
+        }
     }
-    report.wall_time = elapsed();
+    advance(&mut report, elapsed(), &last);
+    report.outcome.get_or_insert(Outcome::Signalled(Signal::SIGKILL as i32));
     // This reaches only the namespace of this run, and fails if that has no other process.
     let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
     while next_ended(WaitOptions::empty()).is_ok() {}
@@ -108,23 +136,12 @@ fn attend(started: Started, limits: &Limits, socket: &UnixStream, samples: bool)
     Ok(report)
 }
 
-/// Measures the living processes. Returns whether they are within the limits.
-fn sample(report: &mut Report, limits: &Limits) -> io::Result<bool> {
-    let (mut ticks, mut pages, mut threads) = (0, 0, 0);
-    let others = all_processes().map_err(io::Error::other)?.flatten().filter(|process| process.pid != 1);
-    for stat in others.filter_map(|process| process.stat().ok()) {
-        ticks += stat.utime + stat.stime + (stat.cutime + stat.cstime) as u64;
-        pages += stat.rss;
-        threads += stat.num_threads as u64;
+/// Attributes the time since the previous sample.
+fn advance(report: &mut Report, now: Duration, sample: &Sample) {
+    if sample.is_active {
+        report.active_time += now.saturating_sub(report.wall_time);
     }
-    add_usage(
-        report,
-        Duration::from_millis(ticks * 1_000 / procfs::ticks_per_second()),
-        pages * procfs::page_size(),
-    )?;
-    Ok(threads <= limits.processes
-        && report.peak_memory <= limits.memory
-        && limits.cpu_time.is_none_or(|limit| report.cpu_time <= limit))
+    report.wall_time = now;
 }
 
 /// Combines the usage of the living processes with that of the reaped ones.

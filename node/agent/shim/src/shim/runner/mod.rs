@@ -8,12 +8,14 @@
 //!
 //! Architecture invariant: once it has entered the sandbox, no process here has a directory of the host open.
 
+mod allocations;
 mod command;
 mod files;
 mod filter;
 mod init;
 pub mod protocol;
 mod root;
+mod sample;
 
 use std::fs::{self, File};
 use std::io;
@@ -29,6 +31,7 @@ use nix::unistd::{Gid, Uid, setgid, setuid};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
+use self::allocations::HugeAllocations;
 use self::filter::RunFilter;
 use self::protocol::{Report, Request, Setup};
 use super::StageError;
@@ -53,6 +56,7 @@ struct Runner {
     /// This process, which leads back to its PID namespace.
     own: OwnedFd,
     filter: RunFilter,
+    allocations: HugeAllocations,
 }
 
 impl Runner {
@@ -76,6 +80,7 @@ impl Runner {
             sandbox,
             own,
             filter: filter.map_err(StageError::of("cannot filter system calls"))?,
+            allocations: HugeAllocations::watch().map_err(StageError::of("cannot watch allocations"))?,
         })
     }
 
@@ -89,9 +94,15 @@ impl Runner {
             unshare(CloneFlags::CLONE_NEWPID)?;
             let Fork::Parent(pid) = fork()? else {
                 let groups: Vec<File> = files.drain(..request.groups).map(File::from).collect();
-                if let Err(error) =
-                    init::run(&self.setup, &self.filter, &request.action, &socket, &groups, files)
-                {
+                if let Err(error) = init::run(
+                    &self.setup,
+                    &self.filter,
+                    &self.allocations,
+                    &request.action,
+                    &socket,
+                    &groups,
+                    files,
+                ) {
                     // The agent may be gone.
                     let _ = send(&socket, &Err::<Report, _>(error.to_string()), &[]);
                 }

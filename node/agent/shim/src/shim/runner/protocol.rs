@@ -1,7 +1,8 @@
 //! The messages between the agent and a runner.
 //!
 //! The agent sends a [`Setup`], and then one [`Request`] at a time. The first file of a request is its own socket, on which
-//! the agent gets a `Result<Report, String>`. That socket closes when all processes and mounts of the request are gone.
+//! the agent gets a `Result<Report, String>`, after interim ones while a command runs.
+//! That socket closes when all processes and mounts of the request are gone.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -16,6 +17,8 @@ use crate::shim::enter::Host;
 
 /// The size of a runner's files, including those that its compiler leaves. The decider reserves this much memory.
 pub const FILES_BYTES: u64 = 256 << 20;
+/// A run is killed this long after its wall-clock limit, however long it has waited for the host.
+pub const MAX_OVERTIME: Duration = Duration::from_mins(10);
 /// The paths at which a checker or an interactor finds the files that follow its standard streams.
 pub const JURY_PATHS: [&str; 3] = ["/dev/shm/input", "/dev/shm/output", "/dev/shm/answer"];
 
@@ -38,6 +41,8 @@ pub struct Setup {
     pub open_files: u64,
     /// The agent's limit for a sandbox.
     pub processes: u64,
+    /// The sandbox's CPU limit, or 0.
+    pub cpu_millis: u64,
     pub seccomp: LinuxSeccomp,
 }
 
@@ -71,6 +76,8 @@ pub struct Run {
     pub limits: Limits,
     /// Later runs see its changes to the files.
     pub keeps_files: bool,
+    /// Its standard input and output are joined to another run.
+    pub is_interactive: bool,
     pub cpu: Option<usize>,
     pub collect: Vec<String>,
 }
@@ -87,17 +94,16 @@ pub struct Limits {
     pub output: Option<u64>,
 }
 
-/// How a run has ended. Control groups, if there are any, have better figures for CPU and memory.
-#[derive(Serialize, Deserialize)]
+/// What a run has used so far. Control groups, if there are any, have better figures for CPU and memory.
+#[derive(Default, Serialize, Deserialize)]
 pub struct Report {
-    pub outcome: Outcome,
+    /// `None` in an interim report.
+    pub outcome: Option<Outcome>,
     pub wall_time: Duration,
+    /// The part of `wall_time` in which a thread was running, or waiting for a CPU or for a page from the disk.
+    pub active_time: Duration,
     pub cpu_time: Duration,
     pub peak_memory: u64,
-}
-
-impl From<Outcome> for Report {
-    fn from(outcome: Outcome) -> Self {
-        Self { outcome, wall_time: Duration::ZERO, cpu_time: Duration::ZERO, peak_memory: 0 }
-    }
+    /// It has asked for more memory than the host has.
+    pub has_huge_allocation: bool,
 }

@@ -1,4 +1,4 @@
-//! The agent's side of a runner: it reads the output of each run, and enforces the limits on output and CPU time.
+//! The agent's side of a runner: it reads the output of each run, and enforces the limits on output and time.
 //! Everything here blocks.
 
 use std::fs::File;
@@ -10,12 +10,13 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sandkeeper_agent_shim::shim::runner::protocol::{
-    Action, FILES_BYTES, Limits, NewFile, Report, Request, Run, Setup,
+    Action, FILES_BYTES, Limits, MAX_OVERTIME, NewFile, Report, Request, Run, Setup,
 };
 use sandkeeper_agent_shim::shim::{Outcome, receive_any, send};
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 
+use super::clock::Clock;
 use super::groups::{Parents, RunGroups};
 use crate::runtime::stats::Used;
 
@@ -25,12 +26,20 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A pipe that a run writes to, and the destination of its data.
-pub(crate) type Sink<'a> = (PipeReader, &'a mut dyn Write);
+type Sink<'a> = (PipeReader, &'a mut dyn Write);
+
+/// Where a run writes what counts towards its output limit.
+pub(crate) struct Outputs<'a> {
+    pub(crate) pipes: [Sink<'a>; 2],
+    pub(crate) file: Option<&'a File>,
+}
 
 /// How a command has ended, and what it has used.
 pub(crate) struct Measured {
     pub(crate) outcome: Outcome,
     pub(crate) wall_time: Duration,
+    /// The part of `wall_time` that was lost to other work on the host.
+    pub(crate) lost_time: Duration,
     pub(crate) used: Used,
     pub(crate) output_bytes: u64,
 }
@@ -38,6 +47,7 @@ pub(crate) struct Measured {
 /// A runner. It exits when this is dropped.
 pub(crate) struct Runner<'a> {
     socket: UnixStream,
+    cpu_millis: u64,
     groups: &'a Parents,
     cancelled: &'a CancellationToken,
 }
@@ -52,7 +62,7 @@ impl<'a> Runner<'a> {
         set_timeouts(&socket)?;
         send(&socket, setup, &[])?;
         response::<()>(&socket)?;
-        Ok(Self { socket, groups, cancelled })
+        Ok(Self { socket, cpu_millis: setup.cpu_millis, groups, cancelled })
     }
 
     fn request(&self, action: Action, groups: &RunGroups, files: &[OwnedFd]) -> io::Result<UnixStream> {
@@ -87,50 +97,85 @@ impl<'a> Runner<'a> {
         &self,
         run: &Run,
         files: Vec<OwnedFd>,
-        sinks: &mut [Sink<'_>],
+        Outputs { mut pipes, file }: Outputs<'_>,
+        mut clock: Clock<'_>,
         stop: Option<&CancellationToken>,
     ) -> io::Result<(Measured, Vec<(String, File)>)> {
         let (limits, groups) = (&run.limits, self.groups.create(&run.limits)?);
         // The command could reopen a pipe, and take the data that `poll` has announced.
-        sinks.iter().try_for_each(|(pipe, _)| rustix::io::ioctl_fionbio(pipe, true))?;
+        pipes.iter().try_for_each(|(pipe, _)| rustix::io::ioctl_fionbio(pipe, true))?;
         let socket = self.request(Action::Run(run.clone()), &groups, &files)?;
         drop(files);
         let (began, mut checked) = (Instant::now(), Instant::now());
-        let (mut output_bytes, most) = (0, limits.output.unwrap_or(u64::MAX));
-        loop {
-            let has_ended = wait(&socket, if output_bytes > most { &[] } else { sinks })?;
-            let copied = if output_bytes > most { 0 } else { copy(sinks)? };
-            output_bytes += copied;
+        let (counters, most) = (&groups.counters, limits.output.unwrap_or(u64::MAX));
+        let (mut piped, mut written, mut report) = (0, 0, Report::default());
+        let (mut lost_time, mut is_overdue) = (Duration::ZERO, false);
+        let outcome = loop {
+            let sinks: &mut [Sink<'_>] = if piped > most { &mut [] } else { &mut pipes };
+            if report.outcome.is_none() && wait(&socket, sinks)? {
+                report = response(&socket)?;
+                report.cpu_time = counters.cpu_time().unwrap_or(report.cpu_time);
+                if !is_overdue {
+                    lost_time = clock.lost(&report, self.cpu_millis);
+                    is_overdue = report.wall_time > limits.wall_time + lost_time;
+                }
+            }
+            let copied = copy(sinks)?;
+            piped += copied;
+            if let Some(file) = file {
+                written = file.metadata()?.len().max(written);
+            }
             if self.cancelled.is_cancelled() {
                 return Err(io::Error::other("the job was cancelled"));
-            } else if has_ended && copied == 0 {
-                break;
-            } else if began.elapsed() > limits.wall_time + TIMEOUT {
+            } else if let Some(outcome) = report.outcome.take_if(|_| copied == 0) {
+                break outcome;
+            } else if began.elapsed() > limits.wall_time + lost_time + TIMEOUT {
                 return Err(io::Error::other(format!(
                     "a run was still alive {TIMEOUT:?} after its time limit"
                 )));
             }
-            let mut must_end = output_bytes > most || stop.is_some_and(CancellationToken::is_cancelled);
+            let mut must_end =
+                is_overdue || piped + written > most || stop.is_some_and(CancellationToken::is_cancelled);
             if limits.cpu_time.is_some() && checked.elapsed() >= CHECK_INTERVAL {
-                must_end |= groups.counters.cpu_time() > limits.cpu_time;
+                must_end |= counters.cpu_time() > limits.cpu_time;
                 checked = Instant::now();
             }
             if must_end {
                 socket.shutdown(Shutdown::Write)?;
             }
-        }
-        let Report { outcome, wall_time, cpu_time, peak_memory } = response(&socket)?;
-        let counters = &groups.counters;
-        let used = Used {
-            cpu_time: counters.cpu_time().or(Some(cpu_time)),
-            peak_memory_bytes: counters.peak_memory_bytes().or(Some(peak_memory)),
-            ran_out_of_memory: counters.oom_kills().map_or(peak_memory > limits.memory, |kills| kills > 0),
         };
-        Ok((Measured { outcome, wall_time, used, output_bytes }, until_closed(&socket)?))
+        if !is_overdue && report.wall_time > limits.wall_time + MAX_OVERTIME {
+            return Err(io::Error::other(format!(
+                "the host is overloaded, and has delayed a run by {MAX_OVERTIME:?}; submit the job again"
+            )));
+        }
+        let was_refused = report.has_huge_allocation && outcome != Outcome::Exited(0);
+        // The page cache of the output file is not the program's memory.
+        let own = |peak: u64| peak.saturating_sub(written).max(report.peak_memory.min(peak));
+        let used = Used {
+            cpu_time: Some(report.cpu_time),
+            peak_memory_bytes: Some(counters.peak_memory_bytes().map_or(report.peak_memory, own)),
+            ran_out_of_memory: was_refused
+                || self.was_killed(&groups)?.unwrap_or(report.peak_memory > limits.memory),
+        };
+        let (wall_time, output_bytes) = (report.wall_time, piped + written);
+        Ok((Measured { outcome, wall_time, lost_time, used, output_bytes }, until_closed(&socket)?))
+    }
+
+    /// Whether the kernel has killed a process at the memory limit of the run or of its sandbox.
+    fn was_killed(&self, run: &RunGroups) -> io::Result<Option<bool>> {
+        let was_killed = run.counters.oom_kills().map(|kills| kills > 0);
+        if was_killed == Some(true)
+            && !run.counters.has_reached_memory_limit()
+            && !self.groups.counters().has_reached_memory_limit()
+        {
+            return Err(io::Error::other("the host has run out of memory; submit the job again"));
+        }
+        Ok(was_killed)
     }
 }
 
-/// Waits briefly for output or the report. Returns whether the report has arrived.
+/// Waits briefly for output or a report. Returns whether a report has arrived.
 fn wait(socket: &UnixStream, sinks: &[Sink<'_>]) -> io::Result<bool> {
     let sources = [socket.as_fd()].into_iter().chain(sinks.iter().map(|(pipe, _)| pipe.as_fd()));
     let mut sources: Vec<_> = sources.map(|source| PollFd::from_borrowed_fd(source, PollFlags::IN)).collect();

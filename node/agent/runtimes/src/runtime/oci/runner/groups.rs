@@ -51,6 +51,10 @@ impl Parents {
         Ok(parents)
     }
 
+    pub(super) fn counters(&self) -> Groups {
+        Groups(self.nesting.iter().map(|(path, _)| path.clone()).collect())
+    }
+
     pub(super) fn create(&self, limits: &Limits) -> io::Result<RunGroups> {
         let name = format!("run-{}", self.runs.fetch_add(1, Ordering::Relaxed));
         let members = self.shared.iter().map(Group::open_members).collect::<io::Result<_>>()?;

@@ -1,6 +1,7 @@
 //! Starts the runners of a job with cases ([`sandkeeper_agent_shim::shim::runner`]). Everything here blocks.
 
 mod client;
+mod clock;
 mod groups;
 
 use std::ffi::OsStr;
@@ -26,7 +27,8 @@ use sandkeeper_supervisor::program::PROGRAM;
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::client::{Measured, Runner, Sink};
+pub(crate) use self::client::{Measured, Outputs, Runner};
+pub(crate) use self::clock::{Clock, Delay};
 use self::groups::Parents;
 use super::Containers;
 use crate::config::DEFAULT_CLASS;
@@ -105,6 +107,7 @@ impl Containers {
         let user = User::of_image(&ids, &container.overlay.lower).map_err(io::Error::other)?;
         self.check_mapped(&user).map_err(|error| io::Error::other(CreateError::from(error)))?;
         let home = envs.entry("HOME".to_owned()).or_insert(user.home).clone();
+        envs.entry("ONLINE_JUDGE".to_owned()).or_insert_with(|| "1".to_owned());
         let working_dir = Some(process.cwd().as_path()).filter(|dir| dir.parent().is_some());
         let setup = Setup {
             sandbox: Host { pid: first.pid, start_ticks: first.start_ticks },
@@ -122,6 +125,7 @@ impl Containers {
                 .collect(),
             open_files: self.config.open_files,
             processes: self.config.processes,
+            cpu_millis: spec.sandbox.cpu_millis,
             seccomp: self.seccomp.clone(),
         };
         let mut bound = init_layer::binds(dir.path(), &spec.sandbox, true);
