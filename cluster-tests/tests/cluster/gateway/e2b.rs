@@ -114,6 +114,26 @@ async fn an_interrupted_create_leaves_no_sandbox_without_an_owner() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn only_an_explicit_kill_overrides_the_expiry_of_a_template() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    let gateways = Gateways::start(&cluster, 1).await;
+    let http = gateways.http(0);
+    cluster.cli("template create base --ttl 1h --on-expiry suspend -- exec sleep 600").await;
+    let mut path = String::new();
+    for (sdk, auto_pause, expected) in
+        [("2.68.0", None, "pause"), ("2.9.0", Some(false), "pause"), ("2.68.0", Some(false), "kill")]
+    {
+        let body = json!({ "templateID": "base", "timeout": 600, "autoPause": auto_pause });
+        let create = http.json_request("POST", "/sandboxes", &body).header("package_version", sdk);
+        path = format!("/sandboxes/{}", id_of(&Reply::to(create).await.json(201)));
+        assert_eq!(http.get(&path).await.json(200)["lifecycle"]["onTimeout"], expected, "{sdk}: {body}");
+    }
+    http.post(&format!("{path}/timeout"), &json!({ "timeout": 1 })).await.json(204);
+    until_count(&cluster, 2).await;
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn older_sdks_claim_warm_instances_and_tokens_keep_to_their_rights() {
     let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
     let gateways = Gateways::start(&cluster, 1).await;

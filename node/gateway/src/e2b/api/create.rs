@@ -5,7 +5,7 @@ use std::num::NonZeroU32;
 use std::time::Duration;
 
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use sandkeeper_client::v1;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
 use serde::Deserialize;
@@ -97,18 +97,26 @@ pub(super) async fn create(
     State(gateway): State<Gateway>,
     caller: Caller,
     creation: Creation,
+    headers: HeaderMap,
     Json(mut new): Json<NewSandbox>,
 ) -> Result<(StatusCode, Json<Connection>), ApiError> {
     new.other.reject()?;
     let network = new.network.take().unwrap_or_default();
     let egress = network.wanted(&caller, new.allow_internet_access).await?;
     let ttl = sandbox::first_lifetime(&gateway, &caller, new.timeout).await;
+    let kills = new.auto_pause == Some(false) && !always_sends_auto_pause(&headers);
     let mut request = request(new, ttl, &caller, &creation)?;
     request.labels.extend(network.public_label(gateway.config())?);
     let names = vec![request.name.clone()];
-    let work = Box::pin(start(caller.clone(), request, egress));
+    let work = Box::pin(start(caller.clone(), request, egress, kills));
     let sandbox = creation.run(&gateway, &caller, names, work).await?;
     Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &caller, &sandbox))))
+}
+
+/// Older SDKs send `autoPause: false` although their user has chosen nothing. That must not override a template.
+fn always_sends_auto_pause(headers: &HeaderMap) -> bool {
+    let version = headers.get("package_version").and_then(|version| version.to_str().ok());
+    version.is_some_and(|version| version.split('.').map_while(|part| part.parse::<u32>().ok()).lt([2, 45]))
 }
 
 /// The request for the cluster. It sets only what the caller has set, because most fields prevent a warm start.
@@ -158,10 +166,12 @@ fn request(
     })
 }
 
+/// With `kills`, the timeout terminates the sandbox even if its template would pause it.
 async fn start(
     caller: Caller,
     request: v1::CreateSandboxRequest,
     egress: Option<Wanted>,
+    kills: bool,
 ) -> Result<v1::Sandbox, ApiError> {
     // Only snapshots have upper-case names, so the snapshot `Base` is not hidden by the template `base`.
     if request.template.contains(char::is_uppercase)
@@ -181,10 +191,12 @@ async fn start(
         sandbox::require_disk(&created_sandbox, "keep the files of")?;
     }
     sandbox::update(&caller.client, created_sandbox, |sandbox| {
-        if sandbox.labels.contains_key(STARTED_LABEL) {
-            return Change::default();
-        }
-        Change::labels(sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect())
+        let labels = (!sandbox.labels.contains_key(STARTED_LABEL))
+            .then(|| sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect());
+        // A create can replace the template's policy, but cannot remove it.
+        let expiry_policy =
+            (kills && sandbox::expiry_policy(sandbox).is_some()).then(v1::SandboxOptions::default);
+        Change { labels, expiry_policy, ..Change::default() }
     })
     .await
 }
