@@ -205,3 +205,14 @@ def test_a_template_that_is_built_on_it_inherits_the_interpreter():
     Template.build(Template().from_template("code-interpreter-v1").run_cmd("echo hi >note"), "derived")
     with Sandbox.create("derived") as sandbox:
         assert sandbox.run_code("open('note').read().strip()").text == "hi"
+
+
+@pytest.mark.parametrize("removed", ["/tmp/*", "/tmp"])
+def test_cells_run_after_temporary_files_are_removed(removed):
+    with Sandbox.create() as box:
+        for language, (assign, _) in STATE.items():
+            output(box, assign, language=language)
+        output(box, f"rm -rf {removed}", language="bash")
+        for language, (_, show) in STATE.items():
+            assert output(box, show, language=language) == "7\n"
+        assert output(box, "print(1)", context=box.create_code_context()) == "1\n"

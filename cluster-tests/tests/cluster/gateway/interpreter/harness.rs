@@ -11,8 +11,7 @@ use crate::builds::harness::{debian_root, pack, run};
 use crate::conformance::network::{ALLOWED, World, page};
 
 pub const TEMPLATE: &str = "code-interpreter-v1";
-const REQUIREMENTS: &str =
-    include_str!("../../../../../node/gateway/src/builtin/interpreter/requirements.txt");
+const REQUIREMENTS: &str = include_str!("../../../../../node/gateway/src/builtin/interpreter/libraries.lock");
 
 /// Copies the Debian root `$0` to `base`, adds the template's Debian packages, and downloads its wheels into an index.
 const DOWNLOAD: &str = r#"
@@ -21,9 +20,9 @@ const DOWNLOAD: &str = r#"
     cp --remove-destination /etc/resolv.conf base/etc/
     chroot base apt-get -qq update
     DEBIAN_FRONTEND=noninteractive chroot base apt-get -qq install --no-install-recommends \
-        curl esbuild git iproute2 jq node-acorn nodejs procps python-is-python3 python3-pip sudo >/dev/null
-    "${SANDKEEPER_TEST_PYTHON:-python3}" -m pip download --quiet --python-version 3.11 --only-binary :all: \
-        --dest wheels -r requirements.txt pandas
+        curl esbuild fonts-noto-cjk git iproute2 jq node-acorn nodejs procps python-is-python3 python3-pip sudo >/dev/null
+    # The pins depend on the version of Python, so the image's own pip chooses them.
+    base/usr/bin/python3 -m pip download --quiet --only-binary :all: --dest wheels -r requirements.txt
     for wheel in $(ls wheels); do
         project=simple/$(echo "${wheel%%-*}" | tr A-Z_. a-z--)
         mkdir -p "$project"
@@ -32,7 +31,11 @@ const DOWNLOAD: &str = r#"
     done"#;
 
 /// A base image and wheels. They are kept in the target directory for later runs.
-pub struct Packages(PathBuf);
+pub struct Packages {
+    directory: PathBuf,
+    /// False: of the optional libraries, the template gets only pandas.
+    pub all_libraries: bool,
+}
 
 impl Packages {
     /// The first call needs the host's network, so call this before `alone`.
@@ -43,7 +46,7 @@ impl Packages {
         fs::create_dir_all(&directory).unwrap();
         let lock = File::create(directory.join("lock")).unwrap();
         lock.lock().unwrap();
-        let packages = Self(directory);
+        let packages = Self { directory, all_libraries: false };
         if !packages.base_image().exists() {
             let work = tempfile::tempdir_in(cache).unwrap();
             let work = work.path();
@@ -53,31 +56,32 @@ impl Packages {
                 .arg(debian_root(work, "python3"))
                 .current_dir(work));
             let archive = pack(&work.join("base"), work);
-            run(Command::new("cp").arg("-R").arg(work.join("simple")).arg(&packages.0));
+            run(Command::new("cp").arg("-R").arg(work.join("simple")).arg(&packages.directory));
             fs::rename(archive, packages.base_image()).unwrap();
         }
         packages
     }
 
     pub fn base_image(&self) -> PathBuf {
-        self.0.join("debian.tar")
+        self.directory.join("debian.tar")
     }
 
-    /// Serves the packages, and returns the flags that build from them. Of the optional libraries there is only pandas.
-    pub async fn serve(&self, world: &World) -> [String; 4] {
-        run(Command::new("cp").arg("-Rs").arg(self.0.join("simple")).arg(world.pages()));
+    /// Serves the packages, and returns the flags that build from them.
+    pub async fn serve(&self, world: &World) -> Vec<String> {
+        run(Command::new("cp").arg("-Rs").arg(self.directory.join("simple")).arg(world.pages()));
         fs::create_dir(world.pages().join("empty")).unwrap();
         fs::write(world.pages().join("empty/Packages"), "").unwrap();
         eventually("the mirror responds", || async {
             page(&format!("{ALLOWED}:80"), "/").await.map_err(|error| error.to_string())
         })
         .await;
-        [
+        let mut flags = vec![
             format!("--build-arg=APT_MIRROR=deb [trusted=yes] http://{ALLOWED}/empty ./"),
             format!("--build-arg=PIP_INDEX_URL=http://{ALLOWED}/simple"),
             "--build-arg=PACKAGES=python3".to_owned(),
-            "--build-arg=PYTHON_PACKAGES=pandas".to_owned(),
-        ]
+        ];
+        flags.extend((!self.all_libraries).then(|| "--build-arg=PYTHON_PACKAGES=pandas".to_owned()));
+        flags
     }
 
     /// Installs the template in a secured cluster whose agents have the runtime `oci` and [`World::agent_flags`].

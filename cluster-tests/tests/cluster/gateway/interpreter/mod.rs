@@ -23,7 +23,8 @@ const GUIDE: &str = include_str!("../../../../../docs/guides/code-interpreter.md
 #[test]
 #[ignore = "needs root, crun, debootstrap and Python with the pinned packages"]
 fn cells_run_through_the_sdk_and_mcp() {
-    let packages = Packages::download();
+    let mut packages = Packages::download();
+    packages.all_libraries = true;
     alone(move || async move {
         let world = World::start();
         let cluster = start(Mirror::options(1, 1)).await;
@@ -33,7 +34,7 @@ fn cells_run_through_the_sdk_and_mcp() {
         let gateways = Gateways::start(&cluster, 1).await;
         Scripts::new(&cluster, &gateways)
             .within(Duration::from_mins(15))
-            .pytest(&["test_interpreter.py"])
+            .pytest(&["test_interpreter.py", "test_interpreter_libraries.py"])
             .await;
     });
 }

@@ -3,20 +3,23 @@
 RUN <<'END'
 set -e
 apt-get -q update
-DEBIAN_FRONTEND=noninteractive apt-get -qy install --no-install-recommends esbuild node-acorn nodejs python3-pip
+DEBIAN_FRONTEND=noninteractive apt-get -qy install --no-install-recommends esbuild fonts-noto-cjk node-acorn nodejs python3-pip
 apt-get clean
 END
 
-ARG PYTHON_PACKAGES="aiohttp beautifulsoup4 imageio openpyxl pandas plotly pytest python-docx requests scikit-image \
-scikit-learn scipy seaborn sympy xarray xlrd"
+ARG PYTHON_PACKAGES="-r /usr/lib/sandkeeper/libraries.lock"
 RUN <<'END'
 set -ef
 python3 -m pip install --no-cache-dir --root-user-action=ignore -r /usr/lib/sandkeeper/requirements.txt $PYTHON_PACKAGES || {
-  echo "cannot install the Python packages; give sandboxes egress (--network-nat), or pass --build-arg PIP_INDEX_URL=URL" >&2
+  python3 -m pip index versions --retries 0 --timeout 10 ipykernel >/dev/null 2>&1 ||
+    echo "cannot read the package index; give sandboxes egress (--network-nat), or pass --build-arg PIP_INDEX_URL=URL" >&2
   exit 1
 }
 # The first chart would otherwise list the fonts.
 HOME=/root python3 -c 'import matplotlib.font_manager'
+site=$(python3 -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+ln -sf /usr/lib/sandkeeper/interpreter/fonts.py "$site/sandkeeper_fonts.py"
+echo 'import sandkeeper_fonts' >"$site/sandkeeper_fonts.pth"
 END
 ENV SANDKEEPER_SERVE_ENVS=1
 # NumPy would reserve 40 MiB for each CPU of the host.

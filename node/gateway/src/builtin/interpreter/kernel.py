@@ -87,6 +87,8 @@ def _oom_kills() -> int:
 
 class Kernel:
     def __init__(self, argv: list[str]) -> None:
+        # A cell may have removed /tmp, so the temporary directory is chosen again.
+        tempfile.tempdir = None
         self._directory = tempfile.mkdtemp(prefix="kernel-")
         # The sockets drop no message, so they are read at all times.
         sockets = zmq.asyncio.Context.instance()

@@ -24,6 +24,7 @@ const SERVER: &[(&str, &str)] = files![
     "__main__.py",
     "contexts.py",
     "events.py",
+    "fonts.py",
     "kernel.py",
     "languages.py",
     "routes.py",
@@ -40,6 +41,7 @@ const SERVER: &[(&str, &str)] = files![
 pub(super) fn instructions() -> String {
     let requirements = include_str!("requirements.txt");
     let mut text = provision::copy("/usr/lib/sandkeeper/requirements.txt", requirements);
+    text.push_str(&provision::copy("/usr/lib/sandkeeper/libraries.lock", include_str!("libraries.lock")));
     text.push_str(include_str!("Dockerfile"));
     text.extend(
         SERVER.iter().map(|(name, content)| provision::copy(&format!("{DIRECTORY}/{name}"), content)),

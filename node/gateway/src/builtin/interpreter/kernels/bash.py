@@ -34,8 +34,8 @@ def prepare_child() -> None:
 
 class BashKernel(Wrapper):
     def spawn(self) -> None:
-        assert self.parent
-        self._script = Path(self.parent.connection_file).with_name("cell")
+        # The file is in memory, because a cell may empty or fill any directory.
+        self._script = Path(f"/proc/{os.getpid()}/fd/{os.memfd_create('cell')}")
         self._shell = pexpect.spawn(
             "bash",
             ["--norc", "--noediting"],

@@ -75,6 +75,16 @@ def display_saved_images() -> None:
     Image.Image.save = save_and_display  # type: ignore[method-assign]
 
 
+def add_plotly_html(message: dict[str, Any]) -> dict[str, Any]:
+    """Plotly displays only its own format, for which the SDKs have no field."""
+    data = message["content"].get("data", {})
+    figure, plotly = data.get("application/vnd.plotly.v1+json"), sys.modules.get("plotly.io")
+    if figure and plotly and "text/html" not in data:
+        data["text/html"] = plotly.to_html(figure, include_plotlyjs="cdn", full_html=False, validate=False)
+        data.setdefault("text/plain", "<Plotly figure>")
+    return message
+
+
 def main() -> None:
     config = Config()
     config.HistoryManager.enabled = False
@@ -87,6 +97,7 @@ def main() -> None:
     assert app.shell
     add_formats(app.shell.display_formatter.formatters)
     display_saved_images()
+    app.shell.display_pub.register_hook(add_plotly_html)
     # The first cell loads what all cells need.
     app.shell.run_cell("None")
     app.start()
