@@ -3,6 +3,8 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::encoding::tags;
+
 /// A connection must be allowed, and must not be denied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EgressRules {
@@ -35,6 +37,9 @@ pub struct EgressHeader {
     pub key: SmolStr,
     /// The whole rule.
     pub rule: String,
+    /// Set if the rule has `${base64:…}`, which an older leader cannot parse.
+    #[serde(with = "tags::EncodedHeader")]
+    pub encoded: Option<()>,
     /// The names of the secrets in the rule, once for each reference.
     pub secrets: Vec<SmolStr>,
 }

@@ -108,6 +108,8 @@ pub(crate) type QueuePosition = Tag<16, 5>;
 pub(crate) type SigningKey = Tag<16, 6>;
 /// [`crate::JobInput::callback`] and [`crate::Job::callback`].
 pub(crate) type JobCallback = Tag<17, 1>;
+/// [`crate::EgressHeader::encoded`].
+pub(crate) type EncodedHeader = Tag<17, 2>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

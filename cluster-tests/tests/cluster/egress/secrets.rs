@@ -87,6 +87,14 @@ fn a_secret_reaches_its_server_and_nothing_else() {
         set_secret(&rig, "again").await;
         key_sent(&rig, &rig.world, "box").await;
         assert_eq!(rig.world.last_header("authorization").as_deref(), Some("Bearer again"));
+
+        let mut update = rig.admin_command("update box --egress-header");
+        update.arg("api.test=Authorization: Basic ${base64:git:${secret:KEY}}");
+        assert_eq!(run_command(update).await.code, Some(0));
+        curl(&rig, "box", &[("-u git:again https://pypi.test", REACHED)]).await;
+        let of_curl = rig.world.last_header("authorization").unwrap();
+        key_sent(&rig, &rig.world, "box").await;
+        assert_eq!(rig.world.last_header("authorization"), Some(of_curl));
     });
 }
 

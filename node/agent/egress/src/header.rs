@@ -3,12 +3,14 @@
 use std::fmt;
 use std::str::FromStr;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use hyper::header::HeaderName;
 
 use crate::name::{Name, split_port};
 
 const HTTPS_PORT: u16 = 443;
 const REFERENCE: &str = "${secret:";
+const BASE64: &str = "${base64:";
 const MAX_HEADER_NAME_BYTES: usize = 128;
 const MAX_VALUE_BYTES: usize = 8 * 1024;
 const MAX_SECRET_NAME_BYTES: usize = 128;
@@ -18,7 +20,7 @@ const MAX_REFERENCES: usize = 2;
 const RESERVED: [&str; 8] =
     ["host", "connection", "content-length", "keep-alive", "te", "trailer", "transfer-encoding", "upgrade"];
 
-/// `HOST[:PORT]=Name: value`. The value may contain `${secret:NAME}`.
+/// `HOST[:PORT]=Name: value`. The value may contain `${secret:NAME}`, and may end with `${base64:TEXT}`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HeaderRule {
@@ -35,19 +37,45 @@ pub struct HeaderRule {
 impl HeaderRule {
     /// The names of the secrets that the value refers to.
     pub fn secrets(&self) -> impl Iterator<Item = &str> {
-        self.value.split(REFERENCE).skip(1).filter_map(|rest| Some(rest.split_once('}')?.0))
+        references(&self.value)
+    }
+
+    /// Whether the value ends with `${base64:TEXT}`.
+    pub fn is_encoded(&self) -> bool {
+        self.encoded_part().is_some()
+    }
+
+    /// What precedes `${base64:TEXT}`, and the text.
+    fn encoded_part(&self) -> Option<(&str, &str)> {
+        self.value.strip_suffix('}')?.split_once(BASE64)
     }
 
     /// The value with each reference replaced by what `secret` returns for its name.
     pub fn expand<E>(&self, mut secret: impl FnMut(&str) -> Result<String, E>) -> Result<String, E> {
-        let mut parts = self.value.split(REFERENCE);
-        let mut value = parts.next().unwrap_or_default().to_owned();
-        for (name, rest) in parts.filter_map(|part| part.split_once('}')) {
-            value += &secret(name)?;
-            value += rest;
-        }
+        expand(&self.value, &mut secret)
+    }
+
+    /// The value that is sent: like [`Self::expand`], and with `${base64:TEXT}` encoded.
+    pub fn render<E>(&self, mut secret: impl FnMut(&str) -> Result<String, E>) -> Result<String, E> {
+        let (plain, text) = self.encoded_part().unwrap_or((&self.value, ""));
+        let mut value = expand(plain, &mut secret)?;
+        BASE64_STANDARD.encode_string(expand(text, &mut secret)?, &mut value);
         Ok(value)
     }
+}
+
+fn references(text: &str) -> impl Iterator<Item = &str> {
+    text.split(REFERENCE).skip(1).filter_map(|rest| Some(rest.split_once('}')?.0))
+}
+
+fn expand<E>(text: &str, secret: &mut impl FnMut(&str) -> Result<String, E>) -> Result<String, E> {
+    let mut parts = text.split(REFERENCE);
+    let mut value = parts.next().unwrap_or_default().to_owned();
+    for (name, rest) in parts.filter_map(|part| part.split_once('}')) {
+        value += &secret(name)?;
+        value += rest;
+    }
+    Ok(value)
 }
 
 impl FromStr for HeaderRule {
@@ -73,11 +101,14 @@ impl FromStr for HeaderRule {
             return Err(format!("the value of {name} must have from 1 to {MAX_VALUE_BYTES} bytes"));
         }
         let rule = Self { host, port, name: name.to_owned(), value: value.to_owned() };
-        let references = rule.secrets().count();
-        if references != value.matches("${").count() {
+        let (plain, text) = rule.encoded_part().unwrap_or((value, ""));
+        if plain.contains(BASE64) || text.matches("${").count() != text.matches('}').count() {
+            return Err(format!("the value of {name} must end with the `}}` that closes `{BASE64}`"));
+        }
+        if [plain, text].iter().any(|part| references(part).count() != part.matches("${").count()) {
             return Err(format!("the value of {name} has a `${{` that does not begin `${{secret:NAME}}`"));
         }
-        if references > MAX_REFERENCES {
+        if rule.secrets().count() > MAX_REFERENCES {
             return Err(format!("the value of {name} refers to more than {MAX_REFERENCES} secrets"));
         }
         rule.secrets().try_for_each(check_secret_name)?;
@@ -143,6 +174,20 @@ mod tests {
         assert_eq!(expanded.unwrap(), "a=${secret:AA}:${secret:b.2b.2}}");
     }
 
+    /// The credentials are the example of RFC 7617.
+    #[test]
+    fn only_the_rule_decides_what_is_encoded() {
+        let render = |value: &str, secret: &str| {
+            let rule: HeaderRule = format!("a.test=A: {value}").parse().unwrap();
+            rule.render(|_| Ok::<_, ()>(secret.to_owned())).unwrap()
+        };
+        assert_eq!(
+            render("Basic ${base64:Aladdin:${secret:A}}", "open sesame"),
+            "Basic QWxhZGRpbjpvcGVuIHNlc2FtZQ=="
+        );
+        assert_eq!(render("${secret:A}", "${base64:x}"), "${base64:x}");
+    }
+
     #[test]
     fn a_malformed_rule_is_explained_without_its_value() {
         for (text, says) in [
@@ -155,6 +200,11 @@ mod tests {
             ("api.test=Host: hunter2", "controls the connection"),
             ("api.test=A: ", "from 1 to"),
             ("api.test=A: hunter2${secret:A", "does not begin"),
+            ("api.test=A: ${base64:hunter2", "must end with"),
+            ("api.test=A: ${base64:hunter2:${secret:A}", "must end with"),
+            ("api.test=A: ${base64:hunter2} {x}", "must end with"),
+            ("api.test=A: ${base64:a}${secret:A}", "does not begin"),
+            ("api.test=A: ${base64:${base64:hunter2}}", "does not begin"),
             ("api.test=A: ${KEY}", "does not begin"),
             ("api.test=A: ${secret:}", "name of a secret"),
         ] {
@@ -165,8 +215,11 @@ mod tests {
 
     #[test]
     fn fuzz_header_rules() {
-        let samples =
-            ["api.test=Authorization: Bearer ${secret:KEY}", "A.test.:8443= X:${secret:a}=${secret:b.2}}"];
+        let samples = [
+            "api.test=Authorization: Bearer ${secret:KEY}",
+            "a.test=A: Basic ${base64:u:${secret:a}}",
+            "A.test.:8443= X:${secret:a}=${secret:b.2}}",
+        ];
         test_fuzz::fuzz_text!("header rules", samples, |text: &str| {
             let Ok(rule) = text.parse::<HeaderRule>() else { return false };
             assert_eq!(rule.to_string().parse().as_ref(), Ok(&rule));

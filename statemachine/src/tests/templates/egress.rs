@@ -36,7 +36,7 @@ fn allow(text: &str) -> EgressChange {
 fn headers(text: &str) -> EgressChange {
     let header = |rule: &str| {
         let (key, secret) = rule.split_once('=').unwrap();
-        EgressHeader { key: key.into(), rule: rule.into(), secrets: list(secret) }
+        EgressHeader { key: key.into(), rule: rule.into(), encoded: None, secrets: list(secret) }
     };
     EgressChange { headers: Some(text.split_whitespace().map(header).collect()), ..EgressChange::default() }
 }

@@ -78,7 +78,7 @@ impl Planner {
                 "the secret {name} was deleted; set it again with `sandkeeper secret set {name}`"
             ))),
         };
-        let headers = rules.iter().map(|rule| rule.expand(value).map(|value| (rule.name.clone(), value)));
+        let headers = rules.iter().map(|rule| rule.render(value).map(|value| (rule.name.clone(), value)));
         host.headers = headers.collect::<Result<_, _>>()?;
         Ok(())
     }
@@ -129,7 +129,8 @@ mod tests {
         };
         run(&mut world, EgressCommand::SetSecret(new));
         let rule = "api.test=Authorization: Bearer ${secret:KEY}".to_owned();
-        let headers = Some(vec![EgressHeader { key: "a".into(), rule, secrets: vec!["KEY".into()] }]);
+        let headers =
+            Some(vec![EgressHeader { key: "a".into(), rule, encoded: None, secrets: vec!["KEY".into()] }]);
         let mut options = SandboxOptions::default();
         options.change_egress(&EgressChange { headers, ..EgressChange::default() });
         let shared = SharedSpec { options: options.stored(), ..SharedSpec::default() };

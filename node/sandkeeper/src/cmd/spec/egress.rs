@@ -85,6 +85,13 @@ impl<const BUILD: bool> EgressArgs<BUILD> {
     /// The rules of `--egress-header`. Warns about credentials that are not secrets.
     pub fn header_rules(&self) -> Vec<String> {
         for rule in &self.headers {
+            let literal = rule.value.replace("${secret:", "");
+            if literal.starts_with("Basic ") && literal.contains(':') && !rule.is_encoded() {
+                note(format!(
+                    "warning: the Basic credentials for {} are not encoded; write `Basic ${{base64:USER:${{secret:NAME}}}}`",
+                    rule.host
+                ));
+            }
             // Inside double quotes, a shell replaces `${secret:NAME}` with nothing.
             if rule.name.eq_ignore_ascii_case("authorization") && rule.secrets().next().is_none() {
                 note(format!(

@@ -47,7 +47,8 @@ pub(super) fn headers(fields: &mut Fields, wire: &[String]) -> Vec<EgressHeader>
         let Some(rule) = fields.parsed::<HeaderRule>(&field, text) else { continue };
         let key = format_smolstr!("{}:{} {}", rule.host, rule.port, rule.name.to_ascii_lowercase());
         let secrets = rule.secrets().map(SmolStr::new).collect();
-        let header = EgressHeader { key: key.clone(), rule: rule.to_string(), secrets };
+        let encoded = rule.is_encoded().then_some(());
+        let header = EgressHeader { key: key.clone(), rule: rule.to_string(), encoded, secrets };
         if headers.insert(key, header.clone()).is_some_and(|earlier| earlier != header) {
             fields.refuse(&field, format!("sets the header {} for {} a second time", rule.name, rule.host));
         }
