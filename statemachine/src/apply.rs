@@ -7,6 +7,7 @@ mod access;
 mod catalog;
 mod egress;
 mod jobs;
+mod lifetimes;
 mod requests;
 mod status;
 mod templates;

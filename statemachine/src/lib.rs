@@ -101,7 +101,7 @@ pub use resources::{Capacity, Resources};
 pub use runtime_class::RUNTIME_CLASS_LABEL;
 /// The earlier name of [`SharedSpec`].
 pub use shared_spec::SharedSpec as Template;
-pub use shared_spec::{Shape, SharedSpec, TemplateOrigin, TemplateStart};
+pub use shared_spec::{RunLimit, Shape, SharedSpec, TemplateOrigin, TemplateStart};
 pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use spec::{FailurePolicy, Mode, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};

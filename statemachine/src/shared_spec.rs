@@ -12,7 +12,7 @@ use crate::ids::{Label, Revision, SandboxName, Timestamp};
 use crate::image_name::ClusterImage;
 use crate::job::JobNeeds;
 use crate::network::{Network, NetworkMode};
-use crate::options::{OptionNeeds, SandboxOptions};
+use crate::options::{ExpiryPolicy, IdleAction, OptionNeeds, SandboxOptions};
 use crate::resources::Resources;
 use crate::text_map::{Labels, TextMap};
 use crate::volume::{Mount, VolumeKind};
@@ -71,8 +71,21 @@ pub struct SharedSpec {
     /// When it is terminated at the latest, if its quota had a maximum lifetime. The decider fills this in.
     #[serde(with = "tags::LifetimeEnd")]
     pub lifetime_end: Option<Timestamp>,
+    /// Replaces `lifetime_end` if its quota stops it instead. The decider fills this in.
+    #[serde(with = "tags::RunLimit")]
+    pub run_limit: Option<RunLimit>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
+}
+
+/// How long each generation of a sandbox may run before the leader stops it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RunLimit {
+    /// In nanoseconds.
+    pub duration: i64,
+    /// Earlier time does not count, such as that in a warm pool.
+    pub since: Timestamp,
 }
 
 /// How a sandbox comes from a [`crate::NamedTemplate`].
@@ -138,6 +151,7 @@ impl Default for SharedSpec {
             cluster_image: None,
             build: None,
             lifetime_end: None,
+            run_limit: None,
             agent_selector: Labels::new(),
         }
     }
@@ -175,6 +189,20 @@ impl SharedSpec {
     /// Its volumes: the disk first, and parent directories before their children.
     pub fn mounts(&self) -> &[Mount] {
         self.volumes.as_deref().unwrap_or_default()
+    }
+
+    /// Whether terminating it deletes files that somebody may want to return to.
+    pub(crate) fn keeps_files(&self) -> bool {
+        let is_owned = |mount: &Mount| matches!(mount.kind, VolumeKind::Home | VolumeKind::Disk);
+        self.job.or(self.build).is_none() && !self.is_warm() && self.mounts().iter().any(is_owned)
+    }
+
+    /// Makes its expiry stop it, unless it has an expiry policy already.
+    pub(crate) fn stop_on_expiry(&mut self, resume_ttl: i64) {
+        self.options
+            .get_or_insert_default()
+            .on_expiry
+            .get_or_insert(ExpiryPolicy::new(IdleAction::Stop, resume_ttl));
     }
 
     /// Its volumes, which it must all own, after it has got a new name.

@@ -51,6 +51,7 @@ mod exec;
 mod failure;
 mod files;
 mod forward;
+pub mod lifetime;
 mod logs;
 mod metadata;
 mod shared_templates;

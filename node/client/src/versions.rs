@@ -29,3 +29,5 @@ pub const JUDGE: u64 = 15;
 pub const TEAMS: u64 = 16;
 /// The callbacks of jobs.
 pub const CALLBACKS: u64 = 17;
+/// Quotas that stop sandboxes instead of terminating them.
+pub const STOP_ON_EXPIRY: u64 = 17;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::encoding::tags;
 use crate::volume::format_size;
 
 /// One value for each amount of a sandbox that has a default and a ceiling.
@@ -30,6 +31,9 @@ pub struct SandboxRules {
     pub defaults: Amounts,
     /// The ceilings.
     pub max: Amounts,
+    /// Set if the lifetimes stop a sandbox that has a home or a disk, instead of terminating it.
+    #[serde(with = "tags::StopOnExpiry")]
+    pub stop_on_expiry: Option<()>,
     /// The runtime class of every sandbox.
     pub runtime_class: Option<SmolStr>,
 }
@@ -42,6 +46,9 @@ pub struct RulesChange {
     pub defaults: Amounts<Option<u64>>,
     /// See [`SandboxRules::max`].
     pub max: Amounts<Option<u64>>,
+    /// See [`SandboxRules::stop_on_expiry`].
+    #[serde(with = "tags::StopOnExpiry")]
+    pub stop_on_expiry: Option<bool>,
     /// See [`SandboxRules::runtime_class`].
     pub runtime_class: Option<Option<SmolStr>>,
 }
@@ -69,6 +76,10 @@ impl Amounts {
         ]
     }
 
+    pub(crate) fn ttl_nanos(&self) -> Option<i64> {
+        self.ttl_seconds.map(|seconds| seconds.cast_signed().saturating_mul(1_000_000_000))
+    }
+
     fn zip<T>(self, other: Amounts<T>, pick: impl Fn(Option<u64>, Option<T>) -> Option<u64>) -> Self {
         Self {
             cpu_millis: pick(self.cpu_millis, other.cpu_millis),
@@ -89,6 +100,7 @@ impl SandboxRules {
         Self {
             defaults: self.defaults.zip(change.defaults, |old, new| new.unwrap_or(old)),
             max: self.max.zip(change.max, |old, new| new.unwrap_or(old)),
+            stop_on_expiry: change.stop_on_expiry.map_or(self.stop_on_expiry, |stops| stops.then_some(())),
             runtime_class: change.runtime_class.clone().unwrap_or(self.runtime_class),
         }
     }
@@ -102,6 +114,7 @@ impl fmt::Display for SandboxRules {
                 value.map_or(Ok(()), |value| write!(f, ", {kind} {name} {}", format(value)))?;
             }
         }
+        self.stop_on_expiry.map_or(Ok(()), |()| f.write_str(", stop on expiry"))?;
         self.runtime_class.as_ref().map_or(Ok(()), |class| write!(f, ", runtime class {class}"))
     }
 }

@@ -86,6 +86,11 @@ impl State {
             }
         }
         self.outdate_instances(&before);
+        // A namespace whose quota is deleted inherits the default.
+        let rules = quota.map(|(_, rules)| rules).or_else(|| self.sandbox_rules(namespace?));
+        if rules.is_some_and(|rules| rules.stop_on_expiry.is_some()) {
+            self.convert_lifetimes(&before);
+        }
     }
 
     fn apply_to_ssh(&mut self, event: &SshEvent) {

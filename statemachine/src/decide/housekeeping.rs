@@ -5,7 +5,7 @@ use crate::decide::Outcome;
 use crate::decide::templates::Budget;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
-use crate::ids::AgentId;
+use crate::ids::{AgentId, Timestamp};
 use crate::limits::MAX_HOUSEKEEPING_EVENTS;
 use crate::state::Sandbox;
 
@@ -35,7 +35,12 @@ impl Draft {
             }
             left = left.saturating_sub(sandbox.event_weight());
             let has_time_left = sandbox.spec.template.lifetime_end.is_none_or(|end| end > now);
+            let is_due = |time: Option<Timestamp>| time.is_some_and(|time| time <= now);
             match sandbox.possible_pause().filter(|_| has_time_left) {
+                _ if is_due(sandbox.stop_time()) && !is_due(sandbox.end_time()) => {
+                    let reason = "it has run for the maximum lifetime of its quota";
+                    self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace: None }, reason);
+                }
                 Some(policy) => self.pause_expired(cause, &sandbox, policy.action),
                 None => self.terminate(cause, &sandbox, None, "expired"),
             }

@@ -110,6 +110,10 @@ pub(crate) type SigningKey = Tag<16, 6>;
 pub(crate) type JobCallback = Tag<17, 1>;
 /// [`crate::EgressHeader::encoded`].
 pub(crate) type EncodedHeader = Tag<17, 2>;
+/// [`crate::SandboxRules::stop_on_expiry`] and [`crate::RulesChange::stop_on_expiry`].
+pub(crate) type StopOnExpiry = Tag<17, 3>;
+/// [`crate::SharedSpec::run_limit`].
+pub(crate) type RunLimit = Tag<17, 4>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

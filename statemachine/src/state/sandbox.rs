@@ -334,9 +334,20 @@ impl Sandbox {
         expired.into_iter().chain(self.spec.template.lifetime_end).min()
     }
 
+    /// When its [run limit](crate::RunLimit) stops the generation that runs.
+    pub fn stop_time(&self) -> Option<Timestamp> {
+        let limit = self.spec.template.run_limit.filter(|_| self.status.phase == Phase::Running)?;
+        Some(self.status.running_since?.max(limit.since).plus(limit.duration))
+    }
+
     /// When housekeeping pauses or terminates it.
     pub(crate) fn next_expiry(&self) -> Option<Timestamp> {
-        self.possible_pause().and(self.status.expire_time).into_iter().chain(self.end_time()).min()
+        self.possible_pause()
+            .and(self.status.expire_time)
+            .into_iter()
+            .chain(self.end_time())
+            .chain(self.stop_time())
+            .min()
     }
 
     /// Whether a command, file call or connection resumes or starts it.

@@ -3,8 +3,8 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 
-use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, eventually};
-use sandkeeper_client::v1::Role;
+use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, by_name, eventually};
+use sandkeeper_client::v1::{Phase, ReadOptions, Role};
 use serde_json::{Value, json};
 
 use crate::gateway::harness::Gateways;
@@ -37,6 +37,37 @@ pub(super) async fn wait_warm(cluster: &Cluster, template: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_lifetime_warns_about_homes_or_stops_their_sandboxes() {
+    let cluster = start(4).await;
+    let warnings = async |line: &str| {
+        let ended = cluster.try_cli(line).await;
+        assert_eq!(ended.code, Some(0), "{ended:#?}");
+        ended.stderr
+    };
+    let create = |name: &str| format!("create {name} --mode strong --home-size 16MiB -- sleep 600");
+    assert_shows(&warnings("quota set --default --max-ttl 1h").await, &["deletes", "--on-expiry stop"]);
+    assert_shows(&warnings(&create("old")).await, &["its home will be deleted at"]);
+    assert_eq!(warnings("quota set --default --max-ttl 2s --on-expiry stop").await, "");
+    assert_shows(&cluster.cli("quota get").await, &["2s (stop)"]);
+    assert!(!warnings(&create("new")).await.contains("warning"));
+    for name in ["old", "new"] {
+        let id = cluster
+            .client()
+            .get(by_name(name), ReadOptions::default())
+            .await
+            .unwrap()
+            .sandbox
+            .unwrap()
+            .sandbox_id;
+        let stopped = cluster.wait_phase(&id, Phase::Stopped).await;
+        assert_eq!((stopped.expire_time, stopped.lifetime_end, stopped.volumes.len()), (0, 0, 1));
+        assert_shows(&stopped.reason, &["maximum lifetime"]);
+        cluster.cli(&format!("start {name}")).await;
+        assert_eq!(cluster.wait_phase(&id, Phase::Stopped).await.generation, 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn quotas_are_set_inherited_listed_and_deleted() {
     let cluster = start(1).await;
     let cli = async |line: &str| cluster.cli(line).await;
@@ -54,7 +85,7 @@ async fn quotas_are_set_inherited_listed_and_deleted() {
     assert_shows(&cluster.cli_with_token(&user, "quota get").await, &[inherited, rules[0], rules[1]]);
 
     let flags = "--default-cpu 0.5 --max-cpu 2 --default-disk 1GiB --max-disk 3GiB --default-ttl 1h --runtime-class runsc";
-    let own = cluster.try_cli(&format!("quota set -n team {flags}")).await;
+    let own = cluster.try_cli(&format!("quota set -n team {flags} --on-expiry terminate")).await;
     assert_eq!(own.stderr, "");
     assert_shows(
         &own.stdout,

@@ -58,12 +58,15 @@ struct Quota {
     max: SandboxAmounts,
     /// The runtime class of every sandbox. Empty allows any.
     runtime_class: String,
+    /// The lifetimes stop a sandbox that has a home or a disk, instead of terminating it.
+    stop_on_expiry: bool,
 }
 
 impl From<v1::Quota> for Quota {
     fn from(wire: v1::Quota) -> Self {
         let (used, limits) = (wire.used.unwrap_or_default(), wire.limits.unwrap_or_default());
-        let v1::SandboxRules { defaults, max, runtime_class } = wire.rules.unwrap_or_default();
+        let v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry } =
+            wire.rules.unwrap_or_default();
         Self {
             inherited: wire.inherited,
             sandboxes: QuotaTotal { used: used.sandboxes, limit: limits.sandboxes },
@@ -73,6 +76,7 @@ impl From<v1::Quota> for Quota {
             defaults: defaults.into(),
             max: max.into(),
             runtime_class,
+            stop_on_expiry: stop_on_expiry.unwrap_or_default(),
         }
     }
 }

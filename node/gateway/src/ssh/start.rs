@@ -4,8 +4,9 @@
 //! and with the idle timeout: one change succeeds, and the others reread the sandbox.
 
 use std::convert::Infallible;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
+use sandkeeper_client::lifetime::home_deletion_time;
 use sandkeeper_client::v1::Phase;
 use sandkeeper_client::{ClientError, Code, v1};
 use tokio::time::{Instant, sleep, timeout};
@@ -80,6 +81,12 @@ impl Start<'_> {
             never = Box::pin(self.show_progress()) => match never {},
         };
         self.awake.hold(&sandbox);
+        if let Some((output, time)) = self.output.zip(home_deletion_time(&sandbox)) {
+            let time =
+                humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(time.unsigned_abs()));
+            report(output, &format!("warning: box {} and its files will be deleted at {time}", self.name))
+                .await;
+        }
         Ok(sandbox)
     }
 

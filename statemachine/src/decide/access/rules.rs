@@ -10,6 +10,7 @@ use crate::job::JobNeeds;
 use crate::limits::{MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, Violation};
 use crate::rejection::Rejection;
 use crate::runtime_class::RUNTIME_CLASS_LABEL;
+use crate::shared_spec::RunLimit;
 use crate::spec::SandboxSpec;
 use crate::state::Sandbox;
 use crate::volume::{MAX_VOLUME_BYTES, MIN_VOLUME_BYTES, OwnedVolume, VolumeKind};
@@ -62,11 +63,12 @@ impl Draft {
         let disk = disk.and_then(|mount| self.state().volume(&mount.volume));
         // The expiry time of a job or build is a generous guard that no caller has chosen.
         let is_one_off = template.job.or(template.build).is_some();
+        let stops = rules.stop_on_expiry.is_some() && template.keeps_files();
         let amounts = Amounts {
             cpu_millis: Some(template.resources.cpu_millis),
             memory_bytes: Some(template.resources.memory_bytes),
             disk_bytes: can_have_disk(spec).then(|| disk.map_or(0, |disk| disk.size_bytes)),
-            ttl_seconds: asked.filter(|_| !is_one_off).map(|time| seconds_until(now, time)),
+            ttl_seconds: asked.filter(|_| !is_one_off && !stops).map(|time| seconds_until(now, time)),
         };
         self.check_ceilings(namespace, amounts)?;
         // The lifetime of a warm instance begins with its claim.
@@ -74,6 +76,14 @@ impl Draft {
             return Ok(asked);
         }
         let after = |seconds: u64| now.plus(seconds.cast_signed() * SECOND);
+        if stops {
+            let [default, max] = [rules.defaults, rules.max].map(|amounts| amounts.ttl_nanos());
+            let template = spec.template_mut();
+            template.run_limit = max.map(|duration| RunLimit { duration, since: now });
+            let Some(ttl) = default.filter(|_| asked.is_none()) else { return Ok(asked) };
+            template.stop_on_expiry(ttl);
+            return Ok(Some(now.plus(ttl)));
+        }
         // Rounded up to a second, so that equal sandboxes still share their spec in memory.
         let end = rules.max.ttl_seconds.map(|ttl| after(ttl).plus((-now.0).rem_euclid(SECOND)));
         if end.is_some() {
@@ -91,6 +101,9 @@ impl Draft {
     ) -> Result<Option<Timestamp>, Rejection> {
         let now = self.next_time();
         asked.map(|time| Expiry::At(time).time(now)).transpose()?;
+        if sandbox.spec.template.run_limit.is_some() {
+            return Ok(asked);
+        }
         let ttl_seconds = Some(asked.map_or(0, |time| seconds_until(now, time)));
         self.check_ceilings(&sandbox.spec.name.namespace, Amounts { ttl_seconds, ..Amounts::default() })?;
         Ok(asked.into_iter().chain(sandbox.spec.template.lifetime_end).min())

@@ -116,6 +116,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         cluster_image: base.cluster_image.clone(),
         build: None,
         lifetime_end: None,
+        run_limit: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }
 }

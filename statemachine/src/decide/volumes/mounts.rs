@@ -183,6 +183,7 @@ impl Draft {
         };
         let template = create.spec.template_mut();
         (template.origin, template.job, template.job_needs, template.lifetime_end) = (None, None, None, None);
+        template.run_limit = None;
         if let Some(envs) = &fork.envs {
             if let Some(principal) = &self.principal {
                 // Variables such as LD_PRELOAD decide what runs.

@@ -6,6 +6,7 @@ mod drains;
 pub(super) mod golden;
 mod hints;
 mod life_cycle;
+mod lifetimes;
 mod machines;
 mod memory_snapshots;
 mod properties;

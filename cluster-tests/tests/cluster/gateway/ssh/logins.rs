@@ -2,14 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use cluster_tests::{Cluster, ClusterOptions};
+use cluster_tests::{Cluster, ClusterOptions, VolumeOptions};
 use futures::future::join_all;
 use sandkeeper_client::v1;
 use test_ports::Ports;
 
 use super::super::harness::Gateways;
 use super::super::monitoring::wait_samples;
-use super::harness::{Person, generate_key, read};
+use super::harness::{Person, generate_key, reaches, read};
 
 async fn start(gateways: usize) -> (Cluster, Gateways) {
     let options = ClusterOptions { nodes: 1, agents: 1, slots: 32, ..ClusterOptions::default() };
@@ -167,5 +167,26 @@ async fn a_key_that_somebody_else_registers_still_leads_its_owner_home() {
     session.prints("ready").await;
     cluster.revoke_token("owner").await;
     session.prints("your key was removed").await;
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices and OpenSSH"]
+async fn a_login_warns_of_a_lifetime_and_starts_a_box_that_it_has_stopped() {
+    let volumes = Some(VolumeOptions::default());
+    let cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, volumes, ..Default::default() }).await;
+    let mut gateways = Gateways::prepare(&cluster, 1).await;
+    gateways.serve_ssh("--ssh-template=box").await;
+    cluster.cli("template create box --home-size 16MiB -- exec sleep 600").await;
+    cluster.cli("quota set --default --max-ttl 1h").await;
+    let ada = Person::registered(&cluster, &gateways, "ada").await;
+    let first = ada.try_run("", "echo thesis > $HOME/work").await;
+    assert!(first.stderr.contains("its files will be deleted at"), "{first:#?}");
+
+    cluster.cli("quota set --default --max-ttl 10s --on-expiry stop").await;
+    reaches(&cluster, &boxes(&cluster).await[0], v1::Phase::Stopped).await;
+    let second = ada.try_run("", "cat $HOME/work").await;
+    assert!(second.stdout == "thesis\n" && !second.stderr.contains("deleted"), "{second:#?}");
     cluster.terminate_all().await;
 }

@@ -145,6 +145,13 @@ fn wake(event: &Event, replica: &Replica, sessions: &Sessions) {
         EventKind::Access(event) if let AccessEvent::Egress(event) = &**event => {
             return wake_for_egress(event, replica, sessions);
         }
+        // Agents must not terminate the sandboxes that a quota now stops.
+        EventKind::Access(event) if let AccessEvent::QuotaChanged { quota, .. } = &**event => {
+            if quota.as_ref().is_none_or(|quota| quota.1.stop_on_expiry.is_some()) {
+                wake_all(sessions);
+            }
+            return;
+        }
         // Sandboxes that were held back may be on any agent.
         EventKind::RestoreConfirmed => return wake_all(sessions),
         EventKind::ClusterUpgraded { .. }

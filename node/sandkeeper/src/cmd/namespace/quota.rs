@@ -2,7 +2,7 @@
 
 use anyhow::anyhow;
 use clap::builder::NonEmptyStringValueParser;
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use sandkeeper_client::v1;
 
 use super::view;
@@ -118,9 +118,20 @@ struct Limits {
     /// Longest lifetime, including all extensions
     #[arg(long, value_name = "DURATION", value_parser = rule(seconds), help_heading = RULES)]
     max_ttl: Option<Limit>,
+    /// What --default-ttl and --max-ttl do to a sandbox that has a home or a disk [default: terminate]
+    #[arg(long, value_name = "ACTION", help_heading = RULES)]
+    on_expiry: Option<OnExpiry>,
     /// Runtime class that every sandbox gets; another one is rejected
     #[arg(long, value_name = "CLASS", value_parser = NonEmptyStringValueParser::new(), help_heading = RULES)]
     runtime_class: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum OnExpiry {
+    /// Delete it with its files
+    Terminate,
+    /// Keep its files, and begin a new lifetime at each start; also for existing sandboxes
+    Stop,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -164,6 +175,10 @@ pub async fn run(args: QuotaArgs, context: &Context) -> Result<(), CliError> {
                      {namespace}`"
                 ));
             }
+            let rules = set.quota.as_ref().and_then(|quota| quota.rules.as_ref());
+            if limits.on_expiry.is_none() && !rules.is_some_and(v1::SandboxRules::stop_on_expiry) {
+                output::warning(lifetime_warning(&limits));
+            }
             context.output.response(&set, |set| view::quotas(&set.quota))
         }
         QuotaCommand::Get { which, .. } if which.default => {
@@ -195,6 +210,20 @@ pub async fn run(args: QuotaArgs, context: &Context) -> Result<(), CliError> {
                     view::quotas(&deleted.quota)
                 }
             })
+        }
+    }
+}
+
+/// What a change of a quota that terminates sandboxes means for their files. Empty if it leaves the lifetimes alone.
+fn lifetime_warning(limits: &Limits) -> &'static str {
+    match (limits.default_ttl, limits.max_ttl) {
+        (None, None) => "",
+        (Some(Limit::AtMost(_)), _) | (_, Some(Limit::AtMost(_))) => {
+            "this lifetime deletes each new sandbox with its home and disk, including SSH boxes; use --on-expiry stop to \
+             keep their files"
+        }
+        _ => {
+            "existing sandboxes keep their lifetimes, and are then deleted; use --on-expiry stop to keep their files"
         }
     }
 }
@@ -232,7 +261,8 @@ fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
         runtime_class.clear();
         unset.push("runtime_class".to_owned());
     }
-    let rules = if_set(v1::SandboxRules { defaults, max, runtime_class });
+    let stop_on_expiry = limits.on_expiry.map(|action| action == OnExpiry::Stop);
+    let rules = if_set(v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry });
     let default_quota = namespace.is_empty();
     v1::SetQuotaRequest { namespace, limits: Some(totals), unset, rules, default_quota, delete: false }
 }

@@ -62,6 +62,7 @@ fn totals(quota: &v1::Quota) -> Vec<String> {
 fn rules(quota: &v1::Quota) -> Option<[Vec<String>; 2]> {
     let rules = quota.rules.as_ref()?;
     let max = rules.max.unwrap_or_default();
+    let action = if rules.stop_on_expiry() { " (stop)" } else { "" };
     let row = |title: &str, amounts: v1::SandboxAmounts| {
         vec![
             name(quota),
@@ -69,7 +70,8 @@ fn rules(quota: &v1::Quota) -> Option<[Vec<String>; 2]> {
             limit(amounts.cpu_millis.or(max.cpu_millis), human::cpu),
             limit(amounts.memory_bytes.or(max.memory_bytes), human::bytes),
             limit(amounts.disk_bytes.or(max.disk_bytes), human::bytes),
-            limit(amounts.ttl_seconds.or(max.ttl_seconds), |ttl| human::duration(Duration::from_secs(ttl))),
+            limit(amounts.ttl_seconds.or(max.ttl_seconds), |ttl| human::duration(Duration::from_secs(ttl)))
+                + action,
             human::or_none(&rules.runtime_class),
         ]
     };

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use sandkeeper_client::lifetime::home_deletion_time;
 use sandkeeper_client::v1;
 
 use super::{create_batch, create_stream};
@@ -107,6 +108,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     let mut request =
         request(name, mode, given(spec, life, &egress, mounts)?, request_id, context.namespace());
     request.secret_envs = secrets.read().await?;
+    let chose_expiry = request.expiry.is_some();
     let doing = format!("creating {}", request.name);
     let named =
         v1::SandboxRef { namespace: context.namespace(), name: request.name.clone(), ..Default::default() };
@@ -117,6 +119,12 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     }
     if let Some(sandbox) = answer.sandbox.as_ref().filter(|sandbox| !sandbox.template.is_empty()) {
         note(origin(sandbox));
+    }
+    if let Some(time) = answer.sandbox.as_ref().filter(|_| !chose_expiry).and_then(home_deletion_time) {
+        note(format!(
+            "warning: the sandbox and its home will be deleted at {}, because its quota or template sets a lifetime",
+            crate::human::moment(time)
+        ));
     }
     context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
 }

@@ -82,6 +82,7 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("created", moment(sandbox.create_timestamp)),
         ("running since", moment(sandbox.running_timestamp)),
         ("expires", deadline(sandbox.expire_time, "never")),
+        ("stops", deadline(sandbox.stop_time, "")),
         ("lifetime ends", deadline(sandbox.lifetime_end, "")),
         ("revision", sandbox.revision.to_string()),
         ("request id", sandbox.request_id.clone()),

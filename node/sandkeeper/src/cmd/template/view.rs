@@ -142,6 +142,7 @@ fn as_sandbox(template: &v1::Template, spec: v1::CreateSandboxRequest) -> v1::Sa
         volumes: Vec::new(),
         template: String::new(),
         lifetime_end: 0,
+        stop_time: 0,
         warm: false,
         claimed: false,
         suspension: 0,

@@ -79,6 +79,7 @@ pub(super) fn what(
             cluster_image: None,
             build: None,
             lifetime_end: None,
+            run_limit: None,
             agent_selector: wire.agent_selector.into(),
         }
         .into(),

@@ -35,6 +35,7 @@ pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, Acces
         amounts.disk_bytes = unset.change(&format!("{kind}.disk_bytes"), disk_bytes);
         amounts.ttl_seconds = unset.change(&format!("{kind}.ttl_seconds"), ttl_seconds);
     }
+    rules.stop_on_expiry = asked.stop_on_expiry;
     let class = Some(asked.runtime_class).filter(|class| !class.is_empty());
     rules.runtime_class = unset.change("runtime_class", class.map(Into::into));
     let known = "must contain only sandboxes, cpu_millis, memory_bytes and storage_bytes, runtime_class, and amounts such as \
@@ -94,6 +95,7 @@ pub(crate) fn quota(state: &State, namespace: Option<&Label>) -> v1::Quota {
         rules: (rules != SandboxRules::default()).then(|| v1::SandboxRules {
             defaults: Some(amounts(rules.defaults)),
             max: Some(amounts(rules.max)),
+            stop_on_expiry: rules.stop_on_expiry.map(|()| true),
             runtime_class: rules.runtime_class.unwrap_or_default().into(),
         }),
         inherited,
