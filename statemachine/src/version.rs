@@ -60,3 +60,6 @@ pub const TEAMS_SINCE: u32 = 16;
 
 /// The first version in which jobs have callbacks.
 pub(crate) const CALLBACKS_SINCE: u32 = 17;
+
+/// The first version that has a default egress policy.
+pub(crate) const DEFAULT_POLICY_SINCE: u32 = 17;

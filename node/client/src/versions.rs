@@ -31,3 +31,5 @@ pub const TEAMS: u64 = 16;
 pub const CALLBACKS: u64 = 17;
 /// Quotas that stop sandboxes instead of terminating them.
 pub const STOP_ON_EXPIRY: u64 = 17;
+/// The default egress policy.
+pub const DEFAULT_POLICY: u64 = 17;

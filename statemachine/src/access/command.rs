@@ -9,7 +9,7 @@ use super::rules::{RulesChange, SandboxRules};
 use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, Rotation, TokenSpec};
 use crate::ids::{Digest, Label, Timestamp};
-use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, EGRESS_NAMES_SINCE, SECURITY_SINCE, TEAMS_SINCE};
+use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, SECURITY_SINCE, TEAMS_SINCE};
 
 /// An access control command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -164,7 +164,7 @@ impl AccessCommand {
             Self::ChangeQuota { .. } | Self::RotateToken { .. } | Self::SetSigningKey { .. } => TEAMS_SINCE,
             Self::Ssh(SshCommand::AddSigned { .. }) => DERIVED_ACCESS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
-            Self::Egress(_) => EGRESS_NAMES_SINCE,
+            Self::Egress(command) => command.min_cluster_version(),
             _ => SECURITY_SINCE,
         }
     }
@@ -175,7 +175,7 @@ impl AccessEvent {
         match self {
             Self::QuotaChanged { .. } | Self::TokenRotated { .. } | Self::SigningKeySet { .. } => TEAMS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
-            Self::Egress(_) => EGRESS_NAMES_SINCE,
+            Self::Egress(event) => event.min_cluster_version(),
             _ => SECURITY_SINCE,
         }
     }

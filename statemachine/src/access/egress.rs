@@ -10,6 +10,7 @@ use uuid::Uuid;
 use crate::egress::EgressRules;
 use crate::ids::{Label, Timestamp};
 use crate::text_map::Labels;
+use crate::version::{DEFAULT_POLICY_SINCE, EGRESS_NAMES_SINCE};
 
 /// A value that agents add to the requests of a namespace's sandboxes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -78,11 +79,15 @@ pub enum EgressCommand {
     SetPolicy {
         /// The namespace.
         namespace: Label,
-        /// None removes the policy.
+        /// None removes its policy or its exemption.
         rules: Option<EgressRules>,
     },
     /// From the leader: store the authority, unless the cluster has one with another certificate.
     SetAuthority(EgressAuthority),
+    /// Set or remove the policy of namespaces that have none of their own. A first one exempts those that exist.
+    SetDefaultPolicy(Option<EgressRules>),
+    /// Leave a namespace without any policy, although there is a default.
+    Exempt(Label),
 }
 
 /// An event about secrets, policies or the authority.
@@ -111,29 +116,61 @@ pub enum EgressEvent {
     PolicyDeleted(Label),
     /// The cluster has this authority.
     AuthoritySet(Arc<EgressAuthority>),
+    /// The cluster has this default policy.
+    DefaultPolicySet {
+        /// The rules.
+        rules: Arc<EgressRules>,
+        /// The namespaces that become exempt from it.
+        exempt: Vec<Label>,
+    },
+    /// The cluster has no default policy and no exemptions any more.
+    DefaultPolicyDeleted,
+    /// A namespace has neither a policy of its own nor the default.
+    Exempted(Label),
+    /// A namespace is subject to the default policy, and its sandboxes become governed.
+    ExemptionEnded(Label),
 }
 
 impl EgressCommand {
+    pub(crate) fn min_cluster_version(&self) -> u32 {
+        match self {
+            Self::SetDefaultPolicy(_) | Self::Exempt(_) => DEFAULT_POLICY_SINCE,
+            _ => EGRESS_NAMES_SINCE,
+        }
+    }
+
     /// The namespace of a command about a secret.
     pub(crate) fn secret_namespace(&self) -> Option<&Label> {
         match self {
             Self::SetSecret(NewSecret { namespace, .. }) | Self::DeleteSecret { namespace, .. } => {
                 Some(namespace)
             }
-            Self::SetPolicy { .. } | Self::SetAuthority(_) => None,
+            _ => None,
         }
     }
 }
 
 impl EgressEvent {
+    pub(crate) fn min_cluster_version(&self) -> u32 {
+        match self {
+            Self::DefaultPolicySet { .. }
+            | Self::DefaultPolicyDeleted
+            | Self::Exempted(_)
+            | Self::ExemptionEnded(_) => DEFAULT_POLICY_SINCE,
+            _ => EGRESS_NAMES_SINCE,
+        }
+    }
+
     /// The namespace in whose history it appears.
     pub fn namespace(&self) -> Option<&Label> {
         match self {
             Self::SecretSet(secret) => Some(&secret.namespace),
             Self::SecretDeleted { namespace, .. }
             | Self::PolicySet { namespace, .. }
+            | Self::Exempted(namespace)
+            | Self::ExemptionEnded(namespace)
             | Self::PolicyDeleted(namespace) => Some(namespace),
-            Self::AuthoritySet(_) => None,
+            Self::AuthoritySet(_) | Self::DefaultPolicySet { .. } | Self::DefaultPolicyDeleted => None,
         }
     }
 
@@ -142,7 +179,7 @@ impl EgressEvent {
         match self {
             Self::SecretSet(secret) => Some(&secret.name),
             Self::SecretDeleted { name, .. } => Some(name),
-            Self::PolicySet { .. } | Self::PolicyDeleted(_) | Self::AuthoritySet(_) => None,
+            _ => None,
         }
     }
 }

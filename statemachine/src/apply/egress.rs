@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::access::EgressEvent;
 use crate::ids::Label;
-use crate::state::{AccessRecord, EgressRecord, State};
+use crate::state::{AccessRecord, EgressRecord, EgressTable, State};
 
 impl State {
     pub(super) fn apply_to_egress(&mut self, event: &EgressEvent) {
@@ -19,12 +19,34 @@ impl State {
                 if *governs_existing {
                     self.govern_all(namespace);
                 }
+                self.remove_egress(|table| table.take_exemption(namespace));
                 EgressRecord::Policy(namespace.clone(), Arc::clone(rules))
             }
             EgressEvent::PolicyDeleted(namespace) => {
                 let existed = self.remove_egress(|table| table.take_policy(namespace));
                 assert!(existed, "event {} deletes an egress policy that does not exist", self.revision);
                 return;
+            }
+            EgressEvent::DefaultPolicySet { rules, exempt } => {
+                for namespace in exempt {
+                    self.put_access(&AccessRecord::Egress(EgressRecord::Exemption(namespace.clone())));
+                }
+                EgressRecord::DefaultPolicy(Arc::clone(rules))
+            }
+            EgressEvent::DefaultPolicyDeleted => {
+                for namespace in self.exempt_namespaces().cloned().collect::<Vec<_>>() {
+                    self.remove_egress(|table| table.take_exemption(&namespace));
+                }
+                self.remove_egress(EgressTable::take_default_policy);
+                return;
+            }
+            EgressEvent::Exempted(namespace) => {
+                self.remove_egress(|table| table.take_policy(namespace));
+                EgressRecord::Exemption(namespace.clone())
+            }
+            EgressEvent::ExemptionEnded(namespace) => {
+                self.remove_egress(|table| table.take_exemption(namespace));
+                return self.govern_all(namespace);
             }
             EgressEvent::AuthoritySet(authority) => EgressRecord::Authority(Arc::clone(authority)),
         };

@@ -85,7 +85,7 @@ impl Draft {
         if self.state().egress_policy(namespace).is_some() {
             return Err(Rejection::FailedPrecondition(format!(
                 "namespace {namespace} has an egress policy, and these sandboxes were started without it; adopt them \
-                 into another namespace"
+                 into another namespace that has none"
             )));
         }
         let Some(there) = context.unknown().get(agent).cloned() else {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
@@ -15,6 +15,8 @@ use crate::ids::Label;
 pub(crate) struct EgressTable {
     pub(super) secrets: OrdMap<(Label, SmolStr), Arc<Secret>>,
     pub(super) policies: OrdMap<Label, Arc<EgressRules>>,
+    pub(super) default_policy: Option<Arc<EgressRules>>,
+    pub(super) exempt: OrdSet<Label>,
     pub(super) authority: Option<Arc<EgressAuthority>>,
 }
 
@@ -24,6 +26,8 @@ pub(crate) enum EgressRecord {
     Secret(Arc<Secret>),
     Policy(Label, Arc<EgressRules>),
     Authority(Arc<EgressAuthority>),
+    DefaultPolicy(Arc<EgressRules>),
+    Exemption(Label),
 }
 
 impl EgressTable {
@@ -33,7 +37,11 @@ impl EgressTable {
             .policies
             .iter()
             .map(|(namespace, rules)| EgressRecord::Policy(namespace.clone(), Arc::clone(rules)));
-        secrets.chain(policies).chain(self.authority.clone().map(EgressRecord::Authority))
+        secrets
+            .chain(policies)
+            .chain(self.authority.clone().map(EgressRecord::Authority))
+            .chain(self.default_policy.clone().map(EgressRecord::DefaultPolicy))
+            .chain(self.exempt.iter().cloned().map(EgressRecord::Exemption))
     }
 
     /// Inserts a record, and returns the one that it replaces.
@@ -47,6 +55,12 @@ impl EgressTable {
                 let old = self.policies.insert(namespace.clone(), Arc::clone(rules));
                 old.map(|old| EgressRecord::Policy(namespace.clone(), old))
             }
+            EgressRecord::DefaultPolicy(rules) => {
+                self.default_policy.replace(Arc::clone(rules)).map(EgressRecord::DefaultPolicy)
+            }
+            EgressRecord::Exemption(namespace) => {
+                self.exempt.insert(namespace.clone()).map(EgressRecord::Exemption)
+            }
             EgressRecord::Authority(authority) => {
                 self.authority.replace(Arc::clone(authority)).map(EgressRecord::Authority)
             }
@@ -55,6 +69,14 @@ impl EgressTable {
 
     pub(crate) fn take_secret(&mut self, namespace: &Label, name: &SmolStr) -> Option<EgressRecord> {
         self.secrets.remove(&(namespace.clone(), name.clone())).map(EgressRecord::Secret)
+    }
+
+    pub(crate) fn take_default_policy(&mut self) -> Option<EgressRecord> {
+        self.default_policy.take().map(EgressRecord::DefaultPolicy)
+    }
+
+    pub(crate) fn take_exemption(&mut self, namespace: &Label) -> Option<EgressRecord> {
+        self.exempt.remove(namespace).map(EgressRecord::Exemption)
     }
 
     pub(crate) fn take_policy(&mut self, namespace: &Label) -> Option<EgressRecord> {

@@ -28,8 +28,36 @@ impl State {
         self.access.egress.secrets.len()
     }
 
-    /// The egress policy of a namespace.
+    /// The egress policy that applies to a namespace: its own, or else the default unless it is exempt.
     pub fn egress_policy(&self, namespace: &Label) -> Option<&EgressRules> {
+        self.own_egress_policy(namespace)
+            .or_else(|| self.default_egress_policy().filter(|_| !self.is_exempt(namespace)))
+    }
+
+    /// The default egress policy.
+    pub fn default_egress_policy(&self) -> Option<&EgressRules> {
+        self.access.egress.default_policy.as_deref()
+    }
+
+    /// The namespaces that have no egress policy although there is a default.
+    pub fn exempt_namespaces(&self) -> impl Iterator<Item = &Label> {
+        self.access.egress.exempt.iter()
+    }
+
+    pub(crate) fn is_exempt(&self, namespace: &Label) -> bool {
+        self.access.egress.exempt.contains(namespace)
+    }
+
+    /// The sandboxes with an allocation that a change of the default policy may affect.
+    pub fn default_policy_dependents(&self) -> impl Iterator<Item = &Sandbox> {
+        let inherits =
+            |namespace: &Label| self.own_egress_policy(namespace).is_none() && !self.is_exempt(namespace);
+        let found = self.with_egress_options.iter().filter(move |(namespace, _)| inherits(namespace));
+        found.map(|(_, id)| self.indexed_sandbox(id)).filter(|sandbox| !sandbox.status.held.is_empty())
+    }
+
+    /// A namespace's own egress policy.
+    pub fn own_egress_policy(&self, namespace: &Label) -> Option<&EgressRules> {
         self.access.egress.policies.get(namespace).map(Arc::as_ref)
     }
 

@@ -55,7 +55,7 @@ pub use cluster::{Cluster, Restored};
 pub use copies::CopyVerdict;
 pub use drain::Drain;
 pub(crate) use drain::Leave;
-pub(crate) use egress::EgressRecord;
+pub(crate) use egress::{EgressRecord, EgressTable};
 pub use hashed::Hashed;
 use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;

@@ -71,7 +71,7 @@ async fn malformed_rules_and_unknown_secrets_are_explained() {
     set_secret(&cluster, KEY).await;
     cluster.try_cli(&format!("create bad -n other --image app {HEADER}")).await.failed_saying(&["KEY"]);
     let rules = Some(v1::EgressRules { egress: None, deny: vec!["*.com".to_owned()] });
-    let policy = v1::SetEgressPolicyRequest { namespace: "default".to_owned(), rules };
+    let policy = v1::SetEgressPolicyRequest { namespace: "default".to_owned(), rules, ..Default::default() };
     let error = client.set_egress_policy(policy).await.unwrap_err().to_string();
     assert!(error.contains("top-level domain"), "{error}");
 }

@@ -60,6 +60,37 @@ fn a_policy_binds_every_sandbox_of_its_namespace() {
     });
 }
 
+#[test]
+#[ignore = "needs root, crun, busybox, nft, iproute2, openssl and Node.js"]
+fn the_default_policy_binds_new_namespaces() {
+    alone(async || {
+        let rig = Rig::start(&["curl"]).await;
+        create(&rig, "old", "").await;
+        let set = rig.cli("egress policy set --default --egress-allow api.test").await;
+        assert!(set.contains("default (exempt)"), "{set}");
+        create(&rig, "new", "-n team").await;
+        let new = "new -n team";
+        curl(&rig, new, &[("https://api.test", REACHED), ("https://pypi.test", NO_NAME)]).await;
+        curl(&rig, "old", &[("https://pypi.test", REACHED)]).await;
+
+        let user = rig.create_token("user", v1::Role::User, "team").await;
+        let shown = rig.cli_with_token(&user, "egress policy list").await;
+        assert!(shown.contains("team (inherited)") && !shown.contains("default"), "{shown}");
+        for line in ["exempt", "delete --default", "get --default"] {
+            assert_eq!(rig.try_cli_with_token(&user, &format!("egress policy {line}")).await.code, Some(1));
+        }
+        for (change, name, expected) in [
+            ("set --default --egress-allow pypi.test", new, NO_NAME),
+            ("delete", "old", NO_NAME),
+            ("exempt -n team", new, REACHED),
+            ("delete --default", "old", REACHED),
+        ] {
+            rig.cli(&format!("egress policy {change}")).await;
+            curl(&rig, name, &[("https://api.test", expected)]).await;
+        }
+    });
+}
+
 async fn assert_bound(rig: &Rig, name: &str) {
     let cases = [
         ("https://api.test", REACHED),

@@ -6,7 +6,7 @@ use super::access::IDEMPOTENT;
 use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::EGRESS_NAMES;
+use crate::versions::{DEFAULT_POLICY, EGRESS_NAMES};
 
 impl Client {
     /// Creates or replaces a named secret. Running sandboxes use the new value, unless the response has a warning.
@@ -42,6 +42,9 @@ impl Client {
         request: v1::SetEgressPolicyRequest,
     ) -> Result<v1::SetEgressPolicyResponse, ClientError> {
         self.require_version(EGRESS_NAMES, "an egress policy").await?;
+        if request.default_policy || request.exempt {
+            self.require_version(DEFAULT_POLICY, "a default egress policy").await?;
+        }
         self.unary(IDEMPOTENT, &request).await
     }
 

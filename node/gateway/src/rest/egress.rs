@@ -33,12 +33,19 @@ struct EgressRules {
 struct EgressPolicy {
     namespace: String,
     rules: EgressRules,
+    /// Present if these are the rules of the default policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    inherited: Option<bool>,
 }
 
 impl From<v1::EgressPolicy> for EgressPolicy {
     fn from(wire: v1::EgressPolicy) -> Self {
         let v1::EgressRules { egress, deny } = wire.rules.unwrap_or_default();
-        Self { namespace: wire.namespace, rules: EgressRules { egress: egress.map(Into::into), deny } }
+        Self {
+            namespace: wire.namespace,
+            inherited: wire.inherited.then_some(true),
+            rules: EgressRules { egress: egress.map(Into::into), deny },
+        }
     }
 }
 
@@ -98,7 +105,8 @@ async fn delete_egress_policy(call: Call) -> Result<Json<EgressChange>, ApiError
 }
 
 async fn change_policy(call: &Call, rules: Option<v1::EgressRules>) -> Result<Json<EgressChange>, ApiError> {
-    let request = v1::SetEgressPolicyRequest { namespace: call.namespace.clone(), rules };
+    let request =
+        v1::SetEgressPolicyRequest { namespace: call.namespace.clone(), rules, ..Default::default() };
     Ok(EgressChange::json(call.client().set_egress_policy(request).await?.warning))
 }
 

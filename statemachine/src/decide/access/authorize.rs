@@ -88,7 +88,11 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | AccessCommand::Secure { .. } => Needs::Admin,
             AccessCommand::SetQuota { .. }
             | AccessCommand::ChangeQuota { .. }
-            | AccessCommand::Egress(EgressCommand::SetPolicy { .. }) => Needs::Operator,
+            | AccessCommand::Egress(
+                EgressCommand::SetPolicy { .. }
+                | EgressCommand::SetDefaultPolicy(_)
+                | EgressCommand::Exempt(_),
+            ) => Needs::Operator,
             AccessCommand::Egress(EgressCommand::SetAuthority(_)) => Needs::ControlPlane,
             AccessCommand::Join { .. } => Needs::JoinToken,
             AccessCommand::Ssh(

@@ -1,18 +1,13 @@
-//! Sets and deletes secrets and egress policies, and stores the interception authority.
+//! Sets and deletes secrets, and stores the interception authority.
 
 use std::sync::Arc;
-
-use smol_str::SmolStr;
 
 use crate::access::{AccessEvent, EgressAuthority, EgressCommand, EgressEvent, NewSecret, Secret};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
-use crate::egress::EgressRules;
 use crate::ids::Label;
-use crate::limits::{
-    MAX_EGRESS_POLICIES, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, check_egress_policy, check_secret_labels,
-};
+use crate::limits::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, check_secret_labels};
 use crate::rejection::Rejection;
 
 impl Draft {
@@ -29,17 +24,12 @@ impl Draft {
                 let event = EgressEvent::SecretDeleted { namespace: namespace.clone(), name: name.clone() };
                 Some((event, format!("secret {name}")))
             }
-            EgressCommand::SetPolicy { namespace, rules }
-                if self.state().egress_policy(namespace) == rules.as_ref() =>
-            {
-                None
-            }
             EgressCommand::SetPolicy { namespace, rules: Some(rules) } => {
-                Some(self.set_policy(namespace, rules)?)
+                self.set_policy(namespace, rules)?
             }
-            EgressCommand::SetPolicy { namespace, rules: None } => {
-                Some((EgressEvent::PolicyDeleted(namespace.clone()), format!("namespace {namespace}")))
-            }
+            EgressCommand::SetPolicy { namespace, rules: None } => self.delete_policy(namespace)?,
+            EgressCommand::SetDefaultPolicy(rules) => self.set_default_policy(rules.as_ref())?,
+            EgressCommand::Exempt(namespace) => self.exempt(namespace)?,
             EgressCommand::SetAuthority(authority) => self.set_authority(authority),
         };
         if let Some((event, reason)) = decided {
@@ -88,25 +78,6 @@ impl Draft {
             return Err(Rejection::FailedPrecondition(text));
         }
         self.check_share("secrets", total as u64 + 1, MAX_SECRETS as u64, |_| own as u64)
-    }
-
-    fn set_policy(&self, namespace: &Label, rules: &EgressRules) -> Result<(EgressEvent, String), Rejection> {
-        check_egress_policy(rules).map_err(Rejection::Invalid)?;
-        let is_new = self.state().egress_policy(namespace).is_none();
-        if is_new && self.state().egress_policies().len() >= MAX_EGRESS_POLICIES {
-            return Err(Rejection::FailedPrecondition(format!(
-                "the limit of {MAX_EGRESS_POLICIES} namespaces with an egress policy is reached; delete some policies"
-            )));
-        }
-        let governs_existing = is_new && self.state().usage(namespace).sandboxes > 0;
-        if governs_existing {
-            self.check_governable(namespace)?;
-        }
-        let list = |rules: &[SmolStr]| if rules.is_empty() { "nothing".to_owned() } else { rules.join(", ") };
-        let allow = rules.allow.as_deref().map_or_else(|| "everything".to_owned(), list);
-        let reason = format!("namespace {namespace}: allow {allow}; deny {}", list(&rules.deny));
-        let (namespace, rules) = (namespace.clone(), Arc::new(rules.clone()));
-        Ok((EgressEvent::PolicySet { namespace, rules, governs_existing }, reason))
     }
 
     fn set_authority(&self, new: &EgressAuthority) -> Option<(EgressEvent, String)> {

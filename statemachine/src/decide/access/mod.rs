@@ -4,6 +4,7 @@
 mod authorize;
 mod egress;
 mod grants;
+mod policies;
 mod quotas;
 mod rules;
 mod shares;

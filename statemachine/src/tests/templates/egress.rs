@@ -124,6 +124,53 @@ fn names_need_version_14_and_a_capable_agent() {
 }
 
 #[test]
+fn the_default_policy_binds_new_namespaces_and_those_that_give_up_their_exemption() {
+    let default = |allow: Option<&str>| {
+        egress(EgressCommand::SetDefaultPolicy(
+            allow.map(|text| EgressRules { allow: Some(list(text)), deny: Vec::new() }),
+        ))
+    };
+    let exempt = |namespace: &str| egress(EgressCommand::Exempt(label(namespace)));
+    let container = |text: &str| {
+        let mut create = create(text);
+        create.spec.template_mut().image = "debian".into();
+        make(create)
+    };
+    let on_host = |text: &str| {
+        let mut create = create(text);
+        create.spec.template_mut().network.mode = Some(NetworkMode::Host);
+        make(create)
+    };
+    assert!(World::of_version(16).rejection(default(None)).contains("version 17"));
+    let mut world = with_proxy(NetworkMode::Bridge);
+    assert!(world.rejection(exempt("new")).contains("no default"));
+    for command in [container("old/a"), on_host("hosts/a"), default(Some("a.test")), container("new/a")] {
+        world.must(command);
+    }
+    let (user, first) = (world.user("new"), world.digest_of("new/a"));
+    assert!(first > 1 && world.digest_of("old/a") == 0);
+    for command in [exempt("new"), default(None)] {
+        assert_eq!(world.call(&user, command).unwrap_err().code(), "PERMISSION_DENIED");
+    }
+    for command in [on_host("new/b"), policy("hosts", None)] {
+        assert!(world.rejection(command).contains("cannot be enforced"));
+    }
+    for command in [default(Some("b.test")), policy("old", None), policy("new", Some("c.test"))] {
+        world.must(command);
+    }
+    let second = world.digest_of("old/a");
+    assert!(second > 1 && second != first && second != world.digest_of("new/a"));
+    assert_eq!(world.state.default_policy_dependents().count(), 1);
+    for (command, digest) in
+        [(policy("new", None), second), (exempt("new"), 0), (policy("new", None), second), (default(None), 0)]
+    {
+        world.must(command);
+        assert_eq!(world.digest_of("new/a"), digest);
+    }
+    assert_eq!(world.state.exempt_namespaces().count(), 0);
+}
+
+#[test]
 fn a_change_is_one_event_and_keeps_the_sandbox_on_the_bridge() {
     let mut world = with_proxy(NetworkMode::Bridge);
     world.must(make(create("web")));

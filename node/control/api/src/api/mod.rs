@@ -368,7 +368,11 @@ fn kind_of(command: &Command) -> &'static str {
             AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",
             AccessCommand::Egress(EgressCommand::SetSecret(_)) => "set_secret",
             AccessCommand::Egress(EgressCommand::DeleteSecret { .. }) => "delete_secret",
-            AccessCommand::Egress(EgressCommand::SetPolicy { .. }) => "set_egress_policy",
+            AccessCommand::Egress(
+                EgressCommand::SetPolicy { .. }
+                | EgressCommand::SetDefaultPolicy(_)
+                | EgressCommand::Exempt(_),
+            ) => "set_egress_policy",
             _ => "internal",
         },
         Command::ConfirmRestore => "confirm_restore",

@@ -132,6 +132,9 @@ fn wake_for_volumes(event: &Event, sessions: &Sessions) {
 
 /// Wakes the workers of the sandboxes that depend on a secret or a policy.
 fn wake_for_egress(event: &EgressEvent, replica: &Replica, sessions: &Sessions) {
+    if matches!(event, EgressEvent::DefaultPolicySet { .. } | EgressEvent::DefaultPolicyDeleted) {
+        return wake_all(sessions);
+    }
     let Some(namespace) = event.namespace() else { return };
     for sandbox in replica.state().egress_dependents(namespace, event.secret_name()) {
         for session in sandbox.status.held.iter().filter_map(|held| sessions.get(&held.agent)) {

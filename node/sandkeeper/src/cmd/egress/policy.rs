@@ -1,5 +1,6 @@
 //! `sandkeeper egress policy`.
 
+use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
 
@@ -22,44 +23,87 @@ pub struct PolicyArgs {
 
 #[derive(Debug, Subcommand)]
 enum PolicyCommand {
-    /// Replace the policy of a namespace
+    /// Replace the policy of a namespace, or the default policy
     ///
     /// The policy applies to running sandboxes too, and their connections that it forbids are closed. Without
-    /// --egress-allow and --no-egress, it allows everything that it does not deny.
+    /// --egress-allow and --no-egress, it allows everything that it does not deny. A first default policy exempts the
+    /// namespaces that exist.
     #[command(after_help = "Examples:\n  \
         sandkeeper egress policy set -n agents --egress-allow 'pypi.org,*.github.com' --egress-deny gist.github.com\n  \
-        sandkeeper egress policy set -n judge --no-egress")]
+        sandkeeper egress policy set -n judge --no-egress\n  sandkeeper egress policy set --default --no-egress")]
     #[command(mut_arg("egress-header", |arg| arg.hide(true)), mut_arg("egress-intercept", |arg| arg.hide(true)))]
-    Set(EgressArgs),
-    /// Show the policy of a namespace
+    Set {
+        #[command(flatten)]
+        which: Which,
+        #[command(flatten)]
+        flags: EgressArgs,
+    },
+    /// Show the policy that applies to a namespace, or the default policy
     #[command(after_help = "Examples:\n  sandkeeper egress policy get -n agents")]
-    Get,
-    /// List the policies of all namespaces
+    Get(Which),
+    /// List the policies and exemptions of all namespaces, and the default policy
     #[command(visible_alias = "ls", after_help = "Examples:\n  sandkeeper egress policy list -o json")]
     List,
-    /// Delete the policy of a namespace, so that only its sandboxes' own rules apply
+    /// Delete the policy or the exemption of a namespace, or the default policy
+    ///
+    /// The namespace then inherits the default policy. Without one, only its sandboxes' own rules apply.
     #[command(visible_alias = "rm", after_help = "Examples:\n  sandkeeper egress policy delete -n agents")]
-    Delete,
+    Delete(Which),
+    /// Leave a namespace without any policy, although there is a default policy
+    #[command(after_help = "Examples:\n  sandkeeper egress policy exempt -n platform")]
+    Exempt,
+}
+
+#[derive(Args, Debug)]
+struct Which {
+    /// Select the default policy, which applies to each new namespace without a policy of its own
+    #[arg(long)]
+    default: bool,
+}
+
+impl Which {
+    /// The request that deletes this policy.
+    fn request(&self, context: &Context) -> Result<v1::SetEgressPolicyRequest, CliError> {
+        if self.default && context.globals().namespace_is_flag {
+            return Err(CliError::Usage(
+                "the default policy has no namespace; omit -n or --default".to_owned(),
+            ));
+        }
+        let namespace = if self.default { String::new() } else { context.namespace() };
+        Ok(v1::SetEgressPolicyRequest { namespace, default_policy: self.default, ..Default::default() })
+    }
 }
 
 /// Runs the subcommand.
 pub async fn run(args: PolicyArgs, context: &Context) -> Result<(), CliError> {
-    let namespace = context.namespace();
-    match args.command {
-        PolicyCommand::Set(flags) => {
-            let rules = Some(rules(&flags)?);
-            let shown = rows(&[v1::EgressPolicy { namespace, rules: rules.clone() }]);
-            set(rules, shown, context).await
+    let request = match args.command {
+        PolicyCommand::Set { which, flags } => {
+            v1::SetEgressPolicyRequest { rules: Some(rules(&flags)?), ..which.request(context)? }
         }
-        PolicyCommand::Delete => {
-            set(None, format!("Namespace {namespace} now has no egress policy."), context).await
+        PolicyCommand::Delete(which) => which.request(context)?,
+        PolicyCommand::Exempt => {
+            v1::SetEgressPolicyRequest { namespace: context.namespace(), exempt: true, ..Default::default() }
         }
-        PolicyCommand::Get => {
-            let empty = format!("Namespace {namespace} has no egress policy.");
-            list(namespace, empty, context).await
+        PolicyCommand::Get(which) if which.default && context.is_confined() => {
+            let why = "credentials with a namespace cannot read the default policy";
+            return Err(anyhow!("{why}; `sandkeeper egress policy get` shows what applies to you").into());
         }
-        PolicyCommand::List => list(String::new(), "No egress policies.".to_owned(), context).await,
-    }
+        PolicyCommand::Get(which) => {
+            let (found, shown) = get(&which.request(context)?.namespace, "has", context).await?;
+            return context.output.response(&found, |_| shown);
+        }
+        PolicyCommand::List => {
+            let found = list("", context).await?;
+            return context
+                .output
+                .response(&found, |found| rows(found).unwrap_or_else(|| "No egress policies.".to_owned()));
+        }
+    };
+    let namespace = request.namespace.clone();
+    let response = context.client_with_deadline(CONFIRMATION_DEADLINE).set_egress_policy(request).await?;
+    output::warning(&response.warning);
+    let (_, shown) = get(&namespace, "now has", context).await?;
+    context.output.response(&response, |_| shown)
 }
 
 fn rules(flags: &EgressArgs) -> Result<v1::EgressRules, CliError> {
@@ -73,30 +117,45 @@ fn rules(flags: &EgressArgs) -> Result<v1::EgressRules, CliError> {
     Err(CliError::Usage(problem.to_owned()))
 }
 
-async fn set(rules: Option<v1::EgressRules>, shown: String, context: &Context) -> Result<(), CliError> {
-    let request = v1::SetEgressPolicyRequest { namespace: context.namespace(), rules };
-    let response = context.client_with_deadline(CONFIRMATION_DEADLINE).set_egress_policy(request).await?;
-    output::warning(&response.warning);
-    context.output.response(&response, |_| shown)
+async fn list(namespace: &str, context: &Context) -> Result<v1::ListEgressPoliciesResponse, CliError> {
+    let request =
+        v1::ListEgressPoliciesRequest { namespace: namespace.to_owned(), read: Some(context.read()) };
+    Ok(context.client.list_egress_policies(request).await?)
 }
 
-async fn list(namespace: String, empty: String, context: &Context) -> Result<(), CliError> {
-    let request = v1::ListEgressPoliciesRequest { namespace, read: Some(context.read()) };
-    let response = context.client.list_egress_policies(request).await?;
-    context
-        .output
-        .response(&response, |found| if found.policies.is_empty() { empty } else { rows(&found.policies) })
+/// The policy of a namespace, and its text. An empty namespace selects the default policy with its exemptions.
+async fn get(
+    namespace: &str,
+    verb: &str,
+    context: &Context,
+) -> Result<(v1::ListEgressPoliciesResponse, String), CliError> {
+    let mut found = list(namespace, context).await?;
+    let empty = if namespace.is_empty() {
+        found.policies.clear();
+        format!("The cluster {verb} no default egress policy.")
+    } else {
+        format!("Namespace {namespace} {verb} no egress policy.")
+    };
+    let shown = rows(&found).unwrap_or(empty);
+    Ok((found, shown))
 }
 
-fn rows(policies: &[v1::EgressPolicy]) -> String {
-    let row = |policy: &v1::EgressPolicy| {
-        let v1::EgressRules { egress, deny } = policy.rules.clone().unwrap_or_default();
+fn rows(found: &v1::ListEgressPoliciesResponse) -> Option<String> {
+    let row = |name: String, rules: Option<&v1::EgressRules>| {
+        let v1::EgressRules { egress, deny } = rules.cloned().unwrap_or_default();
         let allow = match egress {
             None => "everything".to_owned(),
             Some(egress) if egress.allow.is_empty() => "nothing".to_owned(),
             Some(egress) => egress.allow.join(","),
         };
-        vec![policy.namespace.clone(), allow, human::or_none(&deny.join(","))]
+        vec![name, allow, human::or_none(&deny.join(","))]
     };
-    output::table(&["NAMESPACE", "ALLOW", "DENY"], policies.iter().map(row))
+    let default = found.default_policy.iter().map(|rules| row("(default policy)".to_owned(), Some(rules)));
+    let own = found.policies.iter().map(|policy| {
+        let origin = if policy.inherited { " (inherited)" } else { "" };
+        row(format!("{}{origin}", policy.namespace), policy.rules.as_ref())
+    });
+    let exempt = found.exempt_namespaces.iter().map(|name| row(format!("{name} (exempt)"), None));
+    let rows: Vec<_> = default.chain(own).chain(exempt).collect();
+    (!rows.is_empty()).then(|| output::table(&["NAMESPACE", "ALLOW", "DENY"], rows))
 }

@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 use sandkeeper_egress::{HeaderRule, Rule, check_secret_name, check_secret_value};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_EGRESS_HEADERS, MAX_EGRESS_NAMES, MAX_EGRESS_NETWORKS};
-use sandkeeper_statemachine::{EgressHeader, EgressRules, Label, NewSecret, Rejection, Secret};
+use sandkeeper_statemachine::{
+    EgressCommand, EgressHeader, EgressRules, Label, NewSecret, Rejection, Secret,
+};
 use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 
 use super::Fields;
@@ -56,8 +58,8 @@ pub(super) fn headers(fields: &mut Fields, wire: &[String]) -> Vec<EgressHeader>
     headers.into_values().collect()
 }
 
-/// Decodes the namespace and the rules of a policy.
-pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<(Label, Option<EgressRules>), Rejection> {
+/// Decodes a change of a policy. The namespace is None for the default policy.
+pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<(Option<Label>, EgressCommand), Rejection> {
     let mut fields = Fields::default();
     let namespace = fields.label_or_default("namespace", &wire.namespace);
     let rules = wire.rules.as_ref().map(|wire| EgressRules {
@@ -67,7 +69,19 @@ pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<(Label, Option
             .map(|egress| destinations(&mut fields, "rules.egress.allow", &egress.allow)),
         deny: destinations(&mut fields, "rules.deny", &wire.deny),
     });
-    fields.done().map(|()| (namespace, rules))
+    fields.require(
+        !wire.default_policy || wire.namespace.is_empty(),
+        "namespace",
+        "must be empty for the default policy",
+    );
+    let conflicts = wire.exempt && (wire.default_policy || rules.is_some());
+    fields.require(!conflicts, "exempt", "cannot be combined with rules or default_policy");
+    fields.done()?;
+    Ok(match (wire.default_policy, wire.exempt) {
+        (true, _) => (None, EgressCommand::SetDefaultPolicy(rules)),
+        (_, true) => (Some(namespace.clone()), EgressCommand::Exempt(namespace)),
+        _ => (Some(namespace.clone()), EgressCommand::SetPolicy { namespace, rules }),
+    })
 }
 
 /// Decodes the name of a secret.

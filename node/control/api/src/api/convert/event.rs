@@ -207,8 +207,12 @@ fn egress_event_type(event: &EgressEvent) -> v1::EventType {
     match event {
         EgressEvent::SecretSet(_) => v1::EventType::SecretSet,
         EgressEvent::SecretDeleted { .. } => v1::EventType::SecretDeleted,
-        EgressEvent::PolicySet { .. } => v1::EventType::EgressPolicySet,
-        EgressEvent::PolicyDeleted(_) => v1::EventType::EgressPolicyDeleted,
+        EgressEvent::PolicySet { .. }
+        | EgressEvent::DefaultPolicySet { .. }
+        | EgressEvent::ExemptionEnded(_) => v1::EventType::EgressPolicySet,
+        EgressEvent::PolicyDeleted(_) | EgressEvent::DefaultPolicyDeleted | EgressEvent::Exempted(_) => {
+            v1::EventType::EgressPolicyDeleted
+        }
         EgressEvent::AuthoritySet(_) => v1::EventType::EgressAuthoritySet,
         _ => v1::EventType::Unspecified,
     }

@@ -79,15 +79,21 @@ impl Api {
         Err(problem.with("sandbox_id", id).with("agent_id", &agent).of_request(request).status())
     }
 
-    /// Waits for the sandboxes that use a secret, or else the policy, of a namespace. Returns a warning, or nothing.
+    /// Waits for the sandboxes that use a secret, or else the policy, of a namespace. Without a namespace, it is the
+    /// default policy. Returns a warning, or nothing.
     pub(super) async fn confirm_dependents(
         &self,
         state: State,
-        namespace: &Label,
+        namespace: Option<&Label>,
         secret: Option<&str>,
         deadline: Instant,
     ) -> String {
-        let ids = state.egress_dependents(namespace, secret).map(|sandbox| sandbox.id.clone()).collect();
+        let ids = match namespace {
+            Some(namespace) => {
+                state.egress_dependents(namespace, secret).map(|sandbox| sandbox.id.clone()).collect()
+            }
+            None => state.default_policy_dependents().map(|sandbox| sandbox.id.clone()).collect(),
+        };
         // Holding a state forces copy-on-write.
         drop(state);
         let agents = self.unconfirmed_agents(ids, deadline).await;

@@ -44,7 +44,7 @@ impl SecretService for Api {
             return Err(rejected(Rejection::SecretNotFound { namespace, name }));
         };
         let header = Some(self.header(&read));
-        let warning = self.confirm_dependents(read.state, &namespace, Some(&name), call.deadline).await;
+        let warning = self.confirm_dependents(read.state, Some(&namespace), Some(&name), call.deadline).await;
         Ok(Response::new(v1::SetSecretResponse { header, secret: Some(secret), warning }))
     }
 
@@ -72,7 +72,7 @@ impl SecretService for Api {
         let command = EgressCommand::DeleteSecret { namespace: namespace.clone(), name: name.clone() };
         let read = self.change_egress(&call, Some(caller), command).await?;
         let header = Some(self.header(&read));
-        let warning = self.confirm_dependents(read.state, &namespace, Some(&name), call.deadline).await;
+        let warning = self.confirm_dependents(read.state, Some(&namespace), Some(&name), call.deadline).await;
         Ok(Response::new(v1::DeleteSecretResponse { header, warning }))
     }
 }
@@ -84,11 +84,10 @@ impl EgressService for Api {
         request: Request<v1::SetEgressPolicyRequest>,
     ) -> Answer<v1::SetEgressPolicyResponse> {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
-        let (namespace, rules) = convert::policy(&wire).map_err(rejected)?;
-        let command = EgressCommand::SetPolicy { namespace: namespace.clone(), rules };
+        let (namespace, command) = convert::policy(&wire).map_err(rejected)?;
         let read = self.change_egress(&call, None, command).await?;
         let header = Some(self.header(&read));
-        let warning = self.confirm_dependents(read.state, &namespace, None, call.deadline).await;
+        let warning = self.confirm_dependents(read.state, namespace.as_ref(), None, call.deadline).await;
         Ok(Response::new(v1::SetEgressPolicyResponse { header, warning }))
     }
 
@@ -103,6 +102,7 @@ impl EgressService for Api {
         let encode = |(namespace, rules): (&Label, &EgressRules)| v1::EgressPolicy {
             namespace: namespace.to_string(),
             rules: Some(egress_rules(rules)),
+            inherited: read.state.own_egress_policy(namespace).is_none(),
         };
         let policies = match &wanted {
             Some(namespace) => read
@@ -113,7 +113,18 @@ impl EgressService for Api {
                 .collect(),
             None => read.state.egress_policies().map(encode).collect(),
         };
-        Ok(Response::new(v1::ListEgressPoliciesResponse { header: Some(self.header(&read)), policies }))
+        let is_wanted = |namespace: &&Label| wanted.as_ref().is_none_or(|wanted| wanted == *namespace);
+        Ok(Response::new(v1::ListEgressPoliciesResponse {
+            header: Some(self.header(&read)),
+            policies,
+            default_policy: read.state.default_egress_policy().filter(|_| wanted.is_none()).map(egress_rules),
+            exempt_namespaces: read
+                .state
+                .exempt_namespaces()
+                .filter(is_wanted)
+                .map(ToString::to_string)
+                .collect(),
+        }))
     }
 
     async fn get_egress_log(
