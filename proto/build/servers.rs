@@ -4,7 +4,7 @@
 ///
 /// A method that returns a stream also has an associated type, which cannot have a default. Add such a method only to
 /// a new service.
-const ADDED_METHODS: [&str; 20] = [
+const ADDED_METHODS: [&str; 24] = [
     "adopt_volumes",
     "claim_job_callback",
     "finish_job_callback",
@@ -12,13 +12,17 @@ const ADDED_METHODS: [&str; 20] = [
     "forward_port",
     "get_sandbox_stats",
     "keep_signing_key",
+    "list_egress_authorities",
     "list_job_callbacks",
     "list_jobs",
     "list_sandbox_tokens",
+    "list_secrets_keys",
     "list_url_signers",
     "find_url_signer",
+    "reencrypt_secrets",
     "resume_sandbox",
     "revert_volume",
+    "rotate_egress_authority",
     "rotate_token",
     "share_template",
     "start_sandbox",

@@ -9,6 +9,7 @@ mod egress;
 mod jobs;
 mod lifetimes;
 mod requests;
+mod sealed;
 mod status;
 mod templates;
 mod volumes;
@@ -319,13 +320,17 @@ impl State {
         };
         let mut record = SandboxRecord { id, created: time, spec: Hashed::new(created.spec.clone()), status };
         self.intern(&mut record);
-        Sandbox::new(record)
+        let sandbox = Sandbox::new(record);
+        self.inherit_trust(&sandbox);
+        sandbox
     }
 
     fn apply_to_sandbox(&mut self, header: &Header, kind: &EventKind, time: Timestamp) {
         let (id, revision) = (subject_sandbox(header), self.revision);
         let (mut used, mut turn, version) = (None, None, self.cluster_version());
+        let mut held = 0;
         let found = self.change_sandbox(id, |sandbox| {
+            held = sandbox.status.held.len();
             if matches!(kind, EventKind::SandboxRunning { .. }) {
                 used.clone_from(&sandbox.spec.template.volumes);
             }
@@ -342,6 +347,7 @@ impl State {
         if let Some(turn) = turn.filter(|_| version >= TEAMS_SINCE) {
             self.put_meter(MeterRecord::Turn(turn, time));
         }
+        self.review_trust(id, held);
         self.mark_pins_used(used.as_deref().unwrap_or_default());
         if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
             self.change_spec(id, |_, spec| change.applied_to(spec));
@@ -378,6 +384,7 @@ impl State {
             "sandbox {id} is removed, but its allocations differ from the released ones"
         );
         self.release_volumes(id, sandbox.spec.template.mounts());
+        self.review_trust(id, 0);
         self.end_request_of(&sandbox, &header.reason, time);
     }
 }

@@ -48,9 +48,9 @@ mod volume;
 
 pub use access::{
     AccessCommand, AccessEvent, Amounts, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants,
-    Isolation, JoinTerms, Joined, NewSecret, Principal, Quota, QuotaChange, Role, Rotation, RulesChange,
-    SandboxRules, Secret, SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey,
-    Token, TokenId, TokenProof, TokenSpec, TokenState, Usage,
+    Isolation, JoinTerms, Joined, NewSecret, Principal, Purpose, Quota, QuotaChange, Reencryption, Role,
+    Rotation, RulesChange, SandboxRules, SealedRecord, SealedValue, Secret, SshCommand, SshEvent, SshHostKey,
+    SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId, TokenProof, TokenSpec, TokenState, Usage,
 };
 pub use actor::Actor;
 pub use agent_spec::AgentSpec;

@@ -154,8 +154,10 @@ pub const MAX_EGRESS_NAMES: usize = 256;
 pub const MAX_EGRESS_HEADERS: usize = 32;
 /// The bytes of all egress rules of a sandbox, or of a policy. Both fit in one message with the largest sandbox.
 pub const MAX_EGRESS_BYTES: usize = 64 * 1024;
-/// Namespaces with an egress policy. One response lists them all.
+/// Namespaces with an egress policy, and likewise those that are exempt from the default. One response lists them all.
 pub const MAX_EGRESS_POLICIES: usize = 10_000;
+/// Replaced interception authorities that sandboxes still trust. A lookup tries each.
+pub const MAX_EARLIER_AUTHORITIES: usize = 16;
 /// The sandboxes of a namespace when it gets an egress policy. One event rewrites all their records.
 pub const MAX_NEWLY_GOVERNED: u64 = 50_000;
 /// The named secrets of a namespace. One response lists them all.

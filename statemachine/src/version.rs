@@ -63,3 +63,6 @@ pub(crate) const CALLBACKS_SINCE: u32 = 17;
 
 /// The first version that has a default egress policy.
 pub(crate) const DEFAULT_POLICY_SINCE: u32 = 17;
+
+/// The first version in which the interception authority can be replaced, and secrets can be encrypted again.
+pub(crate) const KEY_ROTATION_SINCE: u32 = 17;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use sandkeeper_client::{Client, v1};
-use sandkeeper_pki::Authority;
+use sandkeeper_pki::{Authority, files};
 use sandkeeper_transport::tls::Dialer;
 use tonic::transport::Channel;
 
@@ -25,6 +25,26 @@ impl Cluster {
     /// The file with the CA's certificate.
     pub fn ca_file(&self) -> PathBuf {
         self.tls_dir_of_admin().join("ca.crt")
+    }
+
+    /// The content of the first node's secrets key file.
+    pub fn secrets_keys(&self) -> String {
+        files::read(&self.tls_dir_of_node(0), files::SECRETS_KEY).expect("the node has a secrets key")
+    }
+
+    /// Gives these nodes other secrets keys, and waits until they have loaded them.
+    pub async fn set_secrets_keys(&self, nodes: &[usize], keys: &[&str]) {
+        let loads = |node| self.log_of(node).matches("loaded the secrets keys").count();
+        let before: Vec<_> = nodes.iter().map(|node| (*node, loads(*node))).collect();
+        for node in nodes {
+            files::write(&self.tls_dir_of_node(*node), files::SECRETS_KEY, &keys.join("\n"))
+                .expect("the directory is writable");
+        }
+        crate::eventually("the nodes load the keys", || async {
+            let late = before.iter().find(|(node, count)| loads(*node) == *count);
+            late.map_or(Ok(()), |(node, _)| Err(format!("node {node} has not")))
+        })
+        .await;
     }
 
     /// A node's TLS directory. It includes the issuer and the secrets key.

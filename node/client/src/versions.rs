@@ -33,3 +33,5 @@ pub const CALLBACKS: u64 = 17;
 pub const STOP_ON_EXPIRY: u64 = 17;
 /// The default egress policy.
 pub const DEFAULT_POLICY: u64 = 17;
+/// The rotation of the secrets key and of the interception authority.
+pub const KEY_ROTATION: u64 = 17;

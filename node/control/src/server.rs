@@ -290,7 +290,7 @@ impl Parts {
         ));
 
         tasks.spawn_on(
-            fatal.essential("the secrets key reload", secrets.clone().reload(stop_api.clone())),
+            fatal.essential("the secrets key reload", secrets.clone().reload(raft.clone(), stop_api.clone())),
             threads,
         );
         let (members, following) = members::follow(raft.replica(), stop_api.clone());

@@ -6,10 +6,11 @@ use smol_str::SmolStr;
 use super::egress::{EgressCommand, EgressEvent};
 use super::quota::{Quota, QuotaChange};
 use super::rules::{RulesChange, SandboxRules};
+use super::sealed::Reencryption;
 use super::ssh::{SshCommand, SshEvent};
 use super::token::{Joined, Rotation, TokenSpec};
 use crate::ids::{Digest, Label, Timestamp};
-use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, SECURITY_SINCE, TEAMS_SINCE};
+use crate::version::{BOXES_SINCE, DERIVED_ACCESS_SINCE, KEY_ROTATION_SINCE, SECURITY_SINCE, TEAMS_SINCE};
 
 /// An access control command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -79,6 +80,8 @@ pub enum AccessCommand {
         /// Nothing changes unless the token has this key.
         replaces: Option<String>,
     },
+    /// Replace encrypted values by the same values under another key. A record that has changed since is skipped.
+    Reencrypt(Vec<Reencryption>),
 }
 
 /// What happened to access.
@@ -147,6 +150,8 @@ pub enum AccessEvent {
         /// The encrypted key.
         sealed: String,
     },
+    /// Records have their values under another key. Nothing else about them changes, not even their revisions.
+    Reencrypted(Vec<Reencryption>),
 }
 
 impl AccessCommand {
@@ -164,6 +169,7 @@ impl AccessCommand {
             Self::ChangeQuota { .. } | Self::RotateToken { .. } | Self::SetSigningKey { .. } => TEAMS_SINCE,
             Self::Ssh(SshCommand::AddSigned { .. }) => DERIVED_ACCESS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
+            Self::Reencrypt(_) => KEY_ROTATION_SINCE,
             Self::Egress(command) => command.min_cluster_version(),
             _ => SECURITY_SINCE,
         }
@@ -175,6 +181,7 @@ impl AccessEvent {
         match self {
             Self::QuotaChanged { .. } | Self::TokenRotated { .. } | Self::SigningKeySet { .. } => TEAMS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
+            Self::Reencrypted(_) => KEY_ROTATION_SINCE,
             Self::Egress(event) => event.min_cluster_version(),
             _ => SECURITY_SINCE,
         }

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::egress::EgressRules;
 use crate::ids::{Label, Timestamp};
 use crate::text_map::Labels;
-use crate::version::{DEFAULT_POLICY_SINCE, EGRESS_NAMES_SINCE};
+use crate::version::{DEFAULT_POLICY_SINCE, EGRESS_NAMES_SINCE, KEY_ROTATION_SINCE};
 
 /// A value that agents add to the requests of a namespace's sandboxes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub struct NewSecret {
 /// The certificate authority with which agents decrypt the requests that get headers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EgressAuthority {
-    /// Its certificate, in PEM. It never changes, because sandboxes trust it.
+    /// Its certificate, in PEM.
     pub certificate: String,
     /// Its private key, which a control node has encrypted.
     pub sealed_key: String,
@@ -88,6 +88,8 @@ pub enum EgressCommand {
     SetDefaultPolicy(Option<EgressRules>),
     /// Leave a namespace without any policy, although there is a default.
     Exempt(Label),
+    /// Replace the authority for sandboxes that boot from now on.
+    RotateAuthority(EgressAuthority),
 }
 
 /// An event about secrets, policies or the authority.
@@ -129,11 +131,14 @@ pub enum EgressEvent {
     Exempted(Label),
     /// A namespace is subject to the default policy, and its sandboxes become governed.
     ExemptionEnded(Label),
+    /// The cluster has a new authority. Sandboxes that have booted keep theirs, and warm instances are outdated.
+    AuthorityRotated(Arc<EgressAuthority>),
 }
 
 impl EgressCommand {
     pub(crate) fn min_cluster_version(&self) -> u32 {
         match self {
+            Self::RotateAuthority(_) => KEY_ROTATION_SINCE,
             Self::SetDefaultPolicy(_) | Self::Exempt(_) => DEFAULT_POLICY_SINCE,
             _ => EGRESS_NAMES_SINCE,
         }
@@ -153,6 +158,7 @@ impl EgressCommand {
 impl EgressEvent {
     pub(crate) fn min_cluster_version(&self) -> u32 {
         match self {
+            Self::AuthorityRotated(_) => KEY_ROTATION_SINCE,
             Self::DefaultPolicySet { .. }
             | Self::DefaultPolicyDeleted
             | Self::Exempted(_)
@@ -170,7 +176,10 @@ impl EgressEvent {
             | Self::Exempted(namespace)
             | Self::ExemptionEnded(namespace)
             | Self::PolicyDeleted(namespace) => Some(namespace),
-            Self::AuthoritySet(_) | Self::DefaultPolicySet { .. } | Self::DefaultPolicyDeleted => None,
+            Self::AuthoritySet(_)
+            | Self::AuthorityRotated(_)
+            | Self::DefaultPolicySet { .. }
+            | Self::DefaultPolicyDeleted => None,
         }
     }
 

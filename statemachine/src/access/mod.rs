@@ -6,6 +6,7 @@ mod egress;
 mod principal;
 mod quota;
 mod rules;
+mod sealed;
 mod ssh;
 mod token;
 
@@ -15,5 +16,6 @@ pub use self::principal::{Credential, Grants, Isolation, Principal, Role, TokenI
 pub use self::quota::{Quota, QuotaChange, Usage};
 pub(crate) use self::rules::Amount;
 pub use self::rules::{Amounts, RulesChange, SandboxRules};
+pub use self::sealed::{Purpose, Reencryption, SealedRecord, SealedValue};
 pub use self::ssh::{SshCommand, SshEvent, SshHostKey, SshKey, SshKeyId, SshKeyOrigin, SshPublicKey};
 pub use self::token::{JoinTerms, Joined, Rotation, Token, TokenSpec, TokenState};

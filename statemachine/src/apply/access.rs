@@ -67,6 +67,12 @@ impl State {
                 Arc::make_mut(&mut token).signing_key = Some(sealed.clone());
                 AccessRecord::Token(token)
             }
+            AccessEvent::Reencrypted(records) => {
+                for record in records {
+                    self.reencrypt(record).expect("only values that exist are encrypted again");
+                }
+                return;
+            }
             AccessEvent::Ssh(event) => return self.apply_to_ssh(event),
             AccessEvent::Egress(event) => return self.apply_to_egress(event),
         };

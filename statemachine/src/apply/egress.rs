@@ -48,6 +48,10 @@ impl State {
                 self.remove_egress(|table| table.take_exemption(namespace));
                 return self.govern_all(namespace);
             }
+            EgressEvent::AuthorityRotated(authority) => {
+                self.retire_authority();
+                EgressRecord::Authority(Arc::clone(authority))
+            }
             EgressEvent::AuthoritySet(authority) => EgressRecord::Authority(Arc::clone(authority)),
         };
         self.put_access(&AccessRecord::Egress(record));

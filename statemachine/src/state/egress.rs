@@ -8,7 +8,7 @@ use smol_str::SmolStr;
 
 use crate::access::{EgressAuthority, Secret};
 use crate::egress::EgressRules;
-use crate::ids::Label;
+use crate::ids::{Label, Revision, SandboxId};
 
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
@@ -18,6 +18,10 @@ pub(crate) struct EgressTable {
     pub(super) default_policy: Option<Arc<EgressRules>>,
     pub(super) exempt: OrdSet<Label>,
     pub(super) authority: Option<Arc<EgressAuthority>>,
+    /// Replaced authorities, by the revision of their replacement.
+    pub(super) earlier: OrdMap<Revision, Arc<EgressAuthority>>,
+    /// The sandboxes that trust each of those.
+    pub(super) trusting: OrdSet<(Revision, SandboxId)>,
 }
 
 /// A record of the table, as snapshots store it. Variants are append-only.
@@ -28,6 +32,8 @@ pub(crate) enum EgressRecord {
     Authority(Arc<EgressAuthority>),
     DefaultPolicy(Arc<EgressRules>),
     Exemption(Label),
+    EarlierAuthority(Revision, Arc<EgressAuthority>),
+    Trust((Revision, SandboxId)),
 }
 
 impl EgressTable {
@@ -42,6 +48,8 @@ impl EgressTable {
             .chain(self.authority.clone().map(EgressRecord::Authority))
             .chain(self.default_policy.clone().map(EgressRecord::DefaultPolicy))
             .chain(self.exempt.iter().cloned().map(EgressRecord::Exemption))
+            .chain(self.earlier.iter().map(|(at, old)| EgressRecord::EarlierAuthority(*at, Arc::clone(old))))
+            .chain(self.trusting.iter().cloned().map(EgressRecord::Trust))
     }
 
     /// Inserts a record, and returns the one that it replaces.
@@ -61,6 +69,11 @@ impl EgressTable {
             EgressRecord::Exemption(namespace) => {
                 self.exempt.insert(namespace.clone()).map(EgressRecord::Exemption)
             }
+            EgressRecord::EarlierAuthority(replaced, authority) => {
+                let old = self.earlier.insert(*replaced, Arc::clone(authority));
+                old.map(|old| EgressRecord::EarlierAuthority(*replaced, old))
+            }
+            EgressRecord::Trust(trust) => self.trusting.insert(trust.clone()).map(EgressRecord::Trust),
             EgressRecord::Authority(authority) => {
                 self.authority.replace(Arc::clone(authority)).map(EgressRecord::Authority)
             }

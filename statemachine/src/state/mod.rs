@@ -9,6 +9,7 @@
 
 mod access;
 mod agent;
+mod authorities;
 mod bare;
 mod catalog;
 mod cluster;
@@ -34,6 +35,7 @@ mod references;
 mod request;
 mod request_table;
 mod sandbox;
+mod sealed;
 mod ssh;
 mod stream;
 mod templates;

@@ -7,6 +7,7 @@ mod clients;
 mod failures;
 mod policy;
 mod rig;
+mod rotation;
 mod rules;
 mod runtimes;
 mod secrets;

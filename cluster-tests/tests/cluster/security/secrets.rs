@@ -259,3 +259,56 @@ async fn a_sandbox_never_starts_without_its_secrets() {
     cluster.wait_phase(&id, Phase::Running).await;
     assert_eq!(cluster.cli("exec web -- echo $TOKEN").await, "one\n");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_key_is_rotated_without_entering_a_secret_again() {
+    let options = ClusterOptions { agents: 1, security: Security::Secured, ..Default::default() };
+    let mut cluster = Cluster::start_with(options).await;
+    let old = cluster.secrets_keys();
+    cluster.cli("template create pool --secret-env TOKEN=two -- exec sleep 600").await;
+    cluster.cli("create web --mode strong --secret-env TOKEN=one -- exec sleep 600").await;
+    // These take more than one call.
+    for index in 0..9 {
+        cluster
+            .cli(&format!("template create large-{index} --secret-env A={} -- true", "x".repeat(40_000)))
+            .await;
+    }
+    let web =
+        cluster.client().get(by_name("web"), v1::ReadOptions::default()).await.unwrap().sandbox.unwrap();
+
+    cluster.set_secrets_keys(&[0, 1, 2], &[KEYS[1]]).await;
+    let lost = cluster.try_cli("secret key reencrypt").await;
+    assert!(
+        lost.code == Some(1) && lost.stderr.contains("add it") && lost.stdout.contains("missing"),
+        "{lost:#?}"
+    );
+    cluster.set_secrets_keys(&[0, 1], &[KEYS[0], &old]).await;
+    cluster.try_cli("secret key reencrypt").await.failed_saying(&["encrypts with", "first line"]);
+    cluster.set_secrets_keys(&[2], &[KEYS[0], &old]).await;
+    assert!(!cluster.client().reencrypt_secrets().await.unwrap().done);
+    let keys = cluster.client().list_secrets_keys().await.unwrap().keys;
+    assert!(keys.len() == 2 && keys.iter().all(|key| key.values > 0), "{keys:?}");
+
+    let leader = cluster.wait_leader().await;
+    cluster.kill_node(leader);
+    cluster.wait_leader().await;
+    cluster.try_cli("secret key reencrypt").await.failed_saying(&["did not respond"]);
+    cluster.start_node(leader);
+    cluster.wait_identical().await;
+    let reencrypt = || async {
+        let ended = cluster.try_cli("secret key reencrypt").await;
+        if ended.code == Some(0) { Ok(ended.stdout) } else { Err(ended.stderr) }
+    };
+    assert!(eventually("all nodes reach each other", reencrypt).await.contains("unused"));
+    assert!(cluster.cli("history --access").await.contains("encrypted with a new key"));
+    assert_eq!(cluster.wait_phase(&web.sandbox_id, Phase::Running).await.generation, web.generation);
+
+    cluster.set_secrets_keys(&[0, 1, 2], &[KEYS[0]]).await;
+    cluster.cli("reset web").await;
+    cluster.wait_phase(&web.sandbox_id, Phase::Running).await;
+    cluster.cli("create new --template pool").await;
+    for (name, value) in [("web", "one\n"), ("new", "two\n")] {
+        assert_eq!(cluster.cli(&format!("exec {name} -- echo $TOKEN")).await, value);
+    }
+    cluster.wait_identical().await;
+}

@@ -6,7 +6,7 @@ use super::access::IDEMPOTENT;
 use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::{DEFAULT_POLICY, EGRESS_NAMES};
+use crate::versions::{DEFAULT_POLICY, EGRESS_NAMES, KEY_ROTATION};
 
 impl Client {
     /// Creates or replaces a named secret. Running sandboxes use the new value, unless the response has a warning.
@@ -34,6 +34,30 @@ impl Client {
     ) -> Result<v1::DeleteSecretResponse, ClientError> {
         self.require_version(EGRESS_NAMES, "a named secret").await?;
         change!(self, Kind::SHORT, request)
+    }
+
+    /// Lists the secrets keys that a control node has or the state needs.
+    pub async fn list_secrets_keys(&self) -> Result<v1::ListSecretsKeysResponse, ClientError> {
+        self.require_version(KEY_ROTATION, "a list of secrets keys").await?;
+        self.unary(Kind::LONG, &v1::ListSecretsKeysRequest {}).await
+    }
+
+    /// Encrypts some stored values with the current secrets key. Repeat it until it is done.
+    pub async fn reencrypt_secrets(&self) -> Result<v1::ReencryptSecretsResponse, ClientError> {
+        self.require_version(KEY_ROTATION, "encrypting secrets again").await?;
+        self.unary(Kind::LONG, &v1::ReencryptSecretsRequest {}).await
+    }
+
+    /// Lists the authorities with which agents decrypt requests.
+    pub async fn list_egress_authorities(&self) -> Result<v1::ListEgressAuthoritiesResponse, ClientError> {
+        self.require_version(KEY_ROTATION, "a list of egress authorities").await?;
+        self.unary(Kind::SHORT, &v1::ListEgressAuthoritiesRequest {}).await
+    }
+
+    /// Creates a new authority for sandboxes that boot from now on. A retry may create another, which is harmless.
+    pub async fn rotate_egress_authority(&self) -> Result<v1::RotateEgressAuthorityResponse, ClientError> {
+        self.require_version(KEY_ROTATION, "a new egress authority").await?;
+        self.unary(IDEMPOTENT, &v1::RotateEgressAuthorityRequest {}).await
     }
 
     /// Sets or removes the egress policy of a namespace. Running sandboxes obey it, unless the response has a warning.

@@ -85,6 +85,8 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | AccessCommand::RotateToken { .. }
             | AccessCommand::RevokeToken(_)
             | AccessCommand::RevokeCertificates { .. }
+            | AccessCommand::Reencrypt(_)
+            | AccessCommand::Egress(EgressCommand::RotateAuthority(_))
             | AccessCommand::Secure { .. } => Needs::Admin,
             AccessCommand::SetQuota { .. }
             | AccessCommand::ChangeQuota { .. }

@@ -7,7 +7,7 @@ use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::Label;
-use crate::limits::{MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, check_secret_labels};
+use crate::limits::{MAX_EARLIER_AUTHORITIES, MAX_SECRETS, MAX_SECRETS_OF_NAMESPACE, check_secret_labels};
 use crate::rejection::Rejection;
 
 impl Draft {
@@ -30,6 +30,7 @@ impl Draft {
             EgressCommand::SetPolicy { namespace, rules: None } => self.delete_policy(namespace)?,
             EgressCommand::SetDefaultPolicy(rules) => self.set_default_policy(rules.as_ref())?,
             EgressCommand::Exempt(namespace) => self.exempt(namespace)?,
+            EgressCommand::RotateAuthority(authority) => self.rotate_authority(authority)?,
             EgressCommand::SetAuthority(authority) => self.set_authority(authority),
         };
         if let Some((event, reason)) = decided {
@@ -78,6 +79,19 @@ impl Draft {
             return Err(Rejection::FailedPrecondition(text));
         }
         self.check_share("secrets", total as u64 + 1, MAX_SECRETS as u64, |_| own as u64)
+    }
+
+    fn rotate_authority(&self, new: &EgressAuthority) -> Result<Option<(EgressEvent, String)>, Rejection> {
+        if self.state().egress_authority().is_none_or(|old| old.certificate == new.certificate) {
+            return Ok(self.set_authority(new));
+        }
+        if self.state().earlier_authorities().count() >= MAX_EARLIER_AUTHORITIES {
+            return Err(Rejection::FailedPrecondition(format!(
+                "sandboxes still trust {MAX_EARLIER_AUTHORITIES} earlier authorities, which is the limit; restart those \
+                 that `sandkeeper egress authority list` shows"
+            )));
+        }
+        Ok(Some((EgressEvent::AuthorityRotated(Arc::new(new.clone())), "replaced by a new one".to_owned())))
     }
 
     fn set_authority(&self, new: &EgressAuthority) -> Option<(EgressEvent, String)> {

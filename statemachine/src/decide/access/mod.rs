@@ -13,7 +13,7 @@ mod tokens;
 
 use smol_str::SmolStr;
 
-use crate::access::{AccessCommand, AccessEvent, Credential, SshKeyOrigin};
+use crate::access::{AccessCommand, AccessEvent, Credential, Reencryption, SshKeyOrigin};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
@@ -45,6 +45,7 @@ impl Draft {
             AccessCommand::SetSigningKey { sealed, replaces } => {
                 self.set_signing_key(cause, sealed, replaces.as_deref())
             }
+            AccessCommand::Reencrypt(records) => Ok(self.reencrypt(cause, records)),
             AccessCommand::Ssh(command) => self.decide_ssh(cause, command),
             AccessCommand::Egress(command) => self.decide_egress(cause, command, context),
         }
@@ -52,6 +53,16 @@ impl Draft {
 
     fn push_access(&mut self, cause: &mut Cause, event: AccessEvent, reason: String) {
         self.push(cause, Subject::default(), 0, EventKind::Access(Box::new(event)), reason);
+    }
+
+    fn reencrypt(&mut self, cause: &mut Cause, records: &[Reencryption]) -> Outcome {
+        let unchanged = records.iter().filter(|new| new.fits(&self.state().sealed_values(&new.record)));
+        let records: Vec<_> = unchanged.cloned().collect();
+        if !records.is_empty() {
+            let reason = format!("records: {}", records.len());
+            self.push_access(cause, AccessEvent::Reencrypted(records), reason);
+        }
+        Outcome::Done
     }
 
     fn revoke_certificates(&mut self, cause: &mut Cause, identity: &SmolStr) -> Result<Outcome, Rejection> {

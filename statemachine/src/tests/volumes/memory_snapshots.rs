@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn template_spec(options: SandboxOptions) -> TemplateSpec {
+pub(super) fn template_spec(options: SandboxOptions) -> TemplateSpec {
     let template = SharedSpec { image: "debian".into(), options: options.stored(), ..SharedSpec::default() };
     let instance = InstanceSpec {
         template: template.into(),
@@ -20,12 +20,12 @@ fn template_spec(options: SandboxOptions) -> TemplateSpec {
     }
 }
 
-fn define(spec: TemplateSpec, warm: u32) -> Command {
+pub(super) fn define(spec: TemplateSpec, warm: u32) -> Command {
     let action = TemplateAction::Create { spec, warm: WarmRange { min: warm, max: warm } };
     Command::Template(Box::new(TemplateCommand { name: name("dev"), action }))
 }
 
-fn from_template(text: &str) -> Command {
+pub(super) fn from_template(text: &str) -> Command {
     let namespace = text.contains('/').then(Label::default_name);
     let from = FromTemplate {
         name: label("dev"),
@@ -49,7 +49,7 @@ impl World {
         self.state.pool_status(self.state.template(&name("dev")).unwrap(), self.now).memory_snapshot
     }
 
-    fn build_snapshot(&mut self, key: &str) {
+    pub(super) fn build_snapshot(&mut self, key: &str) {
         self.keep_house();
         let golden = self.instance(true).unwrap();
         assert_eq!((self.snapshot_status(), self.instance(false)), (Some(MemorySnapshot::Building), None));

@@ -5,6 +5,7 @@ mod commands;
 mod drains;
 pub(super) mod golden;
 mod hints;
+mod key_rotation;
 mod life_cycle;
 mod lifetimes;
 mod machines;

@@ -366,6 +366,8 @@ fn kind_of(command: &Command) -> &'static str {
             AccessCommand::Ssh(SshCommand::Remove { .. }) => "remove_ssh_key",
             AccessCommand::Ssh(SshCommand::SignUp { .. }) => "sign_up_ssh_key",
             AccessCommand::Ssh(SshCommand::SetHostKey { .. }) => "set_ssh_host_key",
+            AccessCommand::Reencrypt(_) => "reencrypt_secrets",
+            AccessCommand::Egress(EgressCommand::RotateAuthority(_)) => "rotate_egress_authority",
             AccessCommand::Egress(EgressCommand::SetSecret(_)) => "set_secret",
             AccessCommand::Egress(EgressCommand::DeleteSecret { .. }) => "delete_secret",
             AccessCommand::Egress(

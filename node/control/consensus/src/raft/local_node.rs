@@ -1,6 +1,6 @@
 //! This node's identity as its peers see it, and its cluster.
 
-use std::sync::OnceLock;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_statemachine::CLUSTER_VERSION;
@@ -32,11 +32,21 @@ pub struct LocalNode {
     /// The newest version of the cluster's history that it reads.
     pub reads_version: u32,
     cluster_id: OnceLock<String>,
+    secrets_key_id: Mutex<String>,
     /// Why it must stop.
     pub fatal: FatalFault,
 }
 
 impl LocalNode {
+    /// Records the id of the key with which it encrypts secrets, for its peers to ask.
+    pub fn set_secrets_key_id(&self, id: String) {
+        *self.secrets_key_id.lock().unwrap_or_else(PoisonError::into_inner) = id;
+    }
+
+    pub(crate) fn secrets_key_id(&self) -> String {
+        self.secrets_key_id.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
     /// A node that knows its cluster's id if it has been a member before.
     pub fn new(node_id: NodeId, member: Member, bootstrap_expect: u64, cluster_id: Option<String>) -> Self {
         let known = OnceLock::new();
@@ -48,6 +58,7 @@ impl LocalNode {
             member,
             bootstrap_expect,
             reads_version: CLUSTER_VERSION,
+            secrets_key_id: Mutex::default(),
             cluster_id: known,
             fatal: FatalFault::default(),
         }

@@ -262,6 +262,7 @@ impl PeerService for PeerApi {
             membership_index: membership.log_id().map_or(0, |id| id.index()),
             member_ids: membership.nodes().map(|(id, _)| *id).collect(),
             cluster_version: local.reads_version,
+            secrets_key_id: local.secrets_key_id(),
         }))
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use sandkeeper_egress::HeaderRule;
 use sandkeeper_pki::Issued;
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{Label, SandboxSpec, State};
+use sandkeeper_statemachine::{EgressAuthority, Label, SandboxId, SandboxSpec, State};
 
 use crate::secrets::Secrets;
 use crate::wire::egress_rules;
@@ -16,7 +16,8 @@ const MAX_CERTIFICATES: usize = 256;
 /// Builds the plans for one agent. Its sandboxes share the certificate of a server.
 pub(super) struct Planner {
     secrets: Secrets,
-    certificates: HashMap<String, Issued>,
+    /// By the certificate of the authority, and the name of the server.
+    certificates: HashMap<(String, String), Issued>,
 }
 
 /// Why the requests to a server are refused.
@@ -33,24 +34,24 @@ impl Planner {
     }
 
     /// The plan of a sandbox. If this node cannot decrypt a part of it, its digest is not the one that the state wants.
-    pub(super) fn plan(&mut self, state: &State, spec: &SandboxSpec) -> v1::EgressPlan {
+    pub(super) fn plan(&mut self, state: &State, id: &SandboxId, spec: &SandboxSpec) -> v1::EgressPlan {
         let (namespace, options) = (&spec.name.namespace, spec.template.options());
         let (egress, wanted) = (options.egress_options(), state.egress_digest(namespace, &spec.template));
         let mut servers: BTreeMap<_, Vec<HeaderRule>> = BTreeMap::new();
         for rule in egress.headers.iter().filter_map(|header| header.rule.parse::<HeaderRule>().ok()) {
             servers.entry((rule.host.to_string(), rule.port)).or_default().push(rule);
         }
+        let authority = state.authority_of(id).filter(|_| egress.intercept);
         let (mut hosts, mut digest) = (Vec::new(), wanted);
         for ((name, port), rules) in servers {
             let mut host = v1::InterceptedHost { name, port: port.into(), ..v1::InterceptedHost::default() };
-            match self.fill(state, namespace, &rules, &mut host) {
+            match self.fill(state, authority, namespace, &rules, &mut host) {
                 Ok(()) => {}
                 Err(Unavailable::Deleted(why)) => host.unavailable = why,
                 Err(Unavailable::Unreadable(why)) => (host.unavailable, digest) = (why, (!wanted).max(2)),
             }
             hosts.push(host);
         }
-        let authority = state.egress_authority().filter(|_| egress.intercept);
         v1::EgressPlan {
             digest,
             warm: spec.template.is_warm(),
@@ -65,12 +66,13 @@ impl Planner {
     fn fill(
         &mut self,
         state: &State,
+        authority: Option<&EgressAuthority>,
         namespace: &Label,
         rules: &[HeaderRule],
         host: &mut v1::InterceptedHost,
     ) -> Result<(), Unavailable> {
         let Issued { certificate, key } =
-            self.certificate(state, &host.name).map_err(Unavailable::Unreadable)?;
+            self.certificate(authority, &host.name).map_err(Unavailable::Unreadable)?;
         (host.certificate, host.key) = (certificate, key);
         let value = |name: &str| match state.secret(namespace, name) {
             Some(secret) => self.secrets.open_named(secret).map_err(Unavailable::Unreadable),
@@ -83,17 +85,18 @@ impl Planner {
         Ok(())
     }
 
-    fn certificate(&mut self, state: &State, host: &str) -> Result<Issued, String> {
-        if let Some(known) = self.certificates.get(host) {
+    fn certificate(&mut self, stored: Option<&EgressAuthority>, host: &str) -> Result<Issued, String> {
+        let stored = stored.ok_or("the cluster has no egress authority")?;
+        let key = (stored.certificate.clone(), host.to_owned());
+        if let Some(known) = self.certificates.get(&key) {
             return Ok(known.clone());
         }
-        let stored = state.egress_authority().ok_or("the cluster has no egress authority")?;
         let issued = self.secrets.open_authority(stored)?.issue(host);
         let issued = issued.map_err(|error| format!("cannot issue a certificate for {host}: {error}"))?;
         if self.certificates.len() >= MAX_CERTIFICATES {
             self.certificates.clear();
         }
-        self.certificates.insert(host.to_owned(), issued.clone());
+        self.certificates.insert(key, issued.clone());
         Ok(issued)
     }
 }
@@ -137,19 +140,20 @@ mod tests {
         let spec = SandboxSpec::new(World::name("web"), shared, "1".parse().unwrap());
         let wanted = |world: &World| world.state.egress_digest(&namespace, &spec.template);
 
+        let id: SandboxId = "0".repeat(32).parse().unwrap();
         let mut planner = Planner::new(secrets);
-        let plan = planner.plan(&world.state, &spec);
+        let plan = planner.plan(&world.state, &id, &spec);
         assert_eq!(
             (plan.digest, plan.hosts[0].headers["Authorization"].as_str()),
             (wanted(&world), "Bearer hunter2")
         );
         assert!(plan.authority.contains("CERTIFICATE") && plan.hosts[0].key.contains("PRIVATE KEY"));
 
-        let plan = Planner::new(Secrets::with_keys(&[2])).plan(&world.state, &spec);
+        let plan = Planner::new(Secrets::with_keys(&[2])).plan(&world.state, &id, &spec);
         assert!(plan.digest != wanted(&world) && plan.hosts[0].unavailable.contains("lacks the key"));
 
         run(&mut world, EgressCommand::DeleteSecret { namespace: namespace.clone(), name: "KEY".into() });
-        let plan = planner.plan(&world.state, &spec);
+        let plan = planner.plan(&world.state, &id, &spec);
         assert!(plan.digest == wanted(&world) && plan.hosts[0].unavailable.contains("was deleted"));
     }
 }

@@ -8,10 +8,10 @@ use super::keys::{Keys, OpenError};
 
 /// No sandbox has this namespace, so the key cannot be opened as one of its variables.
 const NO_NAMESPACE: &str = "";
-const AUTHORITY: &str = "egress authority";
+pub(super) const AUTHORITY: &str = "egress authority";
 
 /// The name of a variable cannot contain '=', so neither can be opened as the other.
-fn qualified(name: &str) -> String {
+pub(super) fn qualified(name: &str) -> String {
     format!("secret={name}")
 }
 
@@ -35,7 +35,7 @@ impl Secrets {
     }
 
     /// Generates an authority in its stored form.
-    pub(crate) fn new_authority(&self) -> Result<EgressAuthority, String> {
+    pub fn new_authority(&self) -> Result<EgressAuthority, String> {
         let failed = |why: String| format!("cannot create the egress authority: {why}");
         let keys =
             self.keys().ok_or_else(|| failed(format!("control node {} has no secrets key", self.node)))?;

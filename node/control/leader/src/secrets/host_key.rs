@@ -9,7 +9,7 @@ use super::keys::OpenError;
 
 /// No sandbox has this namespace, so the seed cannot be opened as one of its variables.
 const NAMESPACE: &str = "";
-const NAME: &str = "ssh host key";
+pub(super) const NAME: &str = "ssh host key";
 
 impl Secrets {
     /// The seed in its stored form: encrypted if this node has a key.

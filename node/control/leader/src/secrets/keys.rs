@@ -129,7 +129,7 @@ pub fn is_sealed(text: &str) -> bool {
 }
 
 /// The key id and the payload of sealed text.
-fn split(sealed: &str) -> Option<(&str, &str)> {
+pub(super) fn split(sealed: &str) -> Option<(&str, &str)> {
     let parts = sealed.strip_prefix(VERSION)?.strip_prefix('.')?.split_once('.');
     parts.filter(|(id, _)| id.len() == 2 * ID_BYTES)
 }

@@ -10,7 +10,7 @@ use super::Secrets;
 use super::keys::is_sealed;
 
 /// A fork may be in another namespace, so these keys are bound to none. No variable has this name.
-const NAME: &str = "=memory";
+pub(super) const NAME: &str = "=memory";
 
 /// Decodes an agent's report.
 pub(crate) fn unsealed(wire: &v1::SavedMemory) -> SavedMemory {

@@ -6,6 +6,7 @@ mod egress;
 mod host_key;
 mod keys;
 pub(crate) mod memory_keys;
+mod rotation;
 mod signing_key;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_consensus::config::Config;
+use sandkeeper_control_consensus::raft::RaftNode;
 use sandkeeper_pki::files::SECRETS_KEY;
 use sandkeeper_statemachine::SandboxSpec;
 use tokio::time::sleep;
@@ -26,6 +28,7 @@ use tracing::{info, warn};
 
 use self::keys::OpenError;
 pub use self::keys::{Keys, is_sealed};
+pub use self::rotation::BUILD_SECRETS;
 
 /// How often the key file is read again.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -75,10 +78,11 @@ impl Secrets {
     }
 
     /// Follows changes of the key file until `stop`. An unusable file leaves the previous keys in place.
-    pub async fn reload(self, stop: CancellationToken) {
+    pub async fn reload(self, raft: RaftNode, stop: CancellationToken) {
         let mut logged = None;
         let follow = async {
             while self.file.is_some() {
+                raft.local().set_secrets_key_id(self.key_id());
                 sleep(RELOAD_INTERVAL).await;
                 let error =
                     self.refresh().await.err().filter(|error| !error.is_missing || self.keys().is_some());

@@ -7,7 +7,7 @@ use super::Secrets;
 
 /// No sandbox has this namespace, so the key cannot be opened as one of its variables.
 const NO_NAMESPACE: &str = "";
-const NAME: &str = "gateway signing key";
+pub(super) const NAME: &str = "gateway signing key";
 
 impl Secrets {
     /// A key in its stored form, which is deterministic. It is never stored as plain text, because a backup would then

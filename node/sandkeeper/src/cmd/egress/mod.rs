@@ -1,8 +1,10 @@
 //! `sandkeeper egress`, and the named secrets that egress rules use.
 
+mod authority;
 mod log;
 mod policy;
 pub mod secret;
+mod secrets_key;
 
 use clap::{Args, Subcommand};
 
@@ -27,12 +29,14 @@ enum EgressCommand {
     Log(log::LogArgs),
     #[command(alias = "policies")]
     Policy(policy::PolicyArgs),
+    Authority(authority::AuthorityArgs),
 }
 
 /// Runs the subcommand.
 pub async fn run(args: EgressCommandArgs, context: &Context) -> Result<(), CliError> {
     match args.command {
         EgressCommand::Log(args) => log::run(&args, context).await,
+        EgressCommand::Authority(args) => authority::run(args, context).await,
         EgressCommand::Policy(args) => policy::run(args, context).await,
     }
 }

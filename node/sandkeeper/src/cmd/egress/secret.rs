@@ -9,6 +9,7 @@ use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
 use sandkeeper_egress::{check_secret_name, check_secret_value};
 
+use super::secrets_key;
 use crate::cmd::blocking::blocking;
 use crate::cmd::spec::egress::CONFIRMATION_DEADLINE;
 use crate::cmd::target::RequestId;
@@ -63,6 +64,7 @@ enum SecretCommand {
         #[command(flatten)]
         id: RequestId,
     },
+    Key(secrets_key::KeyArgs),
 }
 
 #[derive(Args, Debug)]
@@ -99,6 +101,7 @@ pub async fn run(args: SecretCommandArgs, context: &Context) -> Result<(), CliEr
     match args.command {
         // Ctrl-C must restore the terminal.
         SecretCommand::Set(args) => Interrupt::listen()?.unless(set(args, context)).await,
+        SecretCommand::Key(args) => secrets_key::run(args, context).await,
         SecretCommand::List => {
             let empty = format!("No secrets in namespace {namespace}.");
             let request = v1::ListSecretsRequest { namespace, read: Some(context.read()) };

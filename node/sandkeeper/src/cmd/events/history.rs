@@ -75,6 +75,9 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
         if context.client.has_version(versions::TEAMS).await? {
             types.push(v1::EventType::TokenRotated.into());
         }
+        if context.client.has_version(versions::KEY_ROTATION).await? {
+            types.push(v1::EventType::SecretsReencrypted.into());
+        }
     }
     let by_id = args.sandbox_id.is_some() || args.agent.is_some() || args.access;
     let filter = v1::EventFilter {

@@ -193,6 +193,7 @@ fn about_the_rest(event: &v1::Event) -> String {
         EventType::SshKeyAdded => "SSH key added".to_owned(),
         EventType::SshKeyRemoved => "SSH key removed".to_owned(),
         EventType::SshHostKeyCreated => "SSH host key stored".to_owned(),
+        EventType::SecretsReencrypted => "secrets encrypted with a new key".to_owned(),
         EventType::EgressAuthoritySet => "authority for egress headers".to_owned(),
         EventType::AgentLost => format!("{agent} lost"),
         EventType::AgentReturned => format!("{agent} returned"),

@@ -47,6 +47,22 @@ fn only_a_successful_build_changes_its_image_and_template() {
 }
 
 #[test]
+fn an_unfinished_build_passes_reencrypted_secrets_to_its_template() {
+    let (mut world, mut command) = (with_store(), start(1, "app"));
+    let Command::Catalog(catalog) = &mut command else { panic!() };
+    let CatalogAction::StartBuild(new) = &mut catalog.action else { panic!() };
+    Arc::make_mut(&mut new.input.template.as_mut().unwrap().instance.template).secrets =
+        Some([("KEY", "variable")].into());
+    world.upload_blobs(&[1, 2, 10]);
+    world.must(command);
+    world.settle();
+    world.must(world.reencryption());
+    assert_eq!(world.sealed_texts(), "SEALED VARIABLE");
+    world.must(finish(1, Ok(&[10])));
+    assert_eq!(world.sealed_texts(), "VARIABLE");
+}
+
+#[test]
 fn a_replaced_build_is_usable_for_a_while() {
     let mut world = with_store();
     world.start_build(1, "app");

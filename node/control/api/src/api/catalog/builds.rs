@@ -8,6 +8,7 @@ use futures::{StreamExt, stream};
 use prost::Message;
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_leader::secrets::BUILD_SECRETS;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::build_service_server::BuildService;
 use sandkeeper_proto::v1::exec_task::Task;
@@ -26,8 +27,6 @@ use crate::api::convert::image::NewBlob;
 use crate::api::convert::{MAX_REQUEST_BYTES, invalid};
 use crate::api::status::{Answer, fault, rejected, shutting_down};
 
-/// The name under which a build's secrets are encrypted.
-const SECRETS: &str = "build secrets";
 /// How long a read of the log waits for news.
 const LOG_WAIT: Duration = Duration::from_secs(2);
 /// How long it waits while the warm instances of the build's templates are being replaced.
@@ -50,7 +49,7 @@ impl BuildService for Api {
         audit::note(|subject| subject.object(&namespace, id));
         if let Some(secrets) = wire.secrets.take().filter(|secrets| secrets.encoded_len() > 0) {
             let (keys, text) = (self.secret_keys()?, BASE64_STANDARD.encode(secrets.encode_to_vec()));
-            new.input.secrets = Some(keys.seal(namespace.as_str(), &id.to_string(), SECRETS, &text));
+            new.input.secrets = Some(keys.seal(namespace.as_str(), &id.to_string(), BUILD_SECRETS, &text));
         }
         if let Some(spec) = &mut wire.template_spec {
             spec.secret_envs.clear();
@@ -246,7 +245,7 @@ impl Api {
         let request = v1::StartBuildRequest::decode(&encoded[..])
             .map_err(|_| fault("the build's request cannot be decoded"))?;
         let open = |sealed: &String| {
-            let text = self.parts().secrets.open(namespace.as_str(), SECRETS, sealed);
+            let text = self.parts().secrets.open(namespace.as_str(), BUILD_SECRETS, sealed);
             let secrets =
                 text.and_then(|text| v1::BuildSecrets::decode(&BASE64_STANDARD.decode(text).ok()?[..]).ok());
             secrets.ok_or_else(|| {

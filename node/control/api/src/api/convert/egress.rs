@@ -6,7 +6,7 @@ use sandkeeper_egress::{HeaderRule, Rule, check_secret_name, check_secret_value}
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_EGRESS_HEADERS, MAX_EGRESS_NAMES, MAX_EGRESS_NETWORKS};
 use sandkeeper_statemachine::{
-    EgressCommand, EgressHeader, EgressRules, Label, NewSecret, Rejection, Secret,
+    EgressCommand, EgressHeader, EgressRules, Label, NewSecret, Rejection, Secret, State,
 };
 use smol_str::{SmolStr, ToSmolStr, format_smolstr};
 
@@ -120,6 +120,27 @@ pub(crate) fn secret(secret: &Secret) -> v1::Secret {
         update_time: secret.updated.0,
         labels: (&secret.labels).into(),
     }
+}
+
+/// Encodes the interception authorities, oldest first.
+pub(crate) fn authorities(state: &State) -> Vec<v1::EgressAuthority> {
+    const NAMED: usize = 1_000;
+    let earlier = state.earlier_authorities().map(|(replaced, authority)| v1::EgressAuthority {
+        certificate: authority.certificate.clone(),
+        current: false,
+        sandbox_count: state.sandboxes_trusting(replaced).count() as u64,
+        sandboxes: state
+            .sandboxes_trusting(replaced)
+            .take(NAMED)
+            .map(|found| found.spec.name.to_string())
+            .collect(),
+    });
+    let current = state.egress_authority().map(|authority| v1::EgressAuthority {
+        certificate: authority.certificate.clone(),
+        current: true,
+        ..Default::default()
+    });
+    earlier.chain(current).collect()
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ impl Filter {
         let by_name = filter.name.is_some() || filter.volume.is_some();
         // The events about access have no subject, so only their types can select them.
         let access = v1::EventType::ClusterSecured..=v1::EventType::TokenRotated;
-        let secrets = v1::EventType::SecretSet..=v1::EventType::SigningKeySet;
+        let secrets = v1::EventType::SecretSet..=v1::EventType::SecretsReencrypted;
         let of_access = !filter.types.is_empty()
             && filter.types.iter().all(|kind| access.contains(kind) || secrets.contains(kind));
         if nothing && !by_name && !of_access {
@@ -190,6 +190,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             AccessEvent::JoinTokenUsed { .. } => v1::EventType::JoinTokenUsed,
             AccessEvent::CertificatesRevoked { .. } => v1::EventType::CertificatesRevoked,
             AccessEvent::TokenRotated { .. } => v1::EventType::TokenRotated,
+            AccessEvent::Reencrypted(_) => v1::EventType::SecretsReencrypted,
             AccessEvent::SigningKeySet { .. } => v1::EventType::SigningKeySet,
             AccessEvent::QuotaSet { .. } | AccessEvent::QuotaChanged { .. } => v1::EventType::QuotaSet,
             AccessEvent::Ssh(SshEvent::KeyAdded(_)) => v1::EventType::SshKeyAdded,
@@ -213,7 +214,7 @@ fn egress_event_type(event: &EgressEvent) -> v1::EventType {
         EgressEvent::PolicyDeleted(_) | EgressEvent::DefaultPolicyDeleted | EgressEvent::Exempted(_) => {
             v1::EventType::EgressPolicyDeleted
         }
-        EgressEvent::AuthoritySet(_) => v1::EventType::EgressAuthoritySet,
+        EgressEvent::AuthoritySet(_) | EgressEvent::AuthorityRotated(_) => v1::EventType::EgressAuthoritySet,
         _ => v1::EventType::Unspecified,
     }
 }

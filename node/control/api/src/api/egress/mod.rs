@@ -1,6 +1,7 @@
 //! `SecretService` and `EgressService`.
 
 mod confirm;
+mod reencrypt;
 
 use sandkeeper_control_leader::wire::egress_rules;
 use sandkeeper_proto::v1;
@@ -75,6 +76,24 @@ impl SecretService for Api {
         let warning = self.confirm_dependents(read.state, Some(&namespace), Some(&name), call.deadline).await;
         Ok(Response::new(v1::DeleteSecretResponse { header, warning }))
     }
+
+    async fn list_secrets_keys(
+        &self,
+        request: Request<v1::ListSecretsKeysRequest>,
+    ) -> Answer<v1::ListSecretsKeysResponse> {
+        let (call, keys) = (Call::of(&request, DEFAULT_DEADLINE)?, self.secret_keys()?);
+        let read = self.read(None, call.deadline).await?;
+        let keys = read.scan(move |state| Ok(keys.usage(state))).await?;
+        Ok(Response::new(v1::ListSecretsKeysResponse { header: Some(self.header(&read)), keys }))
+    }
+
+    async fn reencrypt_secrets(
+        &self,
+        request: Request<v1::ReencryptSecretsRequest>,
+    ) -> Answer<v1::ReencryptSecretsResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        Ok(Response::new(v1::ReencryptSecretsResponse { done: self.reencrypt(&call).await? }))
+    }
 }
 
 #[sandkeeper_macros::service]
@@ -125,6 +144,31 @@ impl EgressService for Api {
                 .map(ToString::to_string)
                 .collect(),
         }))
+    }
+
+    async fn list_egress_authorities(
+        &self,
+        request: Request<v1::ListEgressAuthoritiesRequest>,
+    ) -> Answer<v1::ListEgressAuthoritiesResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let read = self.read(None, call.deadline).await?;
+        let authorities = read.scan(|state| Ok(convert::authorities(state))).await?;
+        Ok(Response::new(v1::ListEgressAuthoritiesResponse { header: Some(self.header(&read)), authorities }))
+    }
+
+    async fn rotate_egress_authority(
+        &self,
+        request: Request<v1::RotateEgressAuthorityRequest>,
+    ) -> Answer<v1::RotateEgressAuthorityResponse> {
+        let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        self.secret_keys()?;
+        let new = self
+            .parts()
+            .secrets
+            .new_authority()
+            .map_err(|why| rejected(Rejection::FailedPrecondition(why)))?;
+        let read = self.change_egress(&call, None, EgressCommand::RotateAuthority(new)).await?;
+        Ok(Response::new(v1::RotateEgressAuthorityResponse { header: Some(self.header(&read)) }))
     }
 
     async fn get_egress_log(

@@ -33,7 +33,7 @@ impl Worker {
     pub(super) fn first_plan(&mut self, state: &State, sandbox: &Sandbox) -> Option<Box<v1::EgressPlan>> {
         let is_needed =
             self.takes_plan(sandbox) && (self.wanted_egress(state, sandbox) != 0 || intercepts(sandbox));
-        is_needed.then(|| Box::new(self.planner.plan(state, &sandbox.spec)))
+        is_needed.then(|| Box::new(self.planner.plan(state, &sandbox.id, &sandbox.spec)))
     }
 
     /// The plan for an update, unless the agent is known to have it.
@@ -45,7 +45,7 @@ impl Worker {
     ) -> Option<Box<v1::EgressPlan>> {
         let is_needed = self.takes_plan(sandbox)
             && (wanted != self.sent_egress(sandbox) || !self.has_egress(sandbox, wanted));
-        is_needed.then(|| Box::new(self.planner.plan(state, &sandbox.spec)))
+        is_needed.then(|| Box::new(self.planner.plan(state, &sandbox.id, &sandbox.spec)))
     }
 
     fn sent_egress(&self, sandbox: &Sandbox) -> u64 {
