@@ -12,6 +12,9 @@ use crate::ids::{Label, SandboxId};
 use crate::shared_spec::SharedSpec;
 use crate::version::EGRESS_NAMES_SINCE;
 
+/// The first version in which the plan of a warm instance has a digest of its own. All nodes must compute the same.
+const WARM_PLANS_SINCE: u32 = 17;
+
 impl State {
     /// A named secret.
     pub fn secret(&self, namespace: &Label, name: &str) -> Option<&Secret> {
@@ -103,7 +106,9 @@ impl State {
         let versions: Vec<_> = egress.secrets().map(version).collect();
         let digest =
             digest_of(&(policy, &options.egress, &egress.names, &egress.deny, &egress.headers, versions));
-        digest.0[..8].iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte)).max(2)
+        let number = digest.0[..8].iter().fold(0_u64, |number, byte| number << 8 | u64::from(*byte));
+        // A claim changes the plan, so that the agent clears the egress log.
+        (number ^ u64::from(spec.is_warm() && self.cluster_version() >= WARM_PLANS_SINCE)).max(2)
     }
 
     /// Whether a sandbox was a warm instance, and may still run under the egress rules that it had then.
