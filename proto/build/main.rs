@@ -97,6 +97,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .btree_map(".sandkeeper")
         .boxed(".sandkeeper.v1.CreateSandboxRequest.options")
         .boxed(".sandkeeper.v1.Sandbox.options")
+        .boxed(".sandkeeper.v1.BuildRecipe.options")
         .boxed(".sandkeeper.v1.CreateCommand.options")
         .boxed(".sandkeeper.v1.CreateCommand.cluster_image")
         .boxed(".sandkeeper.v1.CreateCommand.egress_plan")

@@ -80,6 +80,23 @@ impl From<v1::TaskClose> for v1::CallerFrame {
     }
 }
 
+impl v1::RegistryLogin {
+    /// Whether it is a password for a whole registry, which every builder supports. `key` is its key in the map of logins.
+    pub fn is_basic(&self, key: &str) -> bool {
+        self.kind == 0 && !key.contains('/')
+    }
+}
+
+impl v1::StartBuildRequest {
+    /// Whether it needs cluster version 17, and an agent with the feature `build-options`.
+    pub fn has_options(&self) -> bool {
+        let options = self.recipe.as_ref().and_then(|recipe| recipe.options.as_deref());
+        let mut logins = self.secrets.iter().flat_map(|secrets| &secrets.registries);
+        options.is_some_and(|options| *options != v1::BuildOptions::default())
+            || logins.any(|(key, login)| !login.is_basic(key))
+    }
+}
+
 impl v1::SandboxEnd {
     /// Continues the sentence "The command was killed because". `None` if the sandbox has not ended.
     pub fn cause(self) -> Option<&'static str> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::job::JobNeeds;
-use crate::options::IdleAction;
+use crate::options::{BuilderNeeds, IdleAction};
 use crate::shared_spec::Shape;
 use crate::volume::VolumeKind;
 
@@ -72,6 +72,9 @@ impl Missing<'_> {
                 (name, "set an image, and use an agent with `--runtime oci`")
             }
             Self::Feature(name @ C::BUILDS) => (name, CONTAINER_AGENT),
+            Self::Feature(name @ (C::BUILDS_AMD64 | C::BUILDS_ARM64)) => {
+                (name, "start an agent with `--runtime oci` on a machine of that architecture")
+            }
             Self::Feature(name) => (name, "upgrade the agents"),
         };
         MissingCapability { name: name.to_owned(), remedy: remedy.to_owned() }
@@ -123,6 +126,14 @@ impl Capabilities {
     pub const CLUSTER_IMAGES: &str = "cluster-images";
     /// The agent builds images.
     pub const BUILDS: &str = "builds";
+    /// The agent applies the options of a build, and logs in to registries with the caller's tokens.
+    pub const BUILD_OPTIONS: &str = "build-options";
+    /// The agent builds images for amd64.
+    pub const BUILDS_AMD64: &str = "builds-amd64";
+    /// The agent builds images for arm64.
+    pub const BUILDS_ARM64: &str = "builds-arm64";
+    /// The agent pulls a moved tag again for a sandbox that asks for it.
+    pub const ALWAYS_PULL: &str = "always-pull";
     /// The agent runs a job in the namespace that has claimed a warm instance.
     pub const CLAIM_NAMESPACE: &str = "claim-namespace";
     /// Every sandbox of the agent is a virtual machine.
@@ -227,6 +238,10 @@ impl Capabilities {
     pub fn missing_for_options(&self, shape: &Shape) -> Option<&'static str> {
         let needs = shape.needs?;
         let features = [
+            (needs.always_pull.is_some() && shape.has_image, Self::ALWAYS_PULL),
+            (needs.builder.is_some(), Self::BUILD_OPTIONS),
+            (needs.builder == Some(BuilderNeeds::Amd64), Self::BUILDS_AMD64),
+            (needs.builder == Some(BuilderNeeds::Arm64), Self::BUILDS_ARM64),
             (needs.setuid, Self::SETUID),
             (needs.egress, Self::EGRESS_RULES),
             (needs.egress_names.is_some(), Self::EGRESS_NAMES),

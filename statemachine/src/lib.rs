@@ -94,7 +94,7 @@ pub use named_template::{
     TemplateEvent, TemplateName, TemplateSpec, WarmRange,
 };
 pub use network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
-pub use options::{ExpiryPolicy, IdleAction, IdlePolicy, OptionNeeds, SandboxOptions};
+pub use options::{BuilderNeeds, ExpiryPolicy, IdleAction, IdlePolicy, OptionNeeds, SandboxOptions};
 pub use placement::{Shortage, VolumeShortage};
 pub use rejection::Rejection;
 pub use resources::{Capacity, Resources};

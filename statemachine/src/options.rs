@@ -23,6 +23,12 @@ pub struct SandboxOptions {
     /// Its other egress settings; never the default. Read it through [`Self::egress_options`].
     #[serde(with = "tags::EgressOptions")]
     pub egress_options: Option<Box<EgressOptions>>,
+    /// Each start asks the registry what the image's tag means.
+    #[serde(with = "tags::AlwaysPull")]
+    pub always_pull: Option<()>,
+    /// Set if it runs a build that has options.
+    #[serde(with = "tags::Builder")]
+    pub builder: Option<BuilderNeeds>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
@@ -71,6 +77,18 @@ pub enum IdleAction {
     Stop,
 }
 
+/// The agent that a build with options needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum BuilderNeeds {
+    /// Any that supports the options.
+    Options,
+    /// One that also builds for amd64.
+    Amd64,
+    /// One that also builds for arm64.
+    Arm64,
+}
+
 /// The part of [`SandboxOptions`] that placement looks at.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct OptionNeeds {
@@ -79,6 +97,10 @@ pub struct OptionNeeds {
     pub(crate) freeze: Option<()>,
     #[serde(with = "tags::EgressOptions")]
     pub(crate) egress_names: Option<()>,
+    #[serde(with = "tags::AlwaysPull")]
+    pub(crate) always_pull: Option<()>,
+    #[serde(with = "tags::Builder")]
+    pub(crate) builder: Option<BuilderNeeds>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -91,6 +113,8 @@ impl SandboxOptions {
         no_memory_snapshot: None,
         on_expiry: None,
         egress_options: None,
+        always_pull: None,
+        builder: None,
         egress: None,
         idle: None,
     };
@@ -103,6 +127,8 @@ impl SandboxOptions {
             no_memory_snapshot: self.no_memory_snapshot.or(inherited.no_memory_snapshot),
             on_expiry: self.on_expiry.or(inherited.on_expiry),
             egress_options: inherited.egress_options.clone(),
+            always_pull: self.always_pull.or(inherited.always_pull),
+            builder: self.builder,
             egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
         };
@@ -173,7 +199,16 @@ impl SandboxOptions {
         let (egress, idle) = (self.controls_egress(), self.idle.map(|idle| idle.action));
         let egress_names = self.egress_options.as_ref().map(drop);
         let freeze = self.on_expiry.filter(|policy| policy.action == IdleAction::Suspend).map(drop);
-        Some(OptionNeeds { setuid: self.allow_setuid, freeze, egress_names, egress, idle })
-            .filter(|needs| *needs != OptionNeeds::default())
+        let Self { always_pull, builder, .. } = *self;
+        Some(OptionNeeds {
+            setuid: self.allow_setuid,
+            freeze,
+            egress_names,
+            always_pull,
+            builder,
+            egress,
+            idle,
+        })
+        .filter(|needs| *needs != OptionNeeds::default())
     }
 }

@@ -27,6 +27,8 @@ pub const EGRESS_NAMES: u64 = 14;
 pub const JUDGE: u64 = 15;
 /// Rules for sandboxes, the default quota, shared templates, usage, lists of namespaces, and the rotation of tokens.
 pub const TEAMS: u64 = 16;
+/// The options of builds, and their registry logins with tokens.
+pub const BUILD_OPTIONS: u64 = 17;
 /// The callbacks of jobs.
 pub const CALLBACKS: u64 = 17;
 /// Quotas that stop sandboxes instead of terminating them.

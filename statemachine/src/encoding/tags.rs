@@ -114,6 +114,10 @@ pub(crate) type EncodedHeader = Tag<17, 2>;
 pub(crate) type StopOnExpiry = Tag<17, 3>;
 /// [`crate::SharedSpec::run_limit`].
 pub(crate) type RunLimit = Tag<17, 4>;
+/// [`crate::SandboxOptions::always_pull`].
+pub(crate) type AlwaysPull = Tag<17, 50>;
+/// [`crate::SandboxOptions::builder`].
+pub(crate) type Builder = Tag<17, 51>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

@@ -40,6 +40,7 @@ async fn the_hello_identifies_the_agent_and_every_node_gets_heartbeats() {
             "egress-rules",
             "egress-names",
             "cluster-images",
+            "always-pull",
             "freeze",
             "idle-timeout"
         ]

@@ -20,6 +20,9 @@ impl Client {
         mut request: v1::StartBuildRequest,
     ) -> Result<v1::StartBuildResponse, ClientError> {
         self.require_images().await?;
+        if request.has_options() {
+            self.require_version(crate::versions::BUILD_OPTIONS, "a build with options").await?;
+        }
         self.check_spec(request.sandbox.as_ref()).await?;
         self.check_spec(request.template_spec.as_ref()).await?;
         let id = with_request_id(&mut request.r#ref.get_or_insert_default().build_id);

@@ -88,6 +88,7 @@ pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>>
         egress_deny: texts(&egress.deny),
         egress_headers: egress.headers.iter().map(|header| header.rule.clone()).collect(),
         egress_intercept: egress.intercept,
+        always_pull: options.always_pull.is_some(),
     };
     (wire != v1::SandboxOptions::default()).then(|| Box::new(wire))
 }

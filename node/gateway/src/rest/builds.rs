@@ -11,6 +11,7 @@ use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
 use super::operation::{Operation, operations};
+use super::options::BuildOptions;
 use super::spec::SandboxSpec;
 use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
@@ -97,6 +98,7 @@ struct NewBuild {
     /// The stage to build. Defaults to the last one.
     target: String,
     no_cache: bool,
+    options: Option<BuildOptions>,
     /// The texts for `RUN --mount=type=secret`, by id.
     secrets: BTreeMap<String, String>,
     /// Logins for base images, by registry host.
@@ -121,8 +123,20 @@ struct NewBuild {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 struct RegistryLogin {
+    #[serde(default)]
     username: String,
+    /// The password or the token.
     password: String,
+    /// Without it, the login is a user name and a password.
+    kind: Option<LoginKind>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(rename_all = "snake_case")]
+enum LoginKind {
+    IdentityToken,
+    RegistryToken,
 }
 
 /// The build ID for an idempotency key. The cluster starts one build for each ID.
@@ -144,8 +158,14 @@ async fn start_build(
     Json(new): Json<NewBuild>,
 ) -> Result<(StatusCode, Json<Build>), ApiError> {
     let id = if key.is_empty() { key } else { id_for(&call.namespace, &key) };
-    let login =
-        |(host, RegistryLogin { username, password })| (host, v1::RegistryLogin { username, password });
+    let login = |(host, RegistryLogin { username, password, kind })| {
+        let kind = match kind {
+            None => v1::RegistryLoginKind::Unspecified,
+            Some(LoginKind::IdentityToken) => v1::RegistryLoginKind::IdentityToken,
+            Some(LoginKind::RegistryToken) => v1::RegistryLoginKind::RegistryToken,
+        };
+        (host, v1::RegistryLogin { username, password, kind: kind.into() })
+    };
     let secrets = v1::BuildSecrets {
         files: new.secrets.into_iter().map(|(id, text)| (id, text.into())).collect(),
         registries: new.registries.into_iter().map(login).collect(),
@@ -159,6 +179,7 @@ async fn start_build(
             args: new.args,
             target: new.target,
             no_cache_from_line: new.no_cache.into(),
+            options: new.options.map(|options| options.0),
         }),
         secrets: Some(secrets).filter(|secrets| *secrets != v1::BuildSecrets::default()),
         images: new.images,

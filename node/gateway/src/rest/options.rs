@@ -1,4 +1,4 @@
-//! A sandbox's options. Their JSON and their schema derive from the protobuf message.
+//! The options of sandboxes and builds. Their JSON and their schema derive from the protobuf message.
 
 use std::sync::LazyLock;
 
@@ -16,8 +16,6 @@ use utoipa::openapi::schema::{ArrayBuilder, ObjectBuilder, Schema, Type};
 use utoipa::{PartialSchema, ToSchema};
 
 static POOL: LazyLock<DescriptorPool> = LazyLock::new(sandkeeper_proto::descriptor_pool);
-
-pub(crate) struct SandboxOptions(pub Box<v1::SandboxOptions>);
 
 fn descriptor<M: Name>() -> MessageDescriptor {
     POOL.get_message_by_name(&M::full_name()).expect("every generated message has a descriptor")
@@ -72,27 +70,37 @@ fn field_schema(field: &FieldDescriptor) -> Schema {
     }
 }
 
-impl Serialize for SandboxOptions {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to_json(&*self.0, to)
-    }
+/// Defines the JSON form of the message of this name.
+macro_rules! options {
+    ($name:ident) => {
+        pub(crate) struct $name(pub Box<v1::$name>);
+
+        impl Serialize for $name {
+            fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+                to_json(&*self.0, to)
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+                from_json(from).map(|options| Self(Box::new(options)))
+            }
+        }
+
+        #[cfg(test)]
+        impl PartialSchema for $name {
+            fn schema() -> RefOr<Schema> {
+                RefOr::T(schema(&Kind::Message(descriptor::<v1::$name>())))
+            }
+        }
+
+        #[cfg(test)]
+        impl ToSchema for $name {}
+    };
 }
 
-impl<'de> Deserialize<'de> for SandboxOptions {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        from_json(from).map(|options| Self(Box::new(options)))
-    }
-}
-
-#[cfg(test)]
-impl PartialSchema for SandboxOptions {
-    fn schema() -> RefOr<Schema> {
-        RefOr::T(schema(&Kind::Message(descriptor::<v1::SandboxOptions>())))
-    }
-}
-
-#[cfg(test)]
-impl ToSchema for SandboxOptions {}
+options!(SandboxOptions);
+options!(BuildOptions);
 
 #[cfg(test)]
 mod tests {

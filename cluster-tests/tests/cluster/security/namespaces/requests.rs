@@ -246,6 +246,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
         | ("BuildRecipe", "dockerfile" | "target")
+        | ("BuildOptions", "architecture" | "no_cache_stages" | "extra_hosts")
         | ("JobFile" | "JobData", "content")
         | ("JobTask", "collect")
         | ("JobSetup", "stdin_path")

@@ -42,6 +42,13 @@ const JOB_CASES: &str = "job-cases";
 const CLUSTER_IMAGES: &str = "cluster-images";
 /// The agent builds images.
 const BUILDS: &str = "builds";
+/// The agent applies the options of a build.
+const BUILD_OPTIONS: &str = "build-options";
+/// The agent builds images for this architecture.
+const BUILDS_AMD64: &str = "builds-amd64";
+const BUILDS_ARM64: &str = "builds-arm64";
+/// The agent pulls a moved tag again for a sandbox that asks for it.
+const ALWAYS_PULL: &str = "always-pull";
 /// Each sandbox of the agent is a virtual machine.
 const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -77,7 +84,12 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend(features.contains(&JOBS).then_some(JOB_LIMITS));
     features.extend(matches!(runtime, RuntimeConfig::Oci(_)).then_some(JOB_CASES));
     features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
-    features.extend(matches!(runtime, RuntimeConfig::Oci(_)).then_some(BUILDS));
+    features.extend(features.contains(&CLUSTER_IMAGES).then_some(ALWAYS_PULL));
+    if matches!(runtime, RuntimeConfig::Oci(_)) {
+        features.extend([BUILDS, BUILD_OPTIONS]);
+        features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
+        features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
+    }
     features.extend(features.contains(&JOBS).then_some(CLAIM_NAMESPACE));
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
@@ -116,6 +128,7 @@ mod tests {
                 "jobs",
                 "job-limits",
                 "cluster-images",
+                "always-pull",
                 "claim-namespace"
             ]
         );
@@ -144,6 +157,7 @@ mod tests {
                 "jobs",
                 "job-limits",
                 "cluster-images",
+                "always-pull",
                 "claim-namespace"
             ]
         );

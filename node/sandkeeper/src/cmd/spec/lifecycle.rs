@@ -20,6 +20,9 @@ pub struct LifecycleArgs {
     /// Network mode [default: the agent's, which is host for processes and bridge for containers]
     #[arg(long, value_enum)]
     network: Option<Network>,
+    /// Ask the registry at each start whether the image's tag has moved, and pull the new image
+    #[arg(long)]
+    always_pull: bool,
     /// Let setuid programs such as sudo gain privileges (containers only)
     #[arg(long)]
     allow_setuid: bool,
@@ -147,6 +150,7 @@ impl LifecycleArgs {
             egress_deny: Vec::new(),
             egress_headers: Vec::new(),
             egress_intercept: false,
+            always_pull: self.always_pull,
         };
         request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));
         Ok(())

@@ -116,3 +116,16 @@ fn a_template_that_cannot_be_recorded_is_rejected_at_the_start() {
     world.upload_blobs(&[1, 2]);
     assert!(world.rejection(start(1, &"a".repeat(49))).contains("at most 48 characters"));
 }
+
+#[test]
+fn an_agent_gets_only_the_build_options_and_pulls_that_it_declares() {
+    let mut spec = SharedSpec { image: "app".to_owned(), ..SharedSpec::default() };
+    let options = spec.options.get_or_insert_default();
+    (options.always_pull, options.builder) = (Some(()), Some(BuilderNeeds::Arm64));
+    let mut agent = Capabilities::new(["builds", "builds-amd64"], []);
+    for feature in ["always-pull", "build-options", "builds-arm64"] {
+        assert_eq!(agent.missing_for_options(&spec.shape()), Some(feature));
+        agent.features.insert(feature.into());
+    }
+    assert_eq!(agent.missing_for_options(&spec.shape()), None);
+}

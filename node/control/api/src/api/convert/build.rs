@@ -1,12 +1,14 @@
 //! Builds: decoding their requests, encoding them, and pages of them.
 
 use std::cmp::Reverse;
+use std::net::IpAddr;
+use std::sync::Arc;
 
 use prost::Message;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    BlobDigest, Build, BuildFailure, BuildInput, BuildProgress, CreateSandbox, Label, Labels, NewBuild,
-    Phase, Rejection, RequestId, State, WarmRange,
+    BlobDigest, Build, BuildFailure, BuildInput, BuildProgress, BuilderNeeds, CreateSandbox, Label, Labels,
+    NewBuild, Phase, Rejection, RequestId, State, WarmRange,
 };
 use uuid::Uuid;
 
@@ -19,6 +21,7 @@ const SECOND: i64 = 1_000_000_000;
 const HOUR: i64 = 3_600 * SECOND;
 /// The image of a build's sandbox, and of its templates until it has finished.
 const NO_IMAGE: &str = "scratch";
+const ULIMITS: [&str; 8] = ["core", "cpu", "data", "fsize", "memlock", "nofile", "nproc", "stack"];
 
 pub(crate) fn build_ref(wire: Option<v1::BuildRef>) -> Result<(Label, Uuid), Rejection> {
     let (mut fields, wire) = (Fields::default(), wire.unwrap_or_default());
@@ -86,9 +89,17 @@ pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<(Label, Box<NewBuild
         input.template = Some(template::spec(&mut own, Some(spec)));
         fields.take_in("template_", own);
     }
+    let mut sandbox = sandbox(&mut fields, wire.sandbox.clone().unwrap_or_default(), id);
+    for login in wire.secrets.iter().flat_map(|secrets| secrets.registries.values()) {
+        let _: Option<v1::RegistryLoginKind> = fields.enum_value("secrets.registries.kind", login.kind);
+    }
+    if wire.has_options() {
+        let needs = builder_needs(&mut fields, &recipe.options.clone().unwrap_or_default());
+        Arc::make_mut(&mut sandbox.spec.template).options.get_or_insert_default().builder = Some(needs);
+    }
     let new = NewBuild {
         id,
-        sandbox: sandbox(&mut fields, wire.sandbox.clone().unwrap_or_default(), id),
+        sandbox,
         request: BlobDigest::default(),
         images: wire.images.iter().filter_map(|name| fields.parsed("images", name)).collect(),
         templates: wire.templates.iter().filter_map(|name| fields.parsed("templates", name)).collect(),
@@ -96,6 +107,44 @@ pub(crate) fn start(wire: &v1::StartBuildRequest) -> Result<(Label, Box<NewBuild
         input,
     };
     fields.done().map(|()| (namespace, Box::new(new)))
+}
+
+/// Checks the options of a build, and returns what they need of its agent.
+fn builder_needs(fields: &mut Fields, options: &v1::BuildOptions) -> BuilderNeeds {
+    let _: Option<v1::LayerCompression> =
+        fields.enum_value("recipe.options.compression", options.compression);
+    let is_host = |name: &str| {
+        (1..=253).contains(&name.len())
+            && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c))
+    };
+    let is_entry = |entry: &String| {
+        entry
+            .split_once('=')
+            .is_some_and(|(name, address)| is_host(name) && address.parse::<IpAddr>().is_ok())
+    };
+    fields.require(
+        options.extra_hosts.iter().all(is_entry),
+        "recipe.options.extra_hosts",
+        "must each be HOST=ADDRESS, with a host name and an IP address",
+    );
+    fields.require(
+        options.ulimits.keys().all(|name| ULIMITS.contains(&name.as_str())),
+        "recipe.options.ulimits",
+        format!("may have only the limits {}", ULIMITS.join(", ")),
+    );
+    fields.require(
+        options.ulimits.values().all(|limit| limit.soft <= limit.hard),
+        "recipe.options.ulimits",
+        "must have no soft limit above its hard limit",
+    );
+    match options.architecture.as_str() {
+        "amd64" => BuilderNeeds::Amd64,
+        "arm64" => BuilderNeeds::Arm64,
+        other => {
+            fields.require(other.is_empty(), "recipe.options.architecture", "must be amd64 or arm64");
+            BuilderNeeds::Options
+        }
+    }
 }
 
 fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) -> CreateSandbox {
@@ -119,6 +168,11 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) ->
     fields.require(wire.encoded_len() == 0, "sandbox", rule);
     let mut own = Fields::default();
     let create = create::what(&mut own, allowed, RequestId::Uuid(id));
+    own.require(
+        create.spec.template.options().always_pull.is_none(),
+        "options.always_pull",
+        "does not apply to a build; set recipe.options.pull",
+    );
     own.require(create.wait <= Some(HOUR), "capacity_timeout", "must be at most 1 hour");
     fields.take_in("sandbox.", own);
     create

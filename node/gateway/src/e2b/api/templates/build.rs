@@ -79,7 +79,10 @@ impl Registry {
         let host = image.split_once('/').map(|(first, _)| first);
         let host =
             host.filter(|host| host.contains(['.', ':']) || *host == "localhost").unwrap_or("docker.io");
-        let registries = BTreeMap::from([(host.to_owned(), v1::RegistryLogin { username, password })]);
+        let registries = BTreeMap::from([(
+            host.to_owned(),
+            v1::RegistryLogin { username, password, ..Default::default() },
+        )]);
         Ok(v1::BuildSecrets { registries, ..Default::default() })
     }
 }

@@ -89,7 +89,7 @@ pub async fn logins(
         match docker_login(&host).await {
             Ok(Some((username, password))) => {
                 note(format!("Using your Docker login for {host}."));
-                logins.insert(host, v1::RegistryLogin { username, password });
+                logins.insert(host, v1::RegistryLogin { username, password, ..Default::default() });
             }
             Ok(None) => {}
             Err(why) => note(format!("warning: building without your login: {why}")),
