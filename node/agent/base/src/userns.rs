@@ -15,8 +15,14 @@ use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
 
 /// The host id of container root. It is above the ranges of `/etc/subuid` and systemd.
 pub const FIRST_HOST_ID: u32 = 2_000_000_000;
-/// The number of ids that a container has.
-pub const MAPPED_IDS: u32 = 100_000_000;
+/// The number of ids that a container has. No id is both a container's and the host id of one.
+pub const MAPPED_IDS: u32 = FIRST_HOST_ID;
+/// Owns the files whose ids have no mapping. Container root could not use them otherwise.
+const NOBODY: u32 = 65_534;
+/// A top directory that belongs to one of the first this many host ids is shifted, even without [`SHIFTED`].
+const UNMARKED_IDS: u32 = 100_000_000;
+/// The extended attribute of a top directory whose tree has host ids.
+const SHIFTED: &str = "trusted.sandkeeper.shifted";
 /// The extended attribute with a program's file capabilities.
 const CAPABILITIES: &str = "security.capability";
 /// The extended attribute of a top directory whose tree is being converted.
@@ -58,10 +64,11 @@ impl IdMap {
         }
     }
 
-    /// The host id of a container's id. An id that has no mapping is unchanged, or without root becomes root.
+    /// The host id of a container's id. An id that has no mapping becomes nobody, or root if the agent is rootless.
     pub fn host(self, id: u32) -> u32 {
         match self {
             Self::Shifted if id < MAPPED_IDS => FIRST_HOST_ID + id,
+            Self::Shifted => FIRST_HOST_ID + NOBODY,
             Self::Rootless(count) if id >= count => 0,
             _ => id,
         }
@@ -80,13 +87,25 @@ impl IdMap {
     /// interrupted. Blocks.
     pub fn adopt(self, top: &Path) -> io::Result<()> {
         let found = fs::symlink_metadata(top)?;
-        let is_marked = lgetxattr(top, CONVERTING, &mut [0_u8; 1][..]).is_ok();
-        if !is_marked && self.owner(&found).0 == found.uid() {
-            return Ok(());
+        let has = |mark: &str| lgetxattr(top, mark, &mut [0_u8; 1][..]).is_ok();
+        let set = |mark: &str| lsetxattr(top, mark, b"1", XattrFlags::empty());
+        let count = if has(SHIFTED) { MAPPED_IDS } else { UNMARKED_IDS };
+        let is_shifted = (FIRST_HOST_ID..FIRST_HOST_ID + count).contains(&found.uid());
+        let converts = has(CONVERTING) || is_shifted != (self == Self::Shifted);
+        if converts {
+            set(CONVERTING)?;
+            self.convert(top)?;
         }
-        lsetxattr(top, CONVERTING, b"1", XattrFlags::empty())?;
-        self.convert(top)?;
-        Ok(lremovexattr(top, CONVERTING)?)
+        let marked = match (self == Self::Shifted, has(SHIFTED)) {
+            (true, false) => set(SHIFTED),
+            (false, true) => lremovexattr(top, SHIFTED),
+            _ => Ok(()),
+        };
+        // Without a conversion, a full volume must not prevent the start.
+        if converts {
+            marked.and_then(|()| lremovexattr(top, CONVERTING))?;
+        }
+        Ok(())
     }
 
     /// Changes the owners of all files in a tree to this map. Links are not followed, and nothing else may change the
@@ -160,6 +179,16 @@ mod tests {
             let mut kept = [0_u8; 64];
             let length = lgetxattr(&program, CAPABILITIES, &mut kept[..]).unwrap();
             assert_eq!(kept[..length], net_raw);
+        }
+        // The top directory's owner alone does not show the map.
+        for (inside, maps) in
+            [(1_500_000_000, [IdMap::Shifted, IdMap::Identity]), (3_500_000_000, [IdMap::Identity; 2])]
+        {
+            lchown(&top, Some(inside), None).unwrap();
+            for map in maps {
+                map.adopt(&top).unwrap();
+                assert_eq!(owner(&top).0, map.host(inside));
+            }
         }
         // A conversion to the other map was interrupted.
         lsetxattr(&top, CONVERTING, b"1", XattrFlags::empty()).unwrap();

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use ipnet::Ipv4Net;
 use sandkeeper_agent_base::netns;
-use sandkeeper_agent_base::userns::{IdMap, MAPPED_IDS, is_rootless};
+use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_egress::Policy;
 
 use super::host_forwarding::HostForwarding;
@@ -181,8 +181,7 @@ pub(super) fn open_low_ports() -> io::Result<()> {
 pub(super) fn allow_ping(ids: IdMap) -> io::Result<()> {
     // A user namespace shows the range only if it maps both ends.
     let last = match ids {
-        IdMap::Identity => i32::MAX.unsigned_abs(),
-        IdMap::Shifted => ids.host(MAPPED_IDS - 1),
+        IdMap::Identity | IdMap::Shifted => i32::MAX.unsigned_abs(),
         IdMap::Rootless(count) => count - 1,
     };
     if_there(set("/proc/sys/net/ipv4/ping_group_range", &format!("{}\t{last}", ids.host(0))))

@@ -186,7 +186,8 @@ impl Store {
         let (Self::Containerd(containerd::Store { ids, .. }) | Self::Local(local::Store { ids, .. })) = self;
         match ids {
             IdMap::Identity => name,
-            IdMap::Shifted => name + "/userns",
+            // Layers named `/userns` have a smaller range of owners.
+            IdMap::Shifted => name + "/userns2",
             IdMap::Rootless(count) => format!("{name}/rootless{count}"),
         }
     }
