@@ -109,6 +109,8 @@ impl Accounts {
         let (user, group) = name.split_once(':').unwrap_or((name, ""));
         let user = if user.is_empty() { "0" } else { user };
         let entry = find_entry(&self.passwd, user);
+        // An image without these files still has root.
+        let id = |text: &str| if text == "root" { Some(0) } else { id(text) };
         let uid = id(entry.map_or(user, |entry| entry[2]))
             .ok_or_else(|| format!("user {user:?} was not found in the sandbox's /etc/passwd"))?;
         let home = entry.map(|entry| entry[5]).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();

@@ -45,12 +45,14 @@ impl User {
         let user = if user.is_empty() { "0" } else { user };
         let entry = passwd.lines().map(fields).find(|line| line[0] == user || line[2] == user);
         let number = |text: &str| text.parse::<u32>().ok();
+        // An image without these files still has root.
+        let unlisted = |name: &str| if name == "root" { Some(0) } else { number(name) };
         let nobody = |what: &str, name: &str, file: &str| {
             format!("{what} {name:?} was not found in the image's {file}")
         };
         let (uid, name) = match &entry {
             Some(line) => (number(line[2]), line[0]),
-            None => (number(user), ""),
+            None => (unlisted(user), ""),
         };
         let uid = uid.ok_or_else(|| nobody("user", user, "/etc/passwd"))?;
         let default_home = if uid == 0 { Self::root().home } else { "/".to_owned() };
@@ -63,7 +65,7 @@ impl User {
             return Ok(Self { uid, gid, groups: groups.collect(), home });
         }
         let entry = group.lines().map(fields).find(|line| line[0] == group_named);
-        let gid = entry.map_or(number(group_named), |line| number(line[2]));
+        let gid = entry.map_or(unlisted(group_named), |line| number(line[2]));
         let gid = gid.ok_or_else(|| nobody("group", group_named, "/etc/group"))?;
         Ok(Self { uid, gid, groups: Vec::new(), home })
     }

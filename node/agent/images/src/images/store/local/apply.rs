@@ -4,6 +4,7 @@
 //! root, and the last name of a path is never followed.
 
 mod headers;
+mod sparse;
 
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -68,8 +69,14 @@ pub(in crate::images) fn apply(
     let mut archive = tar::Archive::new(headers.watch(tar));
     for entry in archive.entries().map_err(unnamed)? {
         let mut entry = entry.map_err(unnamed)?;
-        let path = clean(&entry.path().map_err(unnamed)?);
+        let mut path = entry.path().map_err(unnamed)?.into_owned();
         let applied = headers.during_entry(|extensions| {
+            let stated = sparse::name(extensions).unwrap_or(&path);
+            let has_parent = stated.components().any(|part| part == Component::ParentDir);
+            path = clean(stated);
+            if has_parent && !limits.is_layer {
+                return Err(io::Error::other("its path contains `..`"));
+            }
             layer.entry(&path, &mut entry, extensions)?;
             layer.copy(&mut entry, &mut io::sink())
         });
@@ -114,17 +121,9 @@ impl Applier<'_> {
         extensions: &Extensions,
     ) -> io::Result<()> {
         self.charge(ENTRY_BYTES)?;
-        if !self.limits.is_layer && entry.path()?.components().any(|part| part == Component::ParentDir) {
-            return Err(io::Error::other("its path contains `..`"));
-        }
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
         if entry.header().entry_type() == EntryType::XGlobalHeader {
             return Ok(());
-        }
-        if extensions.iter().any(|(key, _)| key.starts_with("GNU.sparse.")) {
-            return Err(io::Error::other(
-                "sparse files in PAX format are not supported; create the layer without --sparse",
-            ));
         }
         let directory = self.create_directories(parent)?;
         let before = fs::metadata(directory.path())?;
@@ -177,7 +176,11 @@ impl Applier<'_> {
                 if entry.size() > self.limits.bytes {
                     return self.charge(entry.size());
                 }
-                self.copy(entry, &mut File::create_new(target)?)?;
+                let mut file = File::create_new(target)?;
+                match sparse::Map::read(extensions, entry)? {
+                    Some(map) => self.copy(&mut map.expand(entry), &mut file)?,
+                    None => self.copy(entry, &mut file)?,
+                }
             }
             EntryType::Symlink => symlink(link, target)?,
             EntryType::Link => return self.hard_link(&clean(&link), target),

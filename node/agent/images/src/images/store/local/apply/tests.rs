@@ -167,3 +167,28 @@ fn fuzz_layers() {
         applied.is_ok()
     });
 }
+
+#[test]
+fn sparse_files_of_every_pax_version_are_expanded_within_the_limit() {
+    let (source, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (path, name) = (source.path().join("holes"), "holes");
+    let file = File::create(&path).unwrap();
+    for offset in [100_000, 300_000] {
+        std::os::unix::fs::FileExt::write_all_at(&file, b"data", offset).unwrap();
+    }
+    for version in ["0.0", "0.1", "1.0"] {
+        let pack = |size| {
+            file.set_len(size).unwrap();
+            let mut tar = std::process::Command::new("tar");
+            tar.args(["-c", "--posix", "--sparse-version", version, name])
+                .current_dir(&source)
+                .output()
+                .unwrap()
+                .stdout
+        };
+        assert!(apply_to(root.path(), &pack(1 << 30)).unwrap_err().contains("expands beyond"));
+        apply_to(root.path(), &pack(500_000)).unwrap();
+        assert_eq!(names(root.path()), [name]);
+        assert!(fs::read(root.path().join(name)).unwrap() == fs::read(&path).unwrap(), "{version}");
+    }
+}

@@ -1,0 +1,111 @@
+//! Reads sparse files in PAX format, which bsdtar and `tar --posix --sparse` write.
+//!
+//! The entry holds only the parts of the file that are not holes. Versions 0.0 and 0.1 list their offsets and lengths in
+//! the extended header. Version 1.0 lists them before the data, one number a line, after their count.
+
+use std::ffi::OsStr;
+use std::io::{self, Read};
+use std::ops::Range;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::Path;
+
+use super::headers::Extensions;
+
+/// The most bytes of a list before the data.
+const MAX_LIST_BYTES: u64 = 1 << 20;
+
+/// The values of the keys `GNU.sparse.NAME`, in the order of the header.
+fn values<'a>(extensions: &'a Extensions, names: &[&str]) -> Vec<&'a [u8]> {
+    let is_wanted = |key: &str| key.strip_prefix("GNU.sparse.").is_some_and(|name| names.contains(&name));
+    extensions.iter().filter(|(key, _)| is_wanted(key)).map(|(_, value)| &value[..]).collect()
+}
+
+/// The path of a sparse file, whose entry has another one.
+pub(super) fn name(extensions: &Extensions) -> Option<&Path> {
+    values(extensions, &["name"]).pop().map(|name| Path::new(OsStr::from_bytes(name)))
+}
+
+fn invalid() -> io::Error {
+    io::Error::other("the map of the sparse file is invalid or too large")
+}
+
+fn number(text: &[u8]) -> io::Result<u64> {
+    str::from_utf8(text).ok().and_then(|text| text.parse().ok()).ok_or_else(invalid)
+}
+
+/// The parts of a file that have data, in reverse order. An empty part marks the end of the file.
+pub(super) struct Map(Vec<Range<u64>>);
+
+impl Map {
+    /// `None`: the entry is not sparse.
+    pub(super) fn read(extensions: &Extensions, data: &mut dyn Read) -> io::Result<Option<Self>> {
+        let Some(size) = values(extensions, &["size", "realsize"]).pop().map(number).transpose()? else {
+            return Ok(None);
+        };
+        let numbers = match values(extensions, &["major"]).pop() {
+            None | Some(b"0") => {
+                let lists = values(extensions, &["map", "offset", "numbytes"]).into_iter();
+                lists
+                    .flat_map(|list| list.split(|byte| *byte == b','))
+                    .map(number)
+                    .collect::<io::Result<Vec<_>>>()?
+            }
+            Some(b"1") => read_list(data.take(MAX_LIST_BYTES))?,
+            Some(_) => return Err(invalid()),
+        };
+        let (pairs, []) = numbers.as_chunks::<2>() else { return Err(invalid()) };
+        let (mut parts, mut end) = (Vec::new(), 0);
+        for &[offset, length] in pairs.iter().chain(&[[size, 0]]) {
+            end = offset.checked_add(length).filter(|_| offset >= end).ok_or_else(invalid)?;
+            parts.push(offset..end);
+        }
+        parts.reverse();
+        Ok(Some(Self(parts)))
+    }
+
+    /// The whole file, with zeros for its holes.
+    pub(super) fn expand(self, data: &mut dyn Read) -> impl Read {
+        Expanded { parts: self.0, data, position: 0 }
+    }
+}
+
+/// Reads the list of version 1.0, which fills whole blocks.
+fn read_list(mut data: impl Read) -> io::Result<Vec<u64>> {
+    let (mut numbers, mut line, mut block) = (Vec::new(), Vec::new(), [0; 512]);
+    loop {
+        data.read_exact(&mut block).map_err(|_| invalid())?;
+        for byte in block {
+            if byte != b'\n' {
+                line.push(byte);
+                continue;
+            }
+            numbers.push(number(&std::mem::take(&mut line))?);
+            if (numbers.len() as u64 - 1) / 2 == numbers[0] {
+                return Ok(numbers.split_off(1));
+            }
+        }
+    }
+}
+
+struct Expanded<'a> {
+    parts: Vec<Range<u64>>,
+    data: &'a mut dyn Read,
+    position: u64,
+}
+
+impl Read for Expanded<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.parts.pop_if(|part| part.end <= self.position).is_some() {}
+        let Some(part) = self.parts.last() else { return Ok(0) };
+        let is_hole = self.position < part.start;
+        let end = if is_hole { part.start } else { part.end };
+        let count = (end - self.position).min(buffer.len() as u64) as usize;
+        if is_hole {
+            buffer[..count].fill(0);
+        } else {
+            self.data.read_exact(&mut buffer[..count])?;
+        }
+        self.position += count as u64;
+        Ok(count)
+    }
+}
