@@ -15,7 +15,7 @@ pub mod images {
     pub use sandkeeper_agent_images::images::{
         ContainerdFault, DEFAULT_PULL_DEADLINE, DEFAULT_SNAPSHOTTER, DEFAULT_SOCKET, DIRECTORY, Image,
         ImageError, ImageList, ImageName, Images, ImagesConfig, InvalidMirror, ListedImage, Mirror,
-        NAMESPACE, Progress, RegistryConfig, SavedBlob, SavedImages, Stage, docker_login,
+        NAMESPACE, Progress, RegistryConfig, SavedBlob, SavedImages, Stage, docker_login, stored_login,
     };
 }
 

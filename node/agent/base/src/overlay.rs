@@ -5,6 +5,7 @@ use std::io;
 use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
+use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::statvfs::{FsFlags, statvfs};
@@ -50,9 +51,14 @@ impl Overlay {
         let mounted = mount(Some("overlay"), target, Some("overlay"), MsFlags::MS_NODEV, Some(&*options));
         std::env::set_current_dir("/")?;
         mounted.map_err(|error| {
+            let advice = match error {
+                Errno::EINVAL | Errno::ENODEV | Errno::EPERM => {
+                    "; it needs Linux 5.11, and a data directory that is not on overlayfs or NFS"
+                }
+                _ => "",
+            };
             let error = io::Error::from(error);
-            let advice = "it needs Linux 5.11, and a data directory that is not on overlayfs or NFS";
-            io::Error::new(error.kind(), format!("cannot mount an overlay: {error}; {advice}"))
+            io::Error::new(error.kind(), format!("cannot mount an overlay: {error}{advice}"))
         })
     }
 

@@ -11,7 +11,7 @@ use sandkeeper_proto::v1;
 
 use super::disk_space::Urgency;
 use super::pull::{Request, final_error};
-use super::registry::Registry;
+use super::registry::{LOGIN_ADVICE, Registry};
 use super::store::{PULLED, Store, local};
 use super::{Image, ImageError, ImageName, Images, Layers, Progress, REPORT_INTERVAL};
 use crate::cluster_client::ClusterClient;
@@ -50,6 +50,12 @@ impl Images {
     }
 }
 
+/// Describes an error to the caller of a build, who can send a login.
+fn message(error: &ImageError) -> String {
+    with_causes(error)
+        .replace(LOGIN_ADVICE, "check the name, or build with your own `docker login` or `podman login`")
+}
+
 impl BuildStore {
     /// Obtains the cluster image `reference`, or else pulls it from its registry. The error is for users.
     pub async fn base(
@@ -59,14 +65,23 @@ impl BuildStore {
         task: &v1::BuildTask,
         log: &Log,
     ) -> Result<Base, String> {
-        let text = |error: ImageError| with_causes(&error);
+        let text = |error: ImageError| message(&error);
+        let pulls = task.recipe.iter().flat_map(|recipe| &recipe.options).any(|options| options.pull);
         ImageName::check_unreserved(reference).map_err(text)?;
         let found = self.cluster.image(namespace, reference).await;
         let found =
             found.map_err(|status| format!("cannot look up image {reference}: {}", status.message()))?;
+        if pulls && found.is_some() {
+            log.note(&format!("{reference} is a cluster image, so it is not pulled from a registry"));
+        }
         let (name, registry) = match found {
             Some(image) => (ImageName::in_cluster(&image.namespace, &image.digest).map_err(text)?, None),
             None => self.locate(namespace, ImageName::parse(reference).map_err(text)?, task, log).await?,
+        };
+        let (name, tag) = if pulls && name.digest().is_none() {
+            (self.images.latest(&name).await.map_err(text)?, Some(name))
+        } else {
+            (name, None)
         };
         let (progress, urgency) = (&Progress::default(), Urgency::Needed);
         let obtained = async {
@@ -80,12 +95,15 @@ impl BuildStore {
                 Some(_) => Box::pin(self.images.0.obtain(request)).await?,
                 None => self.images.ensure_for(namespace, &name.to_string()).await?,
             };
+            if let Some(tag) = &tag {
+                self.images.move_tag(tag, &image).await?;
+            }
             Ok::<_, Arc<ImageError>>(self.open(&image).await?)
         };
         let (mut obtained, mut noted) = (std::pin::pin!(obtained), None);
         loop {
             if let Ok(base) = tokio::time::timeout(REPORT_INTERVAL, &mut obtained).await {
-                return base.map_err(|error| with_causes(&*error).replace(&name.to_string(), reference));
+                return base.map_err(|error| message(&error).replace(&name.to_string(), reference));
             }
             let stage =
                 self.images.0.single_flight.stage(&name).unwrap_or_else(|| *progress.subscribe().borrow());
@@ -118,7 +136,10 @@ impl BuildStore {
                 log.note(&format!("continuing without the registry login: {error}"));
                 Ok((name, None))
             }
-            Err(error) => Err(format!("{error} (to build without your login, pass --no-registry-login)")),
+            Err(error @ ImageError::NoAccess { .. }) => {
+                Err(format!("{error} (to build without your login, pass --no-registry-login)"))
+            }
+            Err(error) => Err(error.to_string()),
         }
     }
 

@@ -54,8 +54,7 @@ pub enum ImageError {
     },
     /// The pull timed out.
     #[error(
-        "pulling image {name} timed out after {deadline:?}; the downloaded data is kept for the next \
-         attempt. To pull without a time limit, run `sandkeeper agent image pull` on the agent's host"
+        "pulling image {name} timed out after {deadline:?}; the downloaded data is kept for the next attempt{}", deadline_advice(.name)
     )]
     Deadline {
         /// The image.
@@ -89,6 +88,15 @@ pub enum ImageError {
     /// A call to containerd failed.
     #[error(transparent)]
     Containerd(#[from] ContainerdFault),
+}
+
+/// Only a running agent can fetch a cluster image.
+fn deadline_advice(name: &str) -> &'static str {
+    if name.starts_with("cluster.invalid/") {
+        ""
+    } else {
+        ". To pull without a time limit, run `sandkeeper agent image pull` on the agent's host"
+    }
 }
 
 impl ImageError {

@@ -106,6 +106,11 @@ impl ImageName {
     pub fn registry(&self) -> &str {
         self.0.registry()
     }
+
+    /// The full name without its tag and digest.
+    pub fn repository(&self) -> String {
+        format!("{}/{}", self.registry(), self.reference().repository())
+    }
 }
 
 impl fmt::Display for ImageName {

@@ -15,8 +15,8 @@ use super::{Image, ImageError, ImageName, Inner};
 const REMEMBERED: usize = 256;
 /// The largest configuration that is used, in bytes. Typical ones have about 10 KiB.
 const MAX_CONFIGURATION: u64 = 1 << 20;
-/// The most layers of an image. This is more than overlayfs can mount, and bounds the memory of the cache.
-const MAX_LAYERS: usize = 512;
+/// The most layers of an image. overlayfs mounts no more.
+const MAX_LAYERS: usize = 500;
 
 /// An image for this platform. The store has at least its manifest and configuration.
 #[derive(Debug)]
@@ -124,23 +124,8 @@ impl Inner {
         let Some(manifest) = self.read_manifest(name, digest).await? else { return Ok(None) };
         let config_digest = manifest.config().digest().to_string();
         let Some(config) = self.store.of(name).document(&config_digest).await? else { return Ok(None) };
-        check_configuration(config.len() as u64).map_err(unusable)?;
-        let config: ImageConfiguration = serde_json::from_slice(&config)
-            .map_err(|error| unusable(format!("cannot parse the image configuration: {error}")))?;
+        let config = parse_configuration(&config, manifest.layers().len()).map_err(unusable)?;
         let diff_ids = config.rootfs().diff_ids();
-        if diff_ids.len() != manifest.layers().len() {
-            let (listed, configured) = (manifest.layers().len(), diff_ids.len());
-            return Err(unusable(format!(
-                "the manifest lists {listed} layers, but the configuration lists {configured}"
-            )));
-        }
-        if diff_ids.len() > MAX_LAYERS {
-            return Err(unusable(format!("the image has {} layers (limit {MAX_LAYERS})", diff_ids.len())));
-        }
-        // The first one becomes the key of a layer.
-        if diff_ids.iter().any(|id| id.parse::<Digest>().is_err()) {
-            return Err(unusable("the configuration lists a layer with an invalid digest".to_owned()));
-        }
         let scope = name.scope();
         let layers = manifest.layers().iter().zip(diff_ids).zip(manifest::chain_ids(&config));
         let layers = layers.map(|((blob, diff_id), chain_id)| Layer {
@@ -156,6 +141,28 @@ impl Inner {
         let layers = layers.collect();
         Ok(Some(Resolved { scope, digest: digest.to_owned(), config_digest, config, layers }))
     }
+}
+
+/// Parses the configuration of an image whose manifest has `listed` layers. The error says why no agent can run it.
+pub fn parse_configuration(bytes: &[u8], listed: usize) -> Result<ImageConfiguration, String> {
+    check_configuration(bytes.len() as u64)?;
+    let config: ImageConfiguration = serde_json::from_slice(bytes)
+        .map_err(|error| format!("cannot parse the image configuration: {error}"))?;
+    let diff_ids = config.rootfs().diff_ids();
+    if diff_ids.len() != listed {
+        return Err(format!(
+            "the manifest lists {listed} layers, but the configuration lists {}",
+            diff_ids.len()
+        ));
+    }
+    if listed > MAX_LAYERS {
+        return Err(format!("the image has {listed} layers (limit {MAX_LAYERS})"));
+    }
+    // The first one becomes the key of a layer.
+    if diff_ids.iter().any(|id| id.parse::<Digest>().is_err()) {
+        return Err("the configuration lists a layer with an invalid digest".to_owned());
+    }
+    Ok(config)
 }
 
 /// Checks the size of a configuration, whose content goes into the container's record.

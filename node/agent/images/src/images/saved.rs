@@ -15,6 +15,7 @@ use super::import::{Found, Listing, listing, names, names_of};
 use super::manifest::{Digesting, Document, MAX_DOCUMENT, digest};
 use super::name::ImageName;
 use super::progress::Progress;
+use super::resolve::parse_configuration;
 
 /// The verified images of an archive, for all platforms.
 #[derive(Debug)]
@@ -24,6 +25,8 @@ pub struct SavedImages {
     pub names: Vec<(ImageName, String)>,
     /// The blobs of these images, by digest.
     pub blobs: BTreeMap<String, SavedBlob>,
+    /// A message for each image that no agent can run.
+    pub warnings: Vec<String>,
 }
 
 /// A blob as a range of a file.
@@ -55,13 +58,16 @@ impl SavedImages {
                 .map(|Found { target, names }| Ok(Found { target: all.add_document(&target)?, names }))
                 .collect::<Result<_, ImageError>>()?,
         };
-        let (names, mut blobs) = (names(found, name)?, BTreeMap::new());
+        let (names, mut blobs, mut warnings) = (names(found, name)?, BTreeMap::new(), Vec::new());
         for (name, digest) in &names {
-            if !all.collect(digest, &mut blobs)? {
-                return Err(bad(format!("the archive is missing content of {name}")));
+            let checks = all.collect(digest, &mut blobs)?;
+            match checks.into_iter().reduce(Result::or) {
+                None => return Err(bad(format!("the archive is missing content of {name}"))),
+                Some(Err(why)) => warnings.push(format!("no agent can run {name}: {why}")),
+                Some(Ok(())) => {}
             }
         }
-        Ok(Self { names, blobs })
+        Ok(Self { names, blobs, warnings })
     }
 }
 
@@ -139,18 +145,25 @@ impl Blobs {
         Ok(found)
     }
 
-    /// Adds an image's blobs to `used`, and returns whether one of its manifests is complete. An archive often has only
-    /// one platform of an index.
-    fn collect(&self, root: &str, used: &mut BTreeMap<String, SavedBlob>) -> Result<bool, ImageError> {
+    /// Adds an image's blobs to `used`, and returns for each complete manifest whether agents accept it. An archive
+    /// often has only one platform of an index.
+    fn collect(
+        &self,
+        root: &str,
+        used: &mut BTreeMap<String, SavedBlob>,
+    ) -> Result<Vec<Result<(), String>>, ImageError> {
         let find = |digest: String| self.by_digest.get(&digest).cloned().map(|blob| (digest, blob));
-        let (mut left, mut seen, mut is_complete) = (vec![root.to_owned()], HashSet::new(), false);
+        let (mut left, mut seen, mut checks) = (vec![root.to_owned()], HashSet::new(), Vec::new());
+        let read = |blob: &SavedBlob| {
+            let mut bytes = vec![0; MAX_DOCUMENT.min(blob.size as usize)];
+            blob.file.read_exact_at(&mut bytes, blob.offset).map_err(bad)?;
+            Ok::<_, ImageError>(bytes)
+        };
         while let Some(digest) = left.pop() {
             let Some((digest, blob)) = find(digest).filter(|(digest, _)| seen.insert(digest.clone())) else {
                 continue;
             };
-            let mut bytes = vec![0; MAX_DOCUMENT.min(blob.size as usize)];
-            blob.file.read_exact_at(&mut bytes, blob.offset).map_err(bad)?;
-            match Document::parse(&bytes) {
+            match Document::parse(&read(&blob)?) {
                 Ok(Document::Index(index)) => {
                     left.extend(index.manifests().iter().map(|child| child.digest().to_string()))
                 }
@@ -158,14 +171,15 @@ impl Blobs {
                     let parts = manifest.layers().iter().chain([manifest.config()]);
                     let parts: Option<Vec<_>> = parts.map(|part| find(part.digest().to_string())).collect();
                     let Some(parts) = parts else { continue };
+                    let layers = manifest.layers().len();
+                    checks.push(parse_configuration(&read(&parts[layers].1)?, layers).map(drop));
                     used.extend(parts);
-                    is_complete = true;
                 }
                 Err(why) if digest == root => return Err(bad(format!("cannot import {root}: {why}"))),
                 Err(_) => continue,
             }
             used.insert(digest, blob);
         }
-        Ok(is_complete)
+        Ok(checks)
     }
 }

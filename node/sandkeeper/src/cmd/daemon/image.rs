@@ -110,9 +110,9 @@ enum ImageCommand {
     List,
     /// Pull images from their registries, even if they are present, because a tag may have moved
     ///
-    /// Credentials come from `docker login` (`~/.docker/config.json`, or the directory in DOCKER_CONFIG), including
-    /// credential helpers. If a pull is interrupted, the downloaded data is kept for an hour and the next pull resumes
-    /// from it.
+    /// Credentials come from `docker login` (`~/.docker/config.json`, or the directory in DOCKER_CONFIG) or
+    /// REGISTRY_AUTH_FILE, including credential helpers. If a pull is interrupted, the downloaded data is kept for an
+    /// hour and the next pull resumes from it.
     #[command(after_help = "Examples:\n  sandkeeper agent image pull python:3.13-slim\n  \
         sandkeeper agent image pull 127.0.0.1:5000/app@sha256:…\n  \
         sandkeeper agent image pull registry.lan:5000/app:1 --plain-http registry.lan:5000")]
@@ -147,7 +147,7 @@ enum ImageCommand {
 #[derive(Args, Clone, Debug)]
 #[command(next_help_heading = "Registries")]
 pub struct RegistryArgs {
-    /// Docker config file with registry credentials [default: the file that `docker login` writes]
+    /// Docker config file with registry credentials [default: the file of `docker login`, and REGISTRY_AUTH_FILE]
     #[arg(long, env = "SANDKEEPER_REGISTRY_CONFIG", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub registry_config: Option<PathBuf>,
     /// Registry to reach over plain HTTP; repeatable. Loopback registries do not need to be listed

@@ -9,7 +9,7 @@ use sandkeeper_client::{Client, v1, versions};
 use super::upload::upload;
 use crate::cmd::blocking::blocking;
 use crate::error::CliError;
-use crate::output::with_bar;
+use crate::output::{warning, with_bar};
 use crate::text_file;
 
 /// Verifies an archive, uploads its blobs, and then names its images.
@@ -34,6 +34,9 @@ pub async fn import(
     };
     let read = blocking(move || Ok(SavedImages::read(&file, name.as_deref(), &progress)?));
     let saved = with_bar(&what, bytes, read).await?;
+    for message in &saved.warnings {
+        warning(message);
+    }
     upload(client, namespace, "uploading layers", saved.blobs).await?;
     let mut imported = v1::ListImagesResponse::default();
     for (name, digest) in saved.names {

@@ -8,7 +8,7 @@ use url::Url;
 /// Settings for access to registries.
 #[derive(Clone, Debug, Default)]
 pub struct RegistryConfig {
-    /// A Docker config file with credentials. `None`: the file that `docker login` writes.
+    /// A Docker config file with credentials. `None`: the file of `docker login`, and `REGISTRY_AUTH_FILE`.
     pub credentials: Option<PathBuf>,
     /// Registries (`host` or `host:port`) that use plain HTTP. Loopback registries need not be listed.
     pub plain_http: Vec<String>,

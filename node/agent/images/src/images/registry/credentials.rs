@@ -1,4 +1,4 @@
-//! Finds the login for a registry in Docker's config file and its credential helpers.
+//! Finds the login for a registry in the files of Docker and podman, and their credential helpers.
 
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -7,12 +7,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
+use sandkeeper_proto::v1::{self, RegistryLoginKind};
 use serde::Deserialize;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::process::Command;
 
 use super::config::canonical_host;
+use crate::images::name::ImageName;
 
 /// The name under which `docker login` stores the login for Docker Hub.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
@@ -22,6 +24,10 @@ const HELPER_PREFIX: &str = "docker-credential-";
 const HELPER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The largest config file or output of a helper, in bytes.
 const MAX_BYTES: u64 = 8 * 1024 * 1024;
+
+/// Ends the message for a registry that denies an anonymous pull.
+pub(in crate::images) const LOGIN_ADVICE: &str =
+    "run `docker login` as the agent's user on the agent's host, or set --registry-config";
 
 /// The credentials for one registry.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -43,20 +49,39 @@ impl Login {
     /// The message for a registry that rejected this login.
     pub(super) fn denied_by(&self, host: &str) -> String {
         match self {
-            Self::Anonymous => format!(
-                "{host} requires a login, or the image does not exist; run `docker login {host}` as the agent's \
-                 user on the agent's host, or set --registry-config"
-            ),
+            Self::Anonymous => {
+                format!("{host} requires a login, or the image does not exist; {LOGIN_ADVICE}")
+            }
             Self::Password { user, .. } => {
                 format!(
                     "{host} denied access to user {user:?}; check the password and the user's permissions"
                 )
             }
             Self::IdentityToken(_) | Self::RegistryToken(_) => {
-                format!("{host} rejected the stored token; run `docker login {host}` again")
+                format!("{host} rejected the stored token; log in to it again")
             }
         }
     }
+}
+
+impl From<&v1::RegistryLogin> for Login {
+    fn from(login: &v1::RegistryLogin) -> Self {
+        let password = login.password.clone();
+        match login.kind() {
+            RegistryLoginKind::Unspecified => Self::Password { user: login.username.clone(), password },
+            RegistryLoginKind::IdentityToken => Self::IdentityToken(password),
+            RegistryLoginKind::RegistryToken => Self::RegistryToken(password),
+        }
+    }
+}
+
+/// What a path in a key of `auths` means.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dialect {
+    /// The login is preferred below that path, and also serves the rest of the registry.
+    Docker,
+    /// The login is only for the repositories below that path.
+    Podman,
 }
 
 /// `config.json`. Any value may be missing, null or empty.
@@ -84,18 +109,51 @@ struct HelperResponse {
     secret: String,
 }
 
-/// The login for `host`, from `file` or from the file that `docker login` writes.
+/// The login for `name`, which is `HOST` or `HOST/REPOSITORY`. It comes from `file`, or else from the first of the
+/// default files that has one.
 ///
 /// # Errors
-/// Why the file or the helper cannot be used. A missing login is not an error.
-pub(super) async fn find(host: &str, file: Option<&Path>) -> Result<Login, String> {
-    let Some(path) = file.map(Path::to_owned).or_else(default_file) else { return Ok(Login::Anonymous) };
-    let text = match async { read_bounded(File::open(&path).await?).await }.await {
-        Err(error) if error.kind() == ErrorKind::NotFound && file.is_none() => return Ok(Login::Anonymous),
-        read => read.map_err(|error| format!("cannot read {}: {error}", path.display()))?,
+/// Why a file or a helper cannot be used, if no other has a login. A missing login is not an error.
+pub(super) async fn find(name: &str, file: Option<&Path>) -> Result<Login, String> {
+    let files = file.map_or_else(|| default_files(false), |file| vec![(file.to_owned(), Dialect::Docker)]);
+    search(name, files, file.is_none()).await
+}
+
+async fn search(name: &str, files: Vec<(PathBuf, Dialect)>, may_be_missing: bool) -> Result<Login, String> {
+    let mut failure = None;
+    for (path, dialect) in files {
+        let found = match async { read_bounded(File::open(&path).await?).await }.await {
+            Err(error) if error.kind() == ErrorKind::NotFound && may_be_missing => continue,
+            // Its directories may be those of another user, as after `su`.
+            Err(error) if error.kind() == ErrorKind::PermissionDenied && dialect == Dialect::Podman => {
+                continue;
+            }
+            Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+            Ok(text) => find_in(&text, name, dialect, HELPER_PREFIX).await.map_err(|why| {
+                format!("cannot use the credentials for {} in {}: {why}", host_of(name), path.display())
+            }),
+        };
+        match found {
+            Ok(Login::Anonymous) => {}
+            Ok(login) => return Ok(login),
+            Err(why) => failure = failure.or(Some(why)),
+        }
+    }
+    failure.map_or(Ok(Login::Anonymous), Err)
+}
+
+/// The login of any kind that `docker login` or `podman login` has stored for an image.
+///
+/// # Errors
+/// Why the stored login cannot be used.
+pub async fn stored_login(image: &ImageName) -> Result<Option<v1::RegistryLogin>, String> {
+    let (kind, username, password) = match search(&image.repository(), default_files(true), true).await? {
+        Login::Anonymous => return Ok(None),
+        Login::Password { user, password } => (RegistryLoginKind::Unspecified, user, password),
+        Login::IdentityToken(token) => (RegistryLoginKind::IdentityToken, String::new(), token),
+        Login::RegistryToken(token) => (RegistryLoginKind::RegistryToken, String::new(), token),
     };
-    let login = find_in(&text, host, HELPER_PREFIX).await;
-    login.map_err(|why| format!("cannot use the credentials for {host} in {}: {why}", path.display()))
+    Ok(Some(v1::RegistryLogin { username, password, kind: kind.into() }))
 }
 
 /// The user name and password that `docker login` has stored for `host`, if any.
@@ -112,15 +170,31 @@ pub async fn docker_login(host: &str) -> Result<Option<(String, String)>, String
     }
 }
 
-/// `home_dir` also works for a systemd service of root, which has no `HOME`.
-fn default_file() -> Option<PathBuf> {
-    let dir = std::env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty()).map(PathBuf::from);
-    let home = || std::env::home_dir().map(|home| home.join(".docker"));
-    Some(dir.or_else(home)?.join("config.json"))
+/// Docker's file, and then those of podman, buildah and skopeo. An agent's logins serve every namespace, so it reads
+/// podman's only from a file that its operator has named.
+fn default_files(of_caller: bool) -> Vec<(PathBuf, Dialect)> {
+    let variable = |name: &str| std::env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
+    // `home_dir` also works for a systemd service of root, which has no `HOME`.
+    let dir =
+        |name: &str, in_home: &str| variable(name).or_else(|| Some(std::env::home_dir()?.join(in_home)));
+    let docker = dir("DOCKER_CONFIG", ".docker").map(|dir| (dir.join("config.json"), Dialect::Docker));
+    if !of_caller {
+        return docker
+            .into_iter()
+            .chain(variable("REGISTRY_AUTH_FILE").map(|path| (path, Dialect::Podman)))
+            .collect();
+    }
+    let below = |dir: PathBuf| dir.join("containers/auth.json");
+    let primary = variable("REGISTRY_AUTH_FILE")
+        .or_else(|| variable("XDG_RUNTIME_DIR").map(below))
+        .unwrap_or_else(|| format!("/run/containers/{}/auth.json", nix::unistd::getuid()).into());
+    let podman = [primary].into_iter().chain(dir("XDG_CONFIG_HOME", ".config").map(below));
+    docker.into_iter().chain(podman.map(|path| (path, Dialect::Podman))).collect()
 }
 
 /// Asks the host's helper in `credHelpers`, or else `credsStore`. If that gives no login, `auths` is used.
-async fn find_in(text: &[u8], host: &str, helper_prefix: &str) -> Result<Login, String> {
+async fn find_in(text: &[u8], name: &str, dialect: Dialect, helper_prefix: &str) -> Result<Login, String> {
+    let host = host_of(name);
     let config: DockerConfig = match text.trim_ascii() {
         [] => DockerConfig::default(),
         // serde's message may quote a secret.
@@ -142,7 +216,17 @@ async fn find_in(text: &[u8], host: &str, helper_prefix: &str) -> Result<Login, 
     if from_helper.as_ref().is_ok_and(|login| *login != Login::Anonymous) {
         return from_helper;
     }
-    match lookup(config.auths.as_ref(), server).and_then(Option::as_ref).map(Entry::login).transpose()? {
+    let mut auths = config.auths.unwrap_or_default();
+    let mut prefixes = std::iter::successors(Some(name), |name| Some(name.rsplit_once('/')?.0));
+    let own = prefixes.find_map(|prefix| if prefix == host { None } else { auths.remove(prefix) });
+    auths.retain(|key, _| dialect == Dialect::Docker || key.contains("://") || !key.contains('/'));
+    match own
+        .as_ref()
+        .or_else(|| lookup(Some(&auths), server))
+        .and_then(Option::as_ref)
+        .map(Entry::login)
+        .transpose()?
+    {
         None | Some(Login::Anonymous) => from_helper,
         Some(login) => Ok(login),
     }
@@ -152,10 +236,14 @@ async fn find_in(text: &[u8], host: &str, helper_prefix: &str) -> Result<Login, 
 fn lookup<'a, T>(map: Option<&'a BTreeMap<String, T>>, server: &str) -> Option<&'a T> {
     let host = |key: &str| {
         let rest = key.split_once("://").map_or(key, |(_, rest)| rest);
-        canonical_host(rest.split_once('/').map_or(rest, |(host, _)| host))
+        canonical_host(host_of(rest))
     };
     let map = map?;
     map.get(server).or_else(|| map.iter().find(|(key, _)| host(key) == host(server)).map(|(_, value)| value))
+}
+
+fn host_of(name: &str) -> &str {
+    name.split_once('/').map_or(name, |(host, _)| host)
 }
 
 fn non_empty(text: Option<&String>) -> Option<String> {

@@ -23,7 +23,7 @@ const MAX_ERROR_BODY: usize = 64 * 1024;
 const QUOTED: usize = 200;
 
 /// A hint, because `sudo` and systemd drop the proxy variables.
-const PROXY: &str = "If this host uses a proxy, set HTTPS_PROXY in the agent's environment.";
+const PROXY: &str = ". If this host uses a proxy, set HTTPS_PROXY in the agent's environment.";
 
 /// The connections of one pull.
 #[derive(Default)]
@@ -87,6 +87,11 @@ fn redirect_target(response: &Response) -> Option<Url> {
 fn unreachable(url: &Url, error: reqwest::Error) -> RegistryError {
     // A URL may contain a signature.
     let (host, text) = (authority(url), with_causes(&error.without_url()));
+    let has_proxy = ["HTTPS_PROXY", "https_proxy", "ALL_PROXY", "all_proxy"]
+        .into_iter()
+        .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
+    // A host that has sent a certificate is reachable.
+    let proxy = if has_proxy || url.scheme() != "https" || text.contains("certificate") { "" } else { PROXY };
     if is_loopback(url) {
         RegistryError::Transient(format!("cannot reach {host}: {text}"))
     } else if text.contains("InvalidContentType") {
@@ -94,9 +99,9 @@ fn unreachable(url: &Url, error: reqwest::Error) -> RegistryError {
             "{host} does not support TLS; to use plain HTTP, start the agent with --plain-http {host}"
         ))
     } else if text.contains("Name or service not known") {
-        RegistryError::Local(format!("cannot resolve host {host}; check the name. {PROXY}"))
+        RegistryError::Local(format!("cannot resolve host {host}; check the name{proxy}"))
     } else {
-        RegistryError::Transient(format!("cannot reach {host}: {text}. {PROXY}"))
+        RegistryError::Transient(format!("cannot reach {host}: {text}{proxy}"))
     }
 }
 

@@ -18,7 +18,8 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 pub use config::{InvalidMirror, Mirror, RegistryConfig};
-pub use credentials::docker_login;
+pub(super) use credentials::LOGIN_ADVICE;
+pub use credentials::{docker_login, stored_login};
 pub(super) use error::RegistryError;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
@@ -62,11 +63,10 @@ impl Registry {
         config: &RegistryConfig,
         logins: &BTreeMap<String, v1::RegistryLogin>,
     ) -> Option<Self> {
-        let (_, login) =
-            logins.iter().find(|(host, _)| canonical_host(host) == canonical_host(name.registry()))?;
+        let of_host = logins.iter().find(|(host, _)| canonical_host(host) == canonical_host(name.registry()));
+        let login = logins.get(&name.repository()).or(of_host.map(|(_, login)| login))?;
         let mut registry = Self::origin(name, config);
-        registry.session.login =
-            Some(Login::Password { user: login.username.clone(), password: login.password.clone() });
+        registry.session.login = Some(Login::from(login));
         Some(registry)
     }
 
@@ -151,10 +151,11 @@ impl Registry {
             RegistryError::Unauthorized(self.session.denied().await)
         } else if status == StatusCode::PROXY_AUTHENTICATION_REQUIRED {
             RegistryError::Local(format!("the proxy for {host} requires a login; add it to the proxy's URL"))
+        } else if let Some(digest) = path.strip_prefix("blobs/").filter(|_| status == StatusCode::NOT_FOUND) {
+            RegistryError::Permanent(format!("{host} lacks the image's blob {digest}; push the image again"))
         } else if status == StatusCode::NOT_FOUND {
             RegistryError::Permanent(format!(
-                "{host} has no image {}; check the name, or import a local image with `sandkeeper agent image \
-                 import` on the agent's host",
+                "{host} has no image {}; check the name, or import a local image with `sandkeeper image import`",
                 self.name
             ))
         } else {

@@ -137,9 +137,12 @@ impl Session {
             // A helper's credentials expire too, so they are looked up each time.
             let login = match &self.login {
                 Some(login) => login.clone(),
-                None => credentials::find(&self.host, self.credentials.as_deref())
-                    .await
-                    .map_err(RegistryError::Local)?,
+                None => credentials::find(
+                    &format!("{}/{}", self.host, self.repository),
+                    self.credentials.as_deref(),
+                )
+                .await
+                .map_err(RegistryError::Local)?,
             };
             let header = challenge.respond(&self.http, &self.host, &self.repository, &login).await?;
             *grant = Grant { login, header };

@@ -28,13 +28,34 @@ pub(super) async fn ensure(
     sandbox: &SandboxSpec,
     name: &str,
 ) -> Result<Arc<Image>, StartError> {
+    obtain(waiting, images, sandbox, name).await?.map_err(|error| start_error(&error))
+}
+
+/// The outer error: the start was given up.
+async fn obtain(
+    waiting: &Waiting,
+    images: &Images,
+    sandbox: &SandboxSpec,
+    name: &str,
+) -> Result<Result<Arc<Image>, Arc<ImageError>>, StartError> {
     let span = Span::current().child(SpanKind::Internal, "prepare image");
     span.set("container.image.name", name);
-    let obtained = images.ensure_for(&sandbox.namespace, name);
+    let obtained = Box::pin(async {
+        let pulls = sandbox.options.as_ref().is_some_and(|options| options.always_pull);
+        let tag = pulls.then(|| ImageName::parse(name)).transpose()?;
+        let Some(tag) = tag.filter(|tag| tag.digest().is_none()) else {
+            return images.ensure_for(&sandbox.namespace, name).await;
+        };
+        let latest = images.latest(&tag).await?.to_string();
+        waiting.set_image(&sandbox.sandbox_id, &latest);
+        let image = images.ensure_for(&sandbox.namespace, &latest).await?;
+        images.move_tag(&tag, &image).await?;
+        Ok(image)
+    });
     let Some(image) = waiting.unless_given_up(&sandbox.sandbox_id, obtained).await else {
         return Err(StartError::Permanent(format!("the start was cancelled while waiting for image {name}")));
     };
-    image.inspect_err(|_| span.fail("image_unavailable")).map_err(|error| start_error(&error))
+    Ok(image.inspect_err(|_| span.fail("image_unavailable")))
 }
 
 /// Like [`ensure`], for the image that `user`, such as "the disk", was first started on.
@@ -55,13 +76,16 @@ pub(super) async fn ensure_pinned(
         return ensure(waiting, images, sandbox, granted).await;
     }
     waiting.set_image(&sandbox.sandbox_id, pinned);
-    ensure(waiting, images, sandbox, pinned).await.map_err(|error| match error {
+    obtain(waiting, images, sandbox, pinned).await?.map_err(|error| match &*error {
         // Another agent may have imported it.
-        StartError::Permanent(reason) | StartError::Here(reason) => StartError::Here(format!(
+        ImageError::Refused { .. } | ImageError::NoAccess { .. } | ImageError::Interrupted { .. } => StartError::Here(format!(
             "{user} needs image {pinned}, on which it was first started; restore that image in its registry, or \
-             import it with `sandkeeper agent image import`: {reason}"
+             import it with `sandkeeper agent image import`: {error}"
         )),
-        transient @ StartError::Transient(_) => transient,
+other => match start_error(other) {
+StartError::Permanent(reason) | StartError::Here(reason) => StartError::Here(format!("{user} needs image {pinned}: {reason}")),
+transient @ StartError::Transient(_) => transient,
+},
     })
 }
 

@@ -1,14 +1,14 @@
 //! Build secrets and registry logins.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::env;
 use std::io::Read as _;
 use std::os::unix::ffi::OsStringExt as _;
 use std::path::Path;
 
 use anyhow::{Context as _, ensure};
-use sandkeeper_agent::images::{ImageName, docker_login};
-use sandkeeper_client::{Client, v1};
+use sandkeeper_agent::images::{ImageName, stored_login};
+use sandkeeper_client::{Client, v1, versions};
 
 use crate::error::CliError;
 use crate::output::note;
@@ -65,13 +65,13 @@ pub fn read(flag: &str) -> anyhow::Result<(String, Vec<u8>)> {
     Ok((id.to_owned(), value))
 }
 
-/// The user's Docker logins for the registries that the build pulls from.
+/// The user's logins for the registries that the build pulls from.
 pub async fn logins(
     recipe: &v1::BuildRecipe,
     client: &Client,
     namespace: &str,
 ) -> Result<BTreeMap<String, v1::RegistryLogin>, CliError> {
-    let mut hosts = BTreeSet::new();
+    let mut hosts = BTreeMap::<String, Vec<ImageName>>::new();
     for name in sandkeeper_builder::base_images(recipe).context("invalid Dockerfile")? {
         // The build reports an invalid name, with its line.
         let Ok(parsed) = ImageName::parse(&name) else { continue };
@@ -80,19 +80,35 @@ pub async fn logins(
             .await
         {
             Ok(_) => {}
-            Err(error) if error.refusal().is_some() => _ = hosts.insert(parsed.registry().to_owned()),
+            Err(error) if error.refusal().is_some() => {
+                hosts.entry(parsed.registry().to_owned()).or_default().push(parsed)
+            }
             Err(error) => return Err(error.into()),
         }
     }
     let mut logins = BTreeMap::new();
-    for host in hosts {
-        match docker_login(&host).await {
-            Ok(Some((username, password))) => {
-                note(format!("Using your Docker login for {host}."));
-                logins.insert(host, v1::RegistryLogin { username, password, ..Default::default() });
+    for (host, images) in hosts {
+        let mut found = Vec::new();
+        for image in images {
+            let login = stored_login(&image)
+                .await
+                .inspect_err(|why| note(format!("warning: building without your login: {why}")));
+            found.push((image.repository(), login.unwrap_or_default()));
+        }
+        // podman can have several logins for one registry.
+        if found.iter().all(|(_, login)| *login == found[0].1) {
+            found = vec![(host, found.swap_remove(0).1)];
+        }
+        for (key, login) in found {
+            let Some(login) = login else { continue };
+            if !login.is_basic(&key)
+                && let Err(old) = client.require_version(versions::BUILD_OPTIONS, "this kind of login").await
+            {
+                note(format!("warning: building without your login for {key}: {old}"));
+                continue;
             }
-            Ok(None) => {}
-            Err(why) => note(format!("warning: building without your login: {why}")),
+            note(format!("Using your Docker login for {key}."));
+            logins.insert(key, login);
         }
     }
     Ok(logins)

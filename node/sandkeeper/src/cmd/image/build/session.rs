@@ -9,20 +9,29 @@ use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::note;
 
-/// Starts a build. Registry logins were not asked for, so they are dropped if the cluster cannot keep secrets.
+/// Starts a build. Registry logins were not asked for, so they are dropped if the cluster cannot use them.
 pub async fn start(
     client: &Client,
     mut request: Box<v1::StartBuildRequest>,
 ) -> Result<v1::StartBuildResponse, CliError> {
     loop {
         let started = Box::pin(client.start_build((*request).clone())).await;
+        let lacks_agent = started.as_ref().is_err_and(|error| {
+            error.reason() == Some("NO_CAPACITY") && error.to_string().contains("build-options")
+        });
+        if let Some(secrets) = request.secrets.as_mut().filter(|_| lacks_agent)
+            && secrets.registries.extract_if(.., |key, login| !login.is_basic(key)).count() > 0
+        {
+            note("warning: building without the logins that the agents are too old to use");
+            continue;
+        }
         let lacks_key = started.as_ref().is_err_and(|error| error.reason() == Some("NO_SECRETS_KEY"));
         if request.secrets.take_if(|secrets| lacks_key && secrets.files.is_empty()).is_none() {
             return started.map_err(|error| match error.reason() {
                 // The usual advice is to wait for capacity, which a build does if any agent could run it.
                 Some("NO_CAPACITY") => anyhow!(
                     "cannot start the build: {error}\nA build needs an agent with the runtime oci that matches its pool, \
-                     labels and limits. See `sandkeeper agents list`."
+                     labels, platform and limits. See `sandkeeper agents list`."
                 )
                 .into(),
                 _ => error.into(),

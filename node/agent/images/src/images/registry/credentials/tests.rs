@@ -28,7 +28,11 @@ async fn logins_are_found_by_host() {
         ("identity.test", Login::IdentityToken("refresh".to_owned())),
         ("bearer.test", Login::RegistryToken("access".to_owned())),
     ] {
-        assert_eq!(find_in(config.to_string().as_bytes(), host, "/none/").await, Ok(login), "{host}");
+        assert_eq!(
+            find_in(config.to_string().as_bytes(), host, Dialect::Docker, "/none/").await,
+            Ok(login),
+            "{host}"
+        );
     }
 }
 
@@ -42,7 +46,11 @@ async fn empty_values_mean_no_login() {
         r#"{"auths": {"a.test": {}}, "credHelpers": {"a.test": ""}}"#,
         r#"{"auths": {"a.test": {"auth": ""}, "b.test": null}}"#,
     ] {
-        assert_eq!(find_in(text.as_bytes(), "a.test", "/none/").await, Ok(Login::Anonymous), "{text}");
+        assert_eq!(
+            find_in(text.as_bytes(), "a.test", Dialect::Docker, "/none/").await,
+            Ok(Login::Anonymous),
+            "{text}"
+        );
     }
 }
 
@@ -62,7 +70,9 @@ async fn helpers_come_before_the_file() {
         assert!(written.await.unwrap().success());
     }
     let prefix = format!("{}/", dir.path().display());
-    let find = async |config: Value| find_in(config.to_string().as_bytes(), "a.test", &prefix).await;
+    let find = async |config: Value| {
+        find_in(config.to_string().as_bytes(), "a.test", Dialect::Docker, &prefix).await
+    };
     for (store, helpers, login) in [
         ("store", json!({"b.test": "token"}), password("store", "get a.test")),
         ("store", json!({"a.test": "token"}), Login::IdentityToken("refresh".to_owned())),
@@ -95,6 +105,25 @@ async fn an_unusable_file_is_reported_without_its_secrets() {
         assert!(
             error.contains(reason) && error.contains("config.json") && !error.contains("hunter2"),
             "{error}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn the_longest_matching_path_selects_the_login() {
+    let entry = |user: &str| json!({"username": user, "password": "secret"});
+    let config =
+        json!({"auths": {"a.test": entry("host"), "a.test/team": entry("team"), "b.test/team": entry("b")}});
+    for (name, dialect, login) in [
+        ("a.test/team/app", Dialect::Podman, password("team", "secret")),
+        ("a.test/team2/app", Dialect::Podman, password("host", "secret")),
+        ("b.test/app", Dialect::Podman, Login::Anonymous),
+        ("b.test/app", Dialect::Docker, password("b", "secret")),
+    ] {
+        assert_eq!(
+            find_in(config.to_string().as_bytes(), name, dialect, "/none/").await,
+            Ok(login),
+            "{name}"
         );
     }
 }

@@ -1,0 +1,44 @@
+//! Follows a tag that may have moved in its registry.
+//!
+//! The tag is resolved for each caller, and the image is then obtained by its digest. Callers therefore share the
+//! download, and none gets the result of a pull that began before the tag moved.
+
+use std::collections::HashMap;
+
+use super::pull::final_error;
+use super::registry::Registry;
+use super::store::PULLED;
+use super::{Image, ImageError, ImageName, Images};
+
+impl Images {
+    /// The name with the digest that the first mirror, or else the registry, has for `tag` now.
+    pub async fn latest(&self, tag: &ImageName) -> Result<ImageName, ImageError> {
+        let config = &self.0.config.registries;
+        for mirror in Registry::mirrors(tag, config) {
+            if let Ok((_, digest)) = Box::pin(mirror.document(None)).await {
+                return Ok(tag.pinned(&digest));
+            }
+        }
+        let origin = Registry::origin(tag, config);
+        let (_, digest) = Box::pin(origin.document(None)).await.map_err(|error| final_error(tag, error))?;
+        Ok(tag.pinned(&digest))
+    }
+
+    /// Points the agent's own `tag` to `image`, unless an operator has installed that name.
+    pub async fn move_tag(&self, tag: &ImageName, image: &Image) -> Result<(), ImageError> {
+        let (store, name) = (self.0.store.of(tag), tag.to_string());
+        if store.target(&name).await?.is_some_and(|target| target.digest == image.digest) {
+            return Ok(());
+        }
+        let records = store.records(None).await?;
+        let is_installed =
+            records.iter().any(|record| record.name == name && !record.labels.contains_key(PULLED[0]));
+        let target = records
+            .iter()
+            .find_map(|record| record.target.as_ref().filter(|target| target.digest == image.digest));
+        if let Some(target) = target.filter(|_| !is_installed) {
+            store.name(&name, target, HashMap::from([PULLED.map(str::to_owned).into()])).await?;
+        }
+        Ok(())
+    }
+}
