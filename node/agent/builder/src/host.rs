@@ -49,6 +49,12 @@ pub trait Host: Sync {
     /// Whether overlays use the attributes `user.overlay.*` instead of `trusted.overlay.*`.
     fn is_rootless(&self) -> bool;
 
+    /// Fails if agents would refuse an image with this configuration blob and number of layers. Returns warnings about
+    /// what would keep its sandboxes from starting. `lower` has its files.
+    fn check_image(&self, _config: &[u8], _layers: usize, _lower: &[PathBuf]) -> io::Result<Vec<String>> {
+        Ok(Vec::new())
+    }
+
     /// Records that a part of the build is done, for a later run after an interruption. `part` is one line of text.
     fn record_done(&self, _part: &str) {}
 

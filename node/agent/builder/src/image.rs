@@ -10,6 +10,7 @@ use crate::host::Descriptor;
 pub(crate) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+json";
 pub(crate) const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 pub(crate) const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
+pub(crate) const GZIP_LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 
 /// The host's architecture, as images name it.
 pub(crate) fn architecture() -> &'static str {
@@ -110,6 +111,7 @@ fn value_of<'a>(pair: &'a str, name: &str) -> Option<&'a str> {
 #[serde(default)]
 pub(crate) struct Lineage {
     pub(crate) created: Option<String>,
+    architecture: Option<String>,
     pub(crate) rootfs: DiffIds,
     #[serde(deserialize_with = "nullable")]
     pub(crate) history: Vec<Value>,
@@ -122,6 +124,11 @@ pub(crate) struct DiffIds {
 }
 
 impl Lineage {
+    /// That of the base image, whose programs the layers hold.
+    pub(crate) fn architecture(&self) -> &str {
+        self.architecture.as_deref().filter(|name| !name.is_empty()).unwrap_or(architecture())
+    }
+
     /// The time of the latest layer. The clock would give an unchanged build a new digest.
     fn created(&self) -> &str {
         self.created.as_deref().unwrap_or("1970-01-01T00:00:00Z")
@@ -142,7 +149,7 @@ impl Lineage {
 
 pub(crate) fn configuration(metadata: &Metadata, lineage: &Lineage) -> String {
     let mut document = json!(metadata);
-    document["architecture"] = json!(architecture());
+    document["architecture"] = json!(lineage.architecture());
     document["os"] = json!("linux");
     document["created"] = json!(lineage.created());
     document["rootfs"] = json!({"type": "layers", "diff_ids": lineage.rootfs.diff_ids});
@@ -150,13 +157,22 @@ pub(crate) fn configuration(metadata: &Metadata, lineage: &Lineage) -> String {
     document.to_string()
 }
 
-pub(crate) fn manifest(config: &Descriptor, mut layers: Vec<Descriptor>) -> String {
+pub(crate) fn manifest(
+    config: &Descriptor,
+    mut layers: Vec<Descriptor>,
+    annotations: &BTreeMap<String, String>,
+) -> String {
     for layer in &mut layers {
         if let Some(suffix) = layer.media_type.strip_prefix("application/vnd.docker.image.rootfs.diff.tar") {
             layer.media_type = format!("application/vnd.oci.image.layer.v1.tar{}", suffix.replace('.', "+"));
         }
     }
-    json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": layers}).to_string()
+    let mut document =
+        json!({"schemaVersion": 2, "mediaType": MANIFEST_TYPE, "config": config, "layers": layers});
+    if !annotations.is_empty() {
+        document["annotations"] = json!(annotations);
+    }
+    document.to_string()
 }
 
 /// Docker writes empty fields as `null`.

@@ -18,7 +18,7 @@ mod log;
 mod plan;
 
 pub use cache::Cache;
-pub use context::pack_context;
+pub use context::{digest_of_archive, pack_context, pack_context_except, read_from_archive};
 pub use error::BuildError;
 pub use execute::build;
 pub use host::{BaseImage, Command, Descriptor, Host, Mount, MountSource, RootFs};

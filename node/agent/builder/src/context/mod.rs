@@ -1,11 +1,13 @@
 //! Packs a build context on the user's machine.
 
+mod archive;
 mod ignore;
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
+pub use self::archive::{digest_of_archive, read_from_archive};
 use self::ignore::Rules;
 use crate::digest::Digesting;
 use crate::error::because;
@@ -19,6 +21,11 @@ use crate::image::LAYER_TYPE;
 /// It leaves out what `DOCKERFILE.dockerignore` excludes or, without that file, `DIR/.dockerignore`.
 pub fn pack_context(dir: &Path, dockerfile: Option<&Path>, mut out: impl Write) -> io::Result<Descriptor> {
     pack(dir, &read_rules(dir, dockerfile)?, &mut out)
+}
+
+/// Like [`pack_context`], with the text of a `.dockerignore` in place of the directory's own.
+pub fn pack_context_except(dir: &Path, ignored: &str, mut out: impl Write) -> io::Result<Descriptor> {
+    pack(dir, &Rules::parse(ignored)?, &mut out)
 }
 
 fn pack(dir: &Path, rules: &Rules, out: &mut dyn Write) -> io::Result<Descriptor> {

@@ -1,6 +1,7 @@
 //! Executes a plan, one step at a time. Everything here blocks.
 
 mod copy;
+mod gzip;
 mod inputs;
 mod mount_points;
 mod run;
@@ -78,6 +79,15 @@ impl Builder<'_> {
                 &format!("no ARG declares the build argument {name}"),
             );
         }
+        for name in self.recipe.options.iter().flat_map(|options| &options.no_cache_stages) {
+            if !plan.stages.iter().any(|stage| name.eq_ignore_ascii_case(&stage.name)) {
+                workspace.log.push(
+                    BuildLogKind::Warning,
+                    0,
+                    &format!("--no-cache-filter: the build has no stage {name}"),
+                );
+            }
+        }
         for stage in &plan.stages {
             let prefix = if plan.stages.len() > 1 { format!("{} ", stage.name) } else { String::new() };
             let snapshot = self.stage(stage, &prefix)?;
@@ -85,7 +95,7 @@ impl Builder<'_> {
         }
         let target = self.inputs.stages.pop().unwrap_or_default();
         Ok(target
-            .publish(&plan.metadata, workspace)
+            .publish(&plan.metadata, &self.recipe.options.clone().unwrap_or_default(), workspace)
             .map_err(|error| because("cannot store the image", &error))?)
     }
 
@@ -107,11 +117,13 @@ impl Builder<'_> {
 
     fn stage(&self, stage: &Stage, prefix: &str) -> Result<Snapshot> {
         let (log, mut snapshot) = (self.inputs.workspace.log, self.inputs.snapshot(&stage.base)?);
+        let mut uncached = self.recipe.options.iter().flat_map(|options| &options.no_cache_stages);
+        let is_uncached = uncached.any(|name| name.eq_ignore_ascii_case(&stage.name));
         for (step, number) in stage.steps.iter().zip(1..) {
             let text = step.text.split_whitespace().collect::<Vec<_>>().join(" ");
             let title = format!("[{prefix}{number}/{}] {text}", stage.steps.len());
             let failed = |error: BuildError| error.context(log.redact(&text, MAX_QUOTED_BYTES)).at(step.line);
-            let result = self.step(step, &title, &snapshot).map_err(failed)?;
+            let result = self.step(step, &title, &snapshot, is_uncached).map_err(failed)?;
             // `FROM` has no entry in the image's history.
             if number > 1 {
                 snapshot.push(&step.text, result).map_err(|error| failed(error.into()))?;
@@ -121,11 +133,11 @@ impl Builder<'_> {
     }
 
     /// Returns the result of a step, from the cache if possible.
-    fn step(&self, step: &Step, title: &str, parent: &Snapshot) -> Result<Arc<Entry>> {
+    fn step(&self, step: &Step, title: &str, parent: &Snapshot, is_uncached: bool) -> Result<Arc<Entry>> {
         let (Workspace { host, cache, log, .. }, mut downloads) =
             (self.inputs.workspace, Downloads::default());
         host.check(0)?;
-        let is_forced = (1..=step.line).contains(&self.recipe.no_cache_from_line);
+        let is_forced = is_uncached || (1..=step.line).contains(&self.recipe.no_cache_from_line);
         let key = self.key(step, parent, &mut downloads);
         let part = format!("{} {}", step.line, key.as_deref().unwrap_or_default());
         let was_done = host.was_done(&part);
@@ -153,9 +165,18 @@ impl Builder<'_> {
             Action::Configure => vec![step.text.clone()],
             Action::Workdir { .. } => Vec::new(),
             Action::Copy(copy) => copy::digests(copy, &self.inputs, downloads)?,
-            Action::Run(run) => run::digests(run, &self.inputs)?,
+            Action::Run(run) => [run::digests(run, &self.inputs)?, self.run_settings()].concat(),
         };
         self.inputs.workspace.key("step", &(&parent.id, &step.action, contents))
+    }
+
+    /// The options that a command can observe.
+    fn run_settings(&self) -> Vec<String> {
+        let Some(options) = &self.recipe.options else { return Vec::new() };
+        let limits =
+            options.ulimits.iter().map(|(name, limit)| format!("{name} {} {}", limit.soft, limit.hard));
+        let shm = (options.shm_bytes > 0).then(|| options.shm_bytes.to_string());
+        limits.chain(shm).chain(options.extra_hosts.iter().cloned()).collect()
     }
 
     /// Returns the directory with the step's changes.

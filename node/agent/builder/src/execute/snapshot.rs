@@ -4,6 +4,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use sandkeeper_proto::v1::{BuildLogKind, BuildOptions, LayerCompression};
+
+use super::gzip;
 use super::workspace::Workspace;
 use crate::cache::{Entry, Value};
 use crate::digest::digest_of;
@@ -12,7 +15,6 @@ use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, Metadata};
 
 /// The most layers of an image. An overlay's mount options must fit into one page.
 const MAX_LAYERS: usize = 256;
-const MAX_CONFIG_BYTES: usize = 4 << 20;
 const PARALLEL_UPLOADS: usize = 4;
 
 #[derive(Clone, Default)]
@@ -55,7 +57,12 @@ impl Snapshot {
     }
 
     /// Uploads the image, and returns the digest of its manifest.
-    pub(super) fn publish(&self, metadata: &Metadata, workspace: Workspace<'_>) -> io::Result<String> {
+    pub(super) fn publish(
+        &self,
+        metadata: &Metadata,
+        options: &BuildOptions,
+        workspace: Workspace<'_>,
+    ) -> io::Result<String> {
         let (mut lineage, mut own) = (serde_json::from_slice::<Lineage>(self.base_config())?, Vec::new());
         for (instruction, result) in &self.steps {
             if let Value::Layer(layer) = result.value() {
@@ -66,22 +73,47 @@ impl Snapshot {
                 lineage.push(instruction, None);
             }
         }
-        let config = image::configuration(metadata, &lineage);
-        if config.len() > MAX_CONFIG_BYTES {
-            return Err(io::Error::other(format!(
-                "its configuration is larger than {} MiB",
-                MAX_CONFIG_BYTES >> 20
-            )));
+        let mut metadata = metadata.clone();
+        metadata.config.labels.extend(options.labels.clone());
+        let config = image::configuration(&metadata, &lineage);
+        let mut warnings =
+            workspace.host.check_image(config.as_bytes(), lineage.rootfs.diff_ids.len(), &self.lower)?;
+        if lineage.architecture() != image::architecture() {
+            let mismatch = format!(
+                "the base image is for {}, not for {}",
+                lineage.architecture(),
+                image::architecture()
+            );
+            if !options.architecture.is_empty() {
+                return Err(io::Error::other(mismatch));
+            }
+            warnings.push(mismatch);
+        }
+        for warning in warnings {
+            workspace.log.push(BuildLogKind::Warning, 0, &warning);
         }
         let mut layers = Vec::new();
         if let Some((name, base)) = self.base.as_deref() {
             workspace.host.publish_image(name)?;
             layers.clone_from(&base.layers);
         }
+        layers.extend(own.iter().map(|(blob, _)| blob.clone()));
+        // These entries are not evicted before the upload.
+        let mut converted = Vec::new();
+        if options.compression() == LayerCompression::Gzip {
+            for layer in layers.iter_mut().filter(|layer| !layer.media_type.ends_with("gzip")) {
+                let file = own.iter().find(|(blob, _)| blob.digest == layer.digest).map(|(_, file)| &**file);
+                let (blob, entry) = gzip::convert(layer, file, workspace)?;
+                layer.clone_from(&blob);
+                converted.push((blob, entry));
+            }
+            own = converted.iter().map(|(blob, entry)| (blob.clone(), entry.blob())).collect();
+        }
         upload(&own, workspace)?;
-        layers.extend(own.into_iter().map(|(blob, _)| blob));
         let config = workspace.publish(CONFIG_TYPE, config.as_bytes())?;
-        Ok(workspace.publish(MANIFEST_TYPE, image::manifest(&config, layers).as_bytes())?.digest)
+        Ok(workspace
+            .publish(MANIFEST_TYPE, image::manifest(&config, layers, &options.annotations).as_bytes())?
+            .digest)
     }
 }
 

@@ -2,21 +2,26 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
+use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
-use super::archive::{compress, max_unpacked};
+use super::archive::{compress, decompress, max_unpacked};
 use super::pack::{PackOptions, Packer};
 use super::walk::walk;
 use crate::digest::Digesting;
 use crate::host::{Descriptor, Host};
-use crate::image::LAYER_TYPE;
+use crate::image::{GZIP_LAYER_TYPE, LAYER_TYPE};
 
 /// What an agent counts for each entry that it unpacks, besides the content.
 const ENTRY_BYTES: u64 = 4_096;
+/// The most entries that an agent unpacks from one layer, besides the root.
+const MAX_ENTRIES: u64 = 4_999_999;
+/// The bytes between two checks for cancellation and disk space.
+const STEP_BYTES: u64 = 4 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Layer {
@@ -39,6 +44,8 @@ pub(crate) fn write_layer(upper: &Path, blob: &Path, host: &dyn Host) -> io::Res
     walk(upper, &mut |path, node| {
         entries += 1;
         if node.metadata.file_type().is_char_device() && node.metadata.rdev() == 0 {
+            // An agent also counts the file that it removes.
+            entries += 1;
             let mut whiteout = OsString::from(".wh.");
             whiteout.extend(path.file_name());
             return packer.add_marker(&path.with_file_name(whiteout)).map(|()| false);
@@ -62,8 +69,28 @@ pub(crate) fn write_layer(upper: &Path, blob: &Path, host: &dyn Host) -> io::Res
     Ok(Some(Layer { diff_id: stream.digest, blob, created }))
 }
 
+/// Writes the layer in the file `from` to the new file `to`, with gzip. The same layer gives the same bytes.
+pub(crate) fn write_gzip(from: &Path, to: &Path, host: &dyn Host) -> io::Result<Descriptor> {
+    let (mut stream, size, mut bytes) = (decompress(from)?, from.metadata()?.len(), 0);
+    let mut out = GzEncoder::new(Digesting::new(File::create_new(to)?), flate2::Compression::new(3));
+    loop {
+        host.check(STEP_BYTES)?;
+        match io::copy(&mut stream.by_ref().take(STEP_BYTES), &mut out)? {
+            0 => break,
+            copied => bytes += copied,
+        }
+        check_expansion(bytes, 0, size)?;
+    }
+    let blob = out.finish()?.descriptor(GZIP_LAYER_TYPE);
+    check_expansion(bytes, 0, blob.size)?;
+    Ok(blob)
+}
+
 /// Rejects a layer that agents would refuse to unpack.
 fn check_expansion(bytes: u64, entries: u64, compressed: u64) -> io::Result<()> {
+    if entries > MAX_ENTRIES {
+        return Err(io::Error::other(format!("it has more than {MAX_ENTRIES} entries; divide the step")));
+    }
     let limit = max_unpacked(compressed);
     if bytes + entries * ENTRY_BYTES > limit {
         return Err(io::Error::other(format!(
@@ -82,6 +109,8 @@ mod tests {
     #[test]
     fn a_layer_that_agents_would_refuse_is_rejected() {
         check_expansion(5 << 30, 1, 1 << 30).unwrap();
+        check_expansion(5 << 30, MAX_ENTRIES, 1 << 30).unwrap();
+        check_expansion(5 << 30, MAX_ENTRIES + 1, 1 << 30).unwrap_err();
         check_expansion(5 << 30, 1, 1 << 20).unwrap_err();
         check_expansion(1 << 30, 1 << 20, 1 << 20).unwrap_err();
     }

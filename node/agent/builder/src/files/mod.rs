@@ -13,7 +13,7 @@ mod walk;
 
 pub(crate) use self::archive::{compress, decompress, is_archive, max_unpacked};
 pub(crate) use self::chmod::Chmod;
-pub(crate) use self::layer::{Layer, write_layer};
+pub(crate) use self::layer::{Layer, write_gzip, write_layer};
 pub(crate) use self::pack::{MAX_BYTES, PackOptions, Packer};
 pub(crate) use self::pattern::Pattern;
 pub(crate) use self::tree::{Match, Tree};

@@ -26,20 +26,23 @@ impl Networks {
                 ))
             }
             NetworkMode::Bridge => {
-                let log =
-                    tokio::runtime::Handle::current().block_on(self.egress_log(&spec.sandbox_id)).entries;
-                let refused = log.iter().rev().filter(|entry| entry.outcome() == EgressOutcome::Refused);
-                let hosts: BTreeSet<_> =
-                    refused.take(NAMED_REFUSALS).map(|entry| entry.host.as_str()).collect();
-                if hosts.is_empty() {
-                    return spec.first_egress_plan().map(|_| "egress rules restrict the sandbox".to_owned());
-                }
-                Some(format!(
-                    "egress rules restrict the sandbox, and have refused {}",
-                    Vec::from_iter(hosts).join(", ")
-                ))
+                spec.first_egress_plan().map(|_| "egress rules restrict the sandbox".to_owned())
             }
         }
+    }
+
+    /// Names the hosts that a sandbox was refused since a time in Unix nanoseconds. Blocks.
+    pub(crate) fn refusals_since(&self, spec: &SandboxSpec, time: i64) -> Option<String> {
+        self.hub.nat.as_ref().filter(|_| spec.network == NetworkMode::Bridge)?;
+        let log = tokio::runtime::Handle::current().block_on(self.egress_log(&spec.sandbox_id)).entries;
+        let refused =
+            log.iter().rev().filter(|entry| entry.outcome() == EgressOutcome::Refused && entry.time >= time);
+        let hosts: BTreeSet<_> = refused.take(NAMED_REFUSALS).map(|entry| entry.host.as_str()).collect();
+        hosts.first()?;
+        Some(format!(
+            "egress rules restrict the sandbox, and have refused {}",
+            Vec::from_iter(hosts).join(", ")
+        ))
     }
 
     /// Gives a sandbox its address and routes again. gVisor moves them into its own network stack, and never back.

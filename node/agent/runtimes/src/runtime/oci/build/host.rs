@@ -4,9 +4,8 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read, Write as _};
 use std::os::unix::fs::{MetadataExt as _, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
@@ -14,17 +13,20 @@ use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_images::images::{Base, BuildStore, digest_of};
+use sandkeeper_agent_base::userns::{IdMap, MAPPED_IDS};
+use sandkeeper_agent_images::images::{Base, BuildStore, digest_of, parse_configuration};
 use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, RootFs};
 use sandkeeper_proto::v1;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::hints::Evidence;
 use super::journal::Journal;
 use super::step::Step;
 use crate::runtime::container::init_layer;
+use crate::runtime::container::user::User;
+use crate::runtime::images::{image_variables, user_name};
 use crate::runtime::oci::Containers;
 
 /// How long after the build's timeout its log can still be uploaded.
@@ -36,6 +38,8 @@ const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"
 /// A step that has written [`LARGE`] bytes is stopped this much earlier than the others, which can then go on.
 const MARGIN: u64 = 256 << 20;
 const LARGE: u64 = 32 << 20;
+/// Linux starts no program with a variable of this size.
+const VARIABLE_BYTES: usize = 128 << 10;
 
 /// One agent process's attempt at a build.
 pub(super) struct Run<'a> {
@@ -56,7 +60,7 @@ pub(super) struct BuildHost<'a> {
     deadline: Instant,
     /// The base images, by their names in the Dockerfile.
     bases: Mutex<HashMap<String, Arc<Base>>>,
-    has_failed_step: AtomicBool,
+    hints: Mutex<Vec<String>>,
 }
 
 impl<'a> BuildHost<'a> {
@@ -79,13 +83,13 @@ impl<'a> BuildHost<'a> {
             cancelled,
             deadline,
             bases: Mutex::default(),
-            has_failed_step: AtomicBool::new(false),
+            hints: Mutex::default(),
         }
     }
 
-    /// Whether a command or a download has exited with an error.
-    pub(super) fn has_failed_step(&self) -> bool {
-        self.has_failed_step.load(Ordering::Relaxed)
+    /// What the last command or download has lacked, if it has failed.
+    pub(super) fn hints(&self) -> Vec<String> {
+        self.hints.lock().clone()
     }
 
     fn interruption(&self) -> io::Error {
@@ -126,9 +130,13 @@ impl<'a> BuildHost<'a> {
         let check =
             || self.check(MARGIN).or_else(|full| if is_large(written) { Err(full) } else { self.check(0) });
         self.journal.set_busy(false);
-        let code = step.run(&check, output)?;
+        let mut evidence = Evidence::begin(self.containers, self.sandbox);
+        let code = step.run(&check, &mut |bytes| {
+            evidence.add_output(bytes);
+            output(bytes);
+        })?;
         self.journal.set_busy(true);
-        self.has_failed_step.fetch_or(code != 0, Ordering::Relaxed);
+        *self.hints.lock() = if code == 0 { Vec::new() } else { evidence.hints(step.has_network()) };
         Ok(code)
     }
 }
@@ -187,7 +195,8 @@ impl Host for BuildHost<'_> {
     fn run(&self, command: &Command, output: &mut (dyn FnMut(&[u8]) + Send)) -> io::Result<i32> {
         self.check(0)?;
         let step = Step::new(self.containers, self.sandbox, &self.runtime)?;
-        step.prepare_command(command, self.overlay(&command.root))?;
+        let options = self.task.recipe.as_ref().and_then(|recipe| recipe.options.as_deref());
+        step.prepare_command(command, self.overlay(&command.root), options)?;
         let mut written = vec![&*command.root.upper];
         for mount in &command.mounts {
             if let MountSource::Bind { path, read_only: false } = &mount.source {
@@ -227,6 +236,24 @@ impl Host for BuildHost<'_> {
 
     fn is_rootless(&self) -> bool {
         matches!(self.containers.ids, IdMap::Rootless(_))
+    }
+
+    fn check_image(&self, config: &[u8], layers: usize, lower: &[PathBuf]) -> io::Result<Vec<String>> {
+        let config = parse_configuration(config, layers).map_err(io::Error::other)?;
+        // These are no errors, because an image that is built on this one can correct them.
+        let ids = if self.containers.ids == IdMap::Shifted { MAPPED_IDS } else { 1 << 31 };
+        let mut faults = match User::of_image(&user_name(&config), lower) {
+            Ok(user) if user.uid.max(user.gid) < ids => Vec::new(),
+            Ok(_) => vec![format!("USER has an ID above {}", ids - 1)],
+            Err(why) => vec![why],
+        };
+        for pair in image_variables(&config).iter().filter(|pair| pair.len() >= VARIABLE_BYTES) {
+            faults.push(format!(
+                "the variable {:.100} exceeds 128 KiB",
+                pair.split('=').next().unwrap_or_default()
+            ));
+        }
+        Ok(faults.iter().map(|fault| format!("sandboxes of this image will not start: {fault}")).collect())
     }
 
     fn record_done(&self, part: &str) {

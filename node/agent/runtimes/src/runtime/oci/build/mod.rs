@@ -6,8 +6,10 @@
 //! A step dies with its agent. The next agent runs the build again, and takes the finished steps from the cache. The
 //! [`journal`] and the log, which are in the sandbox's directory, connect the runs.
 
+mod hints;
 mod host;
 mod journal;
+mod options;
 mod step;
 
 use std::io;
@@ -19,7 +21,6 @@ use futures::FutureExt as _;
 use nix::sys::statvfs::statvfs;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::images::{BUILD_CACHE_SHARE, Slots};
 use sandkeeper_async::blocking;
 use sandkeeper_builder::{Cache, Log};
@@ -111,10 +112,9 @@ impl Containers {
             let mut result =
                 sandkeeper_builder::build(&task, &sandbox.namespace, &host, &containers.build_cache, &log);
             journal.set_busy(false);
-            if let Some(failure) = result.failure.as_mut().filter(|_| host.has_failed_step()) {
-                let hints = containers.hints(&sandbox, failure.exit_code);
+            if let Some(failure) = &mut result.failure {
                 let lines: Vec<_> =
-                    [failure.message.trim_end().to_owned()].into_iter().chain(hints).collect();
+                    [failure.message.trim_end().to_owned()].into_iter().chain(host.hints()).collect();
                 failure.message = text::shorten(&lines.join("\nhint: "), MAX_MESSAGE).into_owned();
             }
             drop(sender.send(result));
@@ -130,24 +130,5 @@ impl Containers {
         {
             tracing::warn!(%error, "cannot shrink the build cache");
         }
-    }
-
-    /// What a failed step may have lacked. Blocks.
-    fn hints(&self, sandbox: &SandboxSpec, exit_code: Option<i32>) -> Vec<String> {
-        const KILLED: i32 = 137;
-        if exit_code == Some(KILLED) && sandbox.memory_bytes > 0 {
-            let limit = sandbox.memory_bytes >> 20;
-            return vec![format!(
-                "the step was killed, probably for lack of memory (limit {limit} MiB); raise --memory"
-            )];
-        }
-        let egress = self.shims.guards.networks.egress_limitation(sandbox);
-        let egress = egress.map(|limitation| format!("if the step needs the network: {limitation}"));
-        let users = (self.ids == IdMap::Rootless(1) && exit_code.is_some()).then(|| {
-            "the agent has no range of user IDs, which apt, chown and USER need; install the package uidmap, and give \
-             the agent's user ranges in /etc/subuid and /etc/subgid"
-                .to_owned()
-        });
-        egress.into_iter().chain(users).collect()
     }
 }

@@ -25,6 +25,7 @@ use sandkeeper_agent_shim::download;
 use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
 use sandkeeper_agent_shim::shim::{self, Outcome, SandboxDir, ShimSpec};
 use sandkeeper_builder::{Command, Mount, MountSource};
+use sandkeeper_proto::v1;
 use sandkeeper_supervisor::trust::BUNDLE;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
@@ -75,8 +76,16 @@ impl<'a> Step<'a> {
         Ok(Self { containers, runtime, id, dir, shim, idle })
     }
 
-    pub(super) fn prepare_command(&self, command: &Command, root: Overlay) -> io::Result<()> {
+    pub(super) fn prepare_command(
+        &self,
+        command: &Command,
+        root: Overlay,
+        options: Option<&v1::BuildOptions>,
+    ) -> io::Result<()> {
         let mut config = self.prepare(root, &command.user, &command.mounts, command.network)?;
+        if let Some(options) = options {
+            super::options::apply(options, &mut config, command.mounts.len(), self.dir.path())?;
+        }
         let mut env = command.env.clone();
         self.add_trust(&mut config, &mut env, &command.root.lower)?;
         let process = &mut config["process"];
@@ -172,6 +181,12 @@ impl<'a> Step<'a> {
         shim.sandbox.sandbox_id.clone_from(&self.id);
         self.dir.write_spec(&shim).map_err(|fault| fault.source)?;
         Ok(config)
+    }
+
+    /// Whether the prepared step has the sandbox's network.
+    pub(super) fn has_network(&self) -> bool {
+        let container = self.dir.read_spec().ok().flatten().and_then(|shim| shim.container);
+        container.is_some_and(|container| !container.offline)
     }
 
     /// Runs the prepared step, and returns its exit code. It is killed as soon as `check` fails.

@@ -1,0 +1,35 @@
+//! Converts layers to gzip for clients that cannot read zstd. Steps have the same cache entries for either compression.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::workspace::Workspace;
+use crate::cache::{Entry, Value};
+use crate::files::write_gzip;
+use crate::host::Descriptor;
+use crate::image::GZIP_LAYER_TYPE;
+
+/// Returns a layer with gzip, and the entry that holds its blob. Without `file`, the layer is a blob of the namespace.
+pub(super) fn convert(
+    layer: &Descriptor,
+    file: Option<&Path>,
+    workspace: Workspace<'_>,
+) -> io::Result<(Descriptor, Arc<Entry>)> {
+    let (Workspace { host, cache, .. }, key) = (workspace, workspace.key("gzip", &layer.digest)?);
+    let entry = if let Some(entry) = cache.get(&key) {
+        entry
+    } else {
+        let (fetched, converted) = (cache.scratch()?, cache.scratch()?);
+        if file.is_none() {
+            host.fetch_blob(&layer.digest, &fetched.blob())?;
+        }
+        let blob = write_gzip(file.unwrap_or(&fetched.blob()), &converted.blob(), host)?;
+        cache.put(key, converted, Value::Digest(blob.digest), false)?
+    };
+    let Value::Digest(digest) = entry.value() else {
+        return Err(io::Error::other("the build cache has an invalid entry"));
+    };
+    let (digest, size) = (digest.clone(), entry.blob().metadata()?.len());
+    Ok((Descriptor { media_type: GZIP_LAYER_TYPE.to_owned(), digest, size }, entry))
+}
