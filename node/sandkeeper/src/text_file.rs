@@ -45,12 +45,17 @@ pub fn open(path: &Path) -> Result<Box<dyn Read + Send>> {
 
 /// Reads a whole file of at most `max_bytes`, and removes its byte order mark. Every error names the file.
 pub fn read(path: &Path, max_bytes: u64) -> Result<String> {
-    let (name, mut bytes) = (name(path), Vec::new());
-    open(path)?.take(max_bytes + 1).read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
+    read_from(open(path)?, &name(path), max_bytes)
+}
+
+/// Like [`read`], for an open file.
+pub fn read_from(file: impl Read, name: &str, max_bytes: u64) -> Result<String> {
+    let mut bytes = Vec::new();
+    file.take(max_bytes + 1).read_to_end(&mut bytes).with_context(|| format!("cannot read {name}"))?;
     if bytes.len() as u64 > max_bytes {
         bail!(TooLarge(format!("{name} is larger than the file size limit of {}", limit(max_bytes))));
     }
-    let encoding = Encoding::detect(&bytes).with_context(|| name.clone())?;
+    let encoding = Encoding::detect(&bytes).with_context(|| name.to_owned())?;
     encoding.decode(&bytes).map_err(|line| anyhow!("{name}: line {line}: {}", encoding.invalid()))
 }
 

@@ -46,7 +46,7 @@ pub async fn run(
     context: &Context,
 ) -> Result<v1::GetTemplateResponse, CliError> {
     request.templates = vec![name.clone()];
-    Box::pin(session::run_until_interrupted(&context.client, request)).await?;
+    Box::pin(session::run_until_interrupted(&context.client, request, false)).await?;
     let target = v1::TemplateRef { namespace: context.namespace(), name };
     Ok(context.client.get_template(target, v1::ReadOptions::default()).await?)
 }

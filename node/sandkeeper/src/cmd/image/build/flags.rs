@@ -6,7 +6,7 @@ use clap::Args;
 use sandkeeper_client::{Client, v1};
 use uuid::Uuid;
 
-use super::secrets;
+use super::{options, secrets};
 use crate::cmd::durations::proto_duration;
 use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::{self, Network};
@@ -34,9 +34,15 @@ const PREFIXED: [&str; 12] = [
 pub fn without_prefix(arg: clap::Arg) -> clap::Arg {
     let plain = arg.get_long().and_then(|long| long.strip_prefix("build-"));
     match PREFIXED.into_iter().find(|name| Some(*name) == plain) {
+        Some(name @ "memory") => arg.long(name).short('m'),
         Some(name) => arg.long(name),
         None => arg,
     }
+}
+
+/// Docker calls the bridge network `default`.
+fn network(text: &str) -> Result<Network, String> {
+    if text == "default" { Ok(Network::Bridge) } else { parse::choice(text) }
 }
 
 #[derive(Args, Clone, Debug, Default, PartialEq)]
@@ -46,9 +52,12 @@ pub struct BuildFlags {
     #[arg(long, value_name = "KEY[=VALUE]")]
     build_arg: Vec<String>,
     /// Run every step, even if the cache has its result
-    #[arg(long)]
-    no_cache: bool,
-    /// Do not send your Docker logins for the registries of the base images
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = parse::boolean)]
+    no_cache: Option<bool>,
+    /// Ask the registries whether the tags of the base images have moved, and pull the new images
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL", value_parser = parse::boolean)]
+    pull: Option<bool>,
+    /// Do not send your Docker or podman logins for the registries of the base images
     #[arg(long)]
     no_registry_login: bool,
     /// Fail the build after this time, at most 4h [default: 1h]
@@ -58,7 +67,7 @@ pub struct BuildFlags {
     #[arg(long, value_name = "CPU", value_parser = parse::cpu)]
     build_cpu: Option<u64>,
     /// Memory limit of the build, such as 4GiB
-    #[arg(long, value_name = "MEMORY", value_parser = parse::size)]
+    #[arg(long, value_name = "MEMORY", value_parser = options::size)]
     build_memory: Option<u64>,
     /// Agent pool to build in [default: default]
     #[arg(long, value_name = "POOL")]
@@ -70,7 +79,7 @@ pub struct BuildFlags {
     #[arg(long, value_name = "NAME")]
     build_runtime_class: Option<String>,
     /// Network mode for the steps: none, host or bridge [default: bridge]
-    #[arg(long, value_enum, value_name = "NETWORK", hide_possible_values = true)]
+    #[arg(long, value_name = "NETWORK", value_parser = network)]
     build_network: Option<Network>,
     #[command(flatten)]
     egress: EgressArgs<true>,
@@ -109,7 +118,10 @@ impl BuildFlags {
         });
         self.egress.fill(sandbox);
         let recipe = request.recipe.get_or_insert_default();
-        recipe.no_cache_from_line = self.no_cache.into();
+        recipe.no_cache_from_line = (self.no_cache == Some(true)).into();
+        if self.pull == Some(true) {
+            recipe.options.get_or_insert_default().pull = true;
+        }
         if !self.no_registry_login {
             let logins = secrets::logins(recipe, client, namespace).await?;
             if !logins.is_empty() {

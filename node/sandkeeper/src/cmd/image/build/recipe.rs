@@ -1,5 +1,6 @@
-//! Turns a directory with a Dockerfile into a build request.
+//! Turns a context with a Dockerfile into a build request.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -9,16 +10,15 @@ use sandkeeper_agent::images::SavedBlob;
 use sandkeeper_client::{v1, versions};
 
 use super::flags::BuildFlags;
+use super::options::OptionFlags;
 use super::secrets;
+use super::source::{NO_TEMPORARY, Source};
 use crate::cmd::blocking::blocking;
 use crate::cmd::image::upload::upload;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::with_bar;
-use crate::text_file;
-
-/// The cluster's limit for a Dockerfile.
-const MAX_DOCKERFILE_BYTES: u64 = 512 * 1024;
+use crate::{parse, text_file};
 
 #[derive(Args, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Build")]
@@ -32,6 +32,18 @@ pub struct RecipeArgs {
     /// Secret for `RUN --mount=type=secret`, as id=ID,src=FILE or id=ID,env=VARIABLE; repeatable
     #[arg(long)]
     secret: Vec<String>,
+    /// Directory, Git URL or docker-image://IMAGE that FROM and --from use in place of NAME; repeatable
+    #[arg(long, value_name = "NAME=SOURCE", value_parser = parse::pair)]
+    build_context: Vec<(String, String)>,
+    #[command(flatten)]
+    options: OptionFlags,
+}
+
+/// The contexts of a build, before they are packed.
+struct Contexts {
+    main: Source,
+    dockerfile: PathBuf,
+    named: Vec<(String, Source)>,
 }
 
 impl RecipeArgs {
@@ -43,35 +55,56 @@ impl RecipeArgs {
         context: &Context,
     ) -> Result<Box<v1::StartBuildRequest>, CliError> {
         let (client, namespace) = (&context.client, context.namespace());
-        let (args, read_in) = (flags.args()?, dir.clone());
-        let (dockerfile, mut request) = blocking(move || self.read(&read_in, args)).await?;
+        let args = flags.args()?;
+        let (contexts, mut request) = blocking(move || self.read(&dir, args)).await?;
         client.require_version(versions::IMAGES, "building an image").await?;
         Box::pin(flags.fill(&mut request, client, &namespace)).await?;
-        let (digest, blob) = pack(dir, dockerfile).await?;
-        Box::pin(upload(client, &namespace, "uploading the build context", [(digest.clone(), blob)].into()))
-            .await?;
-        request.recipe.get_or_insert_default().context = digest;
+        let (recipe, mut blobs) = (request.recipe.get_or_insert_default(), BTreeMap::new());
+        recipe.context = pack(contexts.main, Some(contexts.dockerfile), &mut blobs).await?;
+        for (name, source) in contexts.named {
+            recipe.named_contexts.insert(name, pack(source, None, &mut blobs).await?);
+        }
+        Box::pin(upload(client, &namespace, "uploading the build context", blobs)).await?;
         Ok(request)
     }
 
-    /// Returns the Dockerfile's path, and a request with its text and the secrets. Blocks.
+    /// Returns the contexts, and a request with the Dockerfile's text and the secrets. Blocks.
     fn read(
         self,
         dir: &Path,
         args: Vec<(String, String)>,
-    ) -> anyhow::Result<(PathBuf, Box<v1::StartBuildRequest>)> {
-        ensure!(dir.is_dir(), "the build context {} is not a directory", dir.display());
-        let usual = || {
-            ["Dockerfile", "Containerfile"].into_iter().map(|name| dir.join(name)).find(|path| path.exists())
-        };
-        let path = self
-            .file
-            .or_else(usual)
-            .with_context(|| format!("{} has no Dockerfile; name one with --file", dir.display()))?;
+    ) -> anyhow::Result<(Contexts, Box<v1::StartBuildRequest>)> {
+        let is_stdin = |path: &Path| path == Path::new("-");
+        ensure!(
+            !(is_stdin(dir) && self.file.as_deref().is_some_and(is_stdin)),
+            "the context and --file cannot both be standard input"
+        );
+        let args = BTreeMap::from_iter(args);
+        let keeps_git =
+            args.get("BUILDKIT_CONTEXT_KEEP_GIT_DIR").is_some_and(|value| parse::boolean(value) == Ok(true));
+        let main = Source::open(dir, keeps_git)?;
+        let (path, dockerfile) = main.dockerfile(self.file.as_deref())?;
+        let (mut options, mut named) = (self.options.into_options(), Vec::new());
+        for (name, value) in BTreeMap::from_iter(self.build_context) {
+            if let Some(image) = value.strip_prefix("docker-image://") {
+                options.named_images.insert(name, image.to_owned());
+                continue;
+            }
+            ensure!(
+                value != "-" && !value.starts_with("oci-layout://"),
+                "--build-context {name} must be a directory, a Git URL or docker-image://IMAGE"
+            );
+            let source =
+                Source::open(Path::new(&value), false).with_context(|| format!("--build-context {name}"))?;
+            named.push((name, source));
+        }
         let recipe = v1::BuildRecipe {
-            dockerfile: text_file::read(&path, MAX_DOCKERFILE_BYTES)?,
-            args: args.into_iter().collect(),
+            dockerfile,
+            args,
             target: self.target.unwrap_or_default(),
+            // Their digests are known once they are packed.
+            named_contexts: named.iter().map(|(name, _)| (name.clone(), String::new())).collect(),
+            options: Some(Box::new(options)),
             ..Default::default()
         };
         sandkeeper_builder::check(&recipe).with_context(|| text_file::name(&path))?;
@@ -79,22 +112,23 @@ impl RecipeArgs {
         for flag in &self.secret {
             request.secrets.get_or_insert_default().files.extend([secrets::read(flag)?]);
         }
-        Ok((path, request))
+        Ok((Contexts { main, dockerfile: path, named }, request))
     }
 }
 
-/// Packs the context into an unnamed temporary file. Returns its digest too.
-async fn pack(dir: PathBuf, dockerfile: PathBuf) -> Result<(String, SavedBlob), CliError> {
-    let file =
-        Arc::new(tempfile::tempfile().context("cannot create a temporary file; TMPDIR sets the directory")?);
+/// Packs a context into an unnamed temporary file, and adds it to `blobs`. Returns its digest, if it has files.
+async fn pack(
+    source: Source,
+    dockerfile: Option<PathBuf>,
+    blobs: &mut BTreeMap<String, SavedBlob>,
+) -> Result<String, CliError> {
+    let file = Arc::new(tempfile::tempfile().context(NO_TEMPORARY)?);
     let out = Arc::clone(&file);
-    let packing = blocking(move || {
-        let dockerfile = Some(dockerfile.as_path()).filter(|path| !text_file::is_stream(path));
-        sandkeeper_builder::pack_context(&dir, dockerfile, out)
-            .with_context(|| format!("cannot pack the build context {}", dir.display()))
-    });
+    let packing = blocking(move || source.pack(dockerfile.as_deref(), out));
     let packed =
         with_bar("packing the build context", || (file.metadata().map_or(0, |file| file.len()), 0), packing)
             .await?;
-    Ok((packed.digest, SavedBlob { file, offset: 0, size: packed.size }))
+    let Some((digest, file)) = packed else { return Ok(String::new()) };
+    blobs.insert(digest.clone(), SavedBlob { size: file.metadata()?.len(), file, offset: 0 });
+    Ok(digest)
 }

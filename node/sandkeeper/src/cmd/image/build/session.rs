@@ -48,20 +48,21 @@ pub async fn run(
 ) -> Result<v1::GetBuildResponse, CliError> {
     let target = request.r#ref.clone().unwrap_or_default();
     start(client, request).await?;
-    show(client, target).await
+    show(client, target, false).await
 }
 
-/// Like [`run`], and cancels the build on Ctrl-C or SIGTERM.
+/// Like [`run`], and cancels the build on Ctrl-C or SIGTERM. `quiet`: only the warnings of the log are printed.
 pub async fn run_until_interrupted(
     client: &Client,
     request: Box<v1::StartBuildRequest>,
+    quiet: bool,
 ) -> Result<v1::GetBuildResponse, CliError> {
     let target = request.r#ref.clone().unwrap_or_default();
     let mut interrupt = Interrupt::listen()?;
     // A signal waits for this call, so that the cancellation cannot overtake it.
     start(client, request).await?;
     let signal = tokio::select! {
-        built = show(client, target.clone()) => return built,
+        built = show(client, target.clone(), quiet) => return built,
         signal = interrupt.received() => signal,
     };
     let build = interrupt.unless(cancel(client, target)).await?.build.unwrap_or_default();
@@ -77,11 +78,15 @@ pub async fn cancel(client: &Client, target: v1::BuildRef) -> Result<v1::GetBuil
     client.get_build(target, v1::ReadOptions::default()).await
 }
 
-async fn show(client: &Client, target: v1::BuildRef) -> Result<v1::GetBuildResponse, CliError> {
+async fn show(client: &Client, target: v1::BuildRef, quiet: bool) -> Result<v1::GetBuildResponse, CliError> {
     let v1::BuildRef { namespace, build_id } = target.clone();
-    note(format!("Started build {build_id}."));
+    if !quiet {
+        note(format!("Started build {build_id}."));
+    }
     let print = |entry: &v1::BuildLogEntry| {
-        note(view::log_line(entry));
+        if !quiet || entry.kind() == v1::BuildLogKind::Warning {
+            note(view::log_line(entry));
+        }
         Ok(())
     };
     let built = Box::pin(follow(client, target, print)).await;
