@@ -23,7 +23,7 @@ fn executed(log: &str) -> Vec<&str> {
 }
 
 /// Starts an open cluster, for shell scripts.
-async fn open_cluster(flags: &[String]) -> Cluster {
+pub(super) async fn open_cluster(flags: &[String]) -> Cluster {
     start(ClusterOptions { security: Security::Open, server_flags: flags.to_vec(), ..options(1, 1) }).await
 }
 

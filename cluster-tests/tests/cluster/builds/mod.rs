@@ -2,8 +2,12 @@
 
 mod comparison;
 mod faults;
+mod flags;
 pub mod harness;
+mod hints;
 mod instructions;
 pub mod isolation;
 mod journeys;
 pub mod mirror;
+mod pulls;
+mod runnable;
