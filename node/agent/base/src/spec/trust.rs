@@ -5,9 +5,10 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use sandkeeper_supervisor::trust::{MAX_BUNDLE_BYTES, SYSTEM_BUNDLES, Trust};
+use sandkeeper_supervisor::trust::{JAVA, MAX_BUNDLE_BYTES, SETTINGS, SYSTEM_BUNDLES, Trust, paths};
 
 use super::SandboxSpec;
+use crate::files::{self, FileFault};
 
 /// The variables from which programs take a file of authorities. OpenSSL, Python, Go, Ruby and uv read the first. npm
 /// and Bun read that of Node.js.
@@ -27,26 +28,58 @@ const VARIABLES: [&str; 12] = [
 ];
 
 impl SandboxSpec {
-    /// The variables that must name the bundle. They replace the image's, but not the caller's.
+    /// The variables that lead programs to the bundle at `bundle`. They replace the image's, but not the caller's.
+    /// Java's options are extended instead.
+    pub fn trust_environment(&self, bundle: &str, of_image: &[String]) -> Vec<(String, String)> {
+        self.trust_without_host(of_image).map(|trust| trust.environment(bundle)).unwrap_or_default()
+    }
+
+    /// Writes the bundle and its companions into `dir`, if the sandbox has an authority. See [`Trust::contents`]. Blocks.
+    pub fn write_trust(
+        &self,
+        dir: &Path,
+        bundle: &str,
+        of_image: &[String],
+        read: impl Fn(&str) -> Vec<u8>,
+    ) -> Result<(), FileFault> {
+        let Some(trust) = self.trust(of_image) else { return Ok(()) };
+        let mut all = trust_files_in(dir).into_iter().zip(trust.contents(bundle, read));
+        all.try_for_each(|(path, content)| files::write_for_all(&path, content))
+    }
+
+    /// The variables that must name the bundle.
     pub fn trust_variables(&self) -> impl Iterator<Item = &'static str> {
-        let is_given = |name: &str| self.variables().any(|(given, _)| given == name);
-        VARIABLES.into_iter().filter(move |name| self.authority.is_some() && !is_given(name))
+        VARIABLES.into_iter().filter(|name| self.authority.is_some() && !self.sets_variable(name))
+    }
+
+    fn sets_variable(&self, name: &str) -> bool {
+        self.variables().any(|(given, _)| given == name)
     }
 
     /// What its bundle is made from. `of_image`: the image's variables, as `NAME=VALUE`. Blocks if it has an authority.
     pub fn trust(&self, of_image: &[String]) -> Option<Trust> {
-        let authority = self.authority.clone()?;
-        let value =
-            |name: &str| of_image.iter().rev().find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
-        let files: BTreeSet<_> = VARIABLES.into_iter().filter_map(value).collect();
+        let trust = self.trust_without_host(of_image)?;
         let mut of_host = Vec::new();
         if let Some(file) = host_bundle().and_then(|path| File::open(path).ok()) {
             // Only complete certificates are used, so a partial read does no harm.
             let _ = file.take(MAX_BUNDLE_BYTES as u64).read_to_end(&mut of_host);
         }
+        Some(Trust { of_host: String::from_utf8_lossy(&of_host).into_owned(), ..trust })
+    }
+
+    fn trust_without_host(&self, of_image: &[String]) -> Option<Trust> {
+        let authority = self.authority.clone()?;
+        let value =
+            |name: &str| of_image.iter().rev().find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='));
+        let files: BTreeSet<_> = VARIABLES.into_iter().filter_map(value).collect();
+        let settings = SETTINGS.into_iter().filter(|name| !self.sets_variable(name));
+        let settings = settings.map(|name| (name.to_owned(), value(name).unwrap_or_default().to_owned()));
+        let java = self.envs.get(JAVA).map(|options| (JAVA.to_owned(), options.clone()));
         Some(Trust {
             authority,
-            of_host: String::from_utf8_lossy(&of_host).into_owned(),
+            of_host: String::new(),
+            settings: settings.chain(java).collect(),
+            java_home: value("JAVA_HOME").unwrap_or_default().to_owned(),
             files: files.into_iter().map(str::to_owned).collect(),
             variables: self.trust_variables().map(str::to_owned).collect(),
         })
@@ -56,6 +89,11 @@ impl SandboxSpec {
 /// Where the agent keeps the bundle of the sandbox or build step that has the directory `dir`.
 pub fn bundle_in(dir: &Path) -> PathBuf {
     dir.join("authorities.crt")
+}
+
+/// The same for each of [`sandkeeper_supervisor::trust::FILES`].
+pub fn trust_files_in(dir: &Path) -> [PathBuf; 5] {
+    paths(&bundle_in(dir).to_string_lossy()).map(PathBuf::from)
 }
 
 /// The file with the host's authorities. Blocks.

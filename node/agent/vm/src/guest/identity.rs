@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt as _};
 use std::path::Path;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use sandkeeper_supervisor::trust::{BUNDLE, MAX_BUNDLE_BYTES};
+use sandkeeper_supervisor::trust::{self, BUNDLE, MAX_BUNDLE_BYTES};
 
 use crate::context::Context;
 use crate::protocol::Identity;
@@ -44,21 +44,36 @@ pub(super) fn environment(identity: &Identity, root: &Path) -> io::Result<BTreeM
     let mut envs = identity.envs.clone();
     let Some(trust) = &identity.trust else { return Ok(envs) };
     let root = File::open(root)?;
-    let bundle = trust.bundle(|path| read_in(&root, path).unwrap_or_default());
-    write(bundle.as_bytes(), BUNDLE.as_ref()).cannot(format_args!("write {BUNDLE}"))?;
-    envs.extend(trust.variables.iter().map(|name| (name.clone(), BUNDLE.to_owned())));
+    let contents = trust.contents(BUNDLE, |path| read_in(&root, path).unwrap_or_default());
+    for (path, content) in trust::FILES.into_iter().zip(contents) {
+        write(&content, path.as_ref()).cannot(format_args!("write {path}"))?;
+    }
+    envs.extend(trust.environment(BUNDLE));
     Ok(envs)
 }
 
+/// From inside the sandbox's root: adds [`trust::SUDO_RULE`], if the sandbox has a bundle.
+pub(super) fn add_sudo_rule(identity: &Identity) -> io::Result<()> {
+    if identity.trust.is_none() {
+        return Ok(());
+    }
+    let (dir, name, rule) = trust::SUDO_RULE;
+    let path = Path::new(dir).join(name);
+    fs::create_dir_all(dir)
+        .and_then(|()| write(rule.as_bytes(), &path))
+        .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o440)))
+        .cannot(format_args!("write {dir}/{name}"))
+}
+
 /// Reads a regular file as if `root` were `/`.
-fn read_in(root: &File, path: &str) -> io::Result<String> {
+fn read_in(root: &File, path: &str) -> io::Result<Vec<u8>> {
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     let file = File::from(openat2(root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT)?);
     let mut bytes = Vec::new();
     if file.metadata()?.is_file() {
         file.take(MAX_BUNDLE_BYTES as u64).read_to_end(&mut bytes)?;
     }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(bytes)
 }
 
 /// Gives a restored sandbox, whose first process is `pid`, a new identity. It keeps its edits to unchanged files. Blocks.

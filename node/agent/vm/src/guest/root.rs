@@ -105,7 +105,7 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
     create_dir(&spec.working_dir)?;
     // The files in `/etc` must not use up the reserve.
     reserve.restore();
-    if let Err(error) = add_files(is_bound) {
+    if let Err(error) = add_files(is_bound).and_then(|()| identity::add_sudo_rule(&spec.identity)) {
         // A sandbox with a full disk must start, so that its user can free space.
         warn(&error);
     }

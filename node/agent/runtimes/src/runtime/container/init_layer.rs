@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, FileFault};
-use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, bundle_in};
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, trust_files_in};
 use sandkeeper_agent_images::images::Image;
 use sandkeeper_async::blocking;
-use sandkeeper_supervisor::trust::BUNDLE;
+use sandkeeper_supervisor::trust::{self, BUNDLE, SUDO_RULE};
 use sandkeeper_supervisor::{Tmpfs, passwd};
 
-use super::layers::{locate, path_of, read_file};
+use super::layers::{locate, path_of, read_bytes, read_file};
 use super::mounts::scratch_size;
 use super::user::User;
 use crate::network::Attached;
@@ -106,7 +106,9 @@ pub(in crate::runtime) fn binds(
     no_etc: bool,
 ) -> Vec<(PathBuf, &'static str)> {
     let mut binds = etc_binds(dir, sandbox, no_etc);
-    binds.extend(sandbox.authority.as_ref().map(|_| (bundle_in(dir), BUNDLE)));
+    if sandbox.authority.is_some() {
+        binds.extend(trust_files_in(dir).into_iter().zip(trust::FILES));
+    }
     binds
 }
 
@@ -123,8 +125,7 @@ pub(in crate::runtime) fn write_bundle(
     of_image: &[String],
     layers: &[PathBuf],
 ) -> Result<(), FileFault> {
-    let Some(trust) = sandbox.trust(of_image) else { return Ok(()) };
-    files::write_for_all(&bundle_in(dir), trust.bundle(|path| read_file(layers, path)))
+    sandbox.write_trust(dir, BUNDLE, of_image, |path| read_bytes(layers, path))
 }
 
 /// Writes the files and directories. `dir` is the sandbox's directory. `layers` is `None` if the agent cannot see them.
@@ -153,6 +154,7 @@ pub(in crate::runtime) async fn write(
     let volumes = image_volumes(sandbox, &image.config);
     let (hostname, user) = (sandbox.name.clone(), user_name(&image.config));
     let home = sandbox.home().filter(|_| sandbox.read_only_root);
+    let has_authority = sandbox.authority.is_some();
     let written = blocking(move || {
         let binds =
             if layers.as_ref().is_some_and(|layers| has_odd_etc(&layers.lower)) { all } else { usual };
@@ -164,6 +166,9 @@ pub(in crate::runtime) async fn write(
             .try_for_each(|((path, _), content)| files::write_for_all(path, content))?;
         let Some(layers) = layers else { return Ok(()) };
         layers.fill(&contents, &volumes)?;
+        if has_authority {
+            layers.add_sudo_rule()?;
+        }
         home.map_or(Ok(()), |home| layers.set_home(&user, home))
     });
     match written.await {
@@ -213,6 +218,18 @@ impl Layers {
             self.directory(path)?;
         }
         Ok(())
+    }
+
+    /// Adds [`SUDO_RULE`]. Blocks.
+    pub(in crate::runtime) fn add_sudo_rule(&self) -> Result<(), FileFault> {
+        let (dir, name, rule) = SUDO_RULE;
+        let Some(dir) = self.directory(Path::new(dir))? else { return Ok(()) };
+        self.replace(&dir.join(name), |path| {
+            // `visudo --check` demands this mode.
+            let written =
+                fs::write(path, rule).and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o440)));
+            written.map_err(FileFault::of("write", path))
+        })
     }
 
     /// Enters the home of the image's user in `/etc/passwd`, if the image has that file. Blocks.

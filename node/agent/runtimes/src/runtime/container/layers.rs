@@ -23,11 +23,16 @@ const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
 
 /// Reads a file of an image, or returns nothing if it is missing. `layers`: the uppermost first. Blocks.
 pub(in crate::runtime) fn read_file(layers: &[PathBuf], path: &str) -> String {
+    String::from_utf8_lossy(&read_bytes(layers, path)).into_owned()
+}
+
+/// Like [`read_file`], for any content.
+pub(in crate::runtime) fn read_bytes(layers: &[PathBuf], path: &str) -> Vec<u8> {
     let (found, mut bytes) = (locate(layers, Path::new(path)), Vec::new());
     let file = found.first().filter(|file| file.metadata().is_ok_and(|found| found.is_file()));
     let opened = file.and_then(|file| File::open(path_of(file)).ok());
     let read = opened.and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok());
-    read.map(|_| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
+    read.map(|_| bytes).unwrap_or_default()
 }
 
 /// Finds `path`, and follows links. Returns a file, or the directories that are merged there, or nothing. Blocks.

@@ -78,9 +78,10 @@ pub(in crate::runtime) fn environment(
     ];
     let mut all: Vec<_> = defaults.into_iter().flatten().collect();
     all.extend(image_variables(image));
-    all.extend(sandbox.trust_variables().map(|name| format!("{name}={BUNDLE}")));
+    let trust = sandbox.trust_environment(BUNDLE, &all);
     all.extend(sandbox.home().map(home));
     all.extend(sandbox.variables().map(|(name, value)| format!("{name}={value}")));
+    all.extend(trust.iter().map(|(name, value)| format!("{name}={value}")));
     all.extend(identity.map(|(name, value)| format!("{name}={value}")));
     // The last value of each name wins.
     let mut names = HashSet::new();

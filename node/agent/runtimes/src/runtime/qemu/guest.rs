@@ -54,11 +54,9 @@ pub(super) fn spec(
     config: &QemuConfig,
 ) -> Result<Spec, String> {
     let command = images::command_line(sandbox, image)?;
-    let variables = images::environment(sandbox, image, None);
-    // The guest sets these itself. One that an older version saved has no bundle that they could name.
-    let left_out: Vec<_> = sandbox.trust_variables().collect();
+    // The guest sets the variables of `trust` itself. One that an older version saved lacks the files that they name.
+    let variables = images::environment(&SandboxSpec { authority: None, ..sandbox.clone() }, image, None);
     let pairs = variables.iter().filter_map(|variable| variable.split_once('='));
-    let pairs = pairs.filter(|(name, _)| !left_out.contains(name));
     let envs: BTreeMap<_, _> = pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let name_servers = network.iter().flat_map(|network| &network.name_servers);
     let resolv_conf: Vec<_> = name_servers.map(|server| format!("nameserver {server}\n")).collect();

@@ -6,13 +6,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, VolumeKind, bundle_in};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_shim::shim::{
     Bind, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VolumeMounts,
 };
 use sandkeeper_async::blocking;
+use sandkeeper_supervisor::trust::SYSTEM_BUNDLES;
 
 pub(super) use self::supervisor::connect;
 use super::{CreateError, Shims};
@@ -86,9 +87,11 @@ async fn start(
     let (instructions, sandbox) = (first.clone(), Arc::clone(&spec));
     let prepare = move || {
         shim_client::prepare(&dir, &instructions)?;
-        if let Some(trust) = sandbox.trust(&[]) {
-            files::write_for_all(&bundle_in(dir.path()), trust.bundle(|_| String::new()))?;
-        }
+        // The agent has already chosen among the host's bundles.
+        let read = |path: &str| {
+            if SYSTEM_BUNDLES.contains(&path) { Vec::new() } else { std::fs::read(path).unwrap_or_default() }
+        };
+        sandbox.write_trust(dir.path(), &bundle_in(dir.path()).to_string_lossy(), &[], read)?;
         work.map_or(Ok(()), |work| create_empty_dir(&work))
     };
     blocking(prepare).await.map_err(failed)?;
@@ -144,10 +147,10 @@ fn shim_spec(
         // Temporary files, such as a killed compiler's, are removed with the sandbox.
         envs.insert(text("TMPDIR"), work.to_string_lossy().into_owned());
     }
-    // The host's `/dev` has no place for the bundle.
-    let bundle = || bundle_in(shims.guards.dir(&spec.sandbox_id).path()).to_string_lossy().into_owned();
-    envs.extend(spec.trust_variables().map(|name| (text(name), bundle())));
     envs.extend(spec.variables().map(|(name, value)| (name.clone(), value.clone())));
+    // The host's `/dev` has no place for the bundle.
+    let bundle = bundle_in(shims.guards.dir(&spec.sandbox_id).path());
+    envs.extend(spec.trust_environment(&bundle.to_string_lossy(), &[]));
     // The caller must not override the sandbox's identity, by which leftovers are found.
     envs.extend([
         (text(ID_VARIABLE), spec.sandbox_id.clone()),

@@ -11,6 +11,7 @@ mod host;
 mod journal;
 mod options;
 mod step;
+mod trust;
 
 use std::io;
 use std::path::Path;
