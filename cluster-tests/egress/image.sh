@@ -23,6 +23,19 @@ library=/usr/lib/$(basename "$(readlink -f /usr/bin/python3)")
 for tool; do
     case $tool in
     curl) programs /usr/bin/curl ;;
+    wget) programs /usr/bin/wget ;;
+    apt)
+        programs /usr/lib/apt/apt-helper /usr/lib/apt/methods/https
+        cp --parents -t root /usr/share/dpkg/*table
+        mkdir -p root/etc/apt/apt.conf.d
+        echo 'APT::System "Debian dpkg interface"; APT::Sandbox::User root;' >root/etc/apt/apt.conf
+        ;;
+    sudo)
+        programs /usr/bin/sudo /usr/libexec/sudo/sudoers.so /lib/*/security/pam_permit.so
+        mkdir root/etc/pam.d root/etc/sudoers.d
+        printf '%s required pam_permit.so\n' auth account session >root/etc/pam.d/sudo
+        printf 'Defaults env_reset, !fqdn\nroot ALL=(ALL) ALL\n@includedir /etc/sudoers.d\n' >root/etc/sudoers
+        ;;
     git) programs /usr/bin/git /usr/lib/git-core/git-remote-https && ln -s /usr/bin/git root/usr/lib/git-core/git ;;
     node) node=$(readlink -f "$(command -v node)") && programs "$node" && ln -s "$node" root/bin/node ;;
     python)

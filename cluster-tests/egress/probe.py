@@ -26,6 +26,50 @@ def send(host, port, text=""):
         return server.makefile().readline().strip()
 
 
+def reach(host, port):
+    """Only connects."""
+    socket.create_connection((host, int(port)), 2).close()
+    return "connected"
+
+
+def each(host, port):
+    """Reads a line from each address of a name. The connections share a source port."""
+    lines = []
+    with contextlib.ExitStack() as stack:
+        for address in sorted(socket.gethostbyname_ex(host)[2]):
+            server = stack.enter_context(socket.socket())
+            server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            server.bind(("", 4444))
+            server.settimeout(TIMEOUT)
+            server.connect((address, int(port)))
+            lines.append(server.recv(64).decode().strip())
+    return " ".join(lines)
+
+
+def late(host, seconds):
+    """Sends a request on a connection that has been unused."""
+    with connect(host, 80) as server:
+        time.sleep(int(seconds))
+        server.sendall(f"GET / HTTP/1.1\r\nHost: {host}\r\n\r\n".encode())
+        return server.makefile().readline().strip()
+
+
+def resolve(host):
+    name, _, addresses = socket.gethostbyname_ex(host)
+    return f"{name} has {len(addresses)}"
+
+
+def records(host, name, kind):
+    """The code of a response, and the TTL of its first record."""
+    message = question(*name.split("."))[:-4] + bytes([0, int(kind), 0, 1])
+    with socket.socket(type=socket.SOCK_DGRAM) as server:
+        server.settimeout(TIMEOUT)
+        server.sendto(message, (host, 53))
+        response = server.recv(4096)
+    ttl = response[len(message) + 9] if response[7] else None
+    return f"code {response[3] & 15}, TTL {ttl}, truncated {bool(response[2] & 2)}"
+
+
 def datagram(host, port):
     """A refusal may be silent, so the test also checks that the server has received nothing."""
     with socket.socket(type=socket.SOCK_DGRAM) as server:

@@ -9,6 +9,7 @@ import http from "node:http";
 import http2 from "node:http2";
 import net from "node:net";
 import { pipeline, Readable } from "node:stream";
+import { setTimeout as sleep } from "node:timers/promises";
 import tls from "node:tls";
 
 const [HOST, SERVER, OTHER, PROXY, NAME_SERVER] = [1, 2, 3, 8, 53].map((last) => `198.51.100.${last}`);
@@ -18,7 +19,13 @@ const ADDRESSES = {
   "host.test": HOST,
   "loopback.test": "127.0.0.1",
   "intranet.test": null,
+  "two.wild.test": ["198.51.100.4", SERVER],
+  "down.wild.test": ["198.51.100.9", SERVER],
+  "closed.wild.test": "198.51.100.5",
+  "unreachable.wild.test": "198.51.100.10",
+  "many.wild.test": Array.from({ length: 40 }, (_, index) => `198.51.100.${100 + index}`),
 };
+const ERROR_CODES = { "missing.wild.test": 3, "failing.wild.test": 2, "refusing.wild.test": 5 };
 const WHEEL = "greeting-1.0-py3-none-any.whl";
 const MEBIBYTE = Buffer.alloc(1 << 20);
 
@@ -26,17 +33,28 @@ const record = (kind, address, fields) =>
   appendFileSync(process.argv[2], JSON.stringify({ kind, address, ...fields }) + "\n");
 const ignore = () => {};
 
-function answer(query, address) {
+async function answer(query, address) {
   const labels = [];
   let end = 12;
   for (; query[end] > 0; end += query[end] + 1) labels.push(query.toString("latin1", end + 1, end + 1 + query[end]));
   const host = labels.join(".").toLowerCase();
   record("query", address, { host });
   const found = host in ADDRESSES ? ADDRESSES[host] : SERVER;
-  const hasAnswer = found && query.readUInt16BE(end + 1) === 1;
-  const header = [query[0], query[1], 0x81, found ? 0x80 : 0x83, 0, 1, 0, hasAnswer ? 1 : 0, 0, 0, 0, 0];
-  const answers = hasAnswer ? [0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4, ...found.split(".").map(Number)] : [];
-  return Buffer.from([...header, ...query.subarray(12, end + 5), ...answers]);
+  const [code, type] = [found ? (ERROR_CODES[host] ?? 0) : 3, query.readUInt16BE(end + 1)];
+  const answers = [];
+  let owner = [0xc0, 12];
+  const add = (type, data) =>
+    answers.push([...owner, 0, type, 0, 1, 0, 0, 0, host.endsWith(".wild.test") ? 5 : 60, 0, data.length, ...data]);
+  if (host === "slow.wild.test") await sleep(3000);
+  if (host === "alias.wild.test" && type === 1) {
+    const target = [...Buffer.from("\x06target\x04test\0")];
+    add(5, target);
+    owner = target;
+  }
+  if (code === 0 && type === 1) for (const one of [found].flat()) add(1, one.split(".").map(Number));
+  if (code === 0 && type === 16) add(16, Buffer.from("\x04text"));
+  const header = [query[0], query[1], 0x81, 0x80 | code, 0, 1, 0, answers.length, 0, 0, 0, 0];
+  return Buffer.from([...header, ...query.subarray(12, end + 5), ...answers.flat()]);
 }
 
 function echoDatagram(datagram, address) {
@@ -105,7 +123,10 @@ function secureServer() {
   const pair = (name) => ({ key: readFileSync(`${name}.key`), cert: readFileSync(`${name}.crt`) });
   const untrusted = tls.createSecureContext(pair("untrusted"));
   const SNICallback = (name, done) => done(null, name === "untrusted.test" ? untrusted : undefined);
-  return http2.createSecureServer({ ...pair("server"), allowHTTP1: true, SNICallback }, serve).on("upgrade", upgrade);
+  const server = http2.createSecureServer({ ...pair("server"), allowHTTP1: true, SNICallback }, serve);
+  server.on("secureConnection", (socket) => record("handshake", socket.localAddress));
+  server.on("tlsClientError", (error) => error.code === "ECONNRESET" || record("handshake", ""));
+  return server.on("upgrade", upgrade);
 }
 
 // It sends everything to SERVER, whatever the name.
@@ -129,12 +150,16 @@ function listen(server, port, address = "0.0.0.0") {
 
 function bind(respond, port, address) {
   const socket = dgram.createSocket("udp4");
-  socket.on("message", (message, from) => socket.send(respond(message, address), from.port, from.address));
+  socket.on("message", async (message, from) => socket.send(await respond(message, address), from.port, from.address));
   return once(socket.bind(port, address), "listening");
 }
 
 const greet = (socket) => socket.on("error", ignore).resume().write("SSH-2.0-world\n");
+const tellAddress = (socket) => socket.on("error", ignore).resume().end(`${socket.localAddress}\n`);
+const reset = (socket) => socket.on("error", ignore).once("data", () => socket.resetAndDestroy());
 await Promise.all([
+  listen(net.createServer(tellAddress), 5432),
+  listen(net.createServer(reset), 5433),
   listen(http.createServer(serve).on("upgrade", upgrade), 80),
   listen(upstreamProxy(), 3128, PROXY),
   ...[443, 8443].map((port) => listen(secureServer(), port)),

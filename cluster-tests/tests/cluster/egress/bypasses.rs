@@ -100,7 +100,12 @@ async fn malformed_names_match_no_rule(rig: &Rig) {
 }
 
 async fn nothing_goes_around_the_proxy(rig: &Rig) {
-    let known = rig.world.records("connection").len();
+    // The proxy connects to an allowed address and port before it sees the first bytes, but sends nothing.
+    let arrived = || {
+        let elsewhere = rig.world.records("connection").iter().filter(|record| record.port != 443).count();
+        (elsewhere, rig.world.records("handshake").len())
+    };
+    let known = arrived();
     let cases = [
         ("datagram pypi.test 443", "failed"),
         ("datagram pypi.test 4000", "failed"),
@@ -113,7 +118,7 @@ async fn nothing_goes_around_the_proxy(rig: &Rig) {
     probe(rig, "box", &cases).await;
     // curl sends no server name for an address.
     curl(rig, "box", &[(&format!("-k -H 'Host: pypi.test' https://{SERVER}"), TLS_DENIED)]).await;
-    assert_eq!(rig.world.records("connection").len(), known);
+    assert_eq!(arrived(), known);
 
     // An address rule opens UDP, but QUIC would avoid the header rule.
     create(rig, "wide", &format!("--egress-allow api.test --egress-allow {SERVER} {HEADER}")).await;

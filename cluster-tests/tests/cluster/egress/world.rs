@@ -8,10 +8,15 @@
 //! | `private.test` | [`PRIVATE`] |
 //! | `host.test`, `loopback.test` | [`HOST`], 127.0.0.1 |
 //! | `intranet.test` | None. Only [`UPSTREAM_PROXY`] reaches it. |
+//! | `two.wild.test`, `down.wild.test` | First 198.51.100.4 or a silent address, and then [`SERVER`] |
+//! | `closed.wild.test`, `unreachable.wild.test` | One without open ports, and one without a route |
+//! | `many.wild.test`, `alias.wild.test`, `slow.wild.test` | 40 addresses, an alias of `target.test`, and an answer after 3 s |
+//! | `missing.wild.test`, `failing.wild.test`, `refusing.wild.test` | NXDOMAIN, SERVFAIL and REFUSED |
 //!
 //! All addresses serve HTTP on port 80, and HTTP/1 and HTTP/2 over TLS on 443 and 8443. The certificate is valid for
 //! `api`, `pypi`, `git`, `other`, `forbidden`, `private`, `intranet`, `wild`, `*.wild` and `*.a.wild` below `test`.
 //! `untrusted.test` has a self-signed one. The server speaks first on ports 22, 53 and 853, and echoes UDP on 443 and 4000.
+//! Port 5432 sends the server's address, and port 5433 responds to data with a reset.
 //!
 //! | Path | Response |
 //! | --- | --- |
@@ -50,7 +55,7 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/egress");
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// `query`, `connection`, `datagram`, `request`, or `upstream` for a request to [`UPSTREAM_PROXY`].
+    /// `query`, `connection`, `handshake` (of TLS), `datagram`, `request`, or `upstream` for a request to [`UPSTREAM_PROXY`].
     pub kind: String,
     /// The server's address.
     pub address: String,
@@ -105,7 +110,7 @@ impl World {
     }
 
     /// The archive of an image named [`crate::builds::harness::DEBIAN`]. It has busybox, trusts the servers, and has
-    /// these of the host's tools: `curl`, `git`, `node`, `python` (with `/probe.py`) and `pip`.
+    /// these of the host's tools: `apt`, `sudo`, `wget`, `curl`, `git`, `node`, `python` (with `/probe.py`) and `pip`.
     pub fn image(tools: &[&str]) -> PathBuf {
         let authority = Self::authority();
         let dir = cached(&tools.join("-"), |dir| {
