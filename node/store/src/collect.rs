@@ -6,8 +6,11 @@
 //!
 //! A mark alone never deletes an object: the run that deletes it has found it unreferenced again. A lost mark only
 //! delays the deletion. A run can therefore be killed at any point, and runs can overlap.
+//!
+//! The packs of a manifest that cannot be read look unreferenced, but are needed again if it is put back. While there is
+//! such a manifest, a run deletes an upload only if the manifest's name or the upload's date rules it out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::Path;
 use std::pin::pin;
@@ -26,6 +29,10 @@ use crate::{directory, envelope, garbage};
 
 /// The most manifests that a run holds in memory.
 const CONCURRENT_MANIFESTS: usize = 4;
+/// The most labels that a run reads at a time.
+const CONCURRENT_LABELS: usize = 16;
+/// An upload is newer than a checkpoint if it is dated this much later. Different clocks have dated the two.
+const MAX_SKEW_NANOS: i64 = 3_600_000_000_000;
 
 /// What garbage collection must keep.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -35,6 +42,8 @@ pub struct Roots {
     /// For each owner, the first sequence number that may still be recorded. Its objects with that number or a
     /// higher one are kept.
     pub open_uploads: BTreeMap<Uuid, u64>,
+    /// The time of each checkpoint's data in Unix nanoseconds, by name. A checkpoint refers to no later upload.
+    pub times: BTreeMap<String, i64>,
 }
 
 impl Roots {
@@ -57,17 +66,26 @@ pub struct Collection {
     pub deleted_bytes: u64,
     /// The size of the listed objects that remain.
     pub stored_bytes: u64,
+    /// The referenced manifests that are missing or damaged.
+    pub lost_manifests: u64,
 }
 
 /// Objects with their sizes.
 type Objects = BTreeMap<ObjectId, u64>;
+
+/// A referenced manifest that is missing or damaged.
+struct LostManifest {
+    id: ObjectId,
+    /// It refers to no upload that is dated later.
+    horizon: i64,
+}
 
 impl Store {
     /// Marks the cluster's unreferenced objects, and deletes those that earlier runs marked at least `retention`
     /// before `now`. A mark's date is `now` plus the time until `roots` returns.
     ///
     /// `roots` is called once, after the listing, and must reflect everything that was recorded before that call. If
-    /// it fails, or a referenced manifest is missing or damaged, the run changes nothing.
+    /// it fails, the run changes nothing. A missing or damaged manifest keeps all objects that it may refer to.
     ///
     /// A run holds about 150 bytes for each of the cluster's objects, 4 manifests and one garbage list.
     pub async fn collect<E: Display, F: Future<Output = Result<Roots, E>>>(
@@ -96,16 +114,16 @@ impl Store {
 
         let mut roots = roots().await.map_err(|error| Error::Roots(error.to_string()))?;
         let date = unix_millis(now + started.elapsed());
-        self.remove_referenced(cluster, std::mem::take(&mut roots.checkpoints), &mut objects).await?;
+        let lost = self.remove_referenced(cluster, &mut roots, &mut objects).await?;
         objects.retain(|object, _| !roots.is_open(object));
 
-        let mut result = Collection { listed, ..Collection::default() };
+        let mut result = Collection { listed, lost_manifests: lost.len() as u64, ..Collection::default() };
         let is_expired =
             |list: ListId| u128::from(list.date) + retention.as_millis() <= u128::from(unix_millis(now));
         // If overlapping runs marked an object twice, the newer mark counts.
         lists.sort_unstable();
         for list in lists.into_iter().rev() {
-            let deleted = self.sweep(cluster, list, is_expired(list), &mut objects).await?;
+            let deleted = self.sweep(cluster, list, is_expired(list), &lost, &mut objects).await?;
             result.deleted += deleted.len() as u64;
             result.deleted_bytes += deleted.values().sum::<u64>();
         }
@@ -128,20 +146,25 @@ impl Store {
         Ok(result)
     }
 
-    /// Removes the manifests and packs of `checkpoints` from `objects`.
+    /// Removes the manifests and packs of the roots from `objects`. Returns the manifests that it cannot read.
     async fn remove_referenced(
         &self,
         cluster: Uuid,
-        mut checkpoints: Vec<CheckpointRef>,
+        roots: &mut Roots,
         objects: &mut Objects,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<LostManifest>, Error> {
+        let (mut checkpoints, mut lost) = (std::mem::take(&mut roots.checkpoints), Vec::new());
         checkpoints.sort_unstable();
         checkpoints.dedup();
         let read = |checkpoint: CheckpointRef| async move {
             let (writer, id) = locate(&checkpoint)?;
             match self.read_manifest(&checkpoint).await {
                 Err(error) if error.is_damage() && writer != cluster => Ok::<_, Error>(None),
-                manifest => Ok(Some((id, manifest?.packs))),
+                Err(error) if error.is_damage() => {
+                    warn!(%error, "cannot read a manifest; keeping the objects that it may refer to");
+                    Ok(Some((id, None)))
+                }
+                manifest => Ok(Some((id, Some(manifest?.packs)))),
             }
         };
         let mut manifests = pin!(stream::iter(checkpoints).map(read).buffer_unordered(CONCURRENT_MANIFESTS));
@@ -149,6 +172,11 @@ impl Store {
             let Some((id, packs)) = manifest else { continue };
             objects.remove(&id);
             objects.remove(&id.label());
+            let Some(packs) = packs else {
+                let time = roots.times.get(&id.name(cluster)).copied().unwrap_or(i64::MAX);
+                lost.push(LostManifest { id, horizon: time.saturating_add(MAX_SKEW_NANOS) });
+                continue;
+            };
             for pack in packs {
                 let shared = (pack.id.owner, pack.id.sequence) != (id.owner, id.sequence);
                 if !(shared && planted(Bug::CollectSharedPacks)) {
@@ -156,6 +184,23 @@ impl Store {
                 }
             }
         }
+        Ok(lost)
+    }
+
+    /// Removes the uploads that a lost manifest may refer to from `garbage`. The next run marks them again.
+    async fn spare(&self, cluster: Uuid, lost: &[LostManifest], garbage: &mut Objects) -> Result<(), Error> {
+        let with_horizon = |object: &ObjectId| {
+            let horizons = lost.iter().filter(|lost| lost.id.may_refer_to(*object)).map(|lost| lost.horizon);
+            Some((object.label(), horizons.max()?))
+        };
+        let suspects: BTreeMap<_, _> = garbage.keys().filter_map(with_horizon).collect();
+        let check = |(id, horizon): (ObjectId, i64)| async move {
+            let label = self.read_label(&id.name(cluster)).await?;
+            Ok::<_, Error>(label.is_none_or(|label| label.time <= horizon).then_some(id))
+        };
+        let spared: BTreeSet<_> =
+            stream::iter(suspects).map(check).buffer_unordered(CONCURRENT_LABELS).try_collect().await?;
+        garbage.retain(|object, _| !spared.contains(&Some(object.label())));
         Ok(())
     }
 
@@ -166,6 +211,7 @@ impl Store {
         cluster: Uuid,
         list: ListId,
         expired: bool,
+        lost: &[LostManifest],
         unreferenced: &mut Objects,
     ) -> Result<Objects, Error> {
         let name = list.name(cluster);
@@ -179,8 +225,10 @@ impl Store {
             }
             Err(error) => return Err(error),
         };
-        let garbage: Objects = marked.iter().filter_map(|object| unreferenced.remove_entry(object)).collect();
+        let mut garbage: Objects =
+            marked.iter().filter_map(|object| unreferenced.remove_entry(object)).collect();
         if expired {
+            self.spare(cluster, lost, &mut garbage).await?;
             // Manifests go first, so that a checkpoint does not appear to exist without its packs.
             let (manifests, packs): (Vec<ObjectId>, _) = garbage.keys().partition(|id| id.pack.is_none());
             for objects in [manifests, packs] {

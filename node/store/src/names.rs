@@ -23,22 +23,35 @@ use crate::checkpoint::{CheckpointRef, Target};
 /// The pack number that stands for a label.
 const LABEL: NonZeroU64 = NonZeroU64::MAX;
 
+/// The upper half of the attempt number of a checkpoint that refers only to its own owner's packs. It is in the name,
+/// because garbage collection needs it when the manifest is lost.
+const SELF_CONTAINED: u64 = 0x5e1f_c047;
+
 /// The name of a manifest, label or pack, without its cluster. Stored formats use this type, so they cannot refer to the
 /// objects of another cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ObjectId {
     pub owner: Uuid,
     pub sequence: u64,
-    /// Random for each upload attempt.
+    /// Random for each upload attempt. 0 for a blob.
     pub attempt: u64,
     /// `None` for the manifest.
     pub pack: Option<NonZeroU64>,
 }
 
 impl ObjectId {
-    /// An unused name for a manifest.
-    pub fn new_manifest(target: Target) -> Self {
-        Self { owner: target.owner, sequence: target.sequence, attempt: random().get(), pack: None }
+    /// An unused name for a manifest that refers to new packs of its owner, and to no others than `shared`.
+    pub fn new_manifest(target: Target, shared: impl IntoIterator<Item = Self>) -> Self {
+        let mut attempt = random().get();
+        if shared.into_iter().all(|pack| pack.owner == target.owner) {
+            attempt = (SELF_CONTAINED << 32) | (attempt >> 32);
+        }
+        Self { owner: target.owner, sequence: target.sequence, attempt, pack: None }
+    }
+
+    /// Whether the manifest of this name may refer to the upload that wrote `object`. It never refers to a blob.
+    pub fn may_refer_to(self, object: Self) -> bool {
+        object.attempt != 0 && (object.owner == self.owner || self.attempt >> 32 != SELF_CONTAINED)
     }
 
     /// An unused name for a pack beside this object.

@@ -21,7 +21,7 @@ impl Store {
             Some(parent) => (locate(parent)?.0, self.read_manifest(parent).await?),
             None => (target.cluster, Manifest::blank(Geometry::new(size)?)),
         };
-        let id = ObjectId::new_manifest(target);
+        let id = ObjectId::new_manifest(target, manifest.packs.iter().map(|pack| pack.id));
         let mut copied = 0;
         if source != target.cluster {
             for pack in &mut manifest.packs {

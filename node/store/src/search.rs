@@ -102,7 +102,7 @@ impl Store {
         Ok(found)
     }
 
-    async fn read_label(&self, name: &str) -> Result<Option<Label>, Error> {
+    pub(crate) async fn read_label(&self, name: &str) -> Result<Option<Label>, Error> {
         match self.backend.get(name, label::MAX_BYTES).await {
             Ok(bytes) => Ok(Label::decode(&bytes).ok()),
             Err(error) if error.is_damage() => Ok(None),

@@ -158,7 +158,8 @@ impl Store {
         progress.advance(resumed);
 
         // Each attempt has its own directory, because a write that seemed to fail may have succeeded.
-        let id = ObjectId::new_manifest(upload.target);
+        let shared = parent.as_ref().map_or(&[][..], |parent| &parent.packs[..]);
+        let id = ObjectId::new_manifest(upload.target, shared.iter().map(|pack| pack.id));
         let packer = |parent, indexes: Vec<u32>| Packer {
             image: image.clone(),
             geometry,

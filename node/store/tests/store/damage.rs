@@ -59,15 +59,57 @@ pub async fn a_lost_parent_leads_to_a_full_upload(mut f: Fixture) {
     f.assert_matches_image(&third).await;
 }
 
-pub async fn a_lost_manifest_stops_collection(mut f: Fixture) {
-    f.change(0..10, None).await;
-    let live = f.change(0..10, None).await;
-    assert_eq!(f.collect(0, roots(&[&live])).await.unwrap().marked, 2);
+pub async fn a_lost_manifest_keeps_only_the_objects_of_its_volume(mut f: Fixture) {
+    let unrelated = f.change(0..10, None).await;
+    f.target.owner = uuid::Uuid::new_v4();
+    let parent = f.change(0..MIB, None).await;
+    let live = f.change(0..10, Some(&parent)).await;
+    let manifest = f.get(&live.reference.name).await;
     f.delete(&live.reference.name).await;
-    let before = f.objects("").await;
-    let error = f.collect(8, roots(&[&live])).await.unwrap_err();
-    assert!(error.to_string().contains(&live.reference.name), "{error}");
-    assert_eq!(f.objects("").await, before);
+    for (day, deleted) in [(0, 0), (8, 2), (16, 0), (24, 0)] {
+        let run = f.collect(day, roots(&[&live])).await.unwrap();
+        assert_eq!((run.lost_manifests, run.deleted), (1, deleted), "day {day}");
+    }
+    assert!(!f.store.contains(&unrelated.reference).await.unwrap());
+
+    f.put(&live.reference.name, &manifest).await;
+    f.collect(32, roots(&[&live])).await.unwrap();
+    assert_eq!(f.collect(40, roots(&[&live])).await.unwrap().deleted, 1);
+    f.assert_matches_image(&live).await;
+}
+
+pub async fn the_lost_manifest_of_a_fork_keeps_all_older_uploads(mut f: Fixture) {
+    const MINUTE: i64 = 60_000_000_000;
+    let volume = f.target.owner;
+    let dated = |time| sandkeeper_store::Label {
+        volume,
+        namespace: "default".into(),
+        name: "data".into(),
+        time,
+        used_bytes: 0,
+        vm_written: false,
+    };
+    let unlabelled = f.change(0..MIB, None).await;
+    f.write(MIB..2 * MIB);
+    // The source's agent has a clock that is ahead.
+    let upload = f.next_upload(Some(&unlabelled)).with_label(dated(30 * MINUTE));
+    let source = f.run(upload).await.unwrap().unwrap();
+    let upload = f.next_upload(None).with_label(dated(90 * MINUTE));
+    let later = f.run(upload).await.unwrap().unwrap();
+    let blob = sandkeeper_store::BlobRef { cluster: f.target.cluster, id: uuid::Uuid::new_v4() };
+    f.store.write_blob_part(blob, 0, f.store.new_blob_part().await.unwrap()).await.unwrap();
+    f.target.owner = uuid::Uuid::new_v4();
+    let fork = f.change(0..10, Some(&source)).await;
+
+    let (name, mut roots) = (&fork.reference.name, roots(&[&fork]));
+    roots.times.insert(name.clone(), 0);
+    let manifest = f.get(name).await;
+    f.put(name, b"damaged").await;
+    f.collect(0, roots.clone()).await.unwrap();
+    assert_eq!(f.collect(8, roots).await.unwrap().deleted, 4);
+    assert!(!f.store.contains(&later.reference).await.unwrap());
+    f.put(name, &manifest).await;
+    f.assert_matches_image(&fork).await;
 }
 
 pub async fn a_damaged_garbage_list_restarts_the_retention(mut f: Fixture) {

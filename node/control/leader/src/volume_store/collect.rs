@@ -35,7 +35,16 @@ impl StoreTasks {
             let collected = self.collect(cluster, &url, &clock).await;
             metrics.gc_runs.inc();
             match collected {
-                Ok(Collection { listed, marked, deleted, deleted_bytes, stored_bytes, .. }) => {
+                Ok(Collection {
+                    listed,
+                    marked,
+                    deleted,
+                    deleted_bytes,
+                    stored_bytes,
+                    lost_manifests,
+                    ..
+                }) => {
+                    metrics.gc_errors.inc_by(lost_manifests.min(1));
                     metrics.gc_deleted_objects.inc_by(deleted);
                     metrics.gc_deleted_bytes.inc_by(deleted_bytes);
                     metrics.store_bytes.set(stored_bytes);
@@ -79,7 +88,8 @@ impl StoreTasks {
         let blobs =
             state.blobs().map(|(_, blob)| blob.object).chain(state.blob_uploads()).map(|object| (object, 0));
         let open_uploads = state.open_uploads().chain(repairs).chain(blobs).collect();
-        Ok(Roots { checkpoints: referenced(state).collect(), open_uploads })
+        let times = state.referenced_checkpoints().map(|found| (found.name.clone(), found.time.0)).collect();
+        Ok(Roots { checkpoints: referenced(state).collect(), open_uploads, times })
     }
 }
 
