@@ -11,6 +11,7 @@ use uuid::Uuid;
 use crate::buffers::{BLOB_PART_BYTES, Buffer};
 use crate::error::{Error, blocking};
 use crate::names::ObjectId;
+use crate::progress::Progress;
 use crate::store::Store;
 
 const HASH_BYTES: u64 = blake3::OUT_LEN as u64;
@@ -93,6 +94,16 @@ impl Store {
             if !self.has_part(blob, size, number).await? {
                 return Err(Error::Missing { object: blob.name(number) });
             }
+        }
+        Ok(())
+    }
+
+    /// Reads and verifies all parts of a blob.
+    pub async fn verify_blob(&self, blob: BlobRef, size: u64, progress: &Progress) -> Result<(), Error> {
+        progress.extend(size);
+        for number in BlobRef::parts(size) {
+            self.read_blob_part(blob, size, number).await?;
+            progress.advance(part_bytes(size, number));
         }
         Ok(())
     }

@@ -90,7 +90,7 @@ pub enum BlobAction {
     Keep(Vec<SmolStr>),
     /// Record that a blob cannot be read from this object.
     ReportDamage(BlobDigest, Uuid),
-    /// Record that this object of a blob has been copied under the cluster's own id.
+    /// Record that this object of a blob is whole, and stored under the cluster's own id.
     Adopt(BlobDigest, Uuid),
 }
 

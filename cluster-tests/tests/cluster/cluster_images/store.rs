@@ -1,6 +1,6 @@
 //! Blobs in the volume store: garbage collection and restores.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cluster_tests::store_objects::{
     corrupt, eager_collection, files, prefix, wait_collected, wait_collections,
@@ -140,15 +140,14 @@ fn sleeper(seconds: &str) -> Option<i32> {
     found?.file_name().to_str()?.parse().ok()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restored_cluster_copies_its_blobs() {
+/// A stopped cluster with the image `app`, its unconfirmed restore, the first one's objects, and the image's digest.
+async fn restored() -> (Cluster, Cluster, PathBuf, String) {
     let mut first = Cluster::start_with(options(eager_collection())).await;
     let digest = push(&first, "app", vec![vec![1; 20 * MIB], b"top".to_vec()]).await;
     let (store, backup) = (first.store_dir(), first.folder().join("backup.sk"));
     first.cli(&format!("cluster backup {}", backup.display())).await;
     let old = prefix(&store, &first).await;
     first.stop_node(0);
-    let originals = files(&old.join("volumes"));
 
     let volumes = VolumeOptions { store: VolumeStore::Url(first.store_url().unwrap()), ..eager_collection() };
     let mut second = Cluster::prepare(options(volumes)).await;
@@ -161,6 +160,52 @@ async fn a_restored_cluster_copies_its_blobs() {
     assert_eq!(restored.code, Some(0), "{restored:?}");
     second.start_all().await;
     assert_eq!(verify(&second, "app").await, digest);
+    (first, second, old, digest)
+}
+
+fn largest_file(directory: &Path) -> PathBuf {
+    files(directory).into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn adopt_succeeds_only_when_the_images_are_copied() {
+    let (_first, second, old, digest) = restored().await;
+    let (part, away) = (largest_file(&old), old.join("away"));
+    std::fs::rename(&part, &away).unwrap();
+    second.try_cli("volume adopt").await.failed_saying(&["1 of 4 blobs"]);
+    std::fs::rename(&away, &part).unwrap();
+    let adopted = second.try_cli("volume adopt").await;
+    assert!(adopted.code == Some(0) && adopted.stderr.contains("again after"), "{adopted:?}");
+
+    std::fs::remove_dir_all(old).unwrap();
+    assert_eq!(verify(&second, "app").await, digest);
+    second.cli("cluster confirm-restore").await;
+    assert!(second.try_cli("volume adopt").await.stderr.contains("No volume, snapshot or image depends"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn verify_names_the_image_of_a_damaged_blob_and_records_its_return() {
+    let cluster = Cluster::start_with(options(VolumeOptions::default())).await;
+    let digest = push(&cluster, "app", vec![vec![1; MIB]]).await;
+    let part = largest_file(&cluster.store_dir());
+    let intact = std::fs::read(&part).unwrap();
+    corrupt(&part);
+    assert!(cluster.cli("volume verify --all").await.contains("3 blobs"));
+    let read = cluster.try_cli("volume verify --all --read-data").await;
+    assert!(read.code == Some(1) && read.stdout.contains("part of app"), "{read:?}");
+    std::fs::remove_file(&part).unwrap();
+    cluster.try_cli("volume verify --all --repair").await.failed_saying(&["1 of 3 blobs"]);
+
+    std::fs::write(&part, intact).unwrap();
+    assert!(cluster.cli("volume verify --all --repair").await.contains("REPAIRED"));
+    cluster.cli("volume verify --all --read-data").await;
+    assert_eq!(verify(&cluster, "app").await, digest);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_cluster_copies_its_blobs() {
+    let (first, mut second, old, digest) = restored().await;
+    let (store, originals) = (first.store_dir(), files(&old.join("volumes")));
     second.cli("cluster confirm-restore").await;
     wait_packs(&prefix(&store, &second).await, "the blobs are copied", |count| count >= originals.len())
         .await;
@@ -180,7 +225,7 @@ async fn the_background_check_finds_a_corrupt_blob_and_a_push_replaces_it() {
     cluster.start_all().await;
     let digest = push(&cluster, "app", vec![vec![1; MIB]]).await;
     let objects = prefix(&cluster.store_dir(), &cluster).await.join("volumes");
-    corrupt(&files(&objects).into_iter().max_by_key(|path| path.metadata().unwrap().len()).unwrap());
+    corrupt(&largest_file(&objects));
 
     eventually("the damage is recorded", || async {
         let events = cluster.cli("history -n default -o json").await;

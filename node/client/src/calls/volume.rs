@@ -112,7 +112,7 @@ impl Client {
         change!(self, Kind::SHORT, request)
     }
 
-    /// Checks checkpoints in the store. The deadline applies to opening the stream.
+    /// Checks checkpoints and blobs in the store. The deadline applies to opening the stream.
     pub async fn verify_volumes(
         &self,
         request: v1::VerifyVolumesRequest,
@@ -125,7 +125,7 @@ impl Client {
         Ok(VolumeResultStream::new(self.server(server).address.clone(), stream))
     }
 
-    /// Copies the checkpoints that a restored cluster still reads from another cluster's objects. The deadline applies
+    /// Copies the checkpoints and blobs that a restored cluster still reads from another cluster's objects. The deadline applies
     /// to opening the stream.
     pub async fn adopt_volumes(&self) -> Result<VolumeResultStream, ClientError> {
         let (server, stream) = self

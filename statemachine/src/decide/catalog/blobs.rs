@@ -87,14 +87,12 @@ impl Draft {
                 }
             }
             BlobAction::Adopt(digest, object) => {
-                if let Some(blob) = stored(digest, object).filter(|blob| blob.cluster != cluster) {
+                let changes = |blob: &StoredBlob| blob.cluster != cluster || blob.state == BlobState::Damaged;
+                if let Some(blob) = stored(digest, object).filter(changes) {
+                    let what =
+                        if blob.cluster == cluster { "is whole again" } else { "was copied to this cluster" };
                     let state = if blob.state == BlobState::Damaged { BlobState::Live } else { blob.state };
-                    self.put_blob(
-                        cause,
-                        namespace,
-                        StoredBlob { cluster, state, ..blob },
-                        "was copied to this cluster",
-                    );
+                    self.put_blob(cause, namespace, StoredBlob { cluster, state, ..blob }, what);
                 }
             }
         }

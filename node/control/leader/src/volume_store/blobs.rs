@@ -1,18 +1,24 @@
 //! The leader's work on blobs: removing unused records, and copying a restored cluster's blobs under its own id.
 
-use sandkeeper_async::try_blocking;
+use sandkeeper_async::{Backoff, try_blocking};
 use sandkeeper_control_consensus::replica::WaitError;
-use sandkeeper_statemachine::{Actor, BlobAction, CatalogAction, Label, State, Term};
-use sandkeeper_store::Store;
+use sandkeeper_statemachine::{Actor, BlobDigest, CatalogAction, Label, State, Term};
+use sandkeeper_store::Progress;
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
-use super::collect::collectable;
-use super::{Failure, READ_DEADLINE, RECHECK, StoreTasks};
-use crate::wire::{blob_ref, catalog_request};
+use super::{Failure, Inspector, READ_DEADLINE, RECHECK, RETRY, StoreTasks};
+use crate::wire::catalog_request;
 
 /// The most collections in each namespace before a pause. Each removes up to a thousand items.
 const ROUNDS: usize = 16;
+
+/// The blobs that another cluster stores, with their namespaces.
+pub fn inherited_blobs(state: &State) -> impl Iterator<Item = (Label, BlobDigest)> {
+    let own = state.cluster().map(|cluster| cluster.id);
+    let foreign = state.blobs().filter(move |(_, blob)| Some(blob.cluster) != own);
+    foreign.map(|(namespace, blob)| (namespace.clone(), blob.digest))
+}
 
 impl StoreTasks {
     /// Runs until it is dropped. The store's collector then deletes the objects of the removed blobs.
@@ -45,8 +51,8 @@ impl StoreTasks {
     }
 
     /// Waits until a restore is confirmed, and returns once every blob that can be read is under this cluster's id.
-    pub(super) async fn adopt_blobs(&self, term: Term) {
-        let replica = self.raft.replica();
+    pub(super) async fn adopt_blobs(&self) {
+        let (replica, mut backoff) = (self.raft.replica(), Backoff::new(RETRY, RECHECK));
         while replica.look(|view| view.state.cluster().is_some_and(|cluster| cluster.restored.is_some())) {
             let confirmed =
                 replica.wait_for(Instant::now() + RECHECK, |view| view.state.unconfirmed_restore().is_none());
@@ -55,38 +61,24 @@ impl StoreTasks {
                 Err(WaitError::Timeout { .. }) => continue,
                 Err(WaitError::Stopped) => return,
             };
-            let Err(error) = self.copy_blobs(term, state).await else { return };
+            let Err(error) = self.copy_blobs(state).await else { return };
             error!(%error, "cannot copy the blobs of the old cluster; retrying");
-            sleep(self.config.volume_gc_interval.min(RECHECK)).await;
+            sleep(backoff.advance()).await;
         }
     }
 
-    async fn copy_blobs(&self, term: Term, state: State) -> Result<(), Failure> {
-        let Some((cluster, url)) = collectable(&state) else { return Ok(()) };
-        let foreign: Vec<_> = state
-            .blobs()
-            .filter(|(_, blob)| blob.cluster != cluster)
-            .map(|(namespace, blob)| (namespace.clone(), blob))
-            .collect();
+    async fn copy_blobs(&self, state: State) -> Result<(), Failure> {
+        let foreign: Vec<_> = inherited_blobs(&state).collect();
         drop(state);
         if foreign.is_empty() {
             return Ok(());
         }
-        let store = Store::open_existing(&url.parse()?).await?;
+        let progress = Progress::default();
+        let inspector =
+            Inspector::open(&self.raft, &self.commands, Some(Actor::Leader), |_| false, &progress).await?;
         info!(count = foreign.len(), "copying the blobs of the old cluster");
-        for (namespace, blob) in foreign {
-            let action = match store.adopt_blob(blob_ref(blob), blob.size_bytes, cluster).await {
-                Ok(()) => BlobAction::Adopt(blob.digest, blob.object),
-                Err(error) if error.is_damage() => {
-                    error!(%namespace, digest = %blob.digest, %error, "a blob is damaged");
-                    BlobAction::ReportDamage(blob.digest, blob.object)
-                }
-                Err(error) => return Err(error.into()),
-            };
-            if self.raft.replica().look(|view| view.state.volume_store() != Some(&url)) {
-                return Err("the volume store was replaced during the copy".into());
-            }
-            self.change_catalog(term, namespace, CatalogAction::Blob(action)).await?;
+        for (namespace, digest) in foreign {
+            inspector.adopt_blob(&namespace, digest).await?;
         }
         info!("copied the blobs of the old cluster");
         Ok(())

@@ -24,7 +24,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info};
 
+pub use self::blobs::inherited_blobs;
 pub use self::inspect::{Failure, Finding, Inspector};
+pub use self::search::is_search_due;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
 use crate::wire::stored;
@@ -87,7 +89,7 @@ impl StoreTasks {
             self.collect_periodically(term),
             Box::pin(self.scrub_periodically()),
             Box::pin(self.collect_catalogs(term)),
-            Box::pin(self.adopt_blobs(term)),
+            Box::pin(self.adopt_blobs()),
             Box::pin(self.search_after_restore(term)),
             self.check_for_drains()
         );

@@ -4,15 +4,12 @@
 use std::time::{Duration, SystemTime};
 
 use sandkeeper_failpoints::{Bug, planted};
-use sandkeeper_statemachine::{
-    Actor, BlobAction, BlobState, CatalogAction, Label, REPAIRS_SINCE, State, StoredBlob,
-};
-use sandkeeper_store::{BlobRef, Progress, Store};
+use sandkeeper_statemachine::{Actor, BlobState, REPAIRS_SINCE, State};
+use sandkeeper_store::Progress;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, error};
 
-use super::{Failure, Inspector, READ_DEADLINE, StoreTasks};
-use crate::wire::{blob_ref, catalog_request};
+use super::{Failure, Inspector, StoreTasks};
 
 /// The longest delay before a new leader's first run, and before a run that a failure or new damage calls for.
 const FIRST_RUN: Duration = Duration::from_secs(60);
@@ -94,7 +91,7 @@ impl StoreTasks {
             .collect();
         drop(state);
         for (namespace, blob) in blobs {
-            self.scrub_blob(inspector.store(), namespace, blob).await?;
+            inspector.inspect_blob(&namespace, blob.digest, true).await?;
         }
         for id in &ids {
             // Agents are repairing recorded damage, and checking it would read all of its data.
@@ -107,29 +104,6 @@ impl StoreTasks {
             }
         }
         debug!(checkpoints = ids.len(), read_bytes = progress.done(), "checked the volume store");
-        Ok(())
-    }
-
-    /// Reads a blob, and records its damage, so that the next push or build replaces it.
-    async fn scrub_blob(&self, store: &Store, namespace: Label, blob: StoredBlob) -> Result<(), Failure> {
-        for part in BlobRef::parts(blob.size_bytes) {
-            let Err(error) = store.read_blob_part(blob_ref(blob), blob.size_bytes, part).await else {
-                continue;
-            };
-            if !error.is_damage() {
-                return Err(error.into());
-            }
-            let now = self.raft.replica().look(|view| view.state.blob(&namespace, blob.digest));
-            // Otherwise it was deleted or replaced meanwhile.
-            if now.map(blob_ref) == Some(blob_ref(blob)) {
-                error!(%namespace, digest = %blob.digest, %error, "a blob is damaged");
-                let report = CatalogAction::Blob(BlobAction::ReportDamage(blob.digest, blob.object));
-                let request = catalog_request(Actor::Leader, namespace, report);
-                let decided = self.commands.submit(request, Instant::now() + READ_DEADLINE).await;
-                decided.map_err(|error| error.to_string())?;
-            }
-            break;
-        }
         Ok(())
     }
 }

@@ -31,6 +31,13 @@ fn stage(state: &State) -> Option<(Uuid, bool)> {
     Some((cluster.id, cluster.restored?.confirmed))
 }
 
+/// Whether a restore is confirmed, and the leader may still salvage checkpoints of the old cluster.
+pub async fn is_search_due(state: &State) -> Result<bool, Failure> {
+    let (Some((cluster, true)), Some(url)) = (stage(state), state.volume_store()) else { return Ok(false) };
+    let store = Store::open_existing(&url.parse()?).await?;
+    Ok(!store.is_marked(cluster, SEARCHED).await?)
+}
+
 impl StoreTasks {
     /// Searches at once, so that the operator sees the result before any sandbox starts. Searches again after the
     /// confirmation, because the old cluster's agents may have finished uploads since.

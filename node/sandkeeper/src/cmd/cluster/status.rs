@@ -153,7 +153,7 @@ fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
         let blobs = (restored.inherited_blobs > 0).then(|| {
             format!(
                 "\n{} blobs of images are still objects of the cluster that this one was restored from ({}). Keep those \
-                 objects until the leader has copied them.",
+                 objects until the leader or `sandkeeper volume adopt` has copied them.",
                 restored.inherited_blobs, restored.from_cluster_id
             )
         });

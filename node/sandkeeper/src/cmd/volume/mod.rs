@@ -143,7 +143,7 @@ enum VolumeCommand {
     Verify(verify::VerifyArgs),
     /// End a restored cluster's dependence on the old cluster's objects in the volume store
     ///
-    /// The command copies every checkpoint that is still stored under another cluster's id. Sandboxes keep running.
+    /// The command copies every checkpoint and image that is still under another cluster's id. Sandboxes keep running.
     /// If it is interrupted, run it again: it skips what is already copied. `cluster status` shows what is left.
     #[command(after_help = "Examples:\n  sandkeeper volume adopt")]
     Adopt,

@@ -13,10 +13,10 @@ use crate::error::CliError;
 use crate::human;
 use crate::output::{self, note, with_steps};
 
-/// Check that the volume store has the checkpoints of volumes and snapshots
+/// Check that the volume store has the data of volumes, snapshots and images
 ///
 /// By default the command checks that every object exists and has the right size, and changes nothing. It exits with 1
-/// if a checkpoint is damaged. A control node does the reading, so you need no credentials for the store.
+/// if something is damaged. A control node does the reading, so you need no credentials for the store.
 #[derive(Args, Debug)]
 #[command(group(ArgGroup::new("what").required(true).multiple(true)))]
 #[command(
@@ -30,7 +30,7 @@ pub struct VerifyArgs {
     /// Snapshot to check; can be repeated
     #[arg(long, value_name = "SNAPSHOT", group = "what")]
     snapshot: Vec<String>,
-    /// Check every volume and snapshot in all namespaces, and list only those that are or were damaged
+    /// Check every volume, snapshot and blob (of images, builds and jobs) in all namespaces, and list only what is or was damaged
     #[arg(long, group = "what", conflicts_with_all = ["names", "snapshot"])]
     all: bool,
     /// Also read all data and verify its hashes, which finds corrupt objects
@@ -63,9 +63,7 @@ pub async fn run(args: VerifyArgs, context: &Context) -> Result<(), CliError> {
         .response(&found, |found| table(found, !all, &format!("Checked {} ({how})", amount(found))))?;
     let inherited: BTreeSet<_> = found.results.iter().map(|result| result.inherited_from.as_str()).collect();
     for cluster in inherited.into_iter().filter(|cluster| !cluster.is_empty()) {
-        note(format!(
-            "Some checkpoints are objects of cluster {cluster}; `sandkeeper volume adopt` copies them."
-        ));
+        note(format!("Some data is in objects of cluster {cluster}; `sandkeeper volume adopt` copies them."));
     }
     let advice = if repair {
         "put the objects back and run this again, or revert or delete what is damaged"
@@ -84,7 +82,21 @@ pub async fn adopt(context: &Context) -> Result<(), CliError> {
         &found,
         "run `sandkeeper volume verify --all --read-data --repair`, and then this command again",
     )?;
-    note("No volume or snapshot depends on another cluster's objects. Backups from before now still do.");
+    let restore = context.client.status().await?.restored;
+    // An older node leaves the blobs to the leader.
+    let left = restore.as_ref().map_or(0, |restore| restore.inherited_blobs);
+    if left > 0 && !found.results.iter().any(|result| result.is_blob) {
+        return Err(anyhow!(
+            "{left} blobs of images are not copied yet; keep the old cluster's objects, and run this again after \
+             `sandkeeper cluster confirm-restore`"
+        ).into());
+    }
+    note(if restore.is_some_and(|restore| !restore.confirmed) {
+        "Keep the old cluster's objects: they may have checkpoints that are not salvaged yet. Run this again after \
+         `sandkeeper cluster confirm-restore`."
+    } else {
+        "No volume, snapshot or image depends on another cluster's objects. Backups from before now still do."
+    });
     Ok(())
 }
 
@@ -93,7 +105,7 @@ async fn collect(verb: &str, mut stream: VolumeResultStream) -> Result<v1::Volum
     let all = RefCell::new(v1::VolumeResults::default());
     let step = || {
         let all = all.borrow();
-        (format!("{verb} checkpoints, {} of {} done", all.results.len(), all.total), (all.read_bytes, 0))
+        (format!("{verb}, {} of {} done", all.results.len(), all.total), (all.read_bytes, 0))
     };
     let read = async {
         while let Some(v1::VolumeResults { results, total, read_bytes }) = stream.next().await? {
@@ -107,7 +119,7 @@ async fn collect(verb: &str, mut stream: VolumeResultStream) -> Result<v1::Volum
     let all = all.into_inner();
     if all.results.len() as u64 != all.total {
         return Err(anyhow!(
-            "the node stopped after {} of {} checkpoints; run the command again",
+            "the node stopped after {} of {} items; run the command again",
             all.results.len(),
             all.total
         )
@@ -120,33 +132,53 @@ fn count(found: &v1::VolumeResults, health: CheckpointHealth) -> usize {
     found.results.iter().filter(|result| result.health() == health).count()
 }
 
+fn kind(result: &v1::VolumeResult) -> &'static str {
+    match (result.is_blob, result.is_snapshot) {
+        (true, _) => "blob",
+        (_, true) => "snapshot",
+        _ => "volume",
+    }
+}
+
 fn amount(found: &v1::VolumeResults) -> String {
-    let snapshots = found.results.iter().filter(|result| result.is_snapshot).count();
-    format!(
-        "{} and {}",
-        human::count(found.results.len() - snapshots, "volume"),
-        human::count(snapshots, "snapshot")
-    )
+    let of =
+        |name: &str| human::count(found.results.iter().filter(|result| kind(result) == name).count(), name);
+    if found.results.iter().any(|result| result.is_blob) {
+        return format!("{}, {} and {}", of("volume"), of("snapshot"), of("blob"));
+    }
+    format!("{} and {}", of("volume"), of("snapshot"))
 }
 
 fn require_whole(found: &v1::VolumeResults, advice: &str) -> Result<(), CliError> {
-    match count(found, CheckpointHealth::Damaged) {
-        0 => Ok(()),
-        damaged => {
-            Err(anyhow!("{damaged} of {} checkpoints cannot be restored; {advice}", found.total).into())
-        }
-    }
+    const FOR_BLOBS: &str = "put the objects back if you can, and run `sandkeeper volume verify --all --read-data \
+        --repair`; then import, push or build the images that are still damaged again, or delete and prune them";
+    let problem = |(is_blob, what, advice): (bool, &str, &str)| {
+        let all = found.results.iter().filter(|result| result.is_blob == is_blob);
+        let damaged = all.clone().filter(|result| result.health() == CheckpointHealth::Damaged).count();
+        (damaged > 0).then(|| format!("{damaged} of {} {what}; {advice}", all.count()))
+    };
+    let kinds =
+        [(false, "checkpoints cannot be restored", advice), (true, "blobs cannot be read", FOR_BLOBS)];
+    let problems: Vec<_> = kinds.into_iter().filter_map(problem).collect();
+    if problems.is_empty() { Ok(()) } else { Err(anyhow!("{}", problems.join("\n")).into()) }
 }
 
 fn table(found: &v1::VolumeResults, with_healthy: bool, summary: &str) -> String {
     let shown = found.results.iter().filter(|result| with_healthy || !result.damage.is_empty());
     let row = |result: &v1::VolumeResult| {
-        let details: Vec<_> =
-            [&*result.damage, &*result.repair_error].into_iter().filter(|text| !text.is_empty()).collect();
+        let images = if result.images.is_empty() {
+            String::new()
+        } else {
+            format!("part of {}", result.images.join(", "))
+        };
+        let details: Vec<_> = [&*result.damage, &*result.repair_error, &*images]
+            .into_iter()
+            .filter(|text| !text.is_empty())
+            .collect();
         vec![
             result.namespace.clone(),
             result.name.clone(),
-            if result.is_snapshot { "snapshot" } else { "volume" }.to_owned(),
+            kind(result).to_owned(),
             result.health().as_str_name().trim_start_matches("CHECKPOINT_HEALTH_").to_owned(),
             human::or_none(&details.join("; ")),
         ]

@@ -9,6 +9,7 @@ use futures::future::join_all;
 use sandkeeper_control_consensus::history::Digests;
 use sandkeeper_control_consensus::raft::digests::NoDigests;
 use sandkeeper_control_consensus::raft::node::{NodeStatus, Role};
+use sandkeeper_control_leader::volume_store::inherited_blobs;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::cluster_service_server::ClusterService;
 use sandkeeper_statemachine::{Revision, State};
@@ -194,8 +195,7 @@ impl ClusterService for Api {
             restored: cluster.and_then(|cluster| cluster.restored).map(|restored| {
                 let state =
                     if scope.namespace().is_none() { parts.raft.replica().state() } else { State::new() };
-                let own = cluster.map(|cluster| cluster.id);
-                let blobs = state.blobs().filter(|(_, blob)| Some(blob.cluster) != own).count();
+                let blobs = inherited_blobs(&state).count();
                 convert::restored(restored, inherited(&state).count() as u64, blobs as u64)
             }),
             predecessor_id: predecessor.map(|id| id.to_string()).unwrap_or_default(),

@@ -6,10 +6,12 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use parking_lot::Mutex;
-use sandkeeper_control_leader::volume_store::{Failure, Finding, Inspector};
+use sandkeeper_control_leader::volume_store::{Failure, Finding, Inspector, inherited_blobs, is_search_due};
 use sandkeeper_control_leader::wire::stored;
 use sandkeeper_proto::v1::{self, CheckpointHealth};
-use sandkeeper_statemachine::{Actor, REPAIRS_SINCE, Reference, Rejection, State, Volume, VolumeCommand};
+use sandkeeper_statemachine::{
+    Actor, BlobDigest, ImageName, Label, REPAIRS_SINCE, Reference, Rejection, State, Volume, VolumeCommand,
+};
 use sandkeeper_store::{Progress, is_stored_by};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, interval, sleep, timeout_at};
@@ -33,10 +35,14 @@ const IDLE_FOR: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
 /// How long the checkpoint of an unpinned volume may wait for the store.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long an adoption waits for the leader's search of the store.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The most images that the result for a blob names.
+const NAMED_IMAGES: usize = 10;
 
 pub(in crate::api) type ResultStream = BoxStream<'static, Result<v1::VolumeResults, Status>>;
 
-/// What a running call has yet to send. It has at most one result for each volume and snapshot.
+/// What a running call has yet to send. It has at most one result for each volume, snapshot and blob.
 #[derive(Default)]
 struct Report {
     results: Mutex<Vec<v1::VolumeResult>>,
@@ -68,6 +74,30 @@ fn require_support(state: &State, records: bool) -> Result<(), Status> {
     Ok(())
 }
 
+/// Waits until the leader has salvaged the checkpoints that are newer than the backup, because they need copies too.
+async fn until_searched(state: &State) -> Result<(), Status> {
+    let deadline = Instant::now() + SEARCH_TIMEOUT;
+    while is_search_due(state).await.map_err(|error| store_problem(&error))? {
+        if Instant::now() >= deadline {
+            let text = "the leader is still searching the old cluster's objects for checkpoints that are newer than \
+                the backup; keep those objects and try again, and if this lasts, see the leader's log";
+            return Err(rejected(Rejection::FailedPrecondition(text.to_owned())));
+        }
+        sleep(POLL).await;
+    }
+    Ok(())
+}
+
+fn encode(finding: Finding) -> v1::VolumeResult {
+    let (health, damage) = match finding {
+        Finding::NoCheckpoint => (CheckpointHealth::NoCheckpoint, String::new()),
+        Finding::Whole => (CheckpointHealth::Ok, String::new()),
+        Finding::Damaged(reason) => (CheckpointHealth::Damaged, reason),
+        Finding::Repaired(reason) => (CheckpointHealth::Repaired, reason),
+    };
+    v1::VolumeResult { health: health.into(), damage, ..v1::VolumeResult::default() }
+}
+
 impl Api {
     pub(in crate::api) async fn stream_verification(
         &self,
@@ -77,7 +107,8 @@ impl Api {
         let state = self.read(None, call.deadline).await?.state;
         let ids = to_verify(&wire, &state).map_err(rejected)?;
         require_support(&state, wire.repair)?;
-        self.stream_results(ids.len(), move |api, report| {
+        let blobs = if wire.all { state.blobs().count() } else { 0 };
+        self.stream_results(ids.len() + blobs, move |api, report| {
             async move { api.verify_all(&wire, wire.repair.then_some(call.actor), &state, ids, report).await }
                 .boxed()
         })
@@ -86,8 +117,10 @@ impl Api {
     pub(in crate::api) async fn stream_adoption(&self, call: Call) -> Result<ResultStream, Status> {
         let state = self.read(None, call.deadline).await?.state;
         require_support(&state, true)?;
+        until_searched(&state).await?;
+        let state = self.read(None, call.deadline).await?.state;
         let ids: Vec<_> = inherited(&state).map(|found| found.id).collect();
-        self.stream_results(ids.len(), move |api, report| {
+        self.stream_results(ids.len() + inherited_blobs(&state).count(), move |api, report| {
             async move { api.adopt_all(call.actor, &state, ids, report).await }.boxed()
         })
     }
@@ -166,6 +199,11 @@ impl Api {
                 finding => report.results.lock().push(self.result(state, id, finding)),
             }
         }
+        let blobs: Vec<_> = if wire.all { state.blobs().collect() } else { Vec::new() };
+        for (namespace, blob) in blobs {
+            let finding = inspector.inspect_blob(namespace, blob.digest, wire.read_data).await?;
+            report.results.lock().push(self.blob_result(namespace, blob.digest, finding));
+        }
         let mut idle_since = Instant::now();
         for (id, reason) in damaged {
             let result = match self.until_repaired(id, &mut idle_since).await {
@@ -213,7 +251,32 @@ impl Api {
             }
             report.results.lock().push(self.result(state, id, finding));
         }
+        let blobs: Vec<_> = inherited_blobs(state).collect();
+        for (namespace, digest) in blobs {
+            let finding = inspector.adopt_blob(&namespace, digest).await?;
+            report.results.lock().push(self.blob_result(&namespace, digest, finding));
+        }
         Ok(())
+    }
+
+    fn blob_result(&self, namespace: &Label, digest: BlobDigest, finding: Finding) -> v1::VolumeResult {
+        let (state, mut result) = (self.parts().raft.replica().state(), encode(finding));
+        if !result.damage.is_empty() {
+            let shared = state.shared_images().filter(|image| image.namespace == namespace);
+            let all = state.images_after(namespace, ImageName::default()).chain(shared);
+            let broken = all.filter(|image| image.content.blobs.binary_search(&digest).is_ok());
+            result.images =
+                broken.filter_map(|image| image.name).take(NAMED_IMAGES).map(ToString::to_string).collect();
+        }
+        let (own, blob) = (state.cluster().map(|cluster| cluster.id), state.blob(namespace, digest));
+        let foreign = blob.map(|blob| blob.cluster).filter(|cluster| Some(*cluster) != own);
+        v1::VolumeResult {
+            namespace: namespace.to_string(),
+            name: digest.to_string(),
+            is_blob: true,
+            inherited_from: foreign.map(|cluster| cluster.to_string()).unwrap_or_default(),
+            ..result
+        }
     }
 
     /// The result for a volume or snapshot that exists in `named_in`.
@@ -224,23 +287,9 @@ impl Api {
         let is_snapshot = snapshot.is_some();
         let (namespace, name) =
             snapshot.or(volume).map(|(namespace, name)| (namespace.to_string(), name)).unwrap_or_default();
-        let (health, damage) = match finding {
-            Finding::NoCheckpoint => (CheckpointHealth::NoCheckpoint, String::new()),
-            Finding::Whole => (CheckpointHealth::Ok, String::new()),
-            Finding::Damaged(reason) => (CheckpointHealth::Damaged, reason),
-            Finding::Repaired(reason) => (CheckpointHealth::Repaired, reason),
-        };
         let state = self.parts().raft.replica().state();
         let inherited_from = inherited_from(state.reference(&id).map(|found| found.checkpoint), &state);
-        v1::VolumeResult {
-            namespace,
-            name,
-            is_snapshot,
-            health: health.into(),
-            damage,
-            repair_error: String::new(),
-            inherited_from,
-        }
+        v1::VolumeResult { namespace, name, is_snapshot, inherited_from, ..encode(finding) }
     }
 
     /// Waits for as long as an agent works on the damage of a volume or snapshot. Returns why none has repaired it.
