@@ -1,6 +1,8 @@
 //! Certificates and the CA are replaced under load, without a restart.
 
 use std::cell::Cell;
+use std::fs::Permissions;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
 use cluster_tests::{Api, CLUSTER_NAME, Cluster, Dialer, LONG, by_id, eventually, scrape, shell};
@@ -104,6 +106,58 @@ async fn a_ca_rotation_fails_no_request() {
     })
     .await;
     cluster.assert_nobody_diverged();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_ca_is_retired_only_when_all_nodes_and_agents_have_the_new_one() {
+    let mut cluster = secured(3, 1).await;
+    let pki = cluster.folder().join("rotated");
+    let (old, agent) = (pki.join("ca/1"), cluster.tls_dir_of_agent(0));
+    files::write(&old, "root.crt", cluster.authority().certificate_pem()).unwrap();
+    cluster.authority().intermediate().unwrap().save(&old).unwrap();
+    files::write(&pki.join("ca"), "current", "1").unwrap();
+    let [trust, switch, retire] =
+        ["trust", "issue", "retire"].map(|step| format!("tls rotate {step} {}", pki.display()));
+    cluster.cli(&trust).await;
+    wait_prints(&cluster, &switch, 0, "do not copy the new issuer yet").await;
+    cluster.try_cli(&retire).await.failed_saying(&["the control nodes", "not signed by the new CA"]);
+
+    let both = files::read(&pki, files::CA).unwrap();
+    let nodes = [0, 1, 2].map(|node| cluster.tls_dir_of_node(node));
+    // An agent does not change a read-only directory by itself.
+    let set_mode = |mode| std::fs::set_permissions(&agent, Permissions::from_mode(mode)).unwrap();
+    set_mode(0o500);
+    for dir in &nodes {
+        files::write(dir, files::CA, &both).unwrap();
+    }
+    wait_prints(&cluster, &switch, 0, ": it does not trust the new CA").await;
+    std::fs::write(agent.join(files::CA), &both).unwrap();
+    let issuer = Authority::load(&pki.join("ca/2")).unwrap().unwrap();
+    nodes[..2].iter().for_each(|dir| issuer.save(dir).unwrap());
+    wait_prints(&cluster, &retire, 1, "node n2").await;
+    issuer.save(&nodes[2]).unwrap();
+    wait_prints(&cluster, &retire, 1, "its certificate is not from the new CA").await;
+    cluster.kill_agent(0);
+    wait_prints(&cluster, &retire, 1, "it is not connected").await;
+    assert!(old.exists() && files::read(&pki, files::CA).unwrap() == both);
+
+    set_mode(0o700);
+    cluster.start_agent(0);
+    wait_prints(&cluster, &retire, 0, "").await;
+    assert!(!old.exists() && files::read(&pki.join("ca"), "previous.crt").unwrap() == both);
+}
+
+/// Repeats a command until it exits with `code`, and has `text` on its standard error.
+async fn wait_prints(cluster: &Cluster, line: &str, code: i32, text: &str) {
+    eventually(text, || async {
+        let ended = cluster.try_cli(line).await;
+        if ended.code == Some(code) && ended.stderr.contains(text) {
+            Ok(())
+        } else {
+            Err(format!("{ended:?}"))
+        }
+    })
+    .await;
 }
 
 /// Waits until every node accepts the dialer's certificate, or until every node rejects it.

@@ -50,6 +50,7 @@ pub(super) struct Loaded {
     pub identity: Identity,
     info: Arc<CertificateInfo>,
     root_fingerprint: String,
+    trusted: Vec<String>,
     expires: SystemTime,
 }
 
@@ -61,6 +62,7 @@ impl Loaded {
         let mut chain = parse_chain(&texts.certificate).map_err(in_file(files::CERTIFICATE))?;
         let time = SystemTime::now().min(CertificateInfo::parse(&chain[0])?.not_after);
         let (info, identity) = verify_own(&roots, &chain, time).map_err(in_file(files::CERTIFICATE))?;
+        let trusted = bundle.iter().map(|root| sandkeeper_pki::fingerprint(root)).collect();
         let root = bundle
             .into_iter()
             .find(|root| {
@@ -75,7 +77,7 @@ impl Loaded {
         let ends = chain.iter().filter_map(|der| CertificateInfo::parse(der).ok()).map(|info| info.not_after);
         let expires = ends.min().unwrap_or(info.not_after);
         let key = certified_key(chain, &texts.key).map_err(in_file(files::KEY))?;
-        Ok(Self { texts, roots, key, identity, info: Arc::new(info), root_fingerprint, expires })
+        Ok(Self { texts, roots, key, identity, info: Arc::new(info), root_fingerprint, trusted, expires })
     }
 }
 
@@ -227,6 +229,11 @@ impl Credentials {
     /// The fingerprint of the root that the current certificate leads to, for `Dialer::pinned`.
     pub fn ca_fingerprint(&self) -> String {
         self.current().root_fingerprint.clone()
+    }
+
+    /// The fingerprints of the roots in the current `ca.crt`.
+    pub fn trusted_fingerprints(&self) -> Vec<String> {
+        self.current().trusted.clone()
     }
 
     /// Checks that a certificate with its intermediates is valid now and leads to a CA in the current `ca.crt`.

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
-use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
+use sandkeeper_proto::{MAX_MESSAGE_BYTES, v1};
 use sandkeeper_transport::Keepalive;
 use sandkeeper_transport::tls::{Credentials, Dialer};
 use tonic::transport::{Channel, Endpoint};
@@ -52,6 +52,12 @@ impl Connections {
     /// The dialer for all connections of this process.
     pub(crate) fn dialer(&self) -> Dialer {
         self.credentials.clone().map(Dialer::member).unwrap_or_default()
+    }
+
+    /// The roots that new connections use. `None` without TLS.
+    pub(crate) fn tls_roots(&self) -> Option<v1::TlsRoots> {
+        let credentials = self.credentials.as_ref()?;
+        Some(v1::TlsRoots { own: credentials.ca_fingerprint(), trusted: credentials.trusted_fingerprints() })
     }
 
     /// The source of connections for the tunnels of one session.

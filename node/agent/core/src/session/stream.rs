@@ -103,6 +103,7 @@ pub(super) async fn run(
         last_heartbeat: BootTime::default(),
         pace: Duration::ZERO,
         reported_images: String::new(),
+        reported_roots: None,
         volume_status: sessions.volume_status.clone(),
         unacknowledged: VecDeque::new(),
         heard: None,
@@ -165,6 +166,7 @@ struct SessionStream<'a> {
     pace: Duration,
     /// The digest of the image list that was last sent to this node.
     reported_images: String,
+    reported_roots: Option<v1::TlsRoots>,
     /// Tracks which volume status was last sent to this node.
     volume_status: Option<watch::Receiver<v1::VolumeStatus>>,
     /// The number and send time of each unacknowledged heartbeat.
@@ -200,6 +202,11 @@ impl SessionStream<'_> {
                 // Placement waits for this news, so it does not wait for the next tick.
                 Some(works) = store_change(store_status.as_mut(), store_works), if self.heartbeats > 0 => {
                     store_works = Some(works);
+                    if let Err(end) = self.heartbeat() {
+                        return end;
+                    }
+                }
+                () = self.sessions.refusals.urgent(), if self.heartbeats > 0 => {
                     if let Err(end) = self.heartbeat() {
                         return end;
                     }
@@ -248,12 +255,19 @@ impl SessionStream<'_> {
             image_digest,
             images,
             volumes,
+            tls_roots: self.tls_roots(),
             egress_refusals,
             dropped_egress_refusals,
         };
         self.outbound
             .try_send(wire::message(Up::Heartbeat(heartbeat)))
             .map_err(|_| End::Lost("the control node is not reading messages".to_owned()))
+    }
+
+    /// The agent's roots, unless this node already has them.
+    fn tls_roots(&mut self) -> Option<v1::TlsRoots> {
+        let roots = self.sessions.connections.tls_roots()?;
+        (self.reported_roots.as_ref() != Some(&roots)).then(|| self.reported_roots.insert(roots).clone())
     }
 
     /// The volume status, unless this node already has it.

@@ -158,6 +158,7 @@ impl AgentService for AgentGate {
             ended: CancellationToken::new(),
             heard: Mutex::new(Instant::now()),
             volumes: VolumeActivities::default(),
+            tls_roots: Mutex::default(),
         });
         if let Err(goodbye) = self.admit(&session).await {
             // Only the leader rejects permanently, so the agent must learn its address.

@@ -19,6 +19,9 @@ use super::gate::AgentGate;
 use super::goodbye::{farewell, goodbye, older_ledger, superseded};
 use super::{egress_audit, pace, prefetch};
 
+/// The most trusted roots that are kept for an agent.
+const MAX_ROOTS: usize = 16;
+
 /// Runs a session until its agent disconnects, a newer session replaces it, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {
     let mut leads = gate.leads.clone();
@@ -197,6 +200,14 @@ fn hear(
             if heartbeat.image_digest != *reported_images {
                 gate.knowledge.set_images(&session.spec.agent_id, reporter(session), heartbeat.images);
                 *reported_images = heartbeat.image_digest;
+            }
+            let is_fingerprint = |text: &String| text.len() == 64;
+            if let Some(v1::TlsRoots { own, trusted }) = heartbeat.tls_roots
+                && is_fingerprint(&own)
+            {
+                let trusted =
+                    trusted.iter().filter(|root| is_fingerprint(root)).take(MAX_ROOTS).cloned().collect();
+                *session.tls_roots.lock() = Some(v1::TlsRoots { own, trusted });
             }
             if let Some(status) = heartbeat.volumes {
                 session.volumes.replace(status);

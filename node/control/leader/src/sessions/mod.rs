@@ -53,6 +53,8 @@ pub struct Session {
     pub ended: CancellationToken,
     pub heard: Mutex<Instant>,
     pub volumes: VolumeActivities,
+    /// What the agent has last reported. The session may have been opened with an older certificate.
+    pub tls_roots: Mutex<Option<v1::TlsRoots>>,
 }
 
 impl Session {

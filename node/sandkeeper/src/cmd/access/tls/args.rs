@@ -9,7 +9,7 @@ use crate::parse;
 
 /// Create, inspect, rotate and revoke certificates
 ///
-/// Only `revoke` and `revocations` contact the cluster. The other commands work on local files.
+/// Only `rotate`, `revoke` and `revocations` contact the cluster. The other commands work on local files.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper tls init pki --node node-1=10.0.0.1 --node node-2=10.0.0.2 --node node-3=10.0.0.3\n  \
@@ -38,9 +38,12 @@ pub(super) enum TlsCommand {
     ///
     /// Each step updates the CA directory and the TLS directories in it, and prints which files to copy to the control
     /// nodes. Finish a step on every node before you run the next one.
+    ///
+    /// With --servers, `issue` warns of nodes and agents that do not trust the new CA, and `retire` is refused until all
+    /// of them have a certificate from it. The check needs no credentials.
     #[command(
         after_help = "Examples:\n  sandkeeper tls rotate trust pki\n  sandkeeper tls rotate issue pki\n  \
-        sandkeeper tls rotate retire pki"
+        sandkeeper tls rotate retire pki --servers 10.0.0.1:7600"
     )]
     Rotate {
         /// The step
@@ -49,6 +52,9 @@ pub(super) enum TlsCommand {
         /// The CA directory that `tls init` created
         #[arg(value_parser = parse::path())]
         dir: PathBuf,
+        /// Do not check the nodes and agents. Those that lack the new CA are locked out
+        #[arg(long)]
+        force: bool,
     },
     /// Revoke all certificates that an identity has been given so far
     ///

@@ -4,6 +4,7 @@
 //! ca.crt             the roots of all generations
 //! ca/1/, ca/2/       a generation: root.crt, root.key, issuer.crt, issuer.key
 //! ca/current         the number of the generation that signs
+//! ca/previous.crt    ca.crt as it was before the last step of a rotation
 //! ca/secrets.key     the key that every control node gets
 //! ROLE/NAME/         the TLS directory of one identity
 //! ```
@@ -19,6 +20,7 @@ use sandkeeper_pki::{Authority, CertificateInfo, Identity, Kind, Profile, files,
 const PRIVATE: &str = "ca";
 const CURRENT: &str = "current";
 const ROOT_CERTIFICATE: &str = "root.crt";
+const PREVIOUS: &str = "previous.crt";
 const ROOT_KEY: &str = "root.key";
 /// The shell script that makes the CLI use a client's certificate.
 pub const CLIENT_ENV: &str = "client.env";
@@ -126,8 +128,13 @@ impl CaDirectory {
         Ok(holders)
     }
 
-    /// Removes the older roots from every `ca.crt`, and deletes their keys.
-    pub fn retire_previous(&self) -> Result<Vec<PathBuf>> {
+    /// The root of the generation that signs, in PEM.
+    pub fn signing_root(&self) -> Result<String> {
+        Ok(files::read(&self.dir.join(PRIVATE).join(self.current.to_string()), ROOT_CERTIFICATE)?)
+    }
+
+    /// Fails unless only the last step of a rotation is left.
+    pub fn require_switched(&self) -> Result<()> {
         let generations = self.generations()?;
         ensure!(
             generations.last() == Some(&self.current),
@@ -137,8 +144,18 @@ impl CaDirectory {
             generations.len() > 1,
             "there is no old CA; start a rotation with `sandkeeper tls rotate trust`"
         );
+        Ok(())
+    }
+
+    /// Removes the older roots from every `ca.crt`, and deletes their keys.
+    pub fn retire_previous(&self) -> Result<Vec<PathBuf>> {
+        self.require_switched()?;
+        let both = files::read(&self.dir, files::CA)?;
+        if both != self.signing_root()? {
+            files::write(&self.dir.join(PRIVATE), PREVIOUS, &both)?;
+        }
         let holders = self.write_bundle(&[self.current])?;
-        for number in generations.into_iter().filter(|number| *number < self.current) {
+        for number in self.generations()?.into_iter().filter(|number| *number < self.current) {
             let old = self.dir.join(PRIVATE).join(number.to_string());
             fs::remove_dir_all(&old).with_context(|| format!("cannot delete {}", old.display()))?;
         }

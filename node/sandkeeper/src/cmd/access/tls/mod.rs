@@ -2,11 +2,13 @@
 
 mod args;
 pub mod layout;
+mod readiness;
 mod show;
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use anyhow::anyhow;
 use sandkeeper_client::v1;
 use sandkeeper_pki::{Identity, Profile, files};
 use serde_json::json;
@@ -14,6 +16,7 @@ use serde_json::json;
 pub use self::args::TlsArgs;
 use self::args::{InitArgs, IssueArgs, Step, TlsCommand};
 use self::layout::{CLIENT_ENV, CaDirectory, relative_dir};
+use self::readiness::{Needs, not_ready};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
 use crate::human;
@@ -26,7 +29,9 @@ pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {
         TlsCommand::Init(args) => init(&args, output),
         TlsCommand::Issue(args) => issue(args, output),
         TlsCommand::Show { path } => show::run(&path, output),
-        TlsCommand::Rotate { step, dir } => rotate(step, &dir, output),
+        TlsCommand::Rotate { step, dir, force } => {
+            rotate(step, &dir, (!force).then_some(&globals), output).await
+        }
         TlsCommand::Revoke { identity } => {
             let response = Context::new(globals)?.client.revoke_certificates(&identity).await?;
             output.response(&response, |_| format!("revoked the certificates of {identity}"))
@@ -84,8 +89,18 @@ fn issue(args: IssueArgs, output: Output) -> Result<(), CliError> {
     report(output, &args.dir, ("Created", &[dir]), &next)
 }
 
-fn rotate(step: Step, dir: &Path, output: Output) -> Result<(), CliError> {
+/// `cluster` says where the nodes are. Without it, they are not checked.
+async fn rotate(step: Step, dir: &Path, cluster: Option<&Globals>, output: Output) -> Result<(), CliError> {
     let ca = CaDirectory::open(dir)?;
+    if let (Step::Retire, Some(cluster)) = (step, cluster) {
+        ca.require_switched()?;
+        if let Some(list) = not_ready(&ca, Needs::Certificate, cluster).await? {
+            return Err(anyhow!(
+                "cannot retire the old CA, because these may still depend on it:\n{list}\nCopy ca.crt to every control \
+                 node, and 2 minutes later issuer.crt and issuer.key. Start or remove what is off. --force skips this check."
+            ).into());
+        }
+    }
     let (updated, next) = match step {
         Step::Trust => (
             ca.trust_next()?,
@@ -97,9 +112,22 @@ fn rotate(step: Step, dir: &Path, output: Output) -> Result<(), CliError> {
             "Copy issuer.crt and issuer.key to every control node, and tls.crt to the clients that have one.\n\
              Wait 2 minutes for the nodes and agents to renew. Then run `sandkeeper tls rotate retire`.",
         ),
-        Step::Retire => (ca.retire_previous()?, "Copy ca.crt to every control node and client."),
+        Step::Retire => (
+            ca.retire_previous()?,
+            "Copy ca.crt to every control node and client.\n\
+             If that locks anybody out, use ca/previous.crt as ca.crt, which trusts both CAs.",
+        ),
     };
-    report(output, dir, ("Updated", &updated), next)
+    report(output, dir, ("Updated", &updated), next)?;
+    if let (Step::Issue, Some(cluster)) = (step, cluster)
+        && let Some(list) = not_ready(&CaDirectory::open(dir)?, Needs::Trust, cluster).await?
+    {
+        output::note(format!(
+            "warning: do not copy the new issuer yet, because these may not trust the new CA:\n{list}\nCopy ca.crt to \
+             every control node, and repeat this command until it no longer warns."
+        ));
+    }
+    Ok(())
 }
 
 /// Prints the TLS directories that a command wrote, and what to do next.

@@ -12,8 +12,7 @@ use serde::Serialize;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use self::probe::reason;
-pub use self::probe::{Given, Responder};
+pub use self::probe::{Given, Responder, reason};
 pub use self::survey::{NodeResponse, Survey};
 use crate::error::CliError;
 use crate::json::Shown;

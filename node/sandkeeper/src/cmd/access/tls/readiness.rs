@@ -1,0 +1,118 @@
+//! Finds the nodes and agents that the next step of a CA rotation would lock out.
+//!
+//! The check connects with a temporary certificate of the new CA, so a node that responds trusts that CA. If the check
+//! itself trusts no other, the node has a certificate from it too. Agents report their roots to the nodes.
+
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use sandkeeper_client::{ClientError, v1};
+use sandkeeper_pki::{CertificateInfo, Profile, files};
+
+use super::layout::CaDirectory;
+use crate::cmd::cluster::nodes::{Survey, reason};
+use crate::context::{Context, Globals};
+use crate::credentials::Credentials;
+use crate::error::CliError;
+use crate::output::note;
+
+const IDENTITY: &str = "viewer/tls-rotate";
+const LIFETIME: Duration = Duration::from_hours(1);
+/// The most nodes and agents that a message names.
+const NAMED: usize = 20;
+const UNCHECKED: &str = "warning: the nodes and agents were not checked, because --servers is not set. Copying the \
+    files locks out those that have not finished the previous step.";
+
+/// What every node and agent must have of the CA that signs.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Needs {
+    Trust,
+    Certificate,
+}
+
+/// Lists those that are not known to have it, one on each line. Warns of what cannot be checked.
+pub(super) async fn not_ready(
+    ca: &CaDirectory,
+    needs: Needs,
+    globals: &Globals,
+) -> Result<Option<String>, CliError> {
+    // The CA directory may be on a machine without a network.
+    let is_optional = globals.servers.is_empty();
+    if is_optional && !globals.credentials.uses_tls() {
+        note(UNCHECKED);
+        return Ok(None);
+    }
+    let dir = tempfile::tempdir().context("cannot create a temporary directory")?;
+    let (credentials, root) = enrol(ca, needs, dir.path())?;
+    let context = Context::new(Globals { credentials, ..globals.clone() })?;
+    let problems = match survey(&context, needs, &root).await {
+        Err(CliError::Client(ClientError::Unreachable(_))) if is_optional => {
+            note(UNCHECKED);
+            return Ok(None);
+        }
+        Err(CliError::Client(error)) => vec![format!("the control nodes: {}", cause(&reason(&error)))],
+        problems => problems?,
+    };
+    Ok(list(problems))
+}
+
+/// Writes a certificate of the signing CA to `dir`. Returns it with the fingerprint of that CA's root.
+fn enrol(ca: &CaDirectory, needs: Needs, dir: &Path) -> anyhow::Result<(Credentials, String)> {
+    ca.issue(&Profile::new(ca.identity(IDENTITY)?).with_lifetime(LIFETIME), Some(dir))?;
+    let root = ca.signing_root()?;
+    if needs == Needs::Certificate {
+        files::write(dir, files::CA, &root)?;
+    }
+    let mut credentials = Credentials::default();
+    [credentials.ca_file, credentials.cert_file, credentials.key_file] =
+        [files::CA, files::CERTIFICATE, files::KEY].map(|name| Some(dir.join(name)));
+    Ok((credentials, CertificateInfo::from_pem(&root)?.fingerprint))
+}
+
+async fn survey(context: &Context, needs: Needs, root: &str) -> Result<Vec<String>, CliError> {
+    let mut problems = Vec::new();
+    for node in Survey::take(context).await?.nodes {
+        problems.extend(node.result.err().map(|why| format!("node {}: {}", node.name, cause(&why))));
+    }
+    // Agents get everything from the nodes.
+    if !problems.is_empty() {
+        return Ok(problems);
+    }
+    let mut silent = Vec::new();
+    for agent in context.client.list_agents(v1::ReadOptions::default()).await?.agents {
+        let why = match agent.tls_roots {
+            _ if !agent.connected => "it is not connected",
+            Some(roots) if roots.own == root => continue,
+            Some(roots) if roots.trusted.iter().all(|trusted| trusted != root) => {
+                "it does not trust the new CA"
+            }
+            Some(_) if needs == Needs::Trust => continue,
+            Some(_) => "its certificate is not from the new CA",
+            None => {
+                silent.push(agent.agent_id);
+                continue;
+            }
+        };
+        problems.push(format!("agent {}: {why}", agent.agent_id));
+    }
+    if let Some(list) = list(silent) {
+        note(format!(
+            "warning: these agents report no certificate; check them with `sandkeeper tls show`:\n{list}"
+        ));
+    }
+    Ok(problems)
+}
+
+/// An error without its advice, which is about the caller's own credentials.
+fn cause(error: &str) -> String {
+    error.split_once("; ").map_or(error, |(cause, _)| cause).replace("a trusted CA", "the new CA")
+}
+
+fn list(mut lines: Vec<String>) -> Option<String> {
+    if lines.len() > NAMED {
+        let more = lines.split_off(NAMED).len();
+        lines.push(format!("and {more} more"));
+    }
+    (!lines.is_empty()).then(|| format!("  {}", lines.join("\n  ")))
+}
