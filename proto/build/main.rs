@@ -47,8 +47,10 @@ const FILES: [&str; 29] = [
 /// message with a map or a list of messages.
 const HASHABLE: &[&str] = &[
     "CaseResult",
+    "ConfirmRestoreResponse",
     "CopyOrder",
     "EgressPlan",
+    "EgressSources",
     "ForkSandboxRequest",
     "GetJobResponse",
     "InterceptedHost",

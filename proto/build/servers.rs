@@ -4,7 +4,7 @@
 ///
 /// A method that returns a stream also has an associated type, which cannot have a default. Add such a method only to
 /// a new service.
-const ADDED_METHODS: [&str; 24] = [
+const ADDED_METHODS: &[&str] = &[
     "adopt_volumes",
     "claim_job_callback",
     "finish_job_callback",
@@ -23,6 +23,7 @@ const ADDED_METHODS: [&str; 24] = [
     "resume_sandbox",
     "revert_volume",
     "rotate_egress_authority",
+    "review_restore",
     "rotate_token",
     "share_template",
     "start_sandbox",

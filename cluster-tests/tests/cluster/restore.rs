@@ -31,17 +31,16 @@ fn text(path: &Path) -> &str {
 }
 
 /// Takes a backup with the command line, and returns its path.
-async fn back_up(cluster: &Cluster) -> std::path::PathBuf {
+pub async fn back_up(cluster: &Cluster) -> std::path::PathBuf {
     let file = cluster.folder().join("backup.sk");
-    let follower = cluster.nodes[cluster.follower().await].api.clone();
-    let told = sandkeeper(&["cluster", "backup", text(&file), "--servers", &follower]).await;
-    assert_eq!(told.code, Some(0), "{told:?}");
+    let node = if cluster.nodes.len() > 1 { cluster.follower().await } else { 0 };
+    cluster.cli(&format!("cluster backup {} --servers {}", text(&file), cluster.nodes[node].api)).await;
     file
 }
 
-/// All control nodes are lost with their disks; one is restored, and two new ones join it.
-async fn lose_everything_and_restore(cluster: &mut Cluster, file: &Path) {
-    for index in 0..3 {
+/// All control nodes are lost with their disks; one is restored, and new ones join it.
+pub async fn lose_everything_and_restore(cluster: &mut Cluster, file: &Path) {
+    for index in 0..cluster.nodes.len() {
         cluster.kill_node(index);
         std::fs::remove_dir_all(&cluster.nodes[index].data_dir).unwrap();
     }
@@ -51,7 +50,7 @@ async fn lose_everything_and_restore(cluster: &mut Cluster, file: &Path) {
     assert_eq!(told.code, Some(0), "{told:?}");
     let again = sandkeeper(&restore).await;
     again.failed_saying(&["is not empty", "choose another path"]);
-    for index in 0..3 {
+    for index in 0..cluster.nodes.len() {
         cluster.start_node(index);
     }
     cluster.wait_leader().await;
@@ -277,4 +276,57 @@ async fn an_agent_of_the_backup_gets_no_sandbox_until_it_has_joined() {
     cluster.start_agent(0);
     cluster.wait_ready().await;
     cluster.cli("run late -- true").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_confirmation_keeps_the_expiry_times_that_were_extended_after_the_backup() {
+    let mut cluster =
+        Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
+    let expiry = async |cluster: &Cluster| {
+        cluster
+            .client()
+            .get(by_name("web"), v1::ReadOptions::default())
+            .await
+            .unwrap()
+            .sandbox
+            .unwrap()
+            .expire_time
+    };
+    cluster.cli("create web --mode strong --ttl 1h -- sleep 600").await;
+    cluster.try_cli("cluster confirm-restore --dry-run").await.failed_saying(&["nothing to review"]);
+    let (file, first) = (back_up(&cluster).await, expiry(&cluster).await);
+    cluster.cli("update web --ttl 5h").await;
+    let extended = expiry(&cluster).await;
+
+    lose_everything_and_restore(&mut cluster, &file).await;
+    assert!(cluster.cli("cluster confirm-restore --dry-run").await.contains("has not joined"));
+    cluster.cli("agents rehome").await;
+    let trusting = cluster.cli("cluster confirm-restore --dry-run --trust-backup").await;
+    assert!(trusting.contains("was extended") && !trusting.contains("extend by"), "{trusting}");
+    assert!(cluster.cli("cluster confirm-restore --dry-run").await.contains("extend by"));
+    assert_eq!(expiry(&cluster).await, first);
+    cluster.cli("cluster confirm-restore").await;
+    assert_eq!(expiry(&cluster).await, extended);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_is_not_confirmed_while_a_joined_agent_is_silent() {
+    let server_flags = ["--lost-after", "5m"].map(str::to_owned).to_vec();
+    let mut cluster = Cluster::start_with(ClusterOptions {
+        nodes: 1,
+        agents: 1,
+        server_flags,
+        ..ClusterOptions::default()
+    })
+    .await;
+    runs(&cluster, shell("web", "sleep 600")).await;
+    let file = back_up(&cluster).await;
+    lose_everything_and_restore(&mut cluster, &file).await;
+    cluster.cli("agents rehome").await;
+    cluster.wait_ready().await;
+    cluster.kill_agent(0);
+    assert_ne!(cluster.try_cli("cluster confirm-restore --deadline 2s").await.code, Some(0));
+    assert!(!cluster.client().status().await.unwrap().restored.unwrap().confirmed);
+    cluster.start_agent(0);
+    cluster.cli("cluster confirm-restore").await;
 }

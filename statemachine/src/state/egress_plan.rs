@@ -27,6 +27,11 @@ impl State {
         from_first.map(|(_, secret)| secret.as_ref()).take_while(move |secret| secret.namespace == *namespace)
     }
 
+    /// All secrets, by namespace and name.
+    pub fn all_secrets(&self) -> impl Iterator<Item = &Secret> {
+        self.access.egress.secrets.values().map(Arc::as_ref)
+    }
+
     pub(crate) fn secret_count(&self) -> usize {
         self.access.egress.secrets.len()
     }

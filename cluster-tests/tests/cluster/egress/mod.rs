@@ -8,6 +8,7 @@ mod connections;
 mod failures;
 mod logs;
 mod policy;
+mod restore;
 mod rig;
 mod rotation;
 mod rules;

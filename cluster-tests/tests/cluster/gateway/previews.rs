@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::harness::{Gateways, Reply, Scripts};
 use super::server::{head, rest, send, status};
+use crate::restore::{back_up, lose_everything_and_restore};
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\nConnection: close\r\n\r\nok";
 
@@ -264,4 +265,31 @@ async fn previews_proxy_authorize_and_wake() {
     let scripts = Scripts::new(&cluster, &gateways).env("SANDKEEPER_TEST_PORTS", numbers.join(","));
     scripts.pytest(&["test_previews.py"]).await;
     cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_public_ports_of_a_backup_are_listed_and_stay_private_until_it_is_confirmed() {
+    let mut site = Site::start(&[], "").await;
+    let port = site.server.local_addr().unwrap().port();
+    site.cluster.cli(&format!("update web --public-port {port}")).await;
+    let file = back_up(&site.cluster).await;
+    lose_everything_and_restore(&mut site.cluster, &file).await;
+    site.cluster.cli("agents rehome").await;
+    site.cluster.wait_ready().await;
+    // The backup's token is disabled, unlike a new one or a certificate.
+    let new = site.cluster.create_token("new", v1::Role::Gateway, "").await;
+    let old = std::mem::replace(&mut site.gateways.own_token, new);
+    site.gateways.restart(0).await;
+    assert_eq!(site.request("GET", "/", &[]).await.status, 403);
+
+    site.gateways.own_token = old;
+    let listed = site.cluster.cli("cluster confirm-restore").await;
+    assert!(listed.contains(&format!("public-ports {port}")), "{listed}");
+    site.gateways.restart(0).await;
+    assert_eq!(site.exchange("/", &[], OK).await.status, 200);
+
+    lose_everything_and_restore(&mut site.cluster, &file).await;
+    site.cluster.cli("cluster confirm-restore --close-unverified").await;
+    site.gateways.restart(0).await;
+    assert_eq!(site.request("GET", "/", &[]).await.status, 403);
 }

@@ -61,6 +61,10 @@ async fn a_restored_cluster_keeps_its_certificates_and_secrets_and_disables_its_
         assert_eq!(error.code(), Some(Code::Unauthenticated), "{error}");
         assert!(error.to_string().contains("confirm-restore"), "{error}");
     }
+    let review = cluster.client().review_restore(v1::RestoreMode::Unspecified).await.unwrap();
+    for named in [("token", "kept"), ("token", "revoked"), ("cluster", "certificates")] {
+        assert!(review.findings.iter().any(|found| (&*found.kind, &*found.name) == named), "{review:?}");
+    }
     cluster.revoke_token("revoked").await;
     cluster.cli("cluster confirm-restore").await;
     let error = cluster.client_with_token(&revoked).who_am_i().await.unwrap_err();

@@ -377,7 +377,22 @@ impl<R: Runtime> Executor<R> {
     pub(crate) fn pong(&mut self, session: u64, ping: &v1::Ping) {
         let is_delivered = self.deliveries.get(&ping.sandbox_id).is_none_or(TaskTracker::is_empty);
         let pong = wire::pong(ping.id, self.state.table.get(&ping.sandbox_id), is_delivered);
-        self.send(session, vec![pong]);
+        let Some(link) = self.links.get(&session).filter(|_| ping.egress && pong.terms.is_some()) else {
+            return self.send(session, vec![wire::message(v1::agent_message::Body::Pong(pong))]);
+        };
+        let (runtime, outbound, id) =
+            (Arc::clone(&self.runtime), link.outbound.clone(), ping.sandbox_id.clone());
+        self.spawn(async move {
+            let plan = if let Some(networks) = runtime.networks() {
+                networks.stored_egress(&id).await
+            } else {
+                None
+            };
+            let body = v1::agent_message::Body::EgressPong(v1::EgressPong { pong: Some(pong), plan });
+            // If the queue is full, the ping times out.
+            let _ = outbound.try_send(wire::message(body));
+            None
+        });
     }
 
     pub(crate) async fn mark_duplicate(&mut self, reason: String) -> Result<(), AgentError> {

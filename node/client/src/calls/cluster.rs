@@ -70,7 +70,27 @@ impl Client {
     /// Confirms a restore. Running sandboxes that are not in the restored state are then terminated, and those in it
     /// are started and recovered as usual.
     pub async fn confirm_restore(&self) -> Result<v1::ConfirmRestoreResponse, ClientError> {
-        self.unary(Kind::SHORT, &v1::ConfirmRestoreRequest {}).await
+        self.confirm_restore_with(v1::RestoreMode::Unspecified).await
+    }
+
+    /// Confirms a restore, after the changes that [`Self::review_restore`] lists for this mode.
+    pub async fn confirm_restore_with(
+        &self,
+        mode: v1::RestoreMode,
+    ) -> Result<v1::ConfirmRestoreResponse, ClientError> {
+        // An older node would ignore the mode, but it rejects the review.
+        if mode == v1::RestoreMode::CloseUnverified {
+            self.review_restore(mode).await?;
+        }
+        self.unary(Kind::LONG, &v1::ConfirmRestoreRequest { mode: mode.into() }).await
+    }
+
+    /// Lists where an unconfirmed restore differs from what the agents enforce, and the access that its backup gives.
+    pub async fn review_restore(
+        &self,
+        mode: v1::RestoreMode,
+    ) -> Result<v1::ReviewRestoreResponse, ClientError> {
+        self.unary(Kind::LONG, &v1::ReviewRestoreRequest { mode: mode.into() }).await
     }
 
     /// Compares the digests of all members at one revision.

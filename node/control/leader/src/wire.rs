@@ -8,7 +8,7 @@ use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, CatalogAction, CatalogCommand, Check, Checkpoint, ClusterImage, Command, Connection, EgressRules,
     ExpiryPolicy, IdleAction, Incarnation, InvalidName, Label, NetworkMode, Probe, Request, Resources,
-    SandboxOptions, SharedSpec, StoredBlob, VolumeKind,
+    SandboxOptions, SandboxSpec, SharedSpec, State, StoredBlob, VolumeKind,
 };
 use sandkeeper_store::{BlobRef, CheckpointRef};
 use smol_str::SmolStr;
@@ -72,6 +72,23 @@ pub fn egress(options: &SandboxOptions) -> Option<v1::Egress> {
 /// Encodes an allow list and a deny list.
 pub fn egress_rules(rules: &EgressRules) -> v1::EgressRules {
     v1::EgressRules { egress: rules.allow.as_deref().map(allow_list), deny: texts(&rules.deny) }
+}
+
+/// Identifies the header rules of a sandbox, in their order, and the versions of their secrets.
+pub fn egress_sources(state: &State, spec: &SandboxSpec) -> v1::EgressSources {
+    let (namespace, headers) = (&spec.name.namespace, &spec.template.options().egress_options().headers);
+    let digest = |rule: &str| {
+        let hash = ring::digest::digest(&ring::digest::SHA256, rule.as_bytes());
+        hash.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
+    };
+    let with_time = |name: &SmolStr| {
+        (name.to_string(), state.secret(namespace, name).map_or(0, |secret| secret.updated.0))
+    };
+    v1::EgressSources {
+        namespace: namespace.to_string(),
+        header_digests: headers.iter().map(|header| digest(&header.rule)).collect(),
+        secret_times: headers.iter().flat_map(|header| &header.secrets).map(with_time).collect(),
+    }
 }
 
 /// Encodes the options that are fields of [`v1::SandboxOptions`]. `None` if none of them is set.

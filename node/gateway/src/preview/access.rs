@@ -105,11 +105,18 @@ pub(super) struct Gatekeeper {
     exposures: Cache<Option<Arc<Exposure>>, ApiError>,
     /// The namespace of a sandbox that a cluster token may enter, by both.
     entered: Cache<String, ApiError>,
+    /// The time of the cluster's restore, while that is not confirmed.
+    restore: Cache<Option<i64>, ApiError>,
 }
 
 impl Gatekeeper {
     pub(super) fn new(gateway: Gateway) -> Self {
-        Self { gateway, exposures: Cache::new(CACHED_FOR), entered: Cache::new(CACHED_FOR) }
+        Self {
+            gateway,
+            exposures: Cache::new(CACHED_FOR),
+            entered: Cache::new(CACHED_FOR),
+            restore: Cache::new(CACHED_FOR),
+        }
     }
 
     /// The token of the request's link, if it is the sandbox's preview token.
@@ -209,14 +216,29 @@ impl Gatekeeper {
         Ok(exposure.map(|exposure| exposure.origins.clone()).unwrap_or_default())
     }
 
+    /// Whether a sandbox of this age comes from an unconfirmed backup. Its ports may have been closed since.
+    async fn is_held_back(&self, created: i64) -> Result<bool, ApiError> {
+        let read = async {
+            let restore = Box::pin(self.gateway.own_client().status()).await?.restored;
+            Ok(restore.filter(|restore| !restore.confirmed).map(|restore| restore.time))
+        };
+        Ok(self.restore.get_or("", read).await?.is_some_and(|restored| created <= restored))
+    }
+
     async fn exposure(&self, sandbox_id: &str) -> Result<Option<Arc<Exposure>>, ApiError> {
         let read = async {
-            let sandbox = match self.gateway.look_up(sandbox_id).await {
+            let mut sandbox = match self.gateway.look_up(sandbox_id).await {
                 Err(error) if matches!(error.status, StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST) => {
                     return Ok(None);
                 }
                 found => found?,
             };
+            let is_open = [PUBLIC_PORTS_LABEL, PUBLIC_TRAFFIC_LABEL, sharing::LABEL]
+                .iter()
+                .any(|label| sandbox.labels.contains_key(*label));
+            if is_open && self.is_held_back(sandbox.create_timestamp).await? {
+                sandbox.labels.clear();
+            }
             let listed = sandbox.labels.get(PUBLIC_PORTS_LABEL).map_or("", String::as_str);
             let public_ports = listed.split(',').filter_map(|port| port.trim().parse().ok()).collect();
             let origins = sharing::origins(sandbox.labels.get(sharing::LABEL).map_or("", String::as_str));

@@ -50,7 +50,7 @@ fn lease(terms: LeaseTerms) -> v1::Lease {
 }
 
 /// The response to a ping about `sandbox`.
-pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1::AgentMessage {
+pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1::Pong {
     let frozen = sandbox.is_some_and(Sandbox::is_frozen);
     let terms = sandbox.map(|Sandbox { order, expired, lease_over, egress, .. }| v1::SandboxTerms {
         generation: order.spec.generation,
@@ -61,7 +61,7 @@ pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1
         frozen,
         egress_digest: if egress.is_outdated() { EgressPlan::UNKNOWN } else { egress.enforced },
     });
-    message(v1::agent_message::Body::Pong(v1::Pong { id, terms }))
+    v1::Pong { id, terms }
 }
 
 fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {

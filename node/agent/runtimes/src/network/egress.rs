@@ -109,6 +109,14 @@ impl Networks {
         self.proxied.refusals.clone()
     }
 
+    /// The stored plan of a sandbox, which has no secrets. `None` if it has no network, or the plan cannot be read.
+    pub async fn stored_egress(&self, id: &str) -> Option<v1::EgressPlan> {
+        self.addresses().of(id)?;
+        let path = self.dir.join(id).join(PLAN_FILE);
+        let stored = blocking(move || files::read_if_there(&path)).await.ok()?;
+        v1::EgressPlan::decode(&stored.unwrap_or_default()[..]).ok()
+    }
+
     /// Drops what is kept after a sandbox's network is gone.
     pub fn forget_egress(&self, id: &str) {
         self.proxied.logs.lock().remove(id);

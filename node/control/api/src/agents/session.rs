@@ -222,7 +222,10 @@ fn hear(
                 worker.beat(heartbeat.number);
             }
         }
-        Some(agent_message::Body::Pong(pong)) => session.pings.receive(pong),
+        Some(agent_message::Body::Pong(pong)) => {
+            session.pings.receive(v1::EgressPong { pong: Some(pong), plan: None })
+        }
+        Some(agent_message::Body::EgressPong(pong)) => session.pings.receive(pong),
         Some(agent_message::Body::Hello(_)) | None => {}
         Some(body) => {
             if let Some(worker) = worker {

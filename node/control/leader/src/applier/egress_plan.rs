@@ -8,7 +8,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{EgressAuthority, Label, SandboxId, SandboxSpec, State};
 
 use crate::secrets::Secrets;
-use crate::wire::egress_rules;
+use crate::wire::{egress_rules, egress_sources};
 
 /// The most certificates that are kept for one agent.
 const MAX_CERTIFICATES: usize = 256;
@@ -58,6 +58,7 @@ impl Planner {
             own: Some(egress_rules(&options.egress_rules())).filter(|own| *own != v1::EgressRules::default()),
             policy: state.egress_policy(namespace).map(egress_rules),
             hosts,
+            sources: Some(egress_sources(state, spec)),
             authority: authority.map(|authority| authority.certificate.clone()).unwrap_or_default(),
         }
     }

@@ -82,7 +82,12 @@ impl Session {
 
     /// Pings the agent. Returns `None` if the session ends or the deadline passes first.
     pub async fn ping(&self, sandbox_id: String, deadline: Instant) -> Option<v1::Pong> {
-        self.ended.run_until_cancelled(self.pings.send(&self.outbox, sandbox_id, deadline)).await.flatten()
+        self.exchange(v1::Ping { sandbox_id, ..v1::Ping::default() }, deadline).await?.pong
+    }
+
+    /// Like [`Self::ping`], for a ping that may ask for more. Its id is set here.
+    pub async fn exchange(&self, ping: v1::Ping, deadline: Instant) -> Option<v1::EgressPong> {
+        self.ended.run_until_cancelled(self.pings.send(&self.outbox, ping, deadline)).await.flatten()
     }
 
     pub fn hear(&self) {

@@ -18,7 +18,7 @@ pub struct Pings(Mutex<Pending>);
 #[derive(Debug, Default)]
 struct Pending {
     last_id: u64,
-    waiters: HashMap<u64, oneshot::Sender<v1::Pong>>,
+    waiters: HashMap<u64, oneshot::Sender<v1::EgressPong>>,
 }
 
 impl Pings {
@@ -26,11 +26,11 @@ impl Pings {
     pub(super) async fn send(
         &self,
         outbox: &mpsc::Sender<Result<v1::ServerMessage, tonic::Status>>,
-        sandbox_id: String,
+        ping: v1::Ping,
         deadline: Instant,
-    ) -> Option<v1::Pong> {
+    ) -> Option<v1::EgressPong> {
         let (id, pong) = self.register()?;
-        let body = Some(Body::Ping(v1::Ping { id, sandbox_id }));
+        let body = Some(Body::Ping(v1::Ping { id, ..ping }));
         let exchange = async {
             outbox.send(Ok(v1::ServerMessage { body, ..v1::ServerMessage::default() })).await.ok()?;
             pong.await.ok()
@@ -38,7 +38,7 @@ impl Pings {
         timeout_at(deadline, exchange).await.ok().flatten()
     }
 
-    fn register(&self) -> Option<(u64, oneshot::Receiver<v1::Pong>)> {
+    fn register(&self) -> Option<(u64, oneshot::Receiver<v1::EgressPong>)> {
         let mut pending = self.0.lock();
         if pending.waiters.len() >= MAX_PENDING {
             pending.waiters.retain(|_, waiter| !waiter.is_closed());
@@ -53,9 +53,9 @@ impl Pings {
     }
 
     /// Passes a response to the task that waits for it, if there still is one.
-    pub fn receive(&self, pong: v1::Pong) {
-        if let Some(waiter) = self.0.lock().waiters.remove(&pong.id) {
-            let _ = waiter.send(pong);
+    pub fn receive(&self, response: v1::EgressPong) {
+        if let Some(waiter) = response.pong.and_then(|pong| self.0.lock().waiters.remove(&pong.id)) {
+            let _ = waiter.send(response);
         }
     }
 }

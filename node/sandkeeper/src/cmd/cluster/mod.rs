@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod comparison;
+mod confirm;
 mod health;
 pub mod nodes;
 mod recover;
@@ -124,13 +125,7 @@ enum ClusterCommand {
         name: Option<String>,
     },
     Recover(recover::RecoverArgs),
-    /// Confirm a restore or a recovery, and resume normal operation
-    ///
-    /// Running sandboxes that are not in the restored state are terminated after the grace period. Sandboxes in the
-    /// restored state are started and recovered as usual. Run this once the agents have connected (`agents list`) and
-    /// you have reviewed `agents unknown`.
-    #[command(after_help = "Examples:\n  sandkeeper cluster confirm-restore")]
-    ConfirmRestore,
+    ConfirmRestore(confirm::ConfirmArgs),
     Secure(security::SecureArgs),
 }
 
@@ -175,7 +170,7 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
         }
         ClusterCommand::ListBackups { store } => backup::list(&store, output).await,
         ClusterCommand::Recover(args) => recover::run(args, output).await,
-        ClusterCommand::ConfirmRestore => backup::confirm(context).await,
+        ClusterCommand::ConfirmRestore(args) => confirm::run(&args, context).await,
         ClusterCommand::Secure(args) => security::secure(args, context)
             .await
             .map_err(|error| explain_no_access_service("cluster secure", error)),

@@ -167,7 +167,7 @@ fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
     Some(format!(
         "\nRestored at {} from cluster {} at revision {}; {agents}. Until you run `sandkeeper cluster \
          confirm-restore`, unknown sandboxes are not terminated, and restored sandboxes are not started or \
-         recovered.",
+         recovered. Add --dry-run to see which egress rules, ports, secrets and tokens come back.",
         human::moment(restored.time),
         restored.from_cluster_id,
         restored.revision

@@ -1,6 +1,7 @@
 //! `ClusterService`: the control nodes themselves.
 
 pub(super) mod backup;
+mod restore;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -154,8 +155,16 @@ impl ClusterService for Api {
         &self,
         request: Request<v1::ConfirmRestoreRequest>,
     ) -> Answer<v1::ConfirmRestoreResponse> {
-        let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        self.confirm(call).await.map(Response::new)
+        let call = Call::of(&request, ADMIN_DEADLINE)?;
+        self.unless_stopped(Box::pin(self.confirm(request.get_ref().mode, &call))).await?.map(Response::new)
+    }
+
+    async fn review_restore(
+        &self,
+        request: Request<v1::ReviewRestoreRequest>,
+    ) -> Answer<v1::ReviewRestoreResponse> {
+        let call = Call::of(&request, ADMIN_DEADLINE)?;
+        self.unless_stopped(Box::pin(self.review(request.get_ref().mode, &call))).await?.map(Response::new)
     }
 
     async fn get_status(&self, request: Request<v1::GetStatusRequest>) -> Answer<v1::GetStatusResponse> {

@@ -81,12 +81,6 @@ impl Api {
             from_cluster_id: predecessor.map(|id| id.to_string()).unwrap_or_default(),
         })
     }
-
-    pub(in crate::api) async fn confirm(&self, call: Call) -> Result<v1::ConfirmRestoreResponse, Status> {
-        self.order(Command::ConfirmRestore, &call).await?;
-        let read = self.read(None, call.deadline).await?;
-        Ok(v1::ConfirmRestoreResponse { header: Some(self.header(&read)) })
-    }
 }
 
 fn adopt_command(request: &v1::AdoptSandboxesRequest) -> Result<Command, sandkeeper_statemachine::Rejection> {

@@ -1,4 +1,4 @@
-//! `sandkeeper cluster backup`, `restore` and `confirm-restore`.
+//! `sandkeeper cluster backup` and `restore`.
 
 mod stored;
 
@@ -14,7 +14,6 @@ pub use self::stored::list;
 use crate::cmd::blocking::blocking;
 use crate::cmd::daemon::server::new_node_name;
 use crate::cmd::destination::Destination;
-use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::{Output, with_progress};
@@ -201,20 +200,10 @@ fn restored_text(restored: &ShownRestore) -> String {
          4. Take over the agents and their sandboxes: sandkeeper agents rehome\n     \
             (Restart any agent whose --servers does not reach the new nodes, with the new addresses.)\n  \
          5. Review the sandboxes that are not in the backup: sandkeeper agents unknown\n  \
-         6. Reapply TTL extensions made after the backup: sandkeeper list -A, sandkeeper update NAME --ttl …\n  \
+         6. Review the egress rules, ports, secrets and tokens that come back: sandkeeper cluster confirm-restore --dry-run\n  \
          7. Terminate unknown and expired sandboxes, and resume starts and recovery: sandkeeper cluster confirm-restore"
     );
     format!("{}\n\n{next}", output::fields(rows))
-}
-
-/// Confirms a restore.
-pub async fn confirm(context: &Context) -> Result<(), CliError> {
-    let answer = context.client.confirm_restore().await?;
-    context.output.response(&answer, |_| {
-        "Restore confirmed. Sandboxes that are not in the cluster state will be terminated after the grace \
-         period. Starts and recovery have resumed."
-            .to_owned()
-    })
 }
 
 #[cfg(test)]
@@ -279,7 +268,7 @@ mod tests {
           4. Take over the agents and their sandboxes: sandkeeper agents rehome
              (Restart any agent whose --servers does not reach the new nodes, with the new addresses.)
           5. Review the sandboxes that are not in the backup: sandkeeper agents unknown
-          6. Reapply TTL extensions made after the backup: sandkeeper list -A, sandkeeper update NAME --ttl …
+          6. Review the egress rules, ports, secrets and tokens that come back: sandkeeper cluster confirm-restore --dry-run
           7. Terminate unknown and expired sandboxes, and resume starts and recovery: sandkeeper cluster confirm-restore
         ");
     }
