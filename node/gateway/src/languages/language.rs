@@ -71,28 +71,35 @@ impl Language {
         if let Some(word) = self.run.iter().find(|word| word.contains(OPTIONS) || expand(word, 0).is_none()) {
             return Err(format!(
                 "invalid placeholder in {word:?}; run takes {{memory_bytes}}, {{memory_kib}} and {{memory_mib}}, with \
-                 an optional factor as in {{memory_mib*0.5}}"
+                 an optional factor and deduction as in {{memory_mib*0.5-32}}"
             ));
         }
         Ok(self)
     }
 }
 
-/// Replaces each placeholder such as `{memory_mib*0.5}` by a whole number. Returns `None` if one is invalid.
+/// Replaces each placeholder such as `{memory_mib*0.5-32}` by a whole number. Returns `None` if one is invalid.
 fn expand(word: &str, memory_bytes: u64) -> Option<String> {
     let mut parts = word.split(MEMORY);
     let mut text = parts.next()?.to_owned();
     for part in parts {
         let (placeholder, rest) = part.split_once('}')?;
-        let (unit, factor) = placeholder.split_once('*').unwrap_or((placeholder, "1"));
+        let positive =
+            |word: &str| word.trim().parse().ok().filter(|number: &f64| number.is_finite() && *number > 0.0);
+        // A factor may have a negative exponent.
+        let (product, less) = match placeholder.rsplit_once('-') {
+            Some((product, less)) if !product.ends_with(['e', 'E']) => (product, positive(less)?),
+            _ => (placeholder, 0.0),
+        };
+        let (unit, factor) = product.split_once('*').unwrap_or((product, "1"));
         let unit = match unit.trim() {
             "_bytes" => 1.0,
             "_kib" => 1024.0,
             "_mib" => 1024.0 * 1024.0,
             _ => return None,
         };
-        let factor = factor.trim().parse().ok().filter(|factor: &f64| factor.is_finite() && *factor > 0.0)?;
-        text.push_str(&(memory_bytes as f64 / unit * factor).ceil().to_string());
+        let product: f64 = memory_bytes as f64 / unit * positive(factor)?;
+        text.push_str(&(product - less).max(product / 2.0).ceil().to_string());
         text.push_str(rest);
     }
     Some(text)

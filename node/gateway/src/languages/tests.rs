@@ -37,6 +37,12 @@ fn placeholders_are_replaced_except_in_the_callers_words() {
 }
 
 #[test]
+fn a_deduction_takes_at_most_half() {
+    let languages = load(&format!("{RUBY}run = ['{{memory_mib*5e-1-8}}', '{{memory_mib-60}}']")).unwrap();
+    assert_eq!(languages.get("ruby").unwrap().run_command(64 << 20, &[]), ["24", "32"]);
+}
+
+#[test]
 fn errors_name_their_cause() {
     for (rest, cause) in [
         ("", "missing field `run`"),

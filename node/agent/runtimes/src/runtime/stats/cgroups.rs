@@ -12,6 +12,8 @@ use super::Sample;
 
 /// The highest memory use, in version 2 and in version 1.
 const PEAK_FILES: [&str; 2] = ["memory.peak", "memory.max_usage_in_bytes"];
+/// Fewer major page faults than this mean that the lack of page cache has cost little time.
+const THRASHING_FAULTS: u64 = 200;
 
 /// The directories of a sandbox's own groups: one in version 2, and one for each hierarchy in version 1.
 #[derive(Clone, Default)]
@@ -78,6 +80,19 @@ impl Groups {
         }
         // Version 1 does not count every failure. The charge that fails may be that of a huge page.
         self.peak_memory_bytes().map(|peak| peak + (2 << 20)) >= self.number("memory.limit_in_bytes")
+    }
+
+    /// Whether the processes fill `limit` with hardly any page cache left. The kernel then keeps evicting their code, and
+    /// may take many seconds to kill one.
+    pub(in crate::runtime) fn is_thrashing(&self, limit: u64) -> bool {
+        if !self.has_reached_memory_limit() {
+            return false;
+        }
+        let cache: u64 =
+            ["active_file", "inactive_file"].iter().filter_map(|key| self.field("memory.stat", key)).sum();
+        let least_cache = (limit / 4).min(16 << 20);
+        self.charged_bytes().is_some_and(|bytes| bytes + least_cache > limit + cache)
+            && self.field("memory.stat", "pgmajfault") > Some(THRASHING_FAULTS)
     }
 
     /// Allows at most `more` further processes. Returns the control file and its previous value.

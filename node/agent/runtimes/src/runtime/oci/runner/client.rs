@@ -109,7 +109,7 @@ impl<'a> Runner<'a> {
         let (began, mut checked) = (Instant::now(), Instant::now());
         let (counters, most) = (&groups.counters, limits.output.unwrap_or(u64::MAX));
         let (mut piped, mut written, mut report) = (0, 0, Report::default());
-        let (mut lost_time, mut is_overdue) = (Duration::ZERO, false);
+        let (mut lost_time, mut is_overdue, mut was_thrashing) = (Duration::ZERO, false, false);
         let outcome = loop {
             let sinks: &mut [Sink<'_>] = if piped > most { &mut [] } else { &mut pipes };
             if report.outcome.is_none() && wait(&socket, sinks)? {
@@ -134,13 +134,20 @@ impl<'a> Runner<'a> {
                     "a run was still alive {TIMEOUT:?} after its time limit"
                 )));
             }
-            let mut must_end =
-                is_overdue || piped + written > most || stop.is_some_and(CancellationToken::is_cancelled);
-            if limits.cpu_time.is_some() && checked.elapsed() >= CHECK_INTERVAL {
-                must_end |= counters.cpu_time() > limits.cpu_time;
+            let mut is_out_of_time = is_overdue;
+            if is_overdue || checked.elapsed() >= CHECK_INTERVAL {
+                is_out_of_time |= limits.cpu_time.is_some() && counters.cpu_time() > limits.cpu_time;
+                // Waiting for pages that its own limit has evicted earns a run no more time.
+                if is_out_of_time || report.wall_time > limits.wall_time {
+                    was_thrashing |= counters.is_thrashing(limits.memory);
+                }
                 checked = Instant::now();
             }
-            if must_end {
+            if is_out_of_time
+                || was_thrashing
+                || piped + written > most
+                || stop.is_some_and(CancellationToken::is_cancelled)
+            {
                 socket.shutdown(Shutdown::Write)?;
             }
         };
@@ -156,6 +163,7 @@ impl<'a> Runner<'a> {
             cpu_time: Some(report.cpu_time),
             peak_memory_bytes: Some(counters.peak_memory_bytes().map_or(report.peak_memory, own)),
             ran_out_of_memory: was_refused
+                || was_thrashing
                 || self.was_killed(&groups)?.unwrap_or(report.peak_memory > limits.memory),
         };
         let (wall_time, output_bytes) = (report.wall_time, piped + written);
