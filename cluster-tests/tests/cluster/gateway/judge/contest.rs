@@ -34,6 +34,7 @@ fn the_installed_template_judges_a_contest() {
         assert_eq!(work.cluster.cli(&format!("run --template judge -- {privileges}")).await, "judge\n");
         work.cluster.cli("template update judge --warm-min 1").await;
         every_language_runs(&work).await;
+        habits_get_their_verdicts(&work).await;
         a_language_can_be_added(&work).await;
         compile_errors_are_shown(&work).await;
         runtimes_follow_the_memory_limit(&work).await;
@@ -56,6 +57,21 @@ async fn every_language_runs(work: &Workspace) {
     for (extension, source) in HELLO {
         work.write(&format!("a-1.{extension}"), format!("\u{feff}{source}\n").replace('\n', "\r\n"));
         work.expect(&format!("a-1.{extension} --tests hello --cpu-time-limit 30s"), "accepted").await;
+    }
+}
+
+async fn habits_get_their_verdicts(work: &Workspace) {
+    for name in ["echo/1.in", "echo/1.ans"] {
+        work.write(name, "é 1234567\n".repeat(200_000));
+    }
+    work.write("cat.sh", "cat");
+    work.write("word.sh", "echo word");
+    for section in fs::read_to_string(format!("{PROGRAMS}/habits.txt")).unwrap().split("\n== ").skip(1) {
+        let (heading, source) = section.split_once('\n').unwrap();
+        let words: Vec<_> = heading.splitn(3, ' ').collect();
+        work.write(words[0], source);
+        let line = format!("{} --tests echo --cpu-time-limit 30s", words[2].replace('@', words[0]));
+        work.expect(&line, words[1]).await;
     }
 }
 

@@ -5,6 +5,7 @@ mod cli;
 mod contest;
 mod failover;
 mod failures;
+mod fairness;
 mod hostile;
 mod large;
 mod limits;

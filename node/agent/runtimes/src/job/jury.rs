@@ -27,12 +27,9 @@ static CRASH: LazyLock<Regex> = LazyLock::new(|| {
         // Go
         r"^goroutine \d+ .*\]:$",
         // Shells, and the dynamic linker
-        r"^\S+: (line )?\d+: .*([Ss]yntax error|unexpected EOF while|: (command )?not found|unbound variable|parameter not set)",
+        r"^\S+: (-c: )?(line )?\d+: .*([Ss]yntax error|unexpected EOF while|: (command )?not found|unbound variable|parameter not set)",
         r"^\S*sh: (\d+: )?(syntax error|([Cc]an't|cannot) open |\S+: not found)",
         r"' not found \(required by ",
-        // Ruby and Perl
-        r"^\S+\.rb:\d+:in |\((Load|Syntax)Error\)$",
-        r"^Can't (open perl script|locate \S+ in @INC)",
     ])
 });
 
