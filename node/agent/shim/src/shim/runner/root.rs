@@ -21,7 +21,7 @@ use rustix::mount::{
     fsopen, mount_bind, mount_bind_recursive, move_mount,
 };
 use sandkeeper_agent_base::overlay::{bind_read_only, unshare_mounts};
-use sandkeeper_supervisor::trust::BUNDLE;
+use sandkeeper_supervisor::trust::FILES;
 
 use super::protocol::{FILES_BYTES, Setup};
 
@@ -48,8 +48,11 @@ pub(super) fn prepare() -> io::Result<()> {
     create_shared("base/tmp")?;
     let dev = Path::new("dev");
     LINKS.into_iter().try_for_each(|(name, target)| symlink(target, dev.join(name)))?;
-    let bundle = BUNDLE.strip_prefix("/dev/").filter(|_| Path::new(BUNDLE).exists());
-    let names = || DEVICES.into_iter().chain(bundle);
+    let trusted = FILES
+        .into_iter()
+        .filter(|path| Path::new(path).exists())
+        .filter_map(|path| path.strip_prefix("/dev/"));
+    let names = || DEVICES.into_iter().chain(trusted.clone());
     names().try_for_each(|name| File::create(dev.join(name)).map(drop))?;
     bind_read_only(dev, dev)?;
     names().try_for_each(|name| bind_read_only(&Path::new("/dev").join(name), &dev.join(name)))
