@@ -222,7 +222,7 @@ impl Dockerfile {
         self.recipe.named_contexts.insert(context.clone(), files.to_owned());
         let owner = checked_user(owner.unwrap_or(&self.defaults.user))?;
         let mode = match mode {
-            Some(mode) if is_word(mode, "+-=,") => format!(" --chmod={mode}"),
+            Some(mode) if is_word(mode, "+-=,") => format!(" --chmod={}", symbolic(mode)),
             Some(mode) => return Err(format!("{mode:?} is not a valid file mode")),
             None => String::new(),
         };
@@ -246,6 +246,18 @@ impl Dockerfile {
 
 fn helper(arguments: &[&str]) -> String {
     format!("RUN {}", json!([&[HELPER], arguments].concat()))
+}
+
+/// An octal `--chmod` would also apply to the directories that the copy creates above its files.
+fn symbolic(mode: &str) -> String {
+    let Ok(bits @ ..=0o7777) = u32::from_str_radix(mode, 8) else { return mode.to_owned() };
+    let letters =
+        |bits: u32| [(4_u32, 'r'), (2, 'w'), (1, 'x')].into_iter().filter(move |(bit, _)| bits & bit != 0);
+    let [user, group, others] =
+        [6_u32, 3, 0].map(|shift| letters(bits >> shift).map(|(_, letter)| letter).collect::<String>());
+    let special = [(0o4000_u32, ",u+s"), (0o2000, ",g+s"), (0o1000, ",+t")]
+        .map(|(bit, clause)| if bits & bit == 0 { "" } else { clause });
+    format!("u={user},g={group},o={others}{}", special.concat())
 }
 
 fn checked_user(user: &str) -> Result<&str, String> {
@@ -292,6 +304,11 @@ mod tests {
 
     fn step(kind: &str, args: &[&str], force: bool) -> Step {
         serde_json::from_value(json!({ "type": kind, "args": args, "force": force })).unwrap()
+    }
+
+    #[test]
+    fn octal_modes_become_symbolic() {
+        assert_eq!(["0640", "5751", "+x"].map(symbolic), ["u=rw,g=r,o=", "u=rwx,g=rx,o=x,u+s,+t", "+x"]);
     }
 
     #[test]
