@@ -43,6 +43,12 @@ pub trait Host: Sync {
     /// Downloads a URL to a new file, through the sandbox's network.
     fn download(&self, url: &str, to: &Path) -> io::Result<()>;
 
+    /// Fetches a commit through the sandbox's network. The empty directory `to` gets the working tree as `tree`, and a
+    /// file `commit` with two lines: the hash of the reference, and that of its commit.
+    fn check_out(&self, _repository: &Repository, _to: &Path) -> io::Result<()> {
+        Err(io::Error::new(io::ErrorKind::Unsupported, "this host cannot fetch Git repositories"))
+    }
+
     /// The host id of a container's user or group id.
     fn host_id(&self, id: u32) -> u32;
 
@@ -61,6 +67,26 @@ pub trait Host: Sync {
     /// Whether an earlier, interrupted run of this build has recorded that part.
     fn was_done(&self, _part: &str) -> bool {
         false
+    }
+}
+
+/// A commit of a Git repository.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
+#[non_exhaustive]
+pub struct Repository {
+    /// An `http`, `https` or `git` URL, which may contain a login.
+    pub url: String,
+    /// A branch, a tag, a full reference or a commit's hash. Empty means the default branch.
+    pub reference: String,
+    /// Whether its submodules are checked out too.
+    pub submodules: bool,
+}
+
+impl Repository {
+    /// Whether the reference is a commit's full hash.
+    pub fn names_commit(&self) -> bool {
+        matches!(self.reference.len(), 40 | 64)
+            && self.reference.bytes().all(|digit| digit.is_ascii_hexdigit())
     }
 }
 

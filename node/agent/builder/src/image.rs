@@ -49,7 +49,7 @@ pub(crate) struct Config {
     pub(crate) cmd: Vec<String>,
     #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub(crate) shell: Vec<String>,
-    #[serde(deserialize_with = "nullable", skip_serializing)]
+    #[serde(deserialize_with = "nullable", skip_serializing_if = "Vec::is_empty")]
     pub(crate) on_build: Vec<String>,
     #[serde(deserialize_with = "nullable", skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) labels: BTreeMap<String, String>,

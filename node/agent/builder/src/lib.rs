@@ -21,6 +21,6 @@ pub use cache::Cache;
 pub use context::{digest_of_archive, pack_context, pack_context_except, read_from_archive};
 pub use error::BuildError;
 pub use execute::build;
-pub use host::{BaseImage, Command, Descriptor, Host, Mount, MountSource, RootFs};
+pub use host::{BaseImage, Command, Descriptor, Host, Mount, MountSource, Repository, RootFs};
 pub use log::Log;
 pub use plan::{base_images, check};

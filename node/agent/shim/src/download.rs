@@ -5,13 +5,15 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use reqwest::header::LAST_MODIFIED;
 use sandkeeper_agent_base::causes::with_causes;
 
 /// The variable with the URL.
 pub const URL: &str = "URL";
+/// The variable with the value of the `Authorization` header, if there is one.
+pub const AUTHORIZATION: &str = "AUTHORIZATION";
 /// The file that receives the content.
 pub const TARGET: &str = "/download";
 /// The trusted certificate authorities, if the host has any.
@@ -38,9 +40,12 @@ async fn download() -> Result<(), Box<dyn Error>> {
         // Plain HTTP still works.
         client = client.tls_certs_only([]);
     }
+    let mut request = client.build()?.get(std::env::var(URL)?);
+    if let Ok(value) = std::env::var(AUTHORIZATION) {
+        request = request.header(reqwest::header::AUTHORIZATION, value);
+    }
     // A URL may contain a password or a signature.
-    let response = client.build()?.get(std::env::var(URL)?).send().await;
-    let mut response = response.map_err(reqwest::Error::without_url)?;
+    let mut response = request.send().await.map_err(reqwest::Error::without_url)?;
     if !response.status().is_success() {
         return Err(format!("the server responded with status {}", response.status()).into());
     }
@@ -49,8 +54,6 @@ async fn download() -> Result<(), Box<dyn Error>> {
         file.write_all(&chunk)?;
     }
     let modified = response.headers().get(LAST_MODIFIED).and_then(|value| value.to_str().ok());
-    if let Some(time) = modified.and_then(|text| httpdate::parse_http_date(text).ok()) {
-        file.set_modified(time)?;
-    }
+    file.set_modified(modified.and_then(|text| httpdate::parse_http_date(text).ok()).unwrap_or(UNIX_EPOCH))?;
     Ok(())
 }

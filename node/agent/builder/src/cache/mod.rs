@@ -7,6 +7,8 @@
 //! ```
 //! Nothing is synced. Instead, a record names the boot that wrote it, and is void after the host restarts.
 
+mod mounts;
+
 use std::collections::HashMap;
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -19,11 +21,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::mounts::Lent;
+pub(crate) use self::mounts::Loan;
 use crate::files::{Layer, disk_usage, remove_tree};
 
 const RECORD: &str = "record.json";
 /// Change it with the format of records, or with what an instruction produces.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 const MAX_ENTRIES: usize = 50_000;
 /// The space of an entry's directory and record.
 const ENTRY_BYTES: u64 = 8 << 10;
@@ -36,6 +40,8 @@ pub struct Cache {
     /// The format version and the id of this boot.
     epoch: String,
     index: Mutex<Index>,
+    /// The cache mounts that are in use, by key.
+    lent: Mutex<HashMap<String, Lent>>,
 }
 
 #[derive(Debug, Default)]
@@ -92,6 +98,7 @@ impl Entry {
 }
 
 /// A directory that is deleted on drop, unless it becomes an entry.
+#[derive(Debug)]
 pub(crate) struct Scratch {
     dir: PathBuf,
     is_kept: bool,
@@ -141,7 +148,7 @@ impl Cache {
                 void => index.retired.push(Arc::new(Entry { dir, record: void.unwrap_or_default() })),
             }
         }
-        Ok(Self { dir, max_bytes, epoch, index: Mutex::new(index) })
+        Ok(Self { dir, max_bytes, epoch, index: Mutex::new(index), lent: Mutex::default() })
     }
 
     /// Deletes the least recently used entries until at most `max_bytes` remain, except those that builds are using.
@@ -175,7 +182,7 @@ impl Cache {
     }
 
     /// Removes an entry so that the caller can change it. Its key must never be passed to [`Self::get`].
-    pub(crate) fn take(&self, key: &str) -> Option<Scratch> {
+    fn take(&self, key: &str) -> Option<Scratch> {
         let (entry, _) = self.index.lock().live.remove(key)?;
         fs::remove_file(entry.dir.join(RECORD)).ok()?;
         Some(Scratch { dir: entry.dir.clone(), is_kept: false })
@@ -262,18 +269,20 @@ mod tests {
     }
 
     #[test]
-    fn only_complete_entries_of_this_boot_survive_a_restart() {
+    fn only_complete_entries_of_this_boot_and_version_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut cache = Cache::open(dir.path(), u64::MAX).unwrap();
         put(&cache, "complete", false);
         fs::write(put(&cache, "torn", false).dir.join(RECORD), "{").unwrap();
         fs::create_dir_all(dir.path().join("deep/".repeat(100))).unwrap();
+        cache.epoch = format!("1/{}", cache.epoch.split_once('/').unwrap().1);
+        put(&cache, "outdated", false);
         cache.epoch = "another boot".to_owned();
         put(&cache, "unsynced", false);
         let cache = Cache::open(dir.path(), u64::MAX).unwrap();
         assert_eq!(
-            ["complete", "torn", "unsynced"].map(|key| cache.get(key).is_some()),
-            [true, false, false]
+            ["complete", "torn", "outdated", "unsynced"].map(|key| cache.get(key).is_some()),
+            [true, false, false, false]
         );
         assert!(dir.path().join("deep").exists());
         cache.shrink_to_limit().unwrap();

@@ -1,17 +1,15 @@
 //! Packs a build context on the user's machine.
 
 mod archive;
-mod ignore;
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 pub use self::archive::{digest_of_archive, read_from_archive};
-use self::ignore::Rules;
 use crate::digest::Digesting;
 use crate::error::because;
-use crate::files::{Node, PackOptions, Packer, compress, walk};
+use crate::files::{Filter, PackOptions, Packer, compress};
 use crate::host::Descriptor;
 use crate::image::LAYER_TYPE;
 
@@ -25,40 +23,28 @@ pub fn pack_context(dir: &Path, dockerfile: Option<&Path>, mut out: impl Write) 
 
 /// Like [`pack_context`], with the text of a `.dockerignore` in place of the directory's own.
 pub fn pack_context_except(dir: &Path, ignored: &str, mut out: impl Write) -> io::Result<Descriptor> {
-    pack(dir, &Rules::parse(ignored)?, &mut out)
+    pack(dir, &Filter::of_ignore_file(ignored)?, &mut out)
 }
 
-fn pack(dir: &Path, rules: &Rules, out: &mut dyn Write) -> io::Result<Descriptor> {
+fn pack(dir: &Path, rules: &Filter, out: &mut dyn Write) -> io::Result<Descriptor> {
     let mut out = compress(Digesting::new(out))?;
     let mut packer = Packer::new(&mut out, PackOptions { owner: Some((0, 0)), ..PackOptions::default() });
-    // An excluded directory is added only if an exception includes something in it.
-    let mut deferred: Vec<PathBuf> = Vec::new();
-    walk(dir, &mut |path, node| {
-        deferred.retain(|parent| path.starts_with(parent));
-        if rules.excludes(path) {
-            deferred.push(path.to_owned());
-            return Ok(rules.may_include_below(path));
-        }
-        for parent in deferred.drain(..) {
-            packer.add(&parent, &Node::at(dir.join(&parent))?)?;
-        }
-        packer.add(path, node).map(|()| true)
-    })?;
+    rules.walk(dir, &|| Ok(()), &mut |path, node| packer.add(path, node))?;
     packer.finish()?;
     let mut out = out.finish()?;
     out.flush()?;
     Ok(out.descriptor(LAYER_TYPE))
 }
 
-fn read_rules(dir: &Path, dockerfile: Option<&Path>) -> io::Result<Rules> {
+fn read_rules(dir: &Path, dockerfile: Option<&Path>) -> io::Result<Filter> {
     let own = dockerfile.map(|path| path.with_added_extension("dockerignore"));
     for path in own.into_iter().chain([dir.join(".dockerignore")]) {
-        match fs::read(&path).and_then(|bytes| Rules::parse(&String::from_utf8_lossy(&bytes))) {
+        match fs::read(&path).and_then(|bytes| Filter::of_ignore_file(&String::from_utf8_lossy(&bytes))) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             rules => return rules.map_err(|error| because(path.display(), &error)),
         }
     }
-    Ok(Rules::default())
+    Ok(Filter::default())
 }
 
 #[cfg(test)]

@@ -58,23 +58,25 @@ pub(crate) struct Expander<'a> {
 
 type Input<'a> = Peekable<Chars<'a>>;
 
+/// How a part of a word is read.
+#[derive(Clone, Copy, Default)]
+struct Mode {
+    /// The number of `${` around it.
+    depth: usize,
+    keeps_quotes: bool,
+    keeps_escapes: bool,
+}
+
 impl Expander<'_> {
     /// Expands variables, and removes quotes and escapes.
     pub(crate) fn word(&self, text: &str) -> Result<String> {
-        self.until(&mut text.chars().peekable(), &[], 0)
+        self.until(&mut text.chars().peekable(), &[], Mode::default())
     }
 
     /// Expands the body of a heredoc, in which quotes are ordinary characters.
     pub(crate) fn heredoc(&self, text: &str) -> Result<String> {
-        let (mut input, mut out) = (text.chars().peekable(), String::new());
-        while let Some(c) = input.next() {
-            match c {
-                '$' => out += &self.variable(&mut input, 0)?,
-                '\\' => out.push(input.next_if(|next| matches!(next, '$' | '\\')).unwrap_or(c)),
-                _ => out.push(c),
-            }
-        }
-        Ok(out)
+        let mode = Mode { keeps_quotes: true, ..Mode::default() };
+        Expander { escape: '\\', ..*self }.until(&mut text.chars().peekable(), &[], mode)
     }
 
     /// Parses `NAME=VALUE ...`, or the older form `NAME VALUE`.
@@ -93,14 +95,17 @@ impl Expander<'_> {
     }
 
     /// Reads up to the end, or up to one of `stops` outside quotes.
-    fn until(&self, input: &mut Input<'_>, stops: &[char], depth: usize) -> Result<String> {
+    fn until(&self, input: &mut Input<'_>, stops: &[char], mode: Mode) -> Result<String> {
         let (mut out, mut quote) = (String::new(), None);
         while let Some(c) = input.next_if(|c| quote.is_some() || !stops.contains(c)) {
             match (quote, c) {
                 (Some(open), _) if open == c => quote = None,
-                (None, '"' | '\'') => quote = Some(c),
-                (None | Some('"'), '$') => out += &self.variable(input, depth)?,
-                (None, _) if c == self.escape => out.extend(input.next()),
+                (None, '"' | '\'') if !mode.keeps_quotes => quote = Some(c),
+                (None | Some('"'), '$') => out += &self.variable(input, mode)?,
+                (None, _) if c == self.escape => {
+                    out.extend(mode.keeps_escapes.then_some(c));
+                    out.extend(input.next());
+                }
                 (Some('"'), _) if c == self.escape => {
                     out.push(input.next_if(|next| ['"', '$', c].contains(next)).unwrap_or(c));
                 }
@@ -114,25 +119,31 @@ impl Expander<'_> {
     }
 
     /// Reads what follows a `$`.
-    fn variable(&self, input: &mut Input<'_>, depth: usize) -> Result<String> {
+    fn variable(&self, input: &mut Input<'_>, mode: Mode) -> Result<String> {
         let braced = input.next_if_eq(&'{').is_some();
-        let name: String =
-            std::iter::from_fn(|| input.next_if(|c| c.is_alphanumeric() || *c == '_')).collect();
+        // A shell's positional and special parameters are variables that are never set.
+        let name: String = match input.peek().copied() {
+            Some('0'..='9') => std::iter::from_fn(|| input.next_if(char::is_ascii_digit)).collect(),
+            Some('@' | '*' | '#' | '?' | '-' | '$' | '!') => input.next().into_iter().collect(),
+            _ => std::iter::from_fn(|| input.next_if(|c| c.is_alphanumeric() || *c == '_')).collect(),
+        };
         let value = (self.lookup)(&name);
         self.budget.spend(value.as_ref().map_or(0, String::len))?;
         match (braced, name.is_empty()) {
             (false, true) => return Ok("$".to_owned()),
             (true, true) => bail!("expected the name of a variable after ${{"),
             _ if !braced || input.next_if_eq(&'}').is_some() => return Ok(value.unwrap_or_default()),
-            _ if depth == MAX_DEPTH => bail!("variables are nested more than {MAX_DEPTH} deep"),
+            _ if mode.depth == MAX_DEPTH => bail!("variables are nested more than {MAX_DEPTH} deep"),
             _ => {}
         }
         let colon = input.next_if_eq(&':').is_some();
         let operator = input.next().unwrap_or_default();
-        let doubled = "#%/".contains(operator) && input.next_if_eq(&operator).is_some();
-        let word = self.until(input, if operator == '/' { &['/', '}'] } else { &['}'] }, depth + 1)?;
+        let has_pattern = "#%/".contains(operator);
+        let inner = Mode { depth: 1 + mode.depth, keeps_escapes: has_pattern, ..mode };
+        let doubled = has_pattern && input.next_if_eq(&operator).is_some();
+        let word = self.until(input, if operator == '/' { &['/', '}'] } else { &['}'] }, inner)?;
         input.next_if_eq(&'/');
-        let replacement = self.until(input, &['}'], depth + 1)?;
+        let replacement = self.until(input, &['}'], inner)?;
         if input.next().is_none() {
             bail!("the closing brace of ${{{name} is missing");
         }
@@ -156,7 +167,15 @@ impl Expander<'_> {
         }
         self.budget.spend((value.len() + 1).saturating_mul(pattern.len() + with.len()))?;
         let any = if operator == '#' && !doubled { ".*?" } else { ".*" };
-        let pattern = regex::escape(pattern).replace(r"\?", ".").replace(r"\*", any);
+        let (mut input, mut pattern) = (pattern.chars(), String::new());
+        while let Some(c) = input.next() {
+            match c {
+                '*' => pattern += any,
+                '?' => pattern += ".",
+                '\\' => pattern += &regex::escape(&input.next().unwrap_or(c).to_string()),
+                _ => pattern += &regex::escape(&c.to_string()),
+            }
+        }
         let pattern = match operator {
             '#' => format!("^{pattern}(.*)$"),
             '%' if doubled => format!("^(.*?){pattern}$"),
@@ -208,7 +227,7 @@ mod tests {
     #[test]
     fn heredocs_keep_quotes() {
         with_expander(|expander| {
-            assert_eq!(expander.heredoc(r"it's $V \$V \n").unwrap(), r"it's 1.22.3 $V \n")
+            assert_eq!(expander.heredoc(r"it's $V \$V \n").unwrap(), r"it's 1.22.3 $V n")
         });
     }
 

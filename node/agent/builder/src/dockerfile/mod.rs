@@ -1,19 +1,21 @@
-//! The syntax of Dockerfiles.
+//! The syntax of Dockerfiles, as BuildKit reads it.
 //!
-//! `parse-dockerfile` parses each instruction. The file is split into instructions here, because that crate finds a
-//! heredoc only at the start of a command, and so rejects `RUN cat <<EOF`.
+//! An instruction is a keyword, flags and arguments on one logical line, followed by the bodies of its heredocs. The
+//! arguments stay text here, because their meaning depends on the keyword and on variables.
 
 mod expand;
+mod flags;
 
-use parse_dockerfile::{Flag, Instruction};
+use serde_json::Value;
 
 pub(crate) use self::expand::{Budget, Expander, split_words};
+pub(crate) use self::flags::{Flags, parse_boolean};
 use crate::error::{BuildError, Result, bail};
 
 const MAX_BYTES: usize = 512 << 10;
 const MAX_INSTRUCTIONS: usize = 4_096;
-/// The parser accepts an instruction only within a stage.
-const PROLOGUE: &str = "FROM scratch\n";
+const KEYWORDS: &str = "ADD ARG CMD COPY ENTRYPOINT ENV EXPOSE FROM HEALTHCHECK LABEL MAINTAINER ONBUILD RUN \
+                        SHELL STOPSIGNAL USER VOLUME WORKDIR";
 
 /// A Dockerfile whose instructions and flags are all supported.
 pub(crate) struct Dockerfile {
@@ -27,8 +29,11 @@ pub(crate) struct Statement {
     /// Without line continuations, comments and the bodies of heredocs.
     pub(crate) text: String,
     pub(crate) heredocs: Vec<Heredoc>,
-    /// The input of the parser.
-    source: String,
+    /// In upper case.
+    pub(crate) keyword: String,
+    pub(crate) flags: Flags,
+    /// The text after the flags.
+    pub(crate) arguments: String,
 }
 
 pub(crate) struct Heredoc {
@@ -37,6 +42,8 @@ pub(crate) struct Heredoc {
     /// Variables in the body are not expanded.
     pub(crate) quoted: bool,
     strip_tabs: bool,
+    /// The body with its leading tabs.
+    written: String,
 }
 
 impl Dockerfile {
@@ -70,12 +77,36 @@ fn has_content(line: &str) -> bool {
     line.trim_start().starts_with(|first| first != '#')
 }
 
+/// Reads the parser directives, which end at the first line that is not one.
 fn escape_character(text: &str) -> Result<char> {
-    let head: Vec<&str> = text.lines().take_while(|line| line.starts_with('#')).chain([PROLOGUE]).collect();
-    match parse_dockerfile::parse(&head.join("\n")) {
-        Ok(parsed) => Ok(parsed.parser_directives.escape.map_or('\\', |escape| escape.value.value)),
-        Err(error) => Err(BuildError::new(format!("{error:#}")).at(error.line() as u32)),
+    let directives = text.lines().map_while(|line| line.trim_start().strip_prefix('#')?.split_once('='));
+    for ((name, value), line) in directives.zip(1..) {
+        match (&*name.trim().to_lowercase(), value.trim()) {
+            ("syntax" | "check", _) => {}
+            ("escape", "`") => return Ok('`'),
+            ("escape", other) if !matches!(other, "" | "\\") => {
+                return Err(BuildError::new("the escape character must be \\ or `").at(line));
+            }
+            _ => break,
+        }
     }
+    Ok('\\')
+}
+
+/// The first word in upper case, and the text after it.
+pub(crate) fn split_keyword(text: &str) -> (String, &str) {
+    let (keyword, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
+    (keyword.to_uppercase(), rest.trim_start())
+}
+
+/// The elements of `text`, if it is a JSON array.
+pub(crate) fn json_form(text: &str) -> Result<Option<Vec<String>>> {
+    let string = |value| match value {
+        Value::String(text) => Ok(text),
+        other => bail!("a JSON array may contain only strings; put {other} in double quotes"),
+    };
+    let values = serde_json::from_str::<Vec<Value>>(text).ok();
+    values.map(|values| values.into_iter().map(string).collect()).transpose()
 }
 
 impl Statement {
@@ -92,66 +123,57 @@ impl Statement {
             part = rest.find(|line| has_content(line)).unwrap_or_default();
         }
         let text = (text + part).trim().to_owned();
-        let mut statement = Self { line, source: format!("{PROLOGUE}{text}"), text, heredocs: Vec::new() };
-        if ["RUN", "COPY", "ADD"].contains(&&*statement.keyword()) {
-            statement.heredocs = find_heredocs(&statement.text);
+        let (keyword, arguments) = split_keyword(&text);
+        if !KEYWORDS.split(' ').any(|known| known == keyword) {
+            bail!("unknown instruction '{keyword:.100}'");
         }
-        if !statement.heredocs.is_empty() {
-            statement.source = statement.source.replace("<< ", "<<").replace("<<- ", "<<-");
+        let (flags, arguments) = Flags::parse(&keyword, arguments, escape)?;
+        if arguments.is_empty() && !matches!(&*keyword, "RUN" | "CMD" | "ENTRYPOINT") {
+            bail!("{keyword} needs an argument");
         }
-        for heredoc in &mut statement.heredocs {
-            heredoc.read_body(rest)?;
-            statement.source.extend(["\n", &heredoc.name]);
-        }
-        statement.check_support()?;
-        Ok(statement)
-    }
-
-    pub(crate) fn keyword(&self) -> String {
-        self.text.split_whitespace().next().unwrap_or_default().to_uppercase()
-    }
-
-    pub(crate) fn instruction(&self) -> Result<Instruction<'_>> {
-        match parse_dockerfile::parse_iter(&self.source).and_then(|mut all| all.nth(1).transpose()) {
-            Ok(Some(instruction)) => Ok(instruction),
-            Ok(None) => bail!("expected an instruction"),
-            Err(error) => bail!("{error:#}"),
-        }
-    }
-
-    /// The text after the keyword and the given number of flags.
-    pub(crate) fn arguments(&self, flags: usize) -> &str {
-        (0..=flags)
-            .fold(&self.text, |text, _| text.trim_start_matches(|c: char| !c.is_whitespace()).trim_start())
-    }
-
-    fn check_support(&self) -> Result<()> {
-        let (instruction, keyword) = (self.instruction()?, self.keyword());
-        let (flags, known): (&[Flag<'_>], &[&str]) = match &instruction {
-            Instruction::From(from) => (&from.options, &["platform"]),
-            Instruction::Run(run) => (&run.options, &["mount", "network"]),
-            Instruction::Copy(copy) => (&copy.options, &["from", "chown", "chmod", "link"]),
-            Instruction::Add(add) => (&add.options, &["checksum", "chown", "chmod", "link"]),
-            Instruction::Healthcheck(check) => {
-                (&check.options, &["interval", "timeout", "start-period", "start-interval", "retries"])
+        let inner = if keyword == "ONBUILD" { split_keyword(arguments).0 } else { keyword.clone() };
+        let mut heredocs = match &*inner {
+            "RUN" | "COPY" | "ADD" => find_heredocs(arguments),
+            "ONBUILD" | "FROM" | "MAINTAINER" if keyword == "ONBUILD" => {
+                bail!("{inner} cannot follow ONBUILD")
             }
-            Instruction::Onbuild(_) => {
-                bail!(
-                    "ONBUILD is not supported; move the instruction into the Dockerfiles that use this image"
-                )
-            }
-            _ => return Ok(()),
+            _ => Vec::new(),
         };
-        for flag in flags {
-            let name = &*flag.name.value;
-            if !known.contains(&name) {
-                bail!("{keyword} --{name} is not supported; {keyword} takes --{}", known.join(", --"));
-            }
-            if flag.value.is_none() && name != "link" {
-                bail!("{keyword} --{name} needs a value; write --{name}=VALUE");
-            }
+        for heredoc in &mut heredocs {
+            heredoc.read_body(rest)?;
         }
-        Ok(())
+        let arguments = arguments.to_owned();
+        Ok(Self { line, text, heredocs, keyword, flags, arguments })
+    }
+
+    /// Parses the `ONBUILD` triggers of a base, as if they were written on `line`.
+    pub(crate) fn of_triggers(triggers: &[String], line: u32) -> Result<Vec<Self>> {
+        let parsed = Dockerfile::parse(&triggers.join("\n"));
+        let mut statements = parsed
+            .map_err(|mut error| {
+                error.line = line;
+                error.context("the base has an invalid ONBUILD trigger")
+            })?
+            .statements;
+        for statement in &mut statements {
+            statement.line = line;
+            statement.text.insert_str(0, "ONBUILD ");
+        }
+        Ok(statements)
+    }
+
+    /// The arguments, followed by the bodies of the heredocs as they are written.
+    pub(crate) fn with_heredocs(&self) -> String {
+        let bodies = self.heredocs.iter().flat_map(|heredoc| ["\n", &heredoc.written, &heredoc.name]);
+        std::iter::once(self.arguments.as_str()).chain(bodies).collect()
+    }
+
+    /// The arguments as a JSON array or as words, before expansion.
+    pub(crate) fn list(&self, escape: char) -> Result<Vec<String>> {
+        Ok(json_form(&self.arguments)?.unwrap_or_else(|| {
+            let text = self.arguments.replace("<< ", "<<").replace("<<- ", "<<-");
+            split_words(&text, escape).into_iter().map(str::to_owned).collect()
+        }))
     }
 }
 
@@ -170,8 +192,8 @@ fn find_heredocs(text: &str) -> Vec<Heredoc> {
                 written => written,
             };
             let name = written.replace(['"', '\'', '\\'], "");
-            let (quoted, strip_tabs) = (name != written, marker.starts_with('-'));
-            found.push(Heredoc { name, body: String::new(), quoted, strip_tabs });
+            let (quoted, strip_tabs) = (written.contains(['"', '\'']), marker.starts_with('-'));
+            found.push(Heredoc { name, body: String::new(), quoted, strip_tabs, written: String::new() });
         }
         in_arithmetic =
             (in_arithmetic || word.contains("$((") || word.starts_with("((")) && !word.contains("))");
@@ -181,11 +203,12 @@ fn find_heredocs(text: &str) -> Vec<Heredoc> {
 
 impl Heredoc {
     fn read_body<'a>(&mut self, lines: &mut impl Iterator<Item = &'a str>) -> Result<()> {
-        for line in lines {
-            let line = if self.strip_tabs { line.trim_start_matches('\t') } else { line };
+        for written in lines {
+            let line = if self.strip_tabs { written.trim_start_matches('\t') } else { written };
             if line == self.name {
                 return Ok(());
             }
+            self.written.extend([written, "\n"]);
             self.body.extend([line, "\n"]);
         }
         bail!("the heredoc does not end; add a line with only {:?} and no spaces", self.name)

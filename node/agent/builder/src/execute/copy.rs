@@ -1,37 +1,23 @@
 //! Executes `COPY` and `ADD`.
 
-use std::collections::{HashMap, HashSet};
-use std::fs::{self, File};
-use std::io;
+use std::cell::Cell;
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use percent_encoding::percent_decode_str;
-use sandkeeper_proto::v1::BuildLogKind;
 
+use super::downloads::{Checkout, Downloads};
 use super::inputs::Inputs;
 use super::workspace::Workspace;
 use crate::cache::Scratch;
-use crate::digest::Digesting;
 use crate::error::{Result, bail, because};
-use crate::files::{Match, Node, PackOptions, Packer, Tree, is_archive, walk};
-use crate::plan::{Access, CopyFiles, Source};
+use crate::files::{Chmod, Filter, Match, Node, PackOptions, Pattern, Tree, is_archive, set_owners};
+use crate::host::RootFs;
+use crate::plan::{Access, CopyFiles, Git, Source};
 
-/// The files that one step has downloaded, and their digests, by URL.
-#[derive(Default)]
-pub(super) struct Downloads(HashMap<String, (Scratch, String)>);
-
-impl Downloads {
-    fn get(&mut self, url: &str, workspace: Workspace<'_>) -> io::Result<&(Scratch, String)> {
-        if !self.0.contains_key(url) {
-            let (scratch, mut hash) = (workspace.cache.scratch()?, Digesting::new(io::sink()));
-            workspace.host.download(url, &scratch.blob())?;
-            workspace.set_access(&scratch.blob(), Access::root(0o600))?;
-            io::copy(&mut File::open(scratch.blob())?, &mut hash)?;
-            self.0.insert(url.to_owned(), (scratch, hash.digest()));
-        }
-        Ok(&self.0[url])
-    }
-}
+/// BuildKit's name for a download whose URL has no path.
+const UNNAMED: &str = "__unnamed__";
 
 /// The digests of the sources that the instruction itself does not determine.
 pub(super) fn digests(
@@ -42,11 +28,17 @@ pub(super) fn digests(
     let mut digests = Vec::new();
     for source in &copy.sources {
         match source {
-            Source::Files(path) => digests.push(inputs.content_digest(&copy.from, path, true)?),
-            Source::Url { url, checksum: None } => {
-                digests.push(downloads.get(url, inputs.workspace)?.1.clone())
+            Source::Files { path, include, .. } => {
+                let patterns = (include.as_deref(), &copy.exclude[..]);
+                digests.push(inputs.content_digest(&copy.from, path, Some(patterns))?);
             }
-            Source::Url { .. } | Source::Heredoc { .. } => {}
+            Source::Url { url, checksum: None, .. } => {
+                digests.push(downloads.file(url, inputs.workspace)?.1.clone())
+            }
+            Source::Git(Git { repository, checksum: None, .. }) if !repository.names_commit() => {
+                digests.push(downloads.checkout(repository, inputs.workspace)?.object.clone());
+            }
+            Source::Url { .. } | Source::Git(_) | Source::Heredoc { .. } => {}
         }
     }
     Ok(digests)
@@ -55,41 +47,76 @@ pub(super) fn digests(
 pub(super) fn execute(
     copy: &CopyFiles,
     line: u32,
-    root: &Tree<'_>,
+    layer: &RootFs,
     inputs: &Inputs<'_>,
     downloads: &mut Downloads,
 ) -> Result<()> {
     let workspace = inputs.workspace;
-    let owner = copy.chown.as_deref().map(|owner| root.owner(owner)).transpose()?;
+    let (mut root, warn) = (workspace.mount(layer)?, |text: &str| workspace.warn(line, text));
+    let owner = copy.chown.as_deref().map(|owner| root.owner(owner, &warn)).transpose()?;
     let is_unmapped = |id| id != 0 && workspace.host.host_id(id) == workspace.host.host_id(0);
     if owner.is_some_and(|(uid, gid)| is_unmapped(uid) || is_unmapped(gid)) {
         bail!(
             "the agent runs without root, and lacks the user IDs for --chown; give its user a range in /etc/subuid and /etc/subgid"
         );
     }
-    let target = Target { copy, root, owner, workspace };
+    if copy.link {
+        root = workspace.open(&layer.upper)?;
+    }
+    let target = Target { copy, root: &root, owner, workspace, renamed: Cell::new(0) };
     for source in &copy.sources {
         match source {
-            Source::Files(path) => {
-                let view = inputs.open(&copy.from)?;
+            Source::Files { path, include, unpack } => {
+                let (view, full) =
+                    (inputs.open(&copy.from)?, Path::new(path).join(include.as_deref().unwrap_or_default()));
+                if include.is_some()
+                    && !Pattern::has_wildcards(&full.to_string_lossy())
+                    && view.tree.find_entry(&full)?.is_none()
+                {
+                    view.tree.require(&full)?;
+                }
                 let matches = view.tree.select(path)?;
                 if matches.is_empty() {
-                    workspace.log.push(BuildLogKind::Warning, line, &format!("no files match {path}"));
+                    warn(&format!("no files match {path}"));
                 }
-                target.add_matches(&matches, view.tree.is_context)?;
+                let options = PackOptions {
+                    owner: owner.or(view.tree.is_context.then_some((0, 0))),
+                    ..target.options()
+                };
+                target.add_matches(
+                    &matches,
+                    &Filter::of_copy(include.as_deref(), &copy.exclude)?,
+                    *unpack,
+                    options,
+                )?;
             }
             Source::Heredoc { name, content } => {
-                target.add_file(name, &workspace.new_file(content.as_bytes(), Access::root(0o644))?)?;
+                target.add_file(
+                    name,
+                    &workspace.new_file(content.as_bytes(), Access::root(0o644))?,
+                    false,
+                )?;
             }
-            Source::Url { url, checksum } => {
-                let (file, digest) = downloads.get(url, workspace)?;
+            Source::Url { url, checksum, unpack } => {
+                let (file, digest) = downloads.file(url, workspace)?;
                 if checksum.as_ref().is_some_and(|expected| expected != digest) {
                     bail!("the download has the digest {digest}, which differs from --checksum");
                 }
                 let path = url.split(['?', '#']).next().and_then(|url| url.splitn(4, '/').nth(3));
-                target.add_file(&percent_decode_str(path.unwrap_or_default()).decode_utf8_lossy(), file)?;
+                target.add_file(
+                    &percent_decode_str(path.unwrap_or_default()).decode_utf8_lossy(),
+                    file,
+                    *unpack,
+                )?;
             }
+            Source::Git(git) => target.add_checkout(git, downloads.checkout(&git.repository, workspace)?)?,
         }
+    }
+    if target.renamed.get() > 1 {
+        warn(&format!(
+            "several files were copied to one name, and only the last remains; write {}/",
+            copy.destination
+        ));
     }
     Ok(())
 }
@@ -101,62 +128,90 @@ struct Target<'a> {
     /// From `--chown`.
     owner: Option<(u32, u32)>,
     workspace: Workspace<'a>,
+    /// The number of files that have taken the destination as their name.
+    renamed: Cell<usize>,
 }
 
 impl Target<'_> {
-    fn add_matches(&self, matches: &[Match], is_context: bool) -> Result<()> {
-        let has_several = matches.len() > 1 || self.copy.sources.len() > 1;
+    fn options(&self) -> PackOptions<'_> {
+        PackOptions { owner: self.owner, chmod: self.copy.chmod.as_ref(), ..self.workspace.pack_options() }
+    }
+
+    fn add_matches(
+        &self,
+        matches: &[Match],
+        filter: &Filter,
+        unpack: bool,
+        options: PackOptions<'_>,
+    ) -> io::Result<()> {
         // Consecutive files share a stream. A directory needs its own, because it is compared with the destination.
-        let is_plain = |source: &Match| !self.copy.extract && !source.node.metadata.is_dir();
+        let is_plain = |source: &Match| !unpack && !source.node.metadata.is_dir();
         for group in matches.chunk_by(|a, b| is_plain(a) && is_plain(b)) {
-            let (Match { name, node }, owner) = (&group[0], self.owner.or(is_context.then_some((0, 0))));
+            let Match { name, node } = &group[0];
             if node.metadata.is_dir() {
-                self.add_directory(&node.path, owner)?;
-            } else if self.copy.extract && node.metadata.is_file() && is_archive(&node.path)? {
+                self.add_directory(&node.path, filter, options)?;
+            } else if unpack && node.metadata.is_file() && is_archive(&node.path)? {
                 self.add_archive(&node.path)
                     .map_err(|error| because(format_args!("cannot extract {}", name.display()), &error))?;
             } else {
-                self.add_files(group, owner, has_several)?;
+                self.add_files(group, options)?;
             }
         }
         Ok(())
     }
 
-    fn add_file(&self, name: &str, file: &Scratch) -> Result<()> {
-        let name = Path::new(name).file_name().unwrap_or_default().to_owned();
-        self.add_files(
+    fn add_file(&self, name: &str, file: &Scratch, unpack: bool) -> io::Result<()> {
+        let name = Path::new(name).file_name().unwrap_or(UNNAMED.as_ref()).to_owned();
+        self.add_matches(
             &[Match { name, node: Node::at(file.blob())? }],
-            self.owner,
-            self.copy.sources.len() > 1,
+            &Filter::default(),
+            unpack,
+            self.options(),
         )
     }
 
-    fn add_files(&self, files: &[Match], owner: Option<(u32, u32)>, has_several: bool) -> Result<()> {
+    fn add_checkout(&self, git: &Git, checkout: &Checkout) -> Result<()> {
+        let Checkout { object, commit, .. } = checkout;
+        if git.checksum.as_ref().is_some_and(|start| !commit.starts_with(start) && !object.starts_with(start))
+        {
+            bail!("the repository is at the commit {commit}, which differs from the checksum");
+        }
+        let tree = checkout.open(self.workspace)?;
+        let directory = tree.resolve(Path::new(&git.directory))?;
+        if !tree.is_dir(&directory)? {
+            bail!("the repository has no directory {}", git.directory);
+        }
+        let mut exclude = self.copy.exclude.clone();
+        if !git.keep_git_dir || directory.file_name().is_some() {
+            exclude.push("**/.git".to_owned());
+        }
+        Ok(self.add_directory(
+            &tree.host_path(&directory),
+            &Filter::of_copy(None, &exclude)?,
+            self.options(),
+        )?)
+    }
+
+    fn add_files(&self, files: &[Match], options: PackOptions<'_>) -> io::Result<()> {
         let destination = self.root.resolve(Path::new(&self.copy.destination))?;
-        if !self.copy.into_directory && !self.root.is_dir(&destination)? {
-            if has_several {
-                bail!(
-                    "several sources need a directory as their destination; write {}/",
-                    self.copy.destination
-                );
-            }
-            let parent = destination.parent().unwrap_or(Path::new(""));
-            self.workspace.create_directories(self.root, parent, self.owner.unwrap_or_default())?;
-            return Ok(self.transfer(owner, &|packer| packer.add(&destination, &files[0].node))?);
+        if !self.copy.into_directory
+            && !self.root.is_dir(&destination)?
+            && let Some((parent, last)) = destination.parent().zip(files.last())
+        {
+            self.renamed.set(self.renamed.get() + files.len());
+            self.create_directories(parent)?;
+            return self
+                .workspace
+                .transfer(&self.root.root, options, &|packer| packer.add(&destination, &last.node));
         }
-        self.create_destination()?;
-        for Match { name, .. } in files {
-            if name.is_empty() {
-                bail!("the source has no file name; add one to the destination");
-            }
-            self.check_replaceable(&destination.join(name))?;
-        }
-        Ok(self.transfer(owner, &|packer| {
+        self.create_directories(&destination)?;
+        files.iter().try_for_each(|file| self.check_replaceable(&destination.join(&file.name)))?;
+        self.workspace.transfer(&self.root.root, options, &|packer| {
             files.iter().try_for_each(|Match { name, node }| {
                 packer.forget_links();
                 packer.add(&destination.join(name), node)
             })
-        })?)
+        })
     }
 
     /// Fails if a file at `target` would delete a directory. Its parent must be resolved.
@@ -171,58 +226,56 @@ impl Target<'_> {
     }
 
     /// Merges the contents of a directory into the destination.
-    fn add_directory(&self, source: &Path, owner: Option<(u32, u32)>) -> io::Result<()> {
-        let destination = self.create_destination()?;
-        // A link to a directory, such as /bin, stays and receives the files. The links are found first, because the
-        // destination must not be read while it changes.
-        let mut links = HashSet::new();
-        walk(source, &mut |path, node| {
-            self.workspace.host.check(0)?;
+    fn add_directory(&self, source: &Path, filter: &Filter, options: PackOptions<'_>) -> io::Result<()> {
+        let (destination, check) =
+            (self.root.resolve(Path::new(&self.copy.destination))?, || self.root.check());
+        self.create_directories(&destination)?;
+        // The directories that stay are found first, because the destination must not be read while it changes.
+        let (mut kept, mut new) = (HashSet::new(), None::<PathBuf>);
+        filter.walk(source, &check, &mut |path, node| {
+            if new.as_ref().is_some_and(|directory| path.starts_with(directory)) {
+                return Ok(());
+            }
             let parent = self.root.resolve(destination.join(path).parent().unwrap_or(&destination))?;
             let target = parent.join(path.file_name().unwrap_or_default());
             if !node.metadata.is_dir() {
-                return self.check_replaceable(&target).map(|()| false);
+                self.check_replaceable(&target)?;
+            } else if !self.root.is_dir(&target)? {
+                new = Some(path.to_owned());
+            } else if self.root.host_path(&target).is_symlink() {
+                // A link to a directory, such as /bin, receives the files.
+                kept.insert(path.to_owned());
+            } else if filter.excludes(path) {
+                // A directory that only leads to the selected files keeps its owner.
+                fs::set_permissions(self.root.host_path(&target), node.metadata.permissions())?;
+                kept.insert(path.to_owned());
             }
-            if !self.root.is_dir(&target)? {
-                return Ok(false);
-            }
-            if self.root.host_path(&target).is_symlink() {
-                links.insert(path.to_owned());
-            }
-            Ok(true)
+            Ok(())
         })?;
-        self.transfer(owner, &|packer| {
-            walk(source, &mut |path, node| {
-                if !links.contains(path) {
-                    packer.add(&destination.join(path), node)?;
-                }
-                Ok(true)
+        self.workspace.transfer(&self.root.root, options, &|packer| {
+            filter.walk(source, &check, &mut |path, node| {
+                if kept.contains(path) { Ok(()) } else { packer.add(&destination.join(path), node) }
             })
         })
     }
 
+    /// `--chmod` and `--exclude` do not apply to the files of an archive.
     fn add_archive(&self, archive: &Path) -> io::Result<()> {
-        if self.owner.is_none() && self.copy.chmod.is_none() {
-            return self.workspace.extract(archive, &self.root.host_path(&self.create_destination()?));
-        }
-        let scratch = self.workspace.new_directory(Access::root(0o755))?;
-        self.workspace.extract(archive, &scratch.files())?;
-        self.add_directory(&scratch.files(), self.owner)
+        let (workspace, destination) =
+            (self.workspace, self.root.resolve(Path::new(&self.copy.destination))?);
+        workspace.create_directories(self.root, &destination, self.owner, None)?;
+        let directory = self.root.host_path(&destination);
+        workspace.extract(archive, &directory)?;
+        let Some((uid, gid)) = self.owner else { return Ok(()) };
+        set_owners(
+            archive,
+            &workspace.open(&directory)?,
+            (workspace.host.host_id(uid), workspace.host.host_id(gid)),
+        )
     }
 
-    /// Creates the destination as a directory, and returns its resolved path.
-    fn create_destination(&self) -> io::Result<PathBuf> {
-        let path = self.root.resolve(Path::new(&self.copy.destination))?;
-        self.workspace.create_directories(self.root, &path, self.owner.unwrap_or_default())?;
-        Ok(path)
-    }
-
-    fn transfer(
-        &self,
-        owner: Option<(u32, u32)>,
-        pack: &dyn Fn(&mut Packer<'_>) -> io::Result<()>,
-    ) -> io::Result<()> {
-        let options = PackOptions { owner, chmod: self.copy.chmod.as_ref(), ..self.workspace.pack_options() };
-        self.workspace.transfer(&self.root.root, options, pack)
+    fn create_directories(&self, path: &Path) -> io::Result<()> {
+        let mode = self.copy.chmod.as_ref().and_then(Chmod::of_destination);
+        self.workspace.create_directories(self.root, path, self.owner, mode)
     }
 }

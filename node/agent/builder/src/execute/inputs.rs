@@ -12,7 +12,7 @@ use super::workspace::Workspace;
 use crate::cache::{Entry, Scratch, Value};
 use crate::digest::Digesting;
 use crate::error::because;
-use crate::files::{Match, PackOptions, Packer, Tree};
+use crate::files::{Filter, Match, Node, PackOptions, Packer, Tree};
 use crate::plan::{Access, Origin};
 
 const MAX_IMAGES: usize = 64;
@@ -33,6 +33,17 @@ pub(super) struct View<'a> {
     pub(super) tree: Tree<'a>,
     /// The unused writable layer of its overlay.
     _upper: Option<Scratch>,
+}
+
+impl View<'_> {
+    /// Finds the source of a mount.
+    pub(super) fn mountable(&self, source: &str) -> io::Result<Node> {
+        let node = self.tree.require(Path::new(source))?;
+        if !node.metadata.is_dir() && !node.metadata.is_file() {
+            return Err(io::Error::other(format!("{source} is neither a file nor a directory")));
+        }
+        Ok(node)
+    }
 }
 
 impl<'a> Inputs<'a> {
@@ -97,30 +108,46 @@ impl<'a> Inputs<'a> {
         Ok(View { tree: self.workspace.mount(&root)?, _upper: Some(upper) })
     }
 
+    /// Scratch space with a copy of a mount's source at [`Scratch::files`].
+    pub(super) fn copy_of(&self, origin: &Origin, source: &str) -> io::Result<Scratch> {
+        let (workspace, view) = (self.workspace, self.open(origin)?);
+        let (node, scratch, name) =
+            (view.mountable(source)?, workspace.cache.scratch()?, Path::new("source"));
+        fs::create_dir(scratch.work())?;
+        workspace.transfer(&File::open(scratch.work())?, workspace.pack_options(), &|packer| {
+            packer.add_tree(name, &node, &Filter::default())
+        })?;
+        fs::rename(scratch.work().join(name), scratch.files())?;
+        Ok(scratch)
+    }
+
     /// The digest of the names, contents and attributes of a source, without times. It is itself cached, so an
     /// unchanged build reads no files.
+    ///
+    /// `patterns`: the arguments of [`Filter::of_copy`], for a copy. Only then can `source` have wildcards.
     pub(super) fn content_digest(
         &self,
         origin: &Origin,
         source: &str,
-        wildcards: bool,
+        patterns: Option<(Option<&str>, &[String])>,
     ) -> io::Result<String> {
         let workspace = self.workspace;
         let key = match origin {
-            Origin::Context(digest) => workspace.key("context files", &(digest, source, wildcards))?,
-            _ => workspace.key("image files", &(self.snapshot(origin)?.id, source, wildcards))?,
+            Origin::Context(digest) => workspace.key("context files", &(digest, source, patterns))?,
+            _ => workspace.key("image files", &(self.snapshot(origin)?.id, source, patterns))?,
         };
         if let Some(Value::Digest(digest)) = workspace.cache.get(&key).as_deref().map(Entry::value) {
             return Ok(digest.clone());
         }
         let (view, mut hash) = (self.open(origin)?, Digesting::new(io::sink()));
         let mut packer = Packer::new(&mut hash, PackOptions { omit_times: true, ..workspace.pack_options() });
-        if wildcards {
+        if let Some((include, exclude)) = patterns {
+            let filter = Filter::of_copy(include, exclude)?;
             for Match { name, node } in view.tree.select(source)? {
-                packer.add_tree(&Path::new("source").join(name), &node)?;
+                packer.add_tree(&Path::new("source").join(name), &node, &filter)?;
             }
         } else {
-            packer.add_tree(Path::new("source"), &view.tree.require(Path::new(source))?)?;
+            packer.add_tree(Path::new("source"), &view.mountable(source)?, &Filter::default())?;
         }
         // Files from a context get another owner than the same files from an image.
         packer.add_marker(Path::new(if view.tree.is_context { "context" } else { "image" }))?;

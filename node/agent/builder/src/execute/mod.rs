@@ -1,6 +1,8 @@
 //! Executes a plan, one step at a time. Everything here blocks.
 
+mod cache_mounts;
 mod copy;
+mod downloads;
 mod gzip;
 mod inputs;
 mod mount_points;
@@ -14,7 +16,7 @@ use std::sync::Arc;
 
 use sandkeeper_proto::v1::{BuildFailure, BuildLogKind, BuildRecipe, BuildResult, BuildSecrets, BuildTask};
 
-use self::copy::Downloads;
+use self::downloads::Downloads;
 use self::inputs::Inputs;
 use self::snapshot::Snapshot;
 use self::workspace::Workspace;
@@ -194,12 +196,12 @@ impl Builder<'_> {
             Action::Workdir { path, user } => {
                 let (tree, path) = (workspace.mount(&root)?, Path::new(path));
                 if !tree.is_dir(path)? {
-                    workspace.create_directories(&tree, path, tree.owner(user)?)?;
+                    let owner =
+                        (!user.is_empty()).then(|| tree.owner(user, &|text| workspace.warn(step.line, text)));
+                    workspace.create_directories(&tree, path, owner.transpose()?, None)?;
                 }
             }
-            Action::Copy(copy) => {
-                copy::execute(copy, step.line, &workspace.mount(&root)?, &self.inputs, downloads)?
-            }
+            Action::Copy(copy) => copy::execute(copy, step.line, &root, &self.inputs, downloads)?,
             Action::Run(run) => run::execute(run, step.line, root, &self.inputs, self.secrets, is_forced)?,
         }
         Ok(scratch)

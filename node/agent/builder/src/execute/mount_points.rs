@@ -9,7 +9,7 @@ use crate::cache::Scratch;
 use crate::error::{Result, bail, because};
 use crate::files::Tree;
 use crate::host::{Command, Mount, MountSource};
-use crate::plan::{RESERVED, SHARED_MEMORY, check_target};
+use crate::plan::{REPLACEABLE, RESERVED, check_target};
 
 /// Puts the mount points into a layer of their own, so that they do not enter the image, and returns that layer.
 /// Replaces each target with its resolved path, so that the OCI runtime follows no link.
@@ -25,13 +25,26 @@ pub(super) fn prepare(command: &mut Command, workspace: Workspace<'_>) -> Result
     for path in workspace.host.mounted_files() {
         create(workspace, &tree, Path::new(path), false)?;
     }
-    create(workspace, &tree, Path::new(&command.working_dir), true)?;
+    create_working_dir(workspace, &tree, command)?;
     let targets = create_targets(workspace, &tree, &command.mounts)?;
     for (mount, target) in command.mounts.iter_mut().zip(targets) {
         mount.target = target;
     }
     command.root.lower.insert(0, layer.files());
     Ok(layer)
+}
+
+/// Unlike a mount point, a missing working directory enters the image.
+fn create_working_dir(workspace: Workspace<'_>, tree: &Tree<'_>, command: &Command) -> io::Result<()> {
+    let path = tree.resolve(Path::new(&command.working_dir))?;
+    if tree.is_dir(&path)? {
+        return Ok(());
+    }
+    create(workspace, tree, Path::new(&command.working_dir), true)?;
+    workspace.transfer(&File::open(&command.root.upper)?, workspace.pack_options(), &|packer| {
+        let mut directories = path.ancestors().filter(|directory| directory.file_name().is_some());
+        directories.try_for_each(|directory| packer.add(directory, &tree.require(directory)?))
+    })
 }
 
 /// Returns the resolved target of each mount.
@@ -44,7 +57,7 @@ fn create_targets(workspace: Workspace<'_>, tree: &Tree<'_>, mounts: &[Mount]) -
             earlier().find_map(|(outer, at)| Some(at.join(target.strip_prefix(&outer.target).ok()?)));
         let resolved = match nested {
             Some(path) => path.components().collect(),
-            None if target.starts_with(SHARED_MEMORY) => target.clone(),
+            None if REPLACEABLE.iter().any(|path| target.starts_with(path)) => target.clone(),
             None => Path::new("/").join(tree.resolve(target)?),
         };
         check_target(&resolved)?;
@@ -53,7 +66,7 @@ fn create_targets(workspace: Workspace<'_>, tree: &Tree<'_>, mounts: &[Mount]) -
             earlier().find_map(|(outer, at)| Some((outer, resolved.strip_prefix(at).ok()?)))
             && let MountSource::Bind { path, .. } = &outer.source
         {
-            let files = Tree { root: File::open(path)?, is_context: false, host: tree.host };
+            let files = workspace.open(path)?;
             if !target.starts_with(&outer.target) || files.resolve(within)? != within {
                 bail!(
                     "the target {} is nested in the mount at {} through a link; use a path without links",
@@ -74,9 +87,9 @@ fn create(workspace: Workspace<'_>, tree: &Tree<'_>, path: &Path, is_dir: bool) 
     let create = || {
         let resolved = tree.resolve(path)?;
         if is_dir {
-            workspace.create_directories(tree, &resolved, (0, 0))?;
+            workspace.create_directories(tree, &resolved, None, None)?;
         } else if let (None, Some(parent)) = (tree.find(&resolved)?, resolved.parent()) {
-            workspace.create_directories(tree, parent, (0, 0))?;
+            workspace.create_directories(tree, parent, None, None)?;
             File::create_new(tree.host_path(&resolved))?;
         }
         Ok(())

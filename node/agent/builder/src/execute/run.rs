@@ -1,23 +1,25 @@
 //! Executes `RUN`.
 
-use std::fs::File;
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use sandkeeper_proto::v1::{BuildLogKind, BuildSecrets};
+use sandkeeper_proto::v1::BuildSecrets;
 
 use super::inputs::Inputs;
-use super::mount_points;
-use crate::cache::{Scratch, Value};
+use super::{cache_mounts, mount_points};
+use crate::cache::{Loan, Scratch};
 use crate::error::{BuildError, Result, bail};
 use crate::host::{Command, Mount, MountSource, RootFs};
 use crate::log::Output;
-use crate::plan::{Access, MountKind, Origin, Run, RunMount};
+use crate::plan::{Access, CacheMount, MountKind, Origin, Run, RunMount};
 
-/// The digests of the files in bind mounts.
+/// The digests of the files in bind mounts, and of those that caches start with.
 pub(super) fn digests(run: &Run, inputs: &Inputs<'_>) -> io::Result<Vec<String>> {
     let digest = |mount: &RunMount| match &mount.kind {
-        MountKind::Bind { from, source } => Some(inputs.content_digest(from, source, false)),
+        MountKind::Bind { from, source } | MountKind::Cache(CacheMount { from: Some(from), source, .. }) => {
+            Some(inputs.content_digest(from, source, None))
+        }
         _ => None,
     };
     run.mounts.iter().filter_map(digest).collect()
@@ -34,25 +36,26 @@ pub(super) fn execute(
     let command = Command {
         root,
         args: run.args.clone(),
-        env: [&run.env[..], &run.proxies].concat(),
+        env: run.env.clone(),
         user: run.user.clone(),
         working_dir: run.working_dir.clone(),
         mounts: Vec::new(),
         network: run.network,
     };
     let workspace = inputs.workspace;
-    let mut setup =
-        Setup { command, run, inputs, secrets, is_forced, temporary: Vec::new(), caches: Vec::new() };
+    let caches = cache_mounts::acquire(run, inputs, is_forced)?;
+    let mut setup = Setup { command, run, inputs, secrets, temporary: Vec::new(), caches };
+    for pair in &run.proxies {
+        setup.set_variable(pair.clone());
+    }
     run.mounts.iter().try_for_each(|mount| setup.add(mount))?;
     setup.temporary.push(mount_points::prepare(&mut setup.command, workspace)?);
     let mut output = Output::new(workspace.log, line);
     let exit_code = workspace.host.run(&setup.command, &mut |bytes| output.write(bytes));
-    let (tail, exit_code) = (output.finish(), exit_code?);
-    for (key, directory) in setup.caches {
-        if let Err(error) = workspace.cache.put(key, directory, Value::Nothing, true) {
-            workspace.log.push(BuildLogKind::Warning, line, &format!("cannot keep a cache mount: {error}"));
-        }
+    if exit_code.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::StorageFull) {
+        setup.caches.values().for_each(Loan::discard);
     }
+    let (tail, exit_code) = (output.finish(), exit_code?);
     if exit_code == 0 {
         return Ok(());
     }
@@ -69,24 +72,24 @@ struct Setup<'a> {
     run: &'a Run,
     inputs: &'a Inputs<'a>,
     secrets: &'a BuildSecrets,
-    /// The step ignores the cache, so it empties its cache mounts, unless an earlier step has.
-    is_forced: bool,
     temporary: Vec<Scratch>,
-    /// Cache mounts, with their keys. A parallel build gets an empty directory meanwhile.
-    caches: Vec<(String, Scratch)>,
+    caches: BTreeMap<String, Loan<'a>>,
 }
 
 impl Setup<'_> {
+    fn set_variable(&mut self, pair: String) {
+        self.command.env.retain(|old| old.split('=').next() != pair.split('=').next());
+        self.command.env.push(pair);
+    }
+
     fn add(&mut self, mount: &RunMount) -> Result<()> {
-        let workspace = self.inputs.workspace;
         if let MountKind::Secret { id, env: Some(name), .. } = &mount.kind
             && let Some(value) = self.secrets.files.get(id)
         {
             let Some(value) = str::from_utf8(value).ok().filter(|value| !value.contains('\0')) else {
                 bail!("the secret {id:?} is not text; mount it as a file");
             };
-            self.command.env.retain(|pair| pair.split('=').next() != Some(name));
-            self.command.env.push(format!("{name}={value}"));
+            self.set_variable(format!("{name}={value}"));
         }
         let Some(target) = mount.target.as_ref().map(PathBuf::from) else { return Ok(()) };
         let bind = |path| MountSource::Bind { path, read_only: mount.read_only };
@@ -98,24 +101,12 @@ impl Setup<'_> {
                 None => return Ok(()),
             },
             MountKind::Bind { from, source } => {
-                let targets = self.run.mounts.iter().filter_map(|other| other.target.as_ref());
-                let has_nested = targets.filter(|other| Path::new(other).starts_with(&target)).count() > 1;
-                bind(self.bind_source(from, Path::new(source), mount.read_only && !has_nested)?)
+                bind(self.bind_source(from, source, mount.read_only && !self.run.has_mounts_in(mount))?)
             }
-            MountKind::Cache { id, access } => {
-                let key = workspace.key("cache mount", &(id, access))?;
-                let is_reset = self.is_forced
-                    && !workspace.host.was_done(&key)
-                    && self.inputs.reset_caches.borrow_mut().insert(key.clone());
-                let kept = workspace.cache.take(&key).filter(|_| !is_reset);
-                if is_reset {
-                    workspace.host.record_done(&key);
-                }
-                let directory = kept.map_or_else(|| workspace.new_directory(*access), Ok)?;
-                let path = directory.files();
-                self.caches.push((key, directory));
-                bind(path)
+            MountKind::Cache(cache) => {
+                bind(self.caches[&cache_mounts::key(cache, self.inputs)?].path.clone())
             }
+            MountKind::Ssh => return Ok(()),
         };
         self.command.mounts.push(Mount { target, source });
         Ok(())
@@ -129,20 +120,14 @@ impl Setup<'_> {
     }
 
     /// Returns a part of a context itself if it stays unchanged, and otherwise a copy.
-    fn bind_source(&mut self, from: &Origin, source: &Path, stays_unchanged: bool) -> io::Result<PathBuf> {
-        let (workspace, view) = (self.inputs.workspace, self.inputs.open(from)?);
-        let node = view.tree.require(source)?;
-        if !node.metadata.is_dir() && !node.metadata.is_file() {
-            return Err(io::Error::other(format!("{} is neither a file nor a directory", source.display())));
-        }
+    fn bind_source(&mut self, from: &Origin, source: &str, stays_unchanged: bool) -> io::Result<PathBuf> {
         if let (Origin::Context(digest), true) = (from, stays_unchanged) {
-            return Ok(self.inputs.context(digest)?.files().join(view.tree.resolve(source)?));
+            let view = self.inputs.open(from)?;
+            view.mountable(source)?;
+            return Ok(self.inputs.context(digest)?.files().join(view.tree.resolve(Path::new(source))?));
         }
-        let (scratch, name) = (workspace.new_directory(Access::root(0o755))?, Path::new("source"));
-        workspace.transfer(&File::open(scratch.files())?, workspace.pack_options(), &|packer| {
-            packer.add_tree(name, &node)
-        })?;
-        let path = scratch.files().join(name);
+        let scratch = self.inputs.copy_of(from, source)?;
+        let path = scratch.files();
         self.temporary.push(scratch);
         Ok(path)
     }

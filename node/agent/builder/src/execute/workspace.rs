@@ -2,9 +2,10 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufReader, ErrorKind, Write as _};
-use std::os::unix::fs::{PermissionsExt as _, lchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_proto::v1::BuildLogKind;
 use serde::Serialize;
 
 use crate::cache::{Cache, Scratch};
@@ -66,6 +67,14 @@ impl<'a> Workspace<'a> {
         Ok(Tree { root: self.host.mount(root)?, is_context: false, host: Some(self.host) })
     }
 
+    pub(super) fn open(&self, directory: &Path) -> io::Result<Tree<'a>> {
+        Ok(Tree { root: File::open(directory)?, is_context: false, host: Some(self.host) })
+    }
+
+    pub(super) fn warn(&self, line: u32, text: &str) {
+        self.log.push(BuildLogKind::Warning, line, text);
+    }
+
     /// `path` must not be a link.
     pub(super) fn set_access(
         &self,
@@ -76,19 +85,31 @@ impl<'a> Workspace<'a> {
         fs::set_permissions(path, Permissions::from_mode(mode))
     }
 
-    /// Creates a directory and its parents, and gives those that are new to `owner`.
+    /// Creates a directory and its parents. Those that are new belong to root and have the mode 755 by default, and
+    /// inherit from a setgid parent.
     pub(super) fn create_directories(
         &self,
         tree: &Tree<'_>,
         path: &Path,
-        owner: (u32, u32),
+        owner: Option<(u32, u32)>,
+        mode: Option<u32>,
     ) -> io::Result<()> {
+        const SETGID: u32 = 0o2000;
         let mut current = PathBuf::new();
         for name in &tree.resolve(path)? {
             current.push(name);
             let directory = tree.host_path(&current);
             match fs::create_dir(&directory) {
-                Ok(()) => self.set_access(&directory, Access { owner, mode: 0o755 })?,
+                Ok(()) => {
+                    let (inherited, (uid, gid)) =
+                        (fs::symlink_metadata(&directory)?.mode() & SETGID, owner.unwrap_or_default());
+                    let gid = (owner.is_some() || inherited == 0).then(|| self.host.host_id(gid));
+                    lchown(&directory, Some(self.host.host_id(uid)), gid)?;
+                    fs::set_permissions(
+                        &directory,
+                        Permissions::from_mode(mode.unwrap_or(0o755) | inherited),
+                    )?;
+                }
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
                 Err(_) if fs::symlink_metadata(directory)?.is_dir() => {}
                 Err(_) => {

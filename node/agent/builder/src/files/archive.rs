@@ -1,12 +1,18 @@
 //! Compressed tar archives.
 
-use std::fs::File;
+use std::ffi::OsStr;
+use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Read, Write};
-use std::path::Path;
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::lchown;
+use std::path::{Path, PathBuf};
 
+use rustix::fs::{XattrFlags, lsetxattr};
 use sandkeeper_archive::Compression;
 
-use super::pack::MAX_BYTES;
+use super::pack::{MAX_BYTES, capabilities};
+use super::tree::Tree;
+use super::walk::Node;
 
 /// The most memory for decompressing xz. `xz -9` needs 65 MiB. zstd has the same limit by default.
 const MAX_XZ_KIB: u32 = 128 << 10;
@@ -31,6 +37,35 @@ pub(crate) fn decompress(path: &Path) -> io::Result<Box<dyn Read>> {
         Some(Compression::Xz) => Box::new(lzma_rust2::XzReader::new_mem_limit(file, true, MAX_XZ_KIB)),
         _ => Box::new(file),
     })
+}
+
+/// Gives the files of an archive that was extracted into `tree` to other host ids.
+pub(crate) fn set_owners(archive: &Path, tree: &Tree<'_>, (uid, gid): (u32, u32)) -> io::Result<()> {
+    for entry in tar::Archive::new(decompress(archive)?).entries()? {
+        tree.check()?;
+        let Some(Node { path, metadata }) = tree.find_entry(&extracted_path(&mut entry?)?)? else { continue };
+        // A change of owner clears capabilities and setuid bits.
+        let capabilities = capabilities(&path);
+        lchown(&path, Some(uid), Some(gid))?;
+        if metadata.is_file() {
+            fs::set_permissions(&path, metadata.permissions())?;
+        }
+        if let Some(value) = capabilities {
+            lsetxattr(&path, "security.capability", &value, XattrFlags::empty())?;
+        }
+    }
+    Ok(())
+}
+
+/// The header of a sparse file in PAX format has only a placeholder for its path.
+fn extracted_path(entry: &mut tar::Entry<'_, Box<dyn Read>>) -> io::Result<PathBuf> {
+    let stated = entry.path()?.into_owned();
+    if !entry.header().entry_type().is_file() {
+        return Ok(stated);
+    }
+    let mut extensions = entry.pax_extensions()?.into_iter().flatten().flatten();
+    let name = extensions.find(|extension| extension.key_bytes() == b"GNU.sparse.name");
+    Ok(name.map_or(stated, |name| OsStr::from_bytes(name.value_bytes()).into()))
 }
 
 /// Whether a regular file starts with a valid tar header, after decompression.

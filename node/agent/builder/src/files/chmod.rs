@@ -5,6 +5,7 @@ use serde::Serialize;
 use crate::error::{Result, bail};
 
 const MAX_BYTES: usize = 64;
+const OPERATORS: [char; 3] = ['+', '-', '='];
 
 /// An octal mode, or a symbolic one such as `u=rwX,go-w`.
 #[derive(Clone, Debug, Serialize)]
@@ -16,6 +17,11 @@ impl Chmod {
             bail!("--chmod={text} is invalid; write it like 755 or u=rwX,go=rX");
         }
         Ok(Self(text.to_owned()))
+    }
+
+    /// The mode of the directories that a copy creates for its destination. Only an octal value sets it.
+    pub(crate) fn of_destination(&self) -> Option<u32> {
+        u32::from_str_radix(&self.0, 8).ok().map(|mode| mode & 0o777)
     }
 
     pub(crate) fn apply(&self, mode: u32, is_dir: bool) -> u32 {
@@ -32,16 +38,18 @@ fn change(text: &str, mut mode: u32, is_dir: bool) -> Option<u32> {
         letters.chars().try_fold(0, |all, letter| Some(all | values[known.find(letter)?]))
     };
     for clause in text.split(',') {
-        let (who, action) = clause.split_at(clause.find(['+', '-', '='])?);
-        let who = bits(if who.is_empty() { "a" } else { who }, "ugoa", &[0o4700, 0o2070, 0o1007, 0o7777])?;
-        let [u, g, o] = [6, 3, 0].map(|shift| ((mode >> shift) & 7) * 0o111);
-        let what =
-            who & bits(&action[1..], "rwxXstugo", &[0o444, 0o222, 0o111, search, 0o6000, 0o1000, u, g, o])?;
-        mode = match &action[..1] {
-            "+" => mode | what,
-            "-" => mode & !what,
-            _ => (mode & !who) | what,
-        };
+        let (who, actions) = clause.split_at(clause.find(OPERATORS)?);
+        let who = bits(if who.is_empty() { "a" } else { who }, "ugoa", &[0o4700, 0o2070, 0o0007, 0o7777])?;
+        for (operator, letters) in actions.matches(OPERATORS).zip(actions.split(OPERATORS).skip(1)) {
+            let [u, g, o] = [6, 3, 0].map(|shift| ((mode >> shift) & 7) * 0o111);
+            let what =
+                who & bits(letters, "rwxXstugo", &[0o444, 0o222, 0o111, search, 0o6000, 0o1000, u, g, o])?;
+            mode = match operator {
+                "+" => mode | what,
+                "-" => mode & !what,
+                _ => (mode & !who) | what,
+            };
+        }
     }
     Some(mode)
 }

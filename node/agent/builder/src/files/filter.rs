@@ -1,15 +1,62 @@
-//! The rules of `.dockerignore`.
+//! Selects files by patterns: those of `.dockerignore`, `--exclude` and `--parents`.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use super::pattern::Pattern;
+use super::walk::{Node, walk};
 use crate::dockerfile::normalize_text;
 use crate::error::because;
-use crate::files::Pattern;
 use crate::image::clean_names;
 
+/// Selects the files that none of its sets of rules excludes.
 #[derive(Default)]
-pub(super) struct Rules(Vec<Rule>);
+pub(crate) struct Filter(Vec<Rules>);
+
+impl Filter {
+    pub(crate) fn of_ignore_file(text: &str) -> io::Result<Self> {
+        Ok(Self(vec![Rules::parse(text)?]))
+    }
+
+    pub(crate) fn of_copy(include: Option<&str>, exclude: &[String]) -> io::Result<Self> {
+        // Unlike in `.dockerignore`, an absolute pattern matches nothing.
+        let relative = exclude.iter().filter(|pattern| !pattern.trim_start_matches('!').starts_with('/'));
+        let mut sets = vec![Rules(relative.map(|pattern| Rule::parse(pattern)).collect::<io::Result<_>>()?)];
+        if let Some(pattern) = include {
+            sets.push(Rules(vec![Rule::parse("*")?, Rule::parse(&format!("!{pattern}"))?]));
+        }
+        Ok(Self(sets))
+    }
+
+    pub(crate) fn excludes(&self, path: &Path) -> bool {
+        self.0.iter().any(|rules| rules.excludes(path))
+    }
+
+    /// Visits the selected files below `top`, parents first. An excluded directory is visited only if something in it
+    /// is selected. `check` is called for every file, and can stop the search.
+    pub(crate) fn walk(
+        &self,
+        top: &Path,
+        check: &dyn Fn() -> io::Result<()>,
+        visit: &mut dyn FnMut(&Path, &Node) -> io::Result<()>,
+    ) -> io::Result<()> {
+        let mut deferred: Vec<PathBuf> = Vec::new();
+        walk(top, &mut |path, node| {
+            check()?;
+            deferred.retain(|parent| path.starts_with(parent));
+            if self.excludes(path) {
+                deferred.push(path.to_owned());
+                return Ok(self.0.iter().all(|rules| rules.may_include_below(path) || !rules.excludes(path)));
+            }
+            for parent in deferred.drain(..) {
+                visit(&parent, &Node::at(top.join(&parent))?)?;
+            }
+            visit(path, node).map(|()| true)
+        })
+    }
+}
+
+struct Rules(Vec<Rule>);
 
 struct Rule {
     pattern: Pattern,
@@ -21,7 +68,7 @@ struct Rule {
 }
 
 impl Rules {
-    pub(super) fn parse(text: &str) -> io::Result<Self> {
+    fn parse(text: &str) -> io::Result<Self> {
         if text.contains('\0') {
             return Err(io::Error::other("it contains NUL bytes; save it as UTF-8"));
         }
@@ -35,7 +82,7 @@ impl Rules {
     }
 
     /// The last rule that matches the path or one of its parents decides.
-    pub(super) fn excludes(&self, path: &Path) -> bool {
+    fn excludes(&self, path: &Path) -> bool {
         let paths = || path.ancestors().map(Path::as_os_str).filter(|path| !path.is_empty());
         self.0
             .iter()
@@ -44,7 +91,7 @@ impl Rules {
     }
 
     /// Whether an exception could match something below an excluded directory.
-    pub(super) fn may_include_below(&self, directory: &Path) -> bool {
+    fn may_include_below(&self, directory: &Path) -> bool {
         self.0.iter().filter(|rule| rule.is_exception).any(|rule| {
             (rule.has_any_depth || rule.names.len() > directory.iter().count())
                 && rule.names.iter().zip(directory).all(|(pattern, name)| pattern.matches(name))

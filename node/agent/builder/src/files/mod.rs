@@ -5,16 +5,18 @@
 
 mod archive;
 mod chmod;
+mod filter;
 mod layer;
 mod pack;
 mod pattern;
 mod tree;
 mod walk;
 
-pub(crate) use self::archive::{compress, decompress, is_archive, max_unpacked};
+pub(crate) use self::archive::{compress, decompress, is_archive, max_unpacked, set_owners};
 pub(crate) use self::chmod::Chmod;
+pub(crate) use self::filter::Filter;
 pub(crate) use self::layer::{Layer, write_gzip, write_layer};
 pub(crate) use self::pack::{MAX_BYTES, PackOptions, Packer};
 pub(crate) use self::pattern::Pattern;
 pub(crate) use self::tree::{Match, Tree};
-pub(crate) use self::walk::{Node, disk_usage, remove_tree, walk};
+pub(crate) use self::walk::{Node, disk_usage, remove_tree};

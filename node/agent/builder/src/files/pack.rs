@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use tar::{EntryType, Header};
 
 use super::chmod::Chmod;
-use super::walk::{Node, walk};
+use super::filter::Filter;
+use super::walk::Node;
 use crate::host::Host;
 
 /// The most uncompressed bytes of a context or layer.
@@ -84,11 +85,13 @@ impl<'a> Packer<'a> {
         }
     }
 
-    /// Adds an entry with everything below it.
-    pub(crate) fn add_tree(&mut self, name: &Path, node: &Node) -> io::Result<()> {
+    /// Adds an entry with what `filter` selects below it.
+    pub(crate) fn add_tree(&mut self, name: &Path, node: &Node, filter: &Filter) -> io::Result<()> {
         self.add(name, node)?;
         if node.metadata.is_dir() {
-            walk(&node.path, &mut |path, child| self.add(&name.join(path), child).map(|()| true))?;
+            let host = self.options.host;
+            let check = || host.map_or(Ok(()), |host| host.check(0));
+            filter.walk(&node.path, &check, &mut |path, child| self.add(&name.join(path), child))?;
         }
         Ok(())
     }
@@ -151,7 +154,7 @@ fn header((uid, gid): (u32, u32), mode: u32, mtime: u64) -> Header {
 }
 
 /// A program's capabilities in revision 2. Revision 3 adds the host id of the user namespace's root.
-fn capabilities(path: &Path) -> Option<Vec<u8>> {
+pub(super) fn capabilities(path: &Path) -> Option<Vec<u8>> {
     const REVISION_2_BYTES: usize = 20;
     let mut value = [0_u8; 24];
     rustix::fs::lgetxattr(path, "security.capability", &mut value[..]).ok()?;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use super::pattern::Pattern;
 use super::walk::{Node, walk};
 use crate::host::Host;
+use crate::image::clean_names;
 
 /// The most links that one lookup follows, as in Linux.
 const MAX_LINKS: usize = 40;
@@ -21,13 +22,12 @@ const MAX_MATCH_BYTES: usize = 16 << 20;
 const MAX_PATH_BYTES: usize = 4_096;
 /// The names that a lookup visits between two checks for cancellation.
 const STEP_NAMES: usize = 64;
-/// The most bytes that are read of `/etc/passwd` and `/etc/group`.
+/// The most bytes that are read of a file such as `/etc/passwd`.
 const MAX_TABLE_BYTES: u64 = 4 << 20;
 
-/// An open build context or root file system.
+/// An open build context or root file system. A path that would leave it stays at its root.
 pub(crate) struct Tree<'a> {
     pub(crate) root: File,
-    /// A path that leaves a context is an error. In a root file system, it stays at the root.
     pub(crate) is_context: bool,
     /// Stops long lookups when the build is cancelled.
     pub(crate) host: Option<&'a dyn Host>,
@@ -48,11 +48,16 @@ impl Tree<'_> {
 
     /// Returns the equivalent relative path without links and `..`. It need not exist.
     pub(crate) fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        Ok(self.trace(path)?.0)
+    }
+
+    /// Resolves a path, and also returns whether it points beyond the root.
+    fn trace(&self, path: &Path) -> io::Result<(PathBuf, bool)> {
         check_length(path)?;
         let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
         let (mut resolved, mut left, mut links) =
             (PathBuf::new(), names(path.strip_prefix("/").unwrap_or(path)), 0);
-        let mut visited = 0_usize;
+        let (mut visited, mut is_outside) = (0_usize, false);
         while let Some(name) = left.pop() {
             visited += 1;
             if visited.is_multiple_of(STEP_NAMES) {
@@ -61,14 +66,7 @@ impl Tree<'_> {
             match name.as_bytes() {
                 b"." => {}
                 b".." if resolved.pop() => {}
-                b"/" | b".." if self.is_context => {
-                    let how = if links == 0 { "is" } else { "leads through a link to a path" };
-                    return Err(io::Error::other(format!(
-                        "{} {how} outside the build context; move the files into the context",
-                        path.display()
-                    )));
-                }
-                b"/" | b".." => resolved.clear(),
+                b"/" | b".." => (resolved, is_outside) = (PathBuf::new(), true),
                 _ => match self.node(&resolved.join(&name))?.filter(|node| node.metadata.is_symlink()) {
                     Some(_) if links == MAX_LINKS => {
                         return Err(io::Error::other(format!(
@@ -84,10 +82,10 @@ impl Tree<'_> {
                 },
             }
         }
-        Ok(resolved)
+        Ok((resolved, is_outside))
     }
 
-    fn check(&self) -> io::Result<()> {
+    pub(crate) fn check(&self) -> io::Result<()> {
         self.host.map_or(Ok(()), |host| host.check(0))
     }
 
@@ -103,34 +101,46 @@ impl Tree<'_> {
         self.node(&self.resolve(path)?)
     }
 
+    /// Finds a file other than the root. Its last name is not followed.
+    pub(crate) fn find_entry(&self, path: &Path) -> io::Result<Option<Node>> {
+        let Some((parent, name)) = path.parent().zip(path.file_name()) else { return Ok(None) };
+        self.node(&self.resolve(parent)?.join(name))
+    }
+
     pub(crate) fn is_dir(&self, path: &Path) -> io::Result<bool> {
         Ok(self.find(path)?.is_some_and(|node| node.metadata.is_dir()))
     }
 
     /// Like [`Self::find`], for a file that must exist.
     pub(crate) fn require(&self, path: &Path) -> io::Result<Node> {
-        let place = if self.is_context {
-            "the build context; check the path and .dockerignore"
-        } else {
-            "that stage or image"
+        if let Some(node) = self.find(path)? {
+            return Ok(node);
+        }
+        let reason = match (self.is_context, self.trace(path)?.1) {
+            (true, true) => "leads outside the build context; move the files into the context",
+            (true, false) => "was not found in the build context; check the path and .dockerignore",
+            (false, _) => "was not found in that stage or image",
         };
-        self.find(path)?
-            .ok_or_else(|| io::Error::other(format!("{} was not found in {place}", path.display())))
+        Err(io::Error::other(format!("{} {reason}", path.display())))
     }
 
     /// Finds the files that a source names. Only a source with wildcards may match nothing.
     pub(crate) fn select(&self, source: &str) -> io::Result<Vec<Match>> {
         check_length(Path::new(source))?;
         let found = |path: &Path, node| Match { name: path.file_name().unwrap_or_default().to_owned(), node };
-        if !Pattern::has_wildcards(source) {
-            return Ok(vec![found(Path::new(source), self.require(Path::new(source))?)]);
-        }
-        let mut paths = vec![PathBuf::new()];
-        for name in source.split('/').filter(|name| !name.is_empty()) {
+        let names = clean_names(source);
+        let Some(fixed) = names.iter().position(|name| Pattern::has_wildcards(name)) else {
+            let path: PathBuf = names.iter().collect();
+            let node = self.find(&path)?.map_or_else(|| self.require(Path::new(source)), Ok)?;
+            return Ok(vec![found(&path, node)]);
+        };
+        // From the first wildcard on, a link is followed only as the last name.
+        let mut paths = vec![self.resolve(&names[..fixed].iter().collect::<PathBuf>())?];
+        for name in &names[fixed..] {
             let (pattern, mut budget) = (Pattern::name(name)?, MatchBudget::default());
             for parent in std::mem::take(&mut paths) {
                 self.check()?;
-                let Some(directory) = self.find(&parent)?.filter(|node| node.metadata.is_dir()) else {
+                let Some(directory) = self.node(&parent)?.filter(|node| node.metadata.is_dir()) else {
                     continue;
                 };
                 if !Pattern::has_wildcards(name) {
@@ -161,35 +171,38 @@ impl Tree<'_> {
         Ok(matches)
     }
 
-    /// Resolves `USER` or `USER:GROUP` as `--chown` does. A number without a group is also the group's id.
-    pub(crate) fn owner(&self, text: &str) -> io::Result<(u32, u32)> {
-        let (user, group) = text.split_once(':').unwrap_or((text, ""));
-        let uid = self.id("/etc/passwd", user, 2)?;
-        Ok((
-            uid,
-            if group.is_empty() {
-                self.id("/etc/passwd", user, 3)?
-            } else {
-                self.id("/etc/group", group, 2)?
-            },
-        ))
-    }
-
-    fn id(&self, table: &str, name: &str, column: usize) -> io::Result<u32> {
-        if let Ok(id) = if matches!(name, "" | "root") { Ok(0) } else { name.parse() } {
-            return Ok(id);
-        }
+    /// The start of a regular file, or nothing if there is none.
+    pub(crate) fn read_text(&self, path: &Path) -> io::Result<String> {
         let mut bytes = Vec::new();
-        if let Some(node) = self.find(Path::new(table))?.filter(|node| node.metadata.is_file()) {
+        if let Some(node) = self.find(path)?.filter(|node| node.metadata.is_file()) {
             File::open(node.path)?.take(MAX_TABLE_BYTES).read_to_end(&mut bytes)?;
         }
-        let text = String::from_utf8_lossy(&bytes);
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Resolves `USER` or `USER:GROUP` as `--chown` does. A number without a group is also the group's id. An unknown
+    /// user means root, and an unknown group the user's own. Both are reported to `warn`.
+    pub(crate) fn owner(&self, text: &str, warn: &dyn Fn(&str)) -> io::Result<(u32, u32)> {
+        let (user, group) = text.split_once(':').unwrap_or((text, ""));
+        let id_or = |table: &str, name: &str, default: u32| {
+            self.id(table, name, 2).map(|id| {
+                id.unwrap_or_else(|| {
+                    warn(&format!("{name:?} was not found in the image's {table}; using the ID {default}"));
+                    default
+                })
+            })
+        };
+        let (uid, gid) = (id_or("/etc/passwd", user, 0)?, self.id("/etc/passwd", user, 3)?.unwrap_or(0));
+        Ok((uid, if user == text { gid } else { id_or("/etc/group", group, gid)? }))
+    }
+
+    fn id(&self, table: &str, name: &str, column: usize) -> io::Result<Option<u32>> {
+        if let Ok(id) = if matches!(name, "" | "root") { Ok(0) } else { name.parse() } {
+            return Ok(Some(id));
+        }
+        let text = self.read_text(Path::new(table))?;
         let line = text.lines().find(|line| line.split(':').next() == Some(name));
-        line.and_then(|line| line.split(':').nth(column)?.parse().ok()).ok_or_else(|| {
-            io::Error::other(format!(
-                "{name:?} was not found in the image's {table}; create it first, or use a number"
-            ))
-        })
+        Ok(line.and_then(|line| line.split(':').nth(column)?.parse().ok()))
     }
 }
 
@@ -230,12 +243,14 @@ mod tests {
     #[test]
     fn the_paths_of_matches_are_bounded() {
         let dir = tempfile::tempdir().unwrap();
-        for name in 0..70 {
-            fs::create_dir(dir.path().join(name.to_string())).unwrap();
+        let deep = format!("{}/", "a".repeat(249)).repeat(15);
+        fs::create_dir_all(dir.path().join(&deep)).unwrap();
+        for name in 0..4_500 {
+            File::create(dir.path().join(&deep).join(name.to_string())).unwrap();
         }
         let tree = Tree { root: File::open(dir.path()).unwrap(), is_context: true, host: None };
-        assert_eq!(tree.select("*/../*").unwrap().len(), 4_900);
-        let error = tree.select(&format!("{}*/../*", "./".repeat(2_000))).err().unwrap();
+        assert_eq!(tree.select(&format!("{deep}?")).unwrap().len(), 10);
+        let error = tree.select(&format!("{deep}*")).err().unwrap();
         assert!(error.to_string().contains("16 MiB of paths"), "{error}");
     }
 
@@ -248,7 +263,9 @@ mod tests {
         let open = |is_context| Tree { root: File::open(dir.path()).unwrap(), is_context, host: None };
         for path in ["absolute/x", "up/x", "../etc/x", "missing/../up/x"].map(Path::new) {
             assert_eq!(open(false).resolve(path).unwrap(), Path::new("etc/x"));
-            assert!(open(true).resolve(path).unwrap_err().to_string().contains("outside the build context"));
+            assert!(
+                open(true).require(path).err().unwrap().to_string().contains("outside the build context")
+            );
         }
         assert!(open(false).resolve(Path::new("loop")).is_err());
         assert!(open(false).select("absolute/*").unwrap().is_empty());

@@ -1,12 +1,16 @@
 //! What instructions do to files, with all variables expanded. The JSON form of an action is part of its cache key.
 
+use std::path::Path;
+
 use serde::Serialize;
 
 use crate::files::Chmod;
+use crate::host::Repository;
 
 /// A tree of files.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Origin {
+    #[default]
     Scratch,
     /// A build context, by its digest.
     Context(String),
@@ -28,7 +32,7 @@ pub(crate) enum Action {
 }
 
 /// `COPY` or `ADD`.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct CopyFiles {
     /// The key covers the contents of the sources instead.
     #[serde(skip)]
@@ -39,14 +43,21 @@ pub(crate) struct CopyFiles {
     pub(crate) into_directory: bool,
     pub(crate) chown: Option<String>,
     pub(crate) chmod: Option<Chmod>,
-    /// Local archives are extracted.
-    pub(crate) extract: bool,
+    /// Patterns for paths within each source directory.
+    pub(crate) exclude: Vec<String>,
+    /// The files are copied into an empty tree, which is then laid over the image.
+    pub(crate) link: bool,
 }
 
 #[derive(Debug, Serialize)]
 pub(crate) enum Source {
-    /// A path that may have wildcards.
-    Files(String),
+    Files {
+        /// It may have wildcards.
+        path: String,
+        /// With `--parents`, the pattern for what is copied below `path`.
+        include: Option<String>,
+        unpack: bool,
+    },
     Heredoc {
         name: String,
         content: String,
@@ -54,20 +65,40 @@ pub(crate) enum Source {
     Url {
         url: String,
         checksum: Option<String>,
+        unpack: bool,
     },
+    Git(Git),
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Git {
+    pub(crate) repository: Repository,
+    /// The part of the working tree that is copied.
+    pub(crate) directory: String,
+    /// The start of the expected hash.
+    pub(crate) checksum: Option<String>,
+    pub(crate) keep_git_dir: bool,
 }
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Run {
     pub(crate) args: Vec<String>,
     pub(crate) env: Vec<String>,
-    /// Proxy variables that no `ARG` declares.
+    /// The proxy variables among the build arguments. They replace those in `env`.
     #[serde(skip)]
     pub(crate) proxies: Vec<String>,
     pub(crate) user: String,
     pub(crate) working_dir: String,
     pub(crate) mounts: Vec<RunMount>,
     pub(crate) network: bool,
+}
+
+impl Run {
+    /// Whether another mount's target is at or below that of `outer`.
+    pub(crate) fn has_mounts_in(&self, outer: &RunMount) -> bool {
+        let targets = self.mounts.iter().filter_map(|mount| mount.target.as_ref().zip(outer.target.as_ref()));
+        targets.filter(|(target, outer)| Path::new(target).starts_with(outer)).count() > 1
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -85,10 +116,9 @@ pub(crate) enum MountKind {
         from: Origin,
         source: String,
     },
-    Cache {
-        id: String,
-        access: Access,
-    },
+    Cache(CacheMount),
+    /// The optional socket of an SSH agent, which a build never has.
+    Ssh,
     Secret {
         id: String,
         env: Option<String>,
@@ -100,6 +130,28 @@ pub(crate) enum MountKind {
     },
     /// A heredoc that starts with `#!`.
     Script(String),
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct CacheMount {
+    pub(crate) id: String,
+    pub(crate) access: Access,
+    pub(crate) sharing: Sharing,
+    /// Where `source` is, with whose files the cache starts.
+    #[serde(skip)]
+    pub(crate) from: Option<Origin>,
+    pub(crate) source: String,
+}
+
+/// What a step does if another is using its cache mount. The strictest is last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub(crate) enum Sharing {
+    /// It uses the same directory.
+    Shared,
+    /// It uses another directory.
+    Private,
+    /// It waits.
+    Locked,
 }
 
 /// The owner, as container ids, and the mode of a new file.

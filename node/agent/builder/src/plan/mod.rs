@@ -2,6 +2,7 @@
 //! before the first step starts.
 
 mod action;
+mod git;
 mod mounts;
 mod scope;
 mod settings;
@@ -9,12 +10,13 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parse_dockerfile::Instruction;
 use sandkeeper_proto::v1::BuildRecipe;
 
-pub(crate) use self::action::{Access, Action, CopyFiles, MountKind, Origin, Run, RunMount, Source};
-pub(crate) use self::mounts::{RESERVED, SHARED_MEMORY, check_target};
-use self::scope::{Globals, Scope, flag, is_proxy};
+pub(crate) use self::action::{
+    Access, Action, CacheMount, CopyFiles, Git, MountKind, Origin, Run, RunMount, Sharing, Source,
+};
+pub(crate) use self::mounts::{REPLACEABLE, RESERVED, check_target};
+use self::scope::{Globals, Scope, is_proxy};
 use crate::dockerfile::{Dockerfile, Statement, split_words};
 use crate::error::{BuildError, Result, bail};
 use crate::image::{Metadata, architecture};
@@ -62,14 +64,22 @@ pub fn base_images(recipe: &BuildRecipe) -> Result<Vec<String>> {
 /// Without `images`, the plan serves only to find mistakes and the names of images.
 pub(crate) fn plan(recipe: &BuildRecipe, images: Option<Images<'_>>) -> Result<Plan> {
     let file = Dockerfile::parse(&recipe.dockerfile)?;
-    let first = file.statements.iter().take_while(|statement| statement.keyword() == "ARG").count();
+    let first = file.statements.iter().take_while(|statement| statement.keyword == "ARG").count();
     let (head, body) = file.statements.split_at(first);
-    let globals = Globals::new(recipe, file.escape, head)?;
+    let definitions = define_stages(body)?;
+    let last = definitions.last().and_then(|stage| stage.name.as_deref()).unwrap_or("default");
+    let globals = Globals::new(
+        recipe,
+        file.escape,
+        head,
+        if recipe.target.is_empty() { last } else { &recipe.target },
+    )?;
     let mut planner = Planner {
         globals: &globals,
         images,
         image_names: BTreeSet::new(),
-        definitions: define_stages(body)?,
+        definitions,
+        triggers: Vec::new(),
         entered: Vec::new(),
         positions: BTreeMap::new(),
         planned: Vec::new(),
@@ -78,8 +88,10 @@ pub(crate) fn plan(recipe: &BuildRecipe, images: Option<Images<'_>>) -> Result<P
     let metadata = std::mem::take(&mut planner.planned[target].1.metadata);
     let mut unused_args: BTreeSet<String> =
         recipe.args.keys().filter(|name| !is_proxy(name)).cloned().collect();
-    for statement in file.statements.iter().filter(|statement| statement.keyword() == "ARG") {
-        for word in split_words(statement.arguments(0), file.escape) {
+    for statement in
+        file.statements.iter().chain(&planner.triggers).filter(|statement| statement.keyword == "ARG")
+    {
+        for word in split_words(&statement.arguments, file.escape) {
             unused_args.remove(word.split_once('=').map_or(word, |(name, _)| name));
         }
     }
@@ -102,20 +114,20 @@ struct Definition<'a> {
 
 fn define_stages(body: &[Statement]) -> Result<Vec<Definition<'_>>> {
     let mut stages: Vec<Definition<'_>> = Vec::new();
-    for statements in body.chunk_by(|_, next| next.keyword() != "FROM") {
+    for statements in body.chunk_by(|_, next| next.keyword != "FROM") {
         let fail = |message: String| Err(BuildError::new(message).at(statements[0].line));
-        let Instruction::From(from) = statements[0].instruction()? else {
-            return fail(format!("expected FROM before {}", statements[0].keyword()));
+        let from = &statements[0];
+        let (base, name) = match from.arguments.split_whitespace().collect::<Vec<_>>()[..] {
+            _ if from.keyword != "FROM" => return fail(format!("expected FROM before {}", from.keyword)),
+            [base] => (base, None),
+            [base, word, name] if word.eq_ignore_ascii_case("as") => (base, Some(name.to_lowercase())),
+            _ => return fail("expected FROM IMAGE or FROM IMAGE AS NAME".to_owned()),
         };
-        let name = from.as_.map(|(_, name)| name.value.to_lowercase());
-        if let Some(name) = name.as_ref().filter(|_| stages.iter().any(|stage| stage.name == name)) {
-            return fail(format!("an earlier stage is also named {name:?}; rename one"));
-        }
         if stages.len() == MAX_STAGES {
             return fail(format!("the Dockerfile has more than {MAX_STAGES} stages"));
         }
-        let platform = flag(&from.options, "platform").unwrap_or_default().to_owned();
-        stages.push(Definition { name, base: from.image.value.into_owned(), platform, statements });
+        let platform = from.flags.get("platform").unwrap_or_default().to_owned();
+        stages.push(Definition { name, base: base.to_owned(), platform, statements });
     }
     if stages.is_empty() {
         bail!("the Dockerfile has no FROM instruction");
@@ -128,6 +140,8 @@ struct Planner<'a> {
     images: Option<Images<'a>>,
     image_names: BTreeSet<String>,
     definitions: Vec<Definition<'a>>,
+    /// The `ARG` instructions among the `ONBUILD` triggers that have been planned.
+    triggers: Vec<Statement>,
     /// The definitions that are being planned.
     entered: Vec<usize>,
     /// The position in `planned` of each definition.
@@ -136,9 +150,23 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn named(&self, name: &str) -> Option<usize> {
+    /// The last stage with this name among the first `count`.
+    fn named_within(&self, name: &str, count: usize) -> Option<usize> {
         let name = Some(name.to_lowercase());
-        self.definitions.iter().position(|stage| stage.name == name)
+        self.definitions[..count].iter().rposition(|stage| stage.name == name)
+    }
+
+    fn named(&self, name: &str) -> Option<usize> {
+        self.named_within(name, self.definitions.len())
+    }
+
+    fn named_context(&self, name: &str) -> Option<Origin> {
+        let contexts = &self.globals.recipe.named_contexts;
+        contexts
+            .get(name)
+            .or_else(|| contexts.get(name.strip_suffix(":latest")?))
+            .cloned()
+            .map(Origin::Context)
     }
 
     fn target(&self, name: &str) -> Result<usize> {
@@ -164,9 +192,26 @@ impl Planner<'_> {
             bail!("more than {MAX_DEPTH} stages depend on each other in a chain");
         }
         self.entered.push(index);
-        let (base, mut scope) = self.base(index).map_err(|error| error.at(statements[0].line))?;
-        let (globals, mut steps) = (self.globals, Vec::new());
-        for statement in statements {
+        let (from, line) = (&statements[0], statements[0].line);
+        // A context with the stage's name replaces the whole stage.
+        let ((base, mut scope), own) = match self.named_context(&name) {
+            Some(context) => ((context, Scope::empty()), &statements[..0]),
+            None => (self.base(index).map_err(|error| error.at(line))?, &statements[1..]),
+        };
+        let triggers = Statement::of_triggers(&std::mem::take(&mut scope.metadata.config.on_build), line)?;
+        let (globals, mut steps) =
+            (self.globals, vec![Step { line, text: from.text.clone(), action: Action::Configure }]);
+        if let Origin::Context(_) = base {
+            let sources = vec![Source::Files { path: "/".to_owned(), include: None, unpack: false }];
+            let copy = CopyFiles {
+                from: base.clone(),
+                sources,
+                destination: "/".to_owned(),
+                ..CopyFiles::default()
+            };
+            steps.push(Step { line, text: "COPY / /".to_owned(), action: Action::Copy(copy) });
+        }
+        for statement in triggers.iter().chain(own) {
             let has_variables = statement.text.contains('$') || !statement.heredocs.is_empty();
             match steps::evaluate(statement, &mut scope, globals, &mut |name| self.source(name)) {
                 Ok(action) => steps.push(Step { line: statement.line, text: statement.text.clone(), action }),
@@ -176,6 +221,7 @@ impl Planner<'_> {
             }
         }
         self.entered.pop();
+        self.triggers.extend(triggers.into_iter().filter(|trigger| trigger.keyword == "ARG"));
         self.positions.insert(index, self.planned.len());
         self.planned.push((Stage { name, base, steps }, scope));
         Ok(self.planned.len() - 1)
@@ -199,18 +245,15 @@ impl Planner<'_> {
                 definition.base
             );
         }
-        let (origin, scope) = if let Some(earlier) = self.named(&name).filter(|found| *found < index) {
+        let (origin, scope) = if let Some(earlier) = self.named_within(&name, index) {
             let position = self.stage(earlier)?;
             (Origin::Stage(position), self.planned[position].1.inherit())
         } else if name == "scratch" {
-            (Origin::Scratch, Scope::new(Metadata::default()))
+            (Origin::Scratch, Scope::empty())
+        } else if let Some(context) = self.named_context(&name) {
+            (context, Scope::empty())
         } else {
             let metadata = self.image(&name)?;
-            if let Some(trigger) = metadata.config.on_build.first() {
-                bail!(
-                    "ONBUILD is not supported, and {name} has the trigger {trigger:?}; use another base image"
-                );
-            }
             (Origin::Image(name), Scope::new(metadata))
         };
         globals.budget.spend(scope.size())?;
@@ -219,11 +262,11 @@ impl Planner<'_> {
 
     /// Resolves the value of `--from`. An empty one means the build context.
     fn source(&mut self, name: &str) -> Result<Origin> {
-        let recipe = self.globals.recipe;
-        if let Some(digest) =
-            if name.is_empty() { Some(&recipe.context) } else { recipe.named_contexts.get(name) }
-        {
-            return Ok(Origin::Context(digest.clone()));
+        if name.is_empty() {
+            return Ok(Origin::Context(self.globals.recipe.context.clone()));
+        }
+        if let Some(context) = self.named_context(name) {
+            return Ok(context);
         }
         match self.named(name).or_else(|| name.parse().ok()) {
             Some(index) if index < self.definitions.len() => self.stage(index).map(Origin::Stage),

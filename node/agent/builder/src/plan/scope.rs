@@ -1,8 +1,7 @@
 //! The variables and the configuration that an instruction sees.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use parse_dockerfile::Flag;
 use sandkeeper_proto::v1::BuildRecipe;
 
 use crate::dockerfile::{Budget, Expander, Statement, split_words};
@@ -21,21 +20,43 @@ pub(super) struct Globals<'a> {
 }
 
 impl<'a> Globals<'a> {
-    pub(super) fn new(recipe: &'a BuildRecipe, escape: char, head: &[Statement]) -> Result<Self> {
+    /// `head`: the instructions before the first `FROM`. `target`: the name of the stage to build.
+    pub(super) fn new(
+        recipe: &'a BuildRecipe,
+        escape: char,
+        head: &[Statement],
+        target: &str,
+    ) -> Result<Self> {
         let (platform, mut scope) = (format!("linux/{}", architecture()), Scope::default());
-        for (part, value) in
-            [("PLATFORM", &*platform), ("OS", "linux"), ("ARCH", architecture()), ("VARIANT", "")]
-        {
-            for name in [format!("BUILD{part}"), format!("TARGET{part}")] {
-                let value = recipe.args.get(&name).map_or(value, String::as_str);
-                scope.args.insert(name, value.to_owned());
-            }
+        let parts = [
+            ("PLATFORM", &*platform),
+            ("OS", "linux"),
+            ("OSVERSION", ""),
+            ("ARCH", architecture()),
+            ("VARIANT", ""),
+        ];
+        let platforms = parts
+            .into_iter()
+            .flat_map(|(part, value)| ["BUILD", "TARGET"].map(|side| (format!("{side}{part}"), value)));
+        for (name, value) in platforms.chain([("TARGETSTAGE".to_owned(), target)]) {
+            let value = recipe.args.get(&name).map_or(value, String::as_str);
+            scope.args.insert(name, value.to_owned());
         }
         let globals = Self { recipe, args: BTreeMap::new(), budget: Budget::default(), escape };
         for statement in head {
-            scope.declare(statement.arguments(0), &globals).map_err(|error| error.at(statement.line))?;
+            scope.declare(&statement.arguments, &globals).map_err(|error| error.at(statement.line))?;
         }
         Ok(Self { args: scope.args, ..globals })
+    }
+
+    /// The proxy variables of every command. A build argument in either case sets both.
+    pub(super) fn proxies(&self) -> Vec<String> {
+        let given: BTreeMap<_, _> = self.recipe.args.iter().filter(|(name, _)| is_proxy(name)).collect();
+        let values: BTreeMap<_, _> =
+            given.into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect();
+        let set = values.into_iter().filter(|(_, value)| !value.is_empty());
+        set.flat_map(|(name, value)| [name.to_uppercase(), name].map(|name| format!("{name}={value}")))
+            .collect()
     }
 
     pub(super) fn expander<'b>(&'b self, lookup: &'b dyn Fn(&str) -> Option<String>) -> Expander<'b> {
@@ -47,7 +68,7 @@ impl<'a> Globals<'a> {
 #[derive(Clone, Default)]
 pub(super) struct Scope {
     pub(super) metadata: Metadata,
-    /// The declared arguments that have a value.
+    /// The declared arguments that have a value, and that no later `ENV` has replaced.
     args: BTreeMap<String, String>,
     /// `CMD` was set in this stage, so `ENTRYPOINT` keeps it.
     pub(super) has_own_cmd: bool,
@@ -61,6 +82,13 @@ impl Scope {
         Self { metadata, ..Self::default() }
     }
 
+    /// The scope of a stage that starts from no image.
+    pub(super) fn empty() -> Self {
+        let mut scope = Self::new(Metadata::default());
+        scope.metadata.config.working_dir.push('/');
+        scope
+    }
+
     /// The scope of a stage that starts from this one.
     pub(super) fn inherit(&self) -> Self {
         Self { has_own_cmd: false, ..self.clone() }
@@ -72,7 +100,13 @@ impl Scope {
     }
 
     pub(super) fn variable(&self, name: &str) -> Option<String> {
-        self.metadata.config.variable(name).map(str::to_owned).or_else(|| self.args.get(name).cloned())
+        self.args.get(name).cloned().or_else(|| self.metadata.config.variable(name).map(str::to_owned))
+    }
+
+    /// Applies one pair of an `ENV` instruction.
+    pub(super) fn set_variable(&mut self, name: &str, value: &str) {
+        self.args.remove(name);
+        self.metadata.config.set_variable(name, value);
     }
 
     /// Applies an `ARG` instruction.
@@ -92,29 +126,16 @@ impl Scope {
         Ok(())
     }
 
-    /// The environment of a command. `ENV` takes precedence over `ARG`.
+    /// The environment of a command.
     pub(super) fn environment(&self) -> Vec<String> {
-        let config = &self.metadata.config;
-        let names: BTreeSet<_> = config.env.iter().filter_map(|pair| Some(pair.split_once('=')?.0)).collect();
-        let args = self.args.iter().filter(|(name, _)| !names.contains(name.as_str()));
-        config.env.iter().cloned().chain(args.map(|(name, value)| format!("{name}={value}"))).collect()
+        let is_replaced =
+            |pair: &str| pair.split('=').next().is_some_and(|name| self.args.contains_key(name));
+        let kept = self.metadata.config.env.iter().filter(|pair| !is_replaced(pair)).cloned();
+        kept.chain(self.args.iter().map(|(name, value)| format!("{name}={value}"))).collect()
     }
 }
 
 /// Whether commands get this build argument without an `ARG`.
 pub(super) fn is_proxy(name: &str) -> bool {
     ["http_proxy", "https_proxy", "ftp_proxy", "all_proxy", "no_proxy"].contains(&&*name.to_lowercase())
-}
-
-/// The values of all flags with this name.
-pub(super) fn flags<'a>(all: &'a [Flag<'_>], name: &str) -> Vec<&'a str> {
-    all.iter()
-        .filter(|flag| flag.name.value == name)
-        .filter_map(|flag| Some(&*flag.value.as_ref()?.value))
-        .collect()
-}
-
-/// The last value of a flag.
-pub(super) fn flag<'a>(all: &'a [Flag<'_>], name: &str) -> Option<&'a str> {
-    flags(all, name).pop()
 }

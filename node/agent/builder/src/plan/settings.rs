@@ -1,12 +1,9 @@
 //! Evaluates the instructions that change only an image's configuration.
 
-use parse_dockerfile::{
-    Command, HealthcheckArguments, HealthcheckInstruction, Instruction, JsonOrStringArray, UnescapedString,
-};
 use serde_json::{Value, json};
 
-use super::scope::{Globals, Scope, flag};
-use crate::dockerfile::{Budget, Statement};
+use super::scope::{Globals, Scope};
+use crate::dockerfile::{Budget, Statement, json_form, split_keyword};
 use crate::error::{Result, bail};
 use crate::image::Config;
 
@@ -16,75 +13,80 @@ const MAX_VARIABLES: usize = 4_096;
 const PORT_BYTES: usize = 64;
 /// A longer duration can overflow, and then its parser panics.
 const MAX_DURATION_BYTES: usize = 20;
+/// The names of Linux's signals, except the real-time ones.
+const SIGNALS: &str = "ABRT ALRM BUS CHLD CLD CONT FPE HUP ILL INT IO IOT KILL PIPE POLL PROF PWR QUIT SEGV STKFLT \
+                       STOP SYS TERM TRAP TSTP TTIN TTOU URG USR1 USR2 VTALRM WINCH XCPU XFSZ";
 
 pub(super) fn apply(statement: &Statement, scope: &mut Scope, globals: &Globals<'_>) -> Result<()> {
     let lookup = |name: &str| scope.variable(name);
-    let (words, text) = (globals.expander(&lookup), statement.arguments(0));
-    match statement.instruction()? {
-        Instruction::From(_) => {}
-        Instruction::Arg(_) => scope.declare(text, globals)?,
-        Instruction::Env(_) => {
+    let (words, text) = (globals.expander(&lookup), statement.arguments.as_str());
+    match &*statement.keyword {
+        "ARG" => scope.declare(text, globals)?,
+        "ENV" => {
             for (name, value) in words.pairs(text)? {
                 if scope.metadata.config.env.len() >= MAX_VARIABLES {
                     bail!("the image has more than {MAX_VARIABLES} environment variables");
                 }
-                scope.metadata.config.set_variable(&name, &value);
+                scope.set_variable(&name, &value);
             }
         }
-        Instruction::Label(_) => {
+        "LABEL" => {
             let labels = words.pairs(text)?;
             scope.metadata.config.labels.extend(labels);
         }
-        Instruction::Expose(_) => {
+        "EXPOSE" => {
             for word in words.word(text)?.split_whitespace() {
                 expose(word, &mut scope.metadata.config, &globals.budget)?;
             }
         }
-        Instruction::Volume(volume) => {
-            let paths = match &volume.arguments {
-                JsonOrStringArray::Json(paths) => &paths.value,
-                JsonOrStringArray::String(paths) => paths,
-            };
-            let paths = paths.iter().map(|path| words.word(&path.value)).collect::<Result<Vec<_>>>()?;
+        "VOLUME" => {
+            let paths = statement.list(words.escape)?;
+            let paths = paths.iter().map(|path| words.word(path.trim())).collect::<Result<Vec<_>>>()?;
             if paths.iter().any(String::is_empty) {
                 bail!("VOLUME has an empty path");
             }
             scope.metadata.config.volumes.extend(paths.into_iter().map(|path| (path, json!({}))));
         }
-        Instruction::User(_) => scope.metadata.config.user = words.word(text)?,
-        Instruction::Stopsignal(_) => scope.metadata.config.stop_signal = words.word(text)?,
-        Instruction::Maintainer(_) => scope.metadata.author = Some(text.to_owned()),
-        Instruction::Shell(shell) => scope.metadata.config.shell = strings(&shell.arguments),
-        Instruction::Healthcheck(check) => {
-            scope.metadata.config.healthcheck = healthcheck(&check, statement)?
-        }
-        Instruction::Cmd(cmd) => {
+        "USER" => scope.metadata.config.user = words.word(text)?,
+        "STOPSIGNAL" => scope.metadata.config.stop_signal = checked_signal(words.word(text)?)?,
+        "MAINTAINER" => scope.metadata.author = Some(text.to_owned()),
+        "ONBUILD" => scope.metadata.config.on_build.push(statement.with_heredocs()),
+        "SHELL" => match json_form(text)? {
+            Some(shell) if !shell.is_empty() => scope.metadata.config.shell = shell,
+            _ => bail!(r#"SHELL needs a JSON array; write it like ["/bin/bash", "-c"]"#),
+        },
+        "HEALTHCHECK" => scope.metadata.config.healthcheck = healthcheck(statement)?,
+        "CMD" => {
             let config = &mut scope.metadata.config;
-            config.cmd = exec_form(&cmd.arguments).unwrap_or_else(|| config.in_shell(text));
+            config.cmd = json_form(text)?.unwrap_or_else(|| config.in_shell(text));
             scope.has_own_cmd = true;
         }
-        Instruction::Entrypoint(entrypoint) => {
+        "ENTRYPOINT" => {
             let config = &mut scope.metadata.config;
-            config.entrypoint = exec_form(&entrypoint.arguments).unwrap_or_else(|| config.in_shell(text));
+            config.entrypoint = json_form(text)?.unwrap_or_else(|| config.in_shell(text));
             if !scope.has_own_cmd {
                 config.cmd.clear();
             }
         }
-        _ => bail!("{} is not supported", statement.keyword()),
+        _ => bail!("{} is not supported", statement.keyword),
     }
     Ok(())
 }
 
-/// The arguments of a command that is written as a JSON array.
-pub(super) fn exec_form(command: &Command<'_>) -> Option<Vec<String>> {
-    if let Command::Exec(args) = command { Some(strings(&args.value)) } else { None }
-}
-
-fn strings(words: &[UnescapedString<'_>]) -> Vec<String> {
-    words.iter().map(|word| word.value.to_string()).collect()
+fn checked_signal(text: String) -> Result<String> {
+    let name = text.to_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    let number = name.strip_prefix("RTMIN+").or(name.strip_prefix("RTMAX-")).unwrap_or(name);
+    if !SIGNALS.split(' ').chain(["RTMIN", "RTMAX"]).any(|known| known == name)
+        && number.parse::<u8>().is_err()
+    {
+        bail!("STOPSIGNAL has the unknown signal {text:?}; write it like SIGTERM or 15");
+    }
+    Ok(text)
 }
 
 fn expose(word: &str, config: &mut Config, budget: &Budget) -> Result<()> {
+    let word = word.strip_suffix('/').unwrap_or(word);
     let (ports, protocol) = word.split_once('/').unwrap_or((word, "tcp"));
     // Docker ignores a host port.
     let ports = ports.rsplit_once(':').map_or(ports, |(_, ports)| ports);
@@ -100,13 +102,13 @@ fn expose(word: &str, config: &mut Config, budget: &Budget) -> Result<()> {
     }
 }
 
-fn healthcheck(check: &HealthcheckInstruction<'_>, statement: &Statement) -> Result<Value> {
-    let HealthcheckArguments::Cmd { arguments, .. } = &check.arguments else {
-        return Ok(json!({"Test": ["NONE"]}));
-    };
-    let mut value = match exec_form(arguments) {
-        Some(args) => json!({"Test": ([vec!["CMD".to_owned()], args].concat())}),
-        None => json!({"Test": ["CMD-SHELL", statement.arguments(check.options.len() + 1)]}),
+fn healthcheck(statement: &Statement) -> Result<Value> {
+    let (kind, command) = split_keyword(&statement.arguments);
+    let mut value = match (&*kind, json_form(command)?) {
+        ("NONE", _) if command.is_empty() => return Ok(json!({"Test": ["NONE"]})),
+        ("CMD", Some(args)) if !args.is_empty() => json!({"Test": ([vec!["CMD".to_owned()], args].concat())}),
+        ("CMD", None) if !command.is_empty() => json!({"Test": ["CMD-SHELL", command]}),
+        _ => bail!("expected HEALTHCHECK CMD and a command, or HEALTHCHECK NONE"),
     };
     for (name, field) in [
         ("interval", "Interval"),
@@ -114,16 +116,19 @@ fn healthcheck(check: &HealthcheckInstruction<'_>, statement: &Statement) -> Res
         ("start-period", "StartPeriod"),
         ("start-interval", "StartInterval"),
     ] {
-        let Some(text) = flag(&check.options, name) else { continue };
+        let Some(text) = statement.flags.get(name) else { continue };
         if text.len() > MAX_DURATION_BYTES {
             bail!("HEALTHCHECK --{name} is longer than {MAX_DURATION_BYTES} bytes; write it like 1m30s");
         }
-        match humantime::parse_duration(text).map(|duration| i64::try_from(duration.as_nanos())) {
+        // A fraction may lack its leading zero.
+        let padded = if text.starts_with('.') { format!("0{text}") } else { text.to_owned() };
+        match humantime::parse_duration(&padded).map(|duration| i64::try_from(duration.as_nanos())) {
+            Ok(Ok(0)) => {}
             Ok(Ok(nanos)) => value[field] = json!(nanos),
             _ => bail!("HEALTHCHECK --{name}={text} is not a duration; write it like 30s or 1m30s"),
         }
     }
-    if let Some(text) = flag(&check.options, "retries") {
+    if let Some(text) = statement.flags.get("retries").filter(|text| *text != "0") {
         let Ok(retries) = text.parse::<u32>() else { bail!("HEALTHCHECK --retries={text} is not a number") };
         value["Retries"] = json!(retries);
     }

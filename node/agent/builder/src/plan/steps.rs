@@ -1,17 +1,15 @@
 //! Evaluates the instructions that change files.
 
-use parse_dockerfile::{Flag, Instruction, RunInstruction};
-
 use super::action::{Action, CopyFiles, MountKind, Run, RunMount, Source};
-use super::mounts::{self, Sources};
-use super::scope::{Globals, Scope, flag, flags, is_proxy};
-use super::settings::{self, exec_form};
-use crate::dockerfile::{Expander, Statement};
+use super::mounts::{self, SCRIPTS, Sources};
+use super::scope::{Globals, Scope};
+use super::{git, settings};
+use crate::dockerfile::{Expander, Statement, json_form};
 use crate::error::{Result, bail};
-use crate::files::Chmod;
+use crate::files::{Chmod, Filter};
+use crate::image::clean_names;
 
-/// Where a heredoc that starts with `#!` is mounted.
-const SCRIPT: &str = "/.heredoc";
+const MAX_EXCLUDES: usize = 256;
 const MAX_MOUNTS: usize = 64;
 
 pub(super) fn evaluate(
@@ -22,15 +20,13 @@ pub(super) fn evaluate(
 ) -> Result<Action> {
     let lookup = |name: &str| scope.variable(name);
     let step = Evaluator { statement, scope, words: globals.expander(&lookup) };
-    let action = match statement.instruction()? {
-        Instruction::Run(run) => Action::Run(step.run(&run, globals, sources)?),
-        Instruction::Copy(copy) => {
-            Action::Copy(step.copy(&copy.options, &copy.src, &copy.dest.value, sources)?)
-        }
-        Instruction::Add(add) => Action::Copy(step.copy(&add.options, &add.src, &add.dest.value, sources)?),
-        Instruction::Workdir(workdir) => {
-            let path = scope.metadata.config.absolute(&step.words.word(&workdir.arguments.value)?);
-            scope.metadata.config.working_dir.clone_from(&path);
+    let action = match &*statement.keyword {
+        "RUN" => Action::Run(step.run(globals, sources)?),
+        "COPY" | "ADD" => Action::Copy(step.copy(sources)?),
+        "WORKDIR" => {
+            let written = step.words.word(&statement.arguments)?;
+            let path = scope.metadata.config.absolute(&written);
+            scope.metadata.config.working_dir = if written.starts_with('/') { written } else { path.clone() };
             Action::Workdir { path, user: scope.metadata.config.user.clone() }
         }
         _ => return settings::apply(statement, scope, globals).map(|()| Action::Configure),
@@ -47,110 +43,136 @@ struct Evaluator<'a> {
 
 impl Evaluator<'_> {
     /// The expanded value of a flag, unless it is empty.
-    fn flag(&self, options: &[Flag<'_>], name: &str) -> Result<Option<String>> {
-        let value = self.words.word(flag(options, name).unwrap_or_default())?;
+    fn flag(&self, name: &str) -> Result<Option<String>> {
+        let value = self.words.word(self.statement.flags.get(name).unwrap_or_default())?;
         Ok((!value.is_empty()).then_some(value))
     }
 
-    fn run(&self, run: &RunInstruction<'_>, globals: &Globals<'_>, sources: Sources<'_>) -> Result<Run> {
+    fn run(&self, globals: &Globals<'_>, sources: Sources<'_>) -> Result<Run> {
         let (config, mut mounts) = (&self.scope.metadata.config, Vec::new());
-        for text in flags(&run.options, "mount") {
+        for text in self.statement.flags.all("mount") {
             if mounts.len() == MAX_MOUNTS {
                 bail!("RUN has more than {MAX_MOUNTS} mounts");
             }
-            let mount = mounts::parse(&self.words.word(text)?, config, sources);
+            let mount = mounts::parse(text, &self.words, config, sources);
             mounts.push(
                 mount.map_err(|error| if error.line == 0 { error.context("RUN --mount") } else { error })?,
             );
         }
-        let command = self.statement.arguments(run.options.len());
+        let command = self.statement.arguments.as_str();
         let is_marker = |rest: &str| !rest.trim_start_matches(['-', ' ']).contains(char::is_whitespace);
-        let args = match (exec_form(&run.arguments), &self.statement.heredocs[..]) {
+        let args = match (json_form(command)?, &self.statement.heredocs[..]) {
+            (Some(args), _) if args.is_empty() => bail!("RUN needs a command"),
             (Some(args), _) => args,
-            _ if command.is_empty() => bail!("RUN needs a command"),
             (None, [script]) if command.strip_prefix("<<").is_some_and(is_marker) => {
                 if script.body.starts_with("#!") {
                     let kind = MountKind::Script(script.body.clone());
-                    mounts.push(RunMount { target: Some(SCRIPT.to_owned()), read_only: true, kind });
-                    config.in_shell(SCRIPT)
+                    let path = format!(
+                        "{SCRIPTS}/{}",
+                        script
+                            .name
+                            .replace(|c: char| !c.is_alphanumeric() && c != '.' && c != '-', "_")
+                            .replace("..", "_")
+                    );
+                    mounts.push(RunMount { target: Some(path.clone()), read_only: true, kind });
+                    config.in_shell(&path)
                 } else {
                     config.in_shell(&script.body)
                 }
             }
-            (None, heredocs) => {
-                let bodies = heredocs.iter().flat_map(|heredoc| ["\n", &heredoc.body, &heredoc.name]);
-                config.in_shell(&std::iter::once(command).chain(bodies).collect::<String>())
-            }
+            (None, _) => config.in_shell(&self.statement.with_heredocs()),
         };
+        let mut env = self.scope.environment();
+        if self.scope.variable("SSH_AUTH_SOCK").is_none() {
+            let socket = mounts.iter().find(|mount| matches!(mount.kind, MountKind::Ssh));
+            env.extend(
+                socket.and_then(|mount| mount.target.as_ref()).map(|path| format!("SSH_AUTH_SOCK={path}")),
+            );
+        }
         // Parents are mounted first.
         mounts.sort_by(|a, b| a.target.cmp(&b.target));
-        let network = match self.flag(&run.options, "network")?.as_deref() {
-            None | Some("default") => true,
+        let network = match self.flag("network")?.as_deref() {
+            // The host of a step is the build's sandbox.
+            None | Some("default" | "host") => true,
             Some("none") => false,
-            Some(other) => bail!("RUN --network={other} is not supported; use default or none"),
+            Some(other) => bail!("RUN --network={other} is not supported; use default, host or none"),
         };
-        let proxies = globals
-            .recipe
-            .args
-            .iter()
-            .filter(|(name, _)| is_proxy(name) && self.scope.variable(name).is_none());
-        let proxies: Vec<String> = proxies.map(|(name, value)| format!("{name}={value}")).collect();
+        if let Some(mode) = self.flag("security")?.filter(|mode| mode != "sandbox") {
+            bail!("RUN --security={mode} is not supported, because every step runs in the build's sandbox");
+        }
+        let proxies = globals.proxies();
         globals.budget.spend(proxies.iter().map(String::len).sum())?;
-        let (env, user, working_dir) = (self.scope.environment(), config.user.clone(), config.absolute("."));
-        Ok(Run { args, env, proxies, user, working_dir, mounts, network })
+        Ok(Run {
+            args,
+            env,
+            proxies,
+            user: config.user.clone(),
+            working_dir: config.absolute("."),
+            mounts,
+            network,
+        })
     }
 
-    fn copy(
-        &self,
-        options: &[Flag<'_>],
-        written: &[parse_dockerfile::Source<'_>],
-        destination: &str,
-        origins: Sources<'_>,
-    ) -> Result<CopyFiles> {
-        let (is_add, checksum) = (self.statement.keyword() == "ADD", self.flag(options, "checksum")?);
-        let (mut heredocs, mut sources) = (self.statement.heredocs.iter(), Vec::new());
-        for source in written {
-            sources.push(if let parse_dockerfile::Source::Path(path) = source {
-                classify(self.words.word(&path.value)?, is_add, checksum.as_deref())?
-            } else {
-                let Some(heredoc) = heredocs.next() else { bail!("invalid heredoc; write it like <<EOF") };
-                let content =
-                    if heredoc.quoted { heredoc.body.clone() } else { self.words.heredoc(&heredoc.body)? };
-                Source::Heredoc { name: heredoc.name.clone(), content }
-            });
+    fn copy(&self, origins: Sources<'_>) -> Result<CopyFiles> {
+        let Statement { keyword, flags, heredocs, .. } = self.statement;
+        let is_heredoc = |word: &str| !heredocs.is_empty() && word.starts_with("<<");
+        let mut paths = self.statement.list(self.words.escape)?;
+        let Some(destination) = paths.pop().filter(|last| !paths.is_empty() && !is_heredoc(last)) else {
+            bail!("{keyword} needs at least two arguments: a source and a destination");
+        };
+        let paths = paths.iter().filter(|word| !is_heredoc(word));
+        let mut sources =
+            paths.map(|path| self.source(self.words.word(path)?)).collect::<Result<Vec<_>>>()?;
+        if self.flag("checksum")?.is_some() && !matches!(sources[..], [Source::Url { .. } | Source::Git(_)]) {
+            bail!("ADD --checksum needs exactly one source, which must be a URL");
         }
-        if let Some(checksum) = checksum {
-            let is_hash = |hex: &str| hex.len() == 64 && hex.bytes().all(|digit| digit.is_ascii_hexdigit());
-            if !checksum.strip_prefix("sha256:").is_some_and(is_hash) {
-                bail!("ADD --checksum must be sha256: and 64 hexadecimal digits");
-            }
-            if !matches!(sources[..], [Source::Url { .. }]) {
-                bail!("ADD --checksum needs exactly one source, which must be a URL");
-            }
+        for heredoc in heredocs {
+            let content =
+                if heredoc.quoted { heredoc.body.clone() } else { self.words.heredoc(&heredoc.body)? };
+            sources.push(Source::Heredoc { name: heredoc.name.clone(), content });
         }
-        let destination = self.words.word(destination)?;
+        let exclude: Vec<String> = flags.all("exclude").into_iter().map(str::to_owned).collect();
+        if exclude.len() > MAX_EXCLUDES {
+            bail!("{keyword} has more than {MAX_EXCLUDES} --exclude flags; use wildcards or .dockerignore");
+        }
+        Filter::of_copy(None, &exclude)?;
+        let destination = self.words.word(&destination)?;
+        let chmod = self.flag("chmod")?.as_deref().map(Chmod::parse).transpose()?;
         Ok(CopyFiles {
-            from: origins(&self.flag(options, "from")?.unwrap_or_default())?,
+            from: origins(&self.flag("from")?.unwrap_or_default())?,
             sources,
             into_directory: matches!(destination.rsplit('/').next(), Some("" | "." | "..")),
             destination: self.scope.metadata.config.absolute(&destination),
-            chown: self.flag(options, "chown")?,
-            chmod: self.flag(options, "chmod")?.as_deref().map(Chmod::parse).transpose()?,
-            extract: is_add,
+            chown: self.flag("chown")?,
+            // BuildKit ignores `--link` together with `--chmod`.
+            link: flags.switch("link")? == Some(true) && chmod.is_none(),
+            chmod,
+            exclude,
         })
     }
-}
 
-fn classify(source: String, is_add: bool, checksum: Option<&str>) -> Result<Source> {
-    let is_url = source.starts_with("http://") || source.starts_with("https://");
-    let extension = source.split('#').next().and_then(|url| url.rsplit('.').next());
-    let is_git = ["git@", "git://", "ssh://"].iter().any(|start| source.starts_with(start));
-    if is_add && (is_git || (is_url && extension == Some("git"))) {
-        bail!("ADD of a Git repository is not supported; use RUN git clone");
-    }
-    match (is_url, is_add) {
-        (true, true) => Ok(Source::Url { url: source, checksum: checksum.map(str::to_lowercase) }),
-        (true, false) => bail!("COPY cannot download a URL; use ADD"),
-        (false, _) => Ok(Source::Files(source)),
+    fn source(&self, source: String) -> Result<Source> {
+        let (flags, is_add) = (&self.statement.flags, self.statement.keyword == "ADD");
+        let (unpack, is_repository) = (flags.switch("unpack")?, git::is_repository(&source));
+        if !is_repository && !git::is_http(&source) {
+            if flags.switch("parents")? != Some(true) {
+                return Ok(Source::Files { path: source, include: None, unpack: unpack.unwrap_or(is_add) });
+            }
+            let (path, pattern) = source.split_once("/./").unwrap_or(("", &source));
+            let include = Some(clean_names(pattern).join("/")).filter(|pattern| !pattern.is_empty());
+            return Ok(Source::Files { path: path.to_owned(), include, unpack: false });
+        }
+        if !is_add {
+            bail!("COPY cannot download a URL; use ADD");
+        }
+        let checksum = self.flag("checksum")?.map(|text| text.to_lowercase());
+        if is_repository {
+            return git::parse(&source, checksum, flags.switch("keep-git-dir")?).map(Source::Git);
+        }
+        let is_hash = |hex: &str| hex.len() == 64 && hex.bytes().all(|digit| digit.is_ascii_hexdigit());
+        if checksum.as_ref().is_some_and(|text| !text.strip_prefix("sha256:").is_some_and(is_hash)) {
+            bail!("ADD --checksum must be sha256: and 64 hexadecimal digits");
+        }
+        Ok(Source::Url { url: source, checksum, unpack: unpack.unwrap_or(false) })
     }
 }

@@ -10,7 +10,8 @@ fn planned(recipe: &BuildRecipe) -> Result<Plan> {
     let images = |name: &str| {
         let json = match name {
             "base" => r#"{"config": {"Env": ["PATH=/bin", "PORT=80"], "Cmd": ["sh"], "Labels": null}}"#,
-            "triggers" => r#"{"config": {"OnBuild": ["RUN make"]}}"#,
+            "triggers" => r#"{"config": {"OnBuild": ["ARG A", "RUN make"]}}"#,
+            "broken" => r#"{"config": {"OnBuild": ["USER a", "MAKE"]}}"#,
             _ => bail!("no image {name}"),
         };
         Ok(serde_json::from_str(json).unwrap())
@@ -29,24 +30,36 @@ fn last_run(recipe: &BuildRecipe) -> Run {
 fn mistakes_are_reported_by_name_and_line() {
     for (instruction, expected) in [
         ("FORM base", "unknown instruction 'FORM'"),
-        ("ONBUILD RUN make", "ONBUILD is not supported"),
-        ("RUN --security=insecure true", "RUN --security is not supported"),
-        ("RUN --network=host true", "--network=host is not supported"),
-        ("RUN --mount=type=ssh true", "type=ssh is not supported"),
+        ("ONBUILD FROM base", "FROM cannot follow ONBUILD"),
+        ("RUN --security=insecure true", "RUN --security=insecure is not supported"),
+        ("RUN --network=other true", "--network=other is not supported"),
+        ("RUN --mount=type=ssh,required true", "no SSH agent"),
+        ("RUN []", "needs a command"),
+        ("CMD [\"sleep\", 1]", "only strings"),
+        ("SHELL bash", "JSON array"),
+        ("STOPSIGNAL SIGNONE", "unknown signal"),
+        ("WORKDIR", "needs an argument"),
         ("RUN --mount=type=cache true", "needs a target"),
-        ("RUN --mount=type=cache,target=/a,from=b true", "\"from\" is not supported"),
+        ("RUN --mount=type=cache,target=/a,size=1 true", "\"size\" is not supported"),
         ("RUN cat <<EOF\ntext", "heredoc does not end"),
-        ("COPY --parents a b", "COPY --parents is not supported"),
+        ("ADD --parents a b", "ADD --parents is not supported"),
+        ("COPY --link=yes a b", "true or false"),
+        ("COPY --exclude=[ a b", "invalid pattern"),
+        ("COPY --chown a b", "needs a value"),
         ("COPY --chmod=999 a b", "--chmod=999 is invalid"),
         ("COPY --from=first a b", "depends on itself"),
         ("COPY --from=7 a b", "stage 7 does not exist"),
         ("COPY a", "at least two arguments"),
-        ("ADD https://example.com/a.git#main /a", "Git repository"),
+        ("ADD git@example.com:a.git /a", "no SSH agent"),
+        ("ADD https://example.com/a.git?tag=a#b /a", "contradicts"),
+        ("ADD https://example.com/a.git?depth=1 /a", "not supported"),
+        ("ADD https://example.com/a.git#--all /a", "not the name of a branch"),
+        ("ADD --checksum=sha256:1 https://example.com/a.git /a", "commit's hash"),
         ("ADD --checksum=md5:1 https://example.com/a /a", "sha256"),
         ("ENV A=b c", "expected NAME=VALUE"),
         ("EXPOSE 70000", "invalid port"),
         ("HEALTHCHECK --interval=soon CMD true", "not a duration"),
-        ("FROM base AS FIRST", "also named"),
+        ("FROM base first", "AS NAME"),
         ("FROM $UNSET", "names no image"),
     ] {
         let error =
@@ -59,7 +72,7 @@ fn mistakes_are_reported_by_name_and_line() {
 fn some_mistakes_need_the_agent() {
     let doubling = format!("FROM base\n{}", "ENV PORT=$PORT$PORT\n".repeat(40));
     for (dockerfile, expected) in [
-        ("FROM triggers", "line 1: ONBUILD"),
+        ("FROM broken", "line 1: the base has an invalid ONBUILD trigger"),
         ("FROM --platform=linux/mips base", "line 1: FROM --platform=linux/mips"),
         ("FROM base\nEXPOSE $PORT/tcp\nEXPOSE $UNSET/tcp", "line 3: EXPOSE"),
         (&doubling, "expand to more than"),
@@ -87,9 +100,29 @@ fn commands_see_declared_arguments_and_proxies() {
         recipe("ARG A=1 HIDDEN=2\nFROM base AS a\nARG A B=$A$HIDDEN C=x PORT=1\nFROM a\nARG TARGETOS\nRUN x");
     recipe.args.extend(["C", "TYPO", "no_proxy"].map(|name| (name.to_owned(), "given".to_owned())));
     let run = last_run(&recipe);
-    assert_eq!(run.env, ["PATH=/bin", "PORT=80", "A=1", "B=1", "C=given", "TARGETOS=linux"]);
-    assert_eq!(run.proxies, ["no_proxy=given"]);
+    assert_eq!(run.env, ["PATH=/bin", "A=1", "B=1", "C=given", "PORT=1", "TARGETOS=linux"]);
+    assert_eq!(run.proxies, ["NO_PROXY=given", "no_proxy=given"]);
     assert_eq!(Vec::from_iter(planned(&recipe).unwrap().unused_args), ["TYPO"]);
+}
+
+#[test]
+fn the_triggers_of_an_image_run_once() {
+    let mut recipe = recipe("FROM triggers AS a\nFROM a\nCOPY --from=triggers a b");
+    recipe.args.insert("A".into(), "1".into());
+    let plan = planned(&recipe).unwrap();
+    let steps: Vec<_> =
+        plan.stages.iter().flat_map(|stage| &stage.steps).map(|step| (step.line, &*step.text)).collect();
+    assert_eq!(
+        steps[1..],
+        [(1, "ONBUILD ARG A"), (1, "ONBUILD RUN make"), (2, "FROM a"), (3, "COPY --from=triggers a b")]
+    );
+    assert!(plan.unused_args.is_empty() && plan.metadata.config.on_build.is_empty());
+}
+
+#[test]
+fn a_copy_has_a_bounded_number_of_excludes() {
+    let copy = |count| check(&recipe(&format!("FROM base\nCOPY {}a b", "--exclude=a ".repeat(count))));
+    assert!(copy(256).is_ok() && copy(257).is_err());
 }
 
 #[test]
@@ -128,6 +161,7 @@ fn fuzz_dockerfiles() {
         "FROM base\nRUN --mount=type=cache,dst=/c,mode=700 --mount=type=tmpfs,target=t,size=1m echo $((1 << 2))\n",
         "FROM base\nRUN --network=none --mount=type=secret,id=k,required [\"a\", \"\\u00e9\\n\"]\n",
         "FROM base\nEXPOSE 53/udp 80-82\nVOLUME [\"/v\"]\nHEALTHCHECK --interval=1m30s --retries=3 CMD true\n",
+        "FROM triggers AS a\nONBUILD COPY --parents --exclude='*.a' a/./b /\nFROM a\nADD git://a.test/b?tag=c#:d /\n",
         "FROM scratch\nSHELL [\"sh\"]\nADD --link [\"https://a.test/b\", \".\"]\nENTRYPOINT a\nCMD []\nSTOPSIGNAL 9\n",
     ];
     test_fuzz::fuzz_text!("Dockerfiles", samples, |text: &str| {

@@ -15,26 +15,26 @@ use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::{IdMap, MAPPED_IDS};
 use sandkeeper_agent_images::images::{Base, BuildStore, digest_of, parse_configuration};
-use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, RootFs};
+use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, Repository, RootFs};
 use sandkeeper_proto::v1;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::fetch::Fetch;
 use super::hints::Evidence;
 use super::journal::Journal;
-use super::step::Step;
+use super::step::{HOSTNAME, Step};
 use crate::runtime::container::init_layer;
+use crate::runtime::container::layers::locate;
 use crate::runtime::container::user::User;
-use crate::runtime::images::{image_variables, user_name};
+use crate::runtime::images::{image_variables, user_name, working_dir};
 use crate::runtime::oci::Containers;
 
 /// How long after the build's timeout its log can still be uploaded.
 const UPLOAD_GRACE: Duration = Duration::from_secs(20);
 /// The most bytes of a failed download's message.
 const MAX_MESSAGE: usize = 1_024;
-/// The build arguments that a download gets.
-const PROXIES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"];
 /// A step that has written [`LARGE`] bytes is stopped this much earlier than the others, which can then go on.
 const MARGIN: u64 = 256 << 20;
 const LARGE: u64 = 32 << 20;
@@ -125,6 +125,22 @@ impl<'a> BuildHost<'a> {
         Overlay { lower, upper, work, volatile: true, rootless: self.is_rootless(), no_redirects: true }
     }
 
+    fn fetch(&self, fetch: Fetch, to: &Path) -> io::Result<()> {
+        self.check(0)?;
+        let step = Step::new(self.containers, self.sandbox, &self.runtime)?;
+        step.prepare_fetch(fetch, to, &self.store.empty_layers()?)?;
+        let mut message = Vec::<u8>::new();
+        match self.run_step(&step, &[to], &mut |bytes| {
+            message.extend(bytes.iter().take(MAX_MESSAGE - message.len()))
+        })? {
+            0 => Ok(()),
+            code if message.is_empty() => {
+                Err(io::Error::other(format!("the download exited with code {code}")))
+            }
+            _ => Err(io::Error::other(String::from_utf8_lossy(&message).trim())),
+        }
+    }
+
     /// `written`: the files and directories that the step can write to.
     fn run_step(&self, step: &Step<'_>, written: &[&Path], output: &mut dyn FnMut(&[u8])) -> io::Result<i32> {
         let check =
@@ -189,7 +205,7 @@ impl Host for BuildHost<'_> {
     fn mounted_files(&self) -> Vec<&'static str> {
         // gVisor creates the bundle's mount point in the root file system, although it is below `/dev`.
         let binds = init_layer::binds(Path::new(""), self.sandbox, true);
-        binds.into_iter().map(|(_, path)| path).collect()
+        binds.into_iter().map(|(_, path)| path).filter(|path| *path != HOSTNAME).collect()
     }
 
     fn run(&self, command: &Command, output: &mut (dyn FnMut(&[u8]) + Send)) -> io::Result<i32> {
@@ -207,27 +223,12 @@ impl Host for BuildHost<'_> {
     }
 
     fn download(&self, url: &str, to: &Path) -> io::Result<()> {
-        self.check(0)?;
         fchown(File::create(to)?, Some(self.host_id(0)), Some(self.host_id(0)))?;
-        let step = Step::new(self.containers, self.sandbox, &self.runtime)?;
-        let arguments = self.task.recipe.iter().flat_map(|recipe| &recipe.args);
-        let proxies = arguments.filter(|(name, _)| PROXIES.contains(&&*name.to_lowercase()));
-        step.prepare_download(
-            url,
-            proxies.map(|(name, value)| format!("{name}={value}")).collect(),
-            to,
-            &self.store.empty_layers()?,
-        )?;
-        let mut message = Vec::<u8>::new();
-        match self.run_step(&step, &[to], &mut |bytes| {
-            message.extend(bytes.iter().take(MAX_MESSAGE - message.len()))
-        })? {
-            0 => Ok(()),
-            code if message.is_empty() => {
-                Err(io::Error::other(format!("the download exited with code {code}")))
-            }
-            _ => Err(io::Error::other(String::from_utf8_lossy(&message).trim())),
-        }
+        self.fetch(Fetch::of_url(url, self.task)?, to)
+    }
+
+    fn check_out(&self, repository: &Repository, to: &Path) -> io::Result<()> {
+        self.fetch(Fetch::of_repository(repository, self.task)?, to)
     }
 
     fn host_id(&self, id: u32) -> u32 {
@@ -247,6 +248,11 @@ impl Host for BuildHost<'_> {
             Ok(_) => vec![format!("USER has an ID above {}", ids - 1)],
             Err(why) => vec![why],
         };
+        for path in [working_dir(self.sandbox, &config), "/dev".into(), "/proc".into(), "/sys".into()] {
+            if locate(lower, &path).iter().any(|file| file.metadata().is_ok_and(|found| !found.is_dir())) {
+                faults.push(format!("{} is not a directory", path.display()));
+            }
+        }
         for pair in image_variables(&config).iter().filter(|pair| pair.len() >= VARIABLE_BYTES) {
             faults.push(format!(
                 "the variable {:.100} exceeds 128 KiB",

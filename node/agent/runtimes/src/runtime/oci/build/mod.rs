@@ -6,6 +6,7 @@
 //! A step dies with its agent. The next agent runs the build again, and takes the finished steps from the cache. The
 //! [`journal`] and the log, which are in the sandbox's directory, connect the runs.
 
+mod fetch;
 mod hints;
 mod host;
 mod journal;

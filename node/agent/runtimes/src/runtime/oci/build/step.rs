@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, PipeReader, Read as _};
 use std::net::Shutdown;
 use std::os::fd::AsFd as _;
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,13 +26,13 @@ use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
 use sandkeeper_agent_shim::shim::{self, Outcome, SandboxDir, ShimSpec};
 use sandkeeper_builder::{Command, Mount, MountSource};
 use sandkeeper_proto::v1;
-use sandkeeper_supervisor::trust::BUNDLE;
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use uuid::Uuid;
 
+use super::fetch::Fetch;
+use super::trust;
 use crate::runtime::CreateError;
-use crate::runtime::container::init_layer;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program;
 use crate::runtime::oci::Containers;
@@ -45,6 +45,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 const OOM_SCORE: i32 = 1_000;
 /// The size of a tmpfs mount, unless the Dockerfile sets one.
 const TMPFS_BYTES: u64 = 1 << 30;
+/// A step has the image's own file here, and may change it.
+pub(super) const HOSTNAME: &str = "/etc/hostname";
 /// Begins the name of a step and of its directory.
 const PREFIX: &str = "step-";
 
@@ -82,12 +84,14 @@ impl<'a> Step<'a> {
         root: Overlay,
         options: Option<&v1::BuildOptions>,
     ) -> io::Result<()> {
+        let (dir, sandbox) = (self.dir.path(), &self.shim.sandbox);
+        let root = trust::with_sudo_rule(dir, sandbox, self.containers.ids.host(0), root)?;
         let mut config = self.prepare(root, &command.user, &command.mounts, command.network)?;
         if let Some(options) = options {
             super::options::apply(options, &mut config, command.mounts.len(), self.dir.path())?;
         }
         let mut env = command.env.clone();
-        self.add_trust(&mut config, &mut env, &command.root.lower)?;
+        trust::add(dir, sandbox, &mut config, &mut env, &command.root.lower)?;
         let process = &mut config["process"];
         // The sandbox's identity must not enter a cached layer.
         let defaults = process["env"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -105,37 +109,18 @@ impl<'a> Step<'a> {
         fs::write(self.dir.oci_config(), config.to_string())
     }
 
-    /// Replaces the sandbox's bundle of authorities, if it has one, with one for the step's `layers` and `env`.
-    fn add_trust(&self, config: &mut Value, env: &mut Vec<String>, layers: &[PathBuf]) -> io::Result<()> {
-        let mut mounts = config["mounts"].as_array_mut().into_iter().flatten();
-        let Some(mount) = mounts.find(|mount| mount["destination"] == BUNDLE) else { return Ok(()) };
-        let (dir, sandbox) = (self.dir.path(), &self.shim.sandbox);
-        init_layer::write_bundle(dir, sandbox, env, layers).map_err(|fault| fault.source)?;
-        mount["source"] = bundle_in(dir).to_string_lossy().into();
-        for name in sandbox.trust_variables() {
-            env.retain(|entry| entry.split('=').next() != Some(name));
-            env.push(format!("{name}={BUNDLE}"));
-        }
-        Ok(())
-    }
-
     /// `to` must exist.
-    pub(super) fn prepare_download(
-        &self,
-        url: &str,
-        mut env: Vec<String>,
-        to: &Path,
-        empty: &Layers,
-    ) -> io::Result<()> {
+    pub(super) fn prepare_fetch(&self, fetch: Fetch, to: &Path, empty: &Layers) -> io::Result<()> {
+        let Fetch { args, env, mut mounts } = fetch;
         let bind = |path, target: &str, read_only| Mount {
             target: target.into(),
             source: MountSource::Bind { path, read_only },
         };
         let copy = &self.idle.supervisor;
-        let mut mounts = vec![
+        mounts.extend([
             bind(self.containers.supervisors.path(copy), program::MOUNT, true),
             bind(to.to_owned(), download::TARGET, false),
-        ];
+        ]);
         let sandbox = &self.shim.sandbox;
         let dir = self.containers.shims.guards.dir(&sandbox.sandbox_id);
         let authorities =
@@ -143,8 +128,7 @@ impl<'a> Step<'a> {
         mounts.extend(authorities.map(|path| bind(path, download::AUTHORITIES, true)));
         let mut config = self.prepare(empty.scratch_overlay(self.dir.path())?, "", &mounts, true)?;
         let process = &mut config["process"];
-        process["args"] = json!(program::command(copy, shim::DOWNLOAD));
-        env.push(format!("{}={url}", download::URL));
+        process["args"] = json!(args.unwrap_or_else(|| program::command(copy, shim::DOWNLOAD)));
         process["env"] = json!(env);
         // This program's allocator reserves more than a small limit.
         if let Some(limits) = process["rlimits"].as_array_mut() {
@@ -175,6 +159,7 @@ impl<'a> Step<'a> {
         config["process"]["oomScoreAdj"] = json!(OOM_SCORE);
         config["process"]["user"]["umask"] = json!(0o022);
         if let Some(all) = config["mounts"].as_array_mut() {
+            all.retain(|mount| mount["destination"] != HOSTNAME);
             all.extend(tmp_for_gvisor(&container).iter().chain(mounts).map(oci_mount));
         }
         let mut shim = ShimSpec { container: Some(container), ..self.shim.clone() };

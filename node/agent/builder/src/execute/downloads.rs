@@ -1,0 +1,67 @@
+//! The remote sources of one `ADD`. Each is fetched once, for the cache key or for the copy.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io;
+use std::path::Path;
+
+use super::workspace::Workspace;
+use crate::cache::Scratch;
+use crate::digest::Digesting;
+use crate::files::Tree;
+use crate::host::Repository;
+use crate::plan::Access;
+
+#[derive(Default)]
+pub(super) struct Downloads {
+    files: HashMap<String, (Scratch, String)>,
+    checkouts: HashMap<Repository, Checkout>,
+}
+
+/// The files of a commit.
+pub(super) struct Checkout {
+    scratch: Scratch,
+    /// The hash that the reference has. It differs from `commit` for an annotated tag.
+    pub(super) object: String,
+    pub(super) commit: String,
+}
+
+impl Downloads {
+    /// The content of a URL, and its digest.
+    pub(super) fn file(&mut self, url: &str, workspace: Workspace<'_>) -> io::Result<&(Scratch, String)> {
+        if !self.files.contains_key(url) {
+            let (scratch, mut hash) = (workspace.cache.scratch()?, Digesting::new(io::sink()));
+            workspace.host.download(url, &scratch.blob())?;
+            workspace.set_access(&scratch.blob(), Access::root(0o600))?;
+            io::copy(&mut File::open(scratch.blob())?, &mut hash)?;
+            self.files.insert(url.to_owned(), (scratch, hash.digest()));
+        }
+        Ok(&self.files[url])
+    }
+
+    pub(super) fn checkout(
+        &mut self,
+        repository: &Repository,
+        workspace: Workspace<'_>,
+    ) -> io::Result<&Checkout> {
+        if !self.checkouts.contains_key(repository) {
+            let scratch = workspace.new_directory(Access::root(0o755))?;
+            workspace.host.check_out(repository, &scratch.files())?;
+            let text = workspace.open(&scratch.files())?.read_text(Path::new("commit"))?;
+            let [object, commit] = text.lines().collect::<Vec<_>>()[..] else {
+                return Err(io::Error::other("Git did not report a commit"));
+            };
+            let (object, commit) = (object.to_owned(), commit.to_owned());
+            self.checkouts.insert(repository.clone(), Checkout { scratch, object, commit });
+        }
+        Ok(&self.checkouts[repository])
+    }
+}
+
+impl Checkout {
+    /// Opens the working tree.
+    pub(super) fn open<'a>(&self, workspace: Workspace<'a>) -> io::Result<Tree<'a>> {
+        let outer = workspace.open(&self.scratch.files())?;
+        workspace.open(&outer.require(Path::new("tree"))?.path.join("."))
+    }
+}
