@@ -29,6 +29,9 @@ pub(crate) struct Metadata {
     pub(crate) author: Option<String>,
     #[serde(deserialize_with = "nullable")]
     pub(crate) config: Config,
+    /// Replaces the times of the image and of its new history, in RFC 3339 format.
+    #[serde(skip)]
+    pub(crate) created: Option<String>,
 }
 
 /// How containers of the image run.

@@ -77,6 +77,10 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    pub(crate) fn key(&self) -> &str {
+        &self.record.key
+    }
+
     pub(crate) fn value(&self) -> &Value {
         &self.record.value
     }

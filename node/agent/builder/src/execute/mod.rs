@@ -128,7 +128,7 @@ impl Builder<'_> {
             let result = self.step(step, &title, &snapshot, is_uncached).map_err(failed)?;
             // `FROM` has no entry in the image's history.
             if number > 1 {
-                snapshot.push(&step.text, result).map_err(|error| failed(error.into()))?;
+                snapshot.push(step, result).map_err(|error| failed(error.into()))?;
             }
         }
         Ok(snapshot)

@@ -12,6 +12,7 @@ use crate::cache::{Entry, Value};
 use crate::digest::digest_of;
 use crate::host::{BaseImage, Descriptor};
 use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, Metadata};
+use crate::plan::{Action, Step};
 
 /// The most layers of an image. An overlay's mount options must fit into one page.
 const MAX_LAYERS: usize = 256;
@@ -25,7 +26,7 @@ pub(super) struct Snapshot {
     base: Option<Arc<(String, BaseImage)>>,
     /// The instructions since then, and their results.
     steps: Vec<(Arc<str>, Arc<Entry>)>,
-    /// Identifies its files.
+    /// Identifies its files, and the commands that have run.
     pub(super) id: String,
 }
 
@@ -42,7 +43,11 @@ impl Snapshot {
         self.base.as_ref().map_or(b"{}", |base| &base.1.config)
     }
 
-    pub(super) fn push(&mut self, instruction: &str, result: Arc<Entry>) -> io::Result<()> {
+    pub(super) fn push(&mut self, step: &Step, result: Arc<Entry>) -> io::Result<()> {
+        // A command that changes no file can still fill a cache mount for the next one.
+        if let Action::Run(_) = step.action {
+            self.id = digest_of(&(&self.id, result.key()))?;
+        }
         if let Value::Layer(layer) = result.value() {
             if self.lower.len() >= MAX_LAYERS {
                 return Err(io::Error::other(format!(
@@ -52,7 +57,7 @@ impl Snapshot {
             self.id = digest_of(&(&self.id, &layer.diff_id))?;
             self.lower.insert(0, result.files());
         }
-        self.steps.push((instruction.into(), result));
+        self.steps.push((step.text.as_str().into(), result));
         Ok(())
     }
 
@@ -64,9 +69,10 @@ impl Snapshot {
         workspace: Workspace<'_>,
     ) -> io::Result<String> {
         let (mut lineage, mut own) = (serde_json::from_slice::<Lineage>(self.base_config())?, Vec::new());
+        lineage.created = metadata.created.clone().or(lineage.created);
         for (instruction, result) in &self.steps {
             if let Value::Layer(layer) = result.value() {
-                lineage.created = Some(layer.created.clone());
+                lineage.created = Some(metadata.created.as_ref().unwrap_or(&layer.created).clone());
                 lineage.push(instruction, Some(layer.diff_id.clone()));
                 own.push((layer.blob.clone(), result.blob()));
             } else {

@@ -16,7 +16,7 @@ pub(crate) use self::action::{
     Access, Action, CacheMount, CopyFiles, Git, MountKind, Origin, Run, RunMount, Sharing, Source,
 };
 pub(crate) use self::mounts::{REPLACEABLE, RESERVED, check_target};
-use self::scope::{Globals, Scope, is_proxy};
+use self::scope::{Globals, SOURCE_DATE, Scope, is_proxy};
 use crate::dockerfile::{Dockerfile, Statement, split_words};
 use crate::error::{BuildError, Result, bail};
 use crate::image::{Metadata, architecture};
@@ -85,9 +85,14 @@ pub(crate) fn plan(recipe: &BuildRecipe, images: Option<Images<'_>>) -> Result<P
         planned: Vec::new(),
     };
     let target = planner.stage(planner.target(&recipe.target)?)?;
-    let metadata = std::mem::take(&mut planner.planned[target].1.metadata);
-    let mut unused_args: BTreeSet<String> =
-        recipe.args.keys().filter(|name| !is_proxy(name)).cloned().collect();
+    let mut metadata = std::mem::take(&mut planner.planned[target].1.metadata);
+    metadata.created = globals.source_date();
+    let mut unused_args: BTreeSet<String> = recipe
+        .args
+        .keys()
+        .filter(|name| !is_proxy(name) && (*name != SOURCE_DATE || metadata.created.is_none()))
+        .cloned()
+        .collect();
     for statement in
         file.statements.iter().chain(&planner.triggers).filter(|statement| statement.keyword == "ARG")
     {

@@ -1,6 +1,7 @@
 //! The variables and the configuration that an instruction sees.
 
 use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
 
 use sandkeeper_proto::v1::BuildRecipe;
 
@@ -8,6 +9,8 @@ use crate::dockerfile::{Budget, Expander, Statement, split_words};
 use crate::error::{Result, bail};
 use crate::image::{Metadata, architecture};
 
+/// The argument with the time of the image, in Unix seconds.
+pub(super) const SOURCE_DATE: &str = "SOURCE_DATE_EPOCH";
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// What all stages share.
@@ -47,6 +50,11 @@ impl<'a> Globals<'a> {
             scope.declare(&statement.arguments, &globals).map_err(|error| error.at(statement.line))?;
         }
         Ok(Self { args: scope.args, ..globals })
+    }
+
+    pub(super) fn source_date(&self) -> Option<String> {
+        let seconds: u32 = self.recipe.args.get(SOURCE_DATE).or(self.args.get(SOURCE_DATE))?.parse().ok()?;
+        Some(humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_secs(seconds.into())).to_string())
     }
 
     /// The proxy variables of every command. A build argument in either case sets both.
