@@ -1,4 +1,4 @@
-//! Builds each file in `dockerfiles/` here and with buildah, and compares the images.
+//! Builds each file in `dockerfiles/`, and compares the image with BuildKit's, which `buildkit.txt` there describes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,89 +6,67 @@ use std::path::Path;
 use std::process::Command;
 
 use cluster_tests::run_command;
-use serde_json::{Value, json};
 use test_containerd::Archive;
 use test_networks::alone;
 
 use super::harness::{BASE, options, start};
+use crate::conformance::network::{ALLOWED, World};
 
 const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/builds/dockerfiles");
-/// buildah leaves the mount points of `RUN` in its images.
-const MOUNT_POINTS: [&str; 9] = [
-    "./dev",
-    "./etc",
-    "./etc/hostname",
-    "./etc/hosts",
-    "./etc/resolv.conf",
-    "./proc",
-    "./run",
-    "./run/.containerenv",
-    "./sys",
-];
-const SETTINGS: [&str; 11] = [
-    "User",
-    "Env",
-    "Cmd",
-    "Entrypoint",
-    "WorkingDir",
-    "Labels",
-    "ExposedPorts",
-    "Volumes",
-    "StopSignal",
-    "Shell",
-    "Healthcheck",
-];
+/// The variable from which the Dockerfiles take their secrets.
+const TOKEN: (&str, &str) = ("TOKEN", "sesame");
 
-async fn buildah(work: &Path, arguments: &str) {
-    let mut command = Command::new(Path::new(CASES).join("buildah.sh"));
-    command.args(arguments.split_whitespace()).current_dir(work);
-    let ended = run_command(command).await;
-    assert_eq!(ended.code, Some(0), "{arguments}: {ended:#?}");
+/// Runs a script of `dockerfiles/` in `work`, and returns its output.
+fn script(work: &Path, name: &str, arguments: &[&str]) -> String {
+    let mut command = Command::new(Path::new(CASES).join(name));
+    let output = command.args(arguments).current_dir(work).envs([TOKEN]).output().unwrap();
+    assert!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
 }
 
-/// One line for each fact about an image's files and configuration.
-fn facts(work: &Path, image: &str) -> BTreeSet<String> {
-    let read = |extension| fs::read_to_string(work.join(image).with_extension(extension)).unwrap();
-    let mut document: Value = serde_json::from_str(&read("json")).unwrap();
-    document["config"]["Env"].as_array_mut().unwrap().sort_by_key(Value::to_string);
-    let settings = SETTINGS
-        .iter()
-        .map(|name| (name, &document["config"][name]))
-        .chain([(&"author", &document["author"])]);
-    let settings =
-        settings.filter(|(_, value)| ![json!(null), json!(""), json!([]), json!({})].contains(value));
-    let files = read("files");
-    assert!(files.contains("busybox"), "{files}");
-    settings.map(|(name, value)| format!("{name} {value}")).chain(files.lines().map(str::to_owned)).collect()
+/// A world that also serves the repositories of `reference.sh`.
+pub fn world_with_repositories() -> World {
+    let world = World::start();
+    script(world.pages(), "reference.sh", &["pages", "."]);
+    world
 }
 
 #[test]
-#[ignore = "needs root, crun, busybox, buildah, bzip2, xz and setcap"]
-fn images_equal_those_of_buildah() {
+#[ignore = "needs root, crun, busybox, nft, iproute2, git, Python, bzip2, xz, zstd and setcap"]
+fn images_equal_those_of_buildkit() {
     alone(async || {
-        let (cluster, work) = (start(options(1, 1)).await, tempfile::tempdir().unwrap());
-        let (work, mut differences, mut count) = (work.path(), Vec::new(), 0);
+        let (_world, work, mut options) =
+            (world_with_repositories(), tempfile::tempdir().unwrap(), options(1, 1));
+        let (work, recorded) = (work.path(), Path::new(CASES).join("buildkit.txt"));
         Archive::busybox().named(BASE).write(&work.join("base.tar"));
-        buildah(work, &format!("prepare base.tar {BASE}")).await;
+        script(work, "reference.sh", &["context"]);
+        if std::env::var_os("UPDATE_BUILDKIT_RESULTS").is_some() {
+            fs::write(&recorded, script(work, "reference.sh", &["record", "base.tar"])).unwrap();
+        }
+        options.agent_flags.extend(World::agent_flags());
+        let (cluster, mut ours) = (start(options).await, BTreeSet::new());
         for entry in fs::read_dir(CASES).unwrap() {
             let file = entry.unwrap().file_name().into_string().unwrap();
             let Some(name) = file.strip_suffix(".Dockerfile") else { continue };
             let text = fs::read_to_string(Path::new(CASES).join(&file)).unwrap();
             let flags = text.lines().find_map(|line| line.strip_prefix("# flags:")).unwrap_or_default();
-            let flags = format!("-f {CASES}/{file} {flags}");
-            cluster.cli(&format!("image build -t {name} {flags} {}/context", work.display())).await;
+            let mut command = cluster.admin_command(&format!(
+                "image build -t {name} -f {CASES}/{file} --egress-allow {ALLOWED}/32 {flags} context"
+            ));
+            command.current_dir(work).envs([TOKEN]);
+            let ended = run_command(command).await;
+            if ended.code != Some(0) {
+                ours.insert(format!("{name}: {}", ended.stderr));
+                continue;
+            }
             cluster.cli(&format!("image export {name} {}/{name}.tar", work.display())).await;
-            buildah(work, &format!("compare {name}.tar {flags}")).await;
-            let (ours, theirs) = (facts(work, "ours"), facts(work, "theirs"));
-            let missing = theirs
-                .difference(&ours)
-                .filter(|fact| !fact.split(' ').any(|word| MOUNT_POINTS.contains(&word)));
-            differences.extend(missing.map(|fact| format!("{name}: only buildah has {fact}")));
-            differences
-                .extend(ours.difference(&theirs).map(|fact| format!("{name}: only Sandkeeper has {fact}")));
-            count += 1;
+            let facts = script(work, "describe.py", &["base.tar", &format!("{name}.tar")]);
+            ours.extend(facts.lines().map(|fact| format!("{name}: {fact}")));
         }
-        assert!(differences.is_empty(), "{}", differences.join("\n"));
-        assert!(count >= 20, "only {count} Dockerfiles");
+        let theirs: BTreeSet<_> = fs::read_to_string(recorded).unwrap().lines().map(str::to_owned).collect();
+        let side = |fact: &String| if ours.contains(fact) { "Sandkeeper" } else { "BuildKit" };
+        let differences: Vec<_> =
+            ours.symmetric_difference(&theirs).map(|fact| format!("{fact} (only {})", side(fact))).collect();
+        assert!(differences.is_empty() && !theirs.is_empty(), "{}", differences.join("\n"));
     });
 }

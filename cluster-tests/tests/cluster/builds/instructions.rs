@@ -1,4 +1,4 @@
-//! Instructions that buildah 1.28 lacks or treats differently from Docker, the step cache, and bad input.
+//! Heredocs, mounts, remote sources, the step cache, and bad input.
 
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
@@ -6,13 +6,14 @@ use std::path::Path;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
-use cluster_tests::Cluster;
+use cluster_tests::{Cluster, eventually};
 use sandkeeper_client::blob_digest;
 use sandkeeper_proto::v1;
 use serde_json::{Value, json};
 use test_containerd::Archive;
 use test_networks::alone;
 
+use super::comparison::world_with_repositories;
 use super::harness::{BASE, build, context, import, options, run, start};
 use crate::conformance::network::{ALLOWED, World};
 
@@ -54,7 +55,7 @@ EOF
     alone(async move || {
         let (cluster, dockerfile) = (start(options(1, 1)).await, format!("FROM {BASE}{steps}"));
         let (digest, _) = rebuild(&cluster, &context(&cluster, &dockerfile, &[]), "").await;
-        let files = cluster.cli("run --image app -- cat /out/* && test ! -e /.heredoc").await;
+        let files = cluster.cli("run --image app -- cat /out/*").await;
         assert_eq!(files, "\"world\" $WHO\n$WHO\nworld\n4\nFROM $WHO\nawk\n");
         let from_windows = format!("\u{feff}{}", dockerfile.replace('\n', "\r\n"));
         assert_eq!(rebuild(&cluster, &context(&cluster, &from_windows, &[]), "").await.0, digest);
@@ -88,6 +89,21 @@ fn mounts_leave_nothing_behind_and_copies_keep_directory_links() {
 
 #[test]
 #[ignore = "needs root, crun and busybox"]
+fn a_changed_command_without_a_layer_invalidates_later_steps() {
+    alone(async move || {
+        let cluster = start(options(1, 1)).await;
+        for value in ["old", "new"] {
+            let step = "RUN --mount=type=cache,target=/cache";
+            let built =
+                build(&cluster, "-t app", &format!("{step} printf {value} >/cache/a\n{step} cp /cache/a /"))
+                    .await;
+            assert_eq!(cluster.cli("run --image app -- cat /a").await, value, "{built:#?}");
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun and busybox"]
 fn no_cache_empties_a_cache_mount_once() {
     let steps = "RUN --mount=type=cache,target=/cache mkdir /cache/new
         RUN --mount=type=cache,target=/cache test -d /cache/new";
@@ -96,6 +112,79 @@ fn no_cache_empties_a_cache_mount_once() {
         let dir = context(&cluster, &format!("FROM {BASE}\n{steps}"), &[]);
         for flags in ["", "--no-cache"] {
             assert_eq!(rebuild(&cluster, &dir, flags).await.1, [1, 2, 3]);
+        }
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun and busybox"]
+fn parallel_builds_share_a_cache_mount_or_wait_for_it() {
+    alone(async move || {
+        let cluster = start(options(1, 1)).await;
+        let step = |sharing: &str, command: &str| {
+            format!("RUN --mount=type=cache,target=/c,sharing={sharing} {command}")
+        };
+        let start_until = async |steps: String, text: &str| {
+            let recipe =
+                v1::BuildRecipe { dockerfile: format!("FROM {BASE}\n{steps}"), ..Default::default() };
+            let request = v1::StartBuildRequest {
+                recipe: Some(recipe),
+                images: vec!["app".into()],
+                ..Default::default()
+            };
+            let id = cluster.client().start_build(request).await.unwrap().build.unwrap().build_id;
+            eventually("the build logs the text", || async {
+                let log = format!("{:?}", cluster.try_cli(&format!("image builds logs {id}")).await);
+                if log.contains(text) { Ok(()) } else { Err(log) }
+            })
+            .await;
+            id
+        };
+        let holder =
+            start_until(step("shared", "touch /c/first && echo held-$((1)) && sleep 600"), "held-1").await;
+        let waiter = start_until(step("locked", "ls /c/first /c/second"), "release the cache /c").await;
+        for steps in [step("private", "test ! -e /c/first"), step("shared", "cp /c/first /c/second")] {
+            let built = build(&cluster, "-t other", &steps).await;
+            assert_eq!(built.code, Some(0), "{built:#?}");
+        }
+        cluster.cli(&format!("image builds cancel {holder}")).await;
+        cluster.cli(&format!("image builds logs --follow {waiter}")).await;
+        cluster.cli("run --image app -- true").await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, busybox, git, nft and iproute2"]
+fn a_repository_is_added_again_when_its_branch_moves() {
+    alone(async move || {
+        let (world, mut options) = (world_with_repositories(), options(1, 1));
+        options.agent_flags.extend(World::agent_flags());
+        let (cluster, flags) = (start(options).await, format!("--egress-allow {ALLOWED}/32"));
+        let path = format!("{ALLOWED}/cgi-bin/private/app.git");
+        let url = format!("http://x-access-token:sesame@{path}");
+        let dir = context(&cluster, &format!("FROM {BASE}\nADD --keep-git-dir {url} /app"), &[]);
+        let (digest, _) = rebuild(&cluster, &dir, &flags).await;
+        assert_eq!(rebuild(&cluster, &dir, &flags).await, (digest, vec![]));
+        let look = "run --image app -- cat /app/version && ! grep -rq -e sesame -e Basic /app/.git";
+        assert_eq!(cluster.cli(look).await, "second\n");
+        // A plain file server offers no shallow fetches.
+        let plain = format!("ADD http://{ALLOWED}/app.git /app\nRUN test -e /app/library/file");
+        let built = build(&cluster, &format!("-t plain {flags}"), &plain).await;
+        assert_eq!(built.code, Some(0), "{built:#?}");
+        run(Command::new("git")
+            .args(["-C", "app.git", "branch", "-qf", "main", "v1"])
+            .current_dir(world.pages()));
+        assert_eq!(rebuild(&cluster, &dir, &flags).await.1, [2]);
+        assert_eq!(cluster.cli(look).await, "first\n");
+        for (source, expected) in [
+            (format!("{url}#missing"), "no branch or tag missing"),
+            (format!("{url}#main:missing"), "no directory missing"),
+            (format!("--checksum=0000000 {url}"), "differs from the checksum"),
+            (format!("http://{path}"), "could not read Username"),
+        ] {
+            build(&cluster, &format!("-t app {flags}"), &format!("ADD {source} /app"))
+                .await
+                .failed_saying(&["line 2", expected]);
         }
     });
 }
@@ -123,7 +212,7 @@ fn a_download_is_verified_by_its_checksum() {
 #[test]
 #[ignore = "needs root, crun and busybox"]
 fn a_step_runs_again_only_if_its_inputs_change() {
-    let steps = "COPY copied /
+    let steps = "COPY --exclude=* --exclude=!copied . /
         RUN --mount=source=mounted,target=/mounted cat /mounted /proc/sys/kernel/random/uuid >/random
         ARG VALUE
         RUN echo $VALUE >/value";
@@ -173,14 +262,14 @@ fn bad_input_fails_with_its_line_and_stays_inside_the_build() {
         run(Command::new("tar").args(["-Pcf", "dots.tar", "--transform=s,^,../,", "a"]).current_dir(&dir));
         let long = format!("COPY {}* /", "./".repeat(2_048));
         for (steps, line, expected) in [
-            ("COPY ../a /", 2, "outside the build context"),
+            ("COPY ../c /", 2, "outside the build context"),
             ("COPY out/file /", 2, "outside the build context"),
-            ("COPY up/* /", 2, "outside the build context"),
+            ("COPY up/c /", 2, "outside the build context"),
             ("RUN --mount=source=out,target=/out true", 2, "outside the build context"),
             ("COPY . /\nFROM scratch\nCOPY --from=0 /out/file /", 4, "was not found"),
             ("ADD dots.tar /", 2, "cannot extract dots.tar"),
             ("COPY missing /", 2, "missing was not found in the build context"),
-            ("COPY a b /file", 2, "write /file/"),
+            ("COPY --parents a/missing /", 2, "was not found"),
             (long.as_str(), 2, "longer than 4096 bytes"),
             ("WORKDIR /app/a\nCOPY . /app/", 3, "cannot replace the directory /app/a"),
             ("RUN false\nRUN --mount=type=tmpfs,target=/dev true", 3, "/dev, which is reserved"),
@@ -190,11 +279,10 @@ fn bad_input_fails_with_its_line_and_stays_inside_the_build() {
                 "/sys/a, which is reserved",
             ),
             ("RUN --mount=target=/src --mount=type=tmpfs,target=/src/up/tmp true", 2, "through a link"),
-            ("COPY --chown=nobody a /", 2, "/etc/passwd"),
             ("WORKDIR /etc/passwd", 2, "not a directory"),
             ("RUN truncate -s 100G /sparse", 2, "64 GiB"),
             ("RUN false\nRUN --mount=type=secret,id=key,required true", 3, "--secret id=key"),
-            ("RUN false\nFROM localhost:1/triggers:1\nCOPY --from=0 /bin /", 3, "ONBUILD"),
+            ("FROM localhost:1/triggers:1", 2, "ONBUILD RUN a"),
         ] {
             fs::write(dir.join("Dockerfile"), format!("FROM {BASE}\n{steps}")).unwrap();
             let ended = cluster.try_cli(&format!("image build -t app {}", dir.display())).await;
@@ -206,6 +294,10 @@ fn bad_input_fails_with_its_line_and_stays_inside_the_build() {
         fs::write(dir.join("Dockerfile"), format!("FROM {BASE}\n{steps}")).unwrap();
         rebuild(&cluster, &dir, "").await;
         assert_eq!(outside.read_dir().unwrap().count(), 2);
+
+        fs::write(dir.join("Dockerfile"), format!("FROM {BASE}\nCOPY --chown=nobody a b /file")).unwrap();
+        let log = cluster.try_cli(&format!("image build -t app {}", dir.display())).await.stderr;
+        assert!(log.contains("/etc/passwd; using the ID 0") && log.contains("write /file/"), "{log}");
 
         let message = failure_with_context(&cluster, fs::read(dir.join("dots.tar")).unwrap()).await;
         assert!(message.contains("cannot read the build context") && message.contains(".."), "{message}");

@@ -9,6 +9,7 @@ use serde_json::json;
 use test_containerd::{Archive, Containerd, LOGIN, Registry};
 use test_networks::alone;
 
+use super::comparison::world_with_repositories;
 use super::harness::{BASE, build, context, import, options, start};
 use crate::conformance::network::{ALLOWED, FORBIDDEN, World};
 
@@ -45,31 +46,45 @@ pub async fn steps_run_in_the_sandbox(cluster: &Cluster, flags: &str) {
     build(cluster, &format!("{flags} --memory 192MiB"), greedy).await.failed_saying(&["line 2", "memory"]);
 }
 
+async fn git_runs_in_the_sandbox(cluster: &Cluster, flags: &str) {
+    let flags = format!("-t app --egress-allow {ALLOWED}/32 {flags}");
+    let steps = |host: &str| {
+        format!(
+            "ADD http://{host}/cgi-bin/git/app.git /app\nRUN <<EOF\n#!/bin/sh\ncp /app/library/file /etc/hostname\nEOF"
+        )
+    };
+    let built = build(cluster, &flags, &steps(ALLOWED)).await;
+    assert_eq!(built.code, Some(0), "{built:#?}");
+    build(cluster, &flags, &steps(FORBIDDEN)).await.failed_saying(&["line 2", "unable to access"]);
+}
+
 async fn with_runtimes(agent_flags: &[&str], programs: &[&str]) {
-    let (_world, mut options) = (World::start(), options(1, 1));
+    let (_world, mut options) = (world_with_repositories(), options(1, 1));
     options.agent_flags.extend(World::agent_flags());
     options.agent_flags.extend(agent_flags.iter().map(|flag| (*flag).to_owned()));
     options.agent_flags.extend(programs.iter().map(|program| format!("--runtime-class={program}={program}")));
     let cluster = start(options).await;
     for program in programs {
-        steps_run_in_the_sandbox(&cluster, &format!("--no-cache --runtime-class {program}")).await;
+        let flags = format!("--no-cache --runtime-class {program}");
+        steps_run_in_the_sandbox(&cluster, &flags).await;
+        git_runs_in_the_sandbox(&cluster, &flags).await;
     }
 }
 
 #[test]
-#[ignore = "needs root, crun, runc, busybox, nft and iproute2"]
+#[ignore = "needs root, crun, runc, busybox, git, nft and iproute2"]
 fn steps_have_the_network_and_limits_of_their_sandbox() {
     alone(async || with_runtimes(&[], &["crun", "runc"]).await);
 }
 
 #[test]
-#[ignore = "needs root, crun, runc, busybox, nft and iproute2"]
+#[ignore = "needs root, crun, runc, busybox, git, nft and iproute2"]
 fn steps_run_in_a_user_namespace() {
     alone(async || with_runtimes(&["--userns"], &["crun", "runc"]).await);
 }
 
 #[test]
-#[ignore = "needs root, runsc, busybox, nft and iproute2"]
+#[ignore = "needs root, runsc, busybox, git, nft and iproute2"]
 fn steps_run_under_gvisor() {
     alone(async || with_runtimes(&[], &["runsc"]).await);
 }

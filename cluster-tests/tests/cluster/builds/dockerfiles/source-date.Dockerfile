@@ -1,0 +1,3 @@
+ARG SOURCE_DATE_EPOCH=1000000000
+FROM localhost:1/busybox:1
+RUN echo "[$SOURCE_DATE_EPOCH]" >/seen
