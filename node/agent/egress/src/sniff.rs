@@ -14,6 +14,7 @@ use crate::name::Name;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The most bytes that are read for that.
 const MAX_BYTES: usize = 32 * 1024;
+const MAX_METHOD_BYTES: usize = 128;
 /// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 
@@ -51,10 +52,9 @@ async fn recognize(stream: &mut (impl AsyncRead + Unpin), seen: &mut Vec<u8>) ->
             };
         }
         if seen[0] != HANDSHAKE {
-            // A method and a space. hyper checks the rest. HTTP/2 without TLS begins with PRI.
-            match seen[known..].iter().find(|byte| !byte.is_ascii_uppercase()) {
-                Some(b' ') if !seen.starts_with(b"PRI ") => return Ok(Protocol::Http),
-                Some(_) => break,
+            match is_request(seen) {
+                Some(true) => return Ok(Protocol::Http),
+                Some(false) => break,
                 None => continue,
             }
         }
@@ -76,6 +76,20 @@ async fn recognize(stream: &mut (impl AsyncRead + Unpin), seen: &mut Vec<u8>) ->
         }
     }
     Ok(Protocol::Other)
+}
+
+/// Whether the bytes begin with a method and a space. `None`: more are needed.
+fn is_request(seen: &[u8]) -> Option<bool> {
+    let line = seen[..seen.len().min(MAX_METHOD_BYTES)].trim_ascii_start();
+    let length = line.iter().take_while(|byte| byte.is_ascii_alphabetic() || b"-_".contains(byte)).count();
+    match line.split_at(length) {
+        // HTTP/2 without TLS begins with PRI.
+        (method, [b' ', ..]) if method.iter().all(u8::is_ascii_uppercase) => Some(method != b"PRI"),
+        // An unusual method needs a path, since other protocols begin with a word too.
+        (_, [b' ', b'/' | b'*', ..]) => Some(true),
+        (_, [] | [b' ']) if seen.len() < MAX_METHOD_BYTES => None,
+        _ => Some(false),
+    }
 }
 
 #[cfg(test)]
@@ -100,6 +114,8 @@ mod tests {
         for (bytes, expected) in [
             (hello(), Protocol::Tls { name: "a.test".parse().ok(), protocols: Vec::new() }),
             (b"GET / HTTP/1.1\r\n".to_vec(), Protocol::Http),
+            (b"\r\nVERSION-CONTROL / HTTP/1.1\r\n".to_vec(), Protocol::Http),
+            (b"get key\r\n".to_vec(), Protocol::Other),
             (b"SSH-2.0-OpenSSH\r\n".to_vec(), Protocol::Other),
         ] {
             let ((mut client, server), sent) = (tokio::io::duplex(1), bytes.clone());

@@ -21,7 +21,8 @@ use crate::stream::Stream;
 pub struct UpstreamProxy {
     /// `HOST:PORT`.
     pub(crate) address: String,
-    authorization: Option<HeaderValue>,
+    /// The value of `Proxy-Authorization`.
+    pub(crate) authorization: Option<HeaderValue>,
 }
 
 impl UpstreamProxy {
@@ -34,18 +35,11 @@ impl UpstreamProxy {
         format!("http://{pair}@{}", self.address)
     }
 
-    /// Adds the credentials to a request for the proxy.
-    pub(crate) fn authorize<B>(&self, request: &mut Request<B>) {
-        if let Some(authorization) = &self.authorization {
-            request.headers_mut().insert(PROXY_AUTHORIZATION, authorization.clone());
-        }
-    }
-
     /// Turns a connection to the proxy into one to `server`, which is `HOST:PORT`.
     pub(crate) async fn tunnel(&self, stream: Stream, server: &str) -> io::Result<TokioIo<Upgraded>> {
         let request = Request::builder().method(Method::CONNECT).uri(server).header(HOST, server);
         let mut request = request.body(Empty::<Bytes>::new()).map_err(io::Error::other)?;
-        self.authorize(&mut request);
+        request.headers_mut().extend(self.authorization.clone().map(|value| (PROXY_AUTHORIZATION, value)));
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(io::Error::other)?;
         let upgrade = async {

@@ -1,0 +1,90 @@
+//! Copies the bodies of HTTP/1 messages as they arrive.
+
+use tokio::io::AsyncBufReadExt;
+
+use super::fields::{Fields, MAX_HEAD_BYTES, TOO_LARGE, is_token, number, trim};
+use super::head::{Framing, encode_fields, lines, parse_fields};
+use super::pipe::{Broken, Pipe};
+
+const BAD_CHUNK: Broken = Broken::Invalid("the chunked encoding is not valid");
+/// Servers cut longer sizes and extensions of chunks at different places.
+const MAX_SIZE_DIGITS: usize = 16;
+const MAX_EXTENSION_BYTES: usize = 100;
+
+/// Copies the body of a request. No part of its framing is sent before it has been checked.
+pub(super) async fn copy_request(
+    pipe: &mut Pipe<'_>,
+    framing: Framing,
+    edit_trailers: impl FnOnce(&mut Fields),
+) -> Result<(), Broken> {
+    if let Framing::Length(length) = framing {
+        return pipe.copy(length).await;
+    }
+    loop {
+        let line = read_line(pipe, false).await?;
+        let (digits, extension) = split_chunk_line(line.strip_suffix(b"\r\n").ok_or(BAD_CHUNK)?);
+        let size = number(digits, 16).filter(|_| digits.len() <= MAX_SIZE_DIGITS).ok_or(BAD_CHUNK)?;
+        let is_plain = extension.len() <= MAX_EXTENSION_BYTES
+            && extension.split(|byte| b";=".contains(byte)).skip(1).all(is_token);
+        pipe.write(&[digits, if is_plain { extension } else { b"" }, b"\r\n"].concat()).await?;
+        if size == 0 {
+            break;
+        }
+        pipe.copy(size).await?;
+        if read_line(pipe, false).await? != b"\r\n" {
+            return Err(BAD_CHUNK);
+        }
+        pipe.write(b"\r\n").await?;
+    }
+    let text = read_trailers(pipe, false).await?;
+    let mut trailers = parse_fields(lines(&text), true).map_err(Broken::Invalid)?;
+    edit_trailers(&mut trailers);
+    pipe.write(&encode_fields(&trailers)).await
+}
+
+/// Copies a chunked response unchanged.
+pub(super) async fn copy_chunks(pipe: &mut Pipe<'_>) -> Result<(), Broken> {
+    loop {
+        let line = read_line(pipe, true).await?;
+        match number(split_chunk_line(line.trim_ascii()).0, 16).ok_or(BAD_CHUNK)? {
+            0 => return read_trailers(pipe, true).await.map(drop),
+            size => pipe.copy(size).await?,
+        }
+        if !read_line(pipe, true).await?.trim_ascii().is_empty() {
+            return Err(BAD_CHUNK);
+        }
+    }
+}
+
+/// Returns the size, and the extension with its semicolon.
+fn split_chunk_line(line: &[u8]) -> (&[u8], &[u8]) {
+    let (size, extension) = line.split_at(line.iter().position(|byte| *byte == b';').unwrap_or(line.len()));
+    (trim(size), extension)
+}
+
+async fn read_trailers(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, Broken> {
+    let mut text = Vec::new();
+    while text.len() <= MAX_HEAD_BYTES {
+        match read_line(pipe, copies).await?.as_slice() {
+            b"\r\n" | b"\n" => return Ok(text),
+            line => text.extend(line),
+        }
+    }
+    Err(Broken::Invalid(TOO_LARGE))
+}
+
+/// Reads a line with its end. If `copies`, the receiver gets it too.
+async fn read_line(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, Broken> {
+    let mut line = Vec::new();
+    while !line.ends_with(b"\n") {
+        pipe.fill().await?;
+        let input = pipe.from.buffer();
+        let count = input.iter().position(|byte| *byte == b'\n').map_or(input.len(), |end| end + 1);
+        if line.len() + count > MAX_HEAD_BYTES {
+            return Err(BAD_CHUNK);
+        }
+        line.extend(&input[..count]);
+        if copies { pipe.copy(count as u64).await? } else { pipe.from.consume(count) }
+    }
+    Ok(line)
+}
