@@ -7,6 +7,7 @@ mod clients;
 mod connections;
 mod failures;
 mod logs;
+mod parity;
 mod policy;
 mod restore;
 mod rig;
