@@ -260,24 +260,43 @@ impl Applier<'_> {
     }
 
     fn open(&self, path: &Path) -> io::Result<Directory> {
-        const ATTEMPTS: usize = 1_000;
-        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let open = || {
-            openat2(
-                self.root,
-                path,
-                flags,
-                Mode::empty(),
-                ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS,
-            )
+        let directory = match self.open_in_root(path) {
+            // The kernel gives up at a `..` if any mount or rename coincides, and in a detached mount it may always do so.
+            Err(Errno::AGAIN) => self.open_in_root(&self.resolve(path)?)?,
+            opened => opened?,
         };
-        // The kernel asks for a retry if any mount or rename on the host coincides with a `..`.
-        let mut attempts = std::iter::repeat_with(open).take(ATTEMPTS);
-        let directory =
-            Directory(attempts.find(|opened| !matches!(opened, Err(Errno::AGAIN))).ok_or(Errno::AGAIN)??);
         // This fails beyond PATH_MAX. Links could otherwise build a tree that is too deep to remove.
         fs::read_link(directory.path())?;
         Ok(directory)
+    }
+
+    fn open_in_root(&self, path: &Path) -> Result<Directory, Errno> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        openat2(self.root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS)
+            .map(Directory)
+    }
+
+    /// The same path without links and `..`.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
+        let (mut resolved, mut left, mut links) = (PathBuf::from("/"), names(path), 0);
+        while let Some(name) = left.pop() {
+            if matches!(name.as_bytes(), b"/" | b"." | b"..") {
+                resolved = clean(&resolved.join(name));
+                continue;
+            }
+            let parent = self.open_in_root(&resolved)?;
+            match fs::read_link(parent.path().join(&name)) {
+                Ok(_) if links == MAX_LINKS => return Err(Errno::LOOP.into()),
+                Ok(link) => {
+                    links += 1;
+                    left.extend(names(&link));
+                }
+                Err(error) if error.kind() == ErrorKind::InvalidInput => resolved.push(name),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(resolved)
     }
 
     /// Opens a directory, and creates it and its parents if they are missing, also behind dangling links.
