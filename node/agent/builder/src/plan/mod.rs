@@ -10,6 +10,7 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use sandkeeper_proto::image_name;
 use sandkeeper_proto::v1::BuildRecipe;
 
 pub(crate) use self::action::{
@@ -165,13 +166,22 @@ impl Planner<'_> {
         self.named_within(name, self.definitions.len())
     }
 
-    fn named_context(&self, name: &str) -> Option<Origin> {
-        let contexts = &self.globals.recipe.named_contexts;
-        contexts
-            .get(name)
-            .or_else(|| contexts.get(name.strip_suffix(":latest")?))
-            .cloned()
-            .map(Origin::Context)
+    /// The directory or image that the caller has put in place of a name.
+    fn named_context(&mut self, name: &str) -> Result<Option<(Origin, Scope)>> {
+        let full = |name: &str| {
+            let parts = image_name::split(name);
+            let tag = parts.tag.unwrap_or(image_name::DEFAULT_TAG);
+            format!("{}/{}:{tag}@{}", parts.registry, parts.repository, parts.digest.unwrap_or_default())
+        };
+        let (recipe, wanted) = (self.globals.recipe, full(name));
+        let find = |all: &BTreeMap<String, String>| {
+            all.get(name).or_else(|| Some(all.iter().find(|(key, _)| full(key) == wanted)?.1)).cloned()
+        };
+        Ok(match recipe.options.as_ref().and_then(|options| find(&options.named_images)) {
+            Some(image) if image == "scratch" => Some((Origin::Scratch, Scope::empty())),
+            Some(image) => Some((Origin::Image(image.clone()), Scope::new(self.image(&image)?))),
+            None => find(&recipe.named_contexts).map(|digest| (Origin::Context(digest), Scope::empty())),
+        })
     }
 
     fn target(&self, name: &str) -> Result<usize> {
@@ -199,8 +209,8 @@ impl Planner<'_> {
         self.entered.push(index);
         let (from, line) = (&statements[0], statements[0].line);
         // A context with the stage's name replaces the whole stage.
-        let ((base, mut scope), own) = match self.named_context(&name) {
-            Some(context) => ((context, Scope::empty()), &statements[..0]),
+        let ((base, mut scope), own) = match self.named_context(&name).map_err(|error| error.at(line))? {
+            Some(context) => (context, &statements[..0]),
             None => (self.base(index).map_err(|error| error.at(line))?, &statements[1..]),
         };
         let triggers = Statement::of_triggers(&std::mem::take(&mut scope.metadata.config.on_build), line)?;
@@ -255,8 +265,8 @@ impl Planner<'_> {
             (Origin::Stage(position), self.planned[position].1.inherit())
         } else if name == "scratch" {
             (Origin::Scratch, Scope::empty())
-        } else if let Some(context) = self.named_context(&name) {
-            (context, Scope::empty())
+        } else if let Some(context) = self.named_context(&name)? {
+            context
         } else {
             let metadata = self.image(&name)?;
             (Origin::Image(name), Scope::new(metadata))
@@ -270,7 +280,7 @@ impl Planner<'_> {
         if name.is_empty() {
             return Ok(Origin::Context(self.globals.recipe.context.clone()));
         }
-        if let Some(context) = self.named_context(name) {
+        if let Some((context, _)) = self.named_context(name)? {
             return Ok(context);
         }
         match self.named(name).or_else(|| name.parse().ok()) {

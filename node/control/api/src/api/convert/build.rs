@@ -137,6 +137,11 @@ fn builder_needs(fields: &mut Fields, options: &v1::BuildOptions) -> BuilderNeed
         "recipe.options.ulimits",
         "must have no soft limit above its hard limit",
     );
+    fields.require(
+        options.named_images.len() <= 256,
+        "recipe.options.named_images",
+        "must have at most 256 images",
+    );
     match options.architecture.as_str() {
         "amd64" => BuilderNeeds::Amd64,
         "arm64" => BuilderNeeds::Arm64,
