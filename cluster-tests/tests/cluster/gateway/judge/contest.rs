@@ -73,6 +73,8 @@ async fn habits_get_their_verdicts(work: &Workspace) {
         let line = format!("{} --tests echo --cpu-time-limit 30s", words[2].replace('@', words[0]));
         work.expect(&line, words[1]).await;
     }
+    fs::remove_file(work.path("echo/1.ans")).unwrap();
+    work.expect("word.sh --tests echo --checker parse.py", "wrong_answer").await;
 }
 
 /// Follows the guide, with the mirror's package in place of Ruby.

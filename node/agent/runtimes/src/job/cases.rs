@@ -49,7 +49,15 @@ fn fill(context: Context<'_>, cpus: &Cpus, result: &mut v1::JobResult) -> io::Re
     if let Some(interactor) = &mut interactor {
         interactor.run.limits.wall_time += submission.run.limits.wall_time;
     }
-    let mut judge = Judge { context, cpus, submission, checker, interactor, budget: Budget::default() };
+    let mut judge = Judge {
+        context,
+        cpus,
+        submission,
+        checker,
+        interactor,
+        budget: Budget::default(),
+        has_accepted: false,
+    };
     if task.cases.is_empty() {
         let run = judge.case(&v1::JobCase { stdin: Some(stdin_of(task)), expected_output: None })?;
         *result = v1::JobResult { compile: result.compile.take(), ..verdict::of_only_run(run) };
@@ -72,6 +80,8 @@ struct Judge<'a> {
     checker: Option<Program<'a>>,
     interactor: Option<Program<'a>>,
     budget: Budget,
+    /// An earlier case was accepted, so the checker works.
+    has_accepted: bool,
 }
 
 impl Judge<'_> {
@@ -123,6 +133,7 @@ impl Judge<'_> {
             let (status, message) = self.check(case, &input, &inputs.cache.expose(output.path())?)?;
             (result.status, result.message) = (status.into(), message);
         }
+        self.has_accepted |= result.status() == CaseStatus::Accepted;
         cut_text(&mut result.message, MAX_MESSAGE);
         Ok(result)
     }
@@ -149,6 +160,11 @@ impl Judge<'_> {
         let (run, mut start) = (run_on(output)?, Vec::new());
         output.rewind()?;
         output.take(JURY_KEPT as u64).read_to_end(&mut start)?;
-        jury::verdict("checker", &run, &start, || Ok(jury::has_decided(&run_on(&answer)?, &[])))
+        jury::verdict("checker", &run, &start, || {
+            let lacks_answer = answer.metadata()?.len() == 0;
+            Ok(self.has_accepted
+                || (lacks_answer && jury::has_parse_error(&run))
+                || jury::has_decided(&run_on(&answer)?, &[]))
+        })
     }
 }

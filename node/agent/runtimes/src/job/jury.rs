@@ -1,7 +1,7 @@
 //! Interprets the run of a checker or an interactor by testlib's exit codes.
 //!
 //! Interpreters also exit with 1 or 2 when a program cannot start or crashes. Only their messages tell that from a
-//! rejection. A crash fails the job, unless a program that otherwise works could not parse the submission's output.
+//! rejection. A crash fails the job, unless a program that otherwise works has crashed on the submission's output.
 
 use std::io;
 use std::sync::LazyLock;
@@ -29,7 +29,16 @@ static CRASH: LazyLock<Regex> = LazyLock::new(|| {
         // Shells, and the dynamic linker
         r"^\S+: (-c: )?(line )?\d+: .*([Ss]yntax error|unexpected EOF while|: (command )?not found|unbound variable|parameter not set)",
         r"^\S*sh: (\d+: )?(syntax error|([Cc]an't|cannot) open |\S+: not found)",
-        r"' not found \(required by ",
+        r"^\S+: \S+: version .* not found \(required by ",
+    ])
+});
+
+/// The errors that no output can be blamed for.
+static DEFECT: LazyLock<Regex> = LazyLock::new(|| {
+    any_of(&[
+        r"^(Name|Import|ModuleNotFound|FileNotFound|Recursion|Memory|Reference)Error\b",
+        r"^Exception in thread .*(NoClassDefFoundError|FileNotFoundException|OutOfMemoryError)",
+        r"^Error: Cannot find module|: (command )?not found$",
     ])
 });
 
@@ -53,8 +62,13 @@ fn comment(run: &v1::CaseResult) -> &[u8] {
 /// Whether a run has ended with a verdict. `output` is the start of what it has judged, which its comment may quote.
 pub(super) fn has_decided(run: &v1::CaseResult, output: &[u8]) -> bool {
     let is_quoted = |line: &[u8]| output.windows(line.len()).any(|part| part == line);
+    let crash = CRASH.find(comment(run)).filter(|_| matches!(run.exit_code, Some(1 | 2)));
     run.status() == CaseStatus::Accepted
-        || (rejects(run) && CRASH.find(comment(run)).is_none_or(|line| is_quoted(line.as_bytes())))
+        || (rejects(run) && crash.is_none_or(|line| is_quoted(line.as_bytes())))
+}
+
+pub(super) fn has_parse_error(run: &v1::CaseResult) -> bool {
+    PARSE_ERROR.is_match(comment(run))
 }
 
 /// Wrong answer, presentation error, extra output, partial points, and unexpected end of file.
@@ -62,7 +76,7 @@ fn rejects(run: &v1::CaseResult) -> bool {
     run.status() == CaseStatus::RuntimeError && matches!(run.exit_code, Some(1 | 2 | 4 | 7 | 8))
 }
 
-/// Returns the verdict and the comment. After a parse error, `works` tries the program without the submission's output.
+/// Returns the verdict and the comment. After a crash, `works` tries the program without the submission's output.
 pub(super) fn verdict(
     role: &str,
     run: &v1::CaseResult,
@@ -73,11 +87,10 @@ pub(super) fn verdict(
     if has_decided(run, output) {
         return Ok((if rejects(run) { CaseStatus::WrongAnswer } else { CaseStatus::Accepted }, text));
     }
-    if let Some(error) = text.lines().rfind(|line| PARSE_ERROR.is_match(line.as_bytes()))
-        && rejects(run)
-        && works()?
-    {
-        return Ok((CaseStatus::WrongAnswer, format!("the {role} cannot parse the output: {error}")));
+    if rejects(run) && !DEFECT.is_match(comment(run)) && works()? {
+        let error =
+            text.lines().rfind(|line| line.contains("Error") || line.contains("Exception")).unwrap_or(&text);
+        return Ok((CaseStatus::WrongAnswer, format!("the {role} has crashed on this output: {error}")));
     }
     if text.len() > 2 * QUOTED {
         let middle = text.floor_char_boundary(QUOTED)..text.floor_char_boundary(text.len() - QUOTED);

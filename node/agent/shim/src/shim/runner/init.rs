@@ -19,7 +19,7 @@ use sandkeeper_agent_base::boottime::BootTime;
 use super::allocations::HugeAllocations;
 use super::command::{self, Started};
 use super::filter::RunFilter;
-use super::protocol::{Action, FILES_BYTES, Limits, MAX_OVERTIME, Report, Setup};
+use super::protocol::{Action, FILES_BYTES, Limits, Report, Setup};
 use super::sample::Sample;
 use super::{files, root};
 use crate::shim::children::next_ended;
@@ -28,7 +28,7 @@ use crate::shim::{Outcome, StageError};
 
 /// How often the processes of a run without control groups are measured.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
-/// Other runs are sampled this many times within their wall-clock limit, and at least at this interval.
+/// Other runs are sampled about this many times within their wall-clock limit, and at least at this interval.
 const SAMPLES: u32 = 100;
 const MAX_INTERVAL: Duration = Duration::from_millis(100);
 /// The most processes that are reaped between two checks of the limits.
@@ -95,6 +95,7 @@ fn attend(
     let interval = (limits.wall_time / SAMPLES).clamp(Duration::from_millis(1), longest);
     let (mut report, mut last) = (Report::default(), Sample { is_active: true, ..Sample::default() });
     send(socket, &Ok::<_, String>(&report), &[])?;
+    let mut due = interval;
     loop {
         exits.read_signal()?;
         let reaping = std::iter::from_fn(|| next_ended(WaitOptions::NOHANG).ok().flatten());
@@ -103,19 +104,21 @@ fn attend(
             report.outcome = Some(started.failure.map_or_else(|| outcome.clone(), Outcome::Failed));
             break;
         }
-        if elapsed() >= report.wall_time + interval {
+        if elapsed() >= due {
             last = Sample::after(&last)?;
             advance(&mut report, elapsed(), &last);
+            // The nanoseconds are as good as random, so a run cannot be awake just for the samples.
+            due = report.wall_time + interval * (report.wall_time.subsec_nanos() % 199 + 1) / 100;
             add_usage(&mut report, last.cpu_time, last.memory)?;
             let exceeds = last.threads > limits.processes
                 || report.peak_memory > limits.memory
                 || limits.cpu_time.is_some_and(|limit| report.cpu_time > limit);
-            if (enforces && exceeds) || report.wall_time > limits.wall_time + MAX_OVERTIME {
+            if (enforces && exceeds) || report.wall_time > limits.longest_wall_time() {
                 break;
             }
             send(socket, &Ok::<_, String>(&report), &[])?;
         }
-        let next = if reaped.len() == REAPED_AT_ONCE { Duration::ZERO } else { report.wall_time + interval };
+        let next = if reaped.len() == REAPED_AT_ONCE { Duration::ZERO } else { due };
         let pause = next.saturating_sub(elapsed());
         let mut sources = vec![PollFd::new(socket, PollFlags::IN), PollFd::new(&exits, PollFlags::IN)];
         sources.extend(allocations.map(|listener| PollFd::new(listener, PollFlags::IN)));

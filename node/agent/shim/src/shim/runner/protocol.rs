@@ -17,8 +17,6 @@ use crate::shim::enter::Host;
 
 /// The size of a runner's files, including those that its compiler leaves. The decider reserves this much memory.
 pub const FILES_BYTES: u64 = 256 << 20;
-/// A run is killed this long after its wall-clock limit, however long it has waited for the host.
-pub const MAX_OVERTIME: Duration = Duration::from_mins(10);
 /// The paths at which a checker or an interactor finds the files that follow its standard streams.
 pub const JURY_PATHS: [&str; 3] = ["/dev/shm/input", "/dev/shm/output", "/dev/shm/answer"];
 
@@ -92,6 +90,13 @@ pub struct Limits {
     pub processes: u64,
     pub file_size: Option<u64>,
     pub output: Option<u64>,
+}
+
+impl Limits {
+    /// When a run is killed, however long it has waited for the host.
+    pub fn longest_wall_time(&self) -> Duration {
+        self.wall_time + (self.wall_time * 30).clamp(Duration::from_mins(1), Duration::from_mins(10))
+    }
 }
 
 /// What a run has used so far. Control groups, if there are any, have better figures for CPU and memory.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use sandkeeper_agent_shim::shim::runner::protocol::{
-    Action, FILES_BYTES, Limits, MAX_OVERTIME, NewFile, Report, Request, Run, Setup,
+    Action, FILES_BYTES, Limits, NewFile, Report, Request, Run, Setup,
 };
 use sandkeeper_agent_shim::shim::{Outcome, receive_any, send};
 use serde::de::DeserializeOwned;
@@ -151,9 +151,9 @@ impl<'a> Runner<'a> {
                 socket.shutdown(Shutdown::Write)?;
             }
         };
-        if !is_overdue && report.wall_time > limits.wall_time + MAX_OVERTIME {
+        if !is_overdue && report.wall_time > limits.longest_wall_time() {
             return Err(io::Error::other(format!(
-                "the host is overloaded, and has delayed a run by {MAX_OVERTIME:?}; submit the job again"
+                "the host is overloaded, and has delayed a run by {lost_time:.0?}; submit the job again"
             )));
         }
         let was_refused = report.has_huge_allocation && outcome != Outcome::Exited(0);
