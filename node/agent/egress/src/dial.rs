@@ -167,13 +167,13 @@ impl Dialer {
     pub(crate) async fn identify(self: &Arc<Self>, sandbox: &Sandbox, chosen: SocketAddrV4) -> Option<Name> {
         let (policy, address, port) = (sandbox.policy(), *chosen.ip(), chosen.port());
         let known = Destination { name: sandbox.name_of(address, port), address: Some(address), port };
-        if WEB_PORTS.contains(&port) || policy.check(&known).is_ok() {
+        if known.name.is_some() || WEB_PORTS.contains(&port) || policy.check(&known).is_ok() {
             return known.name;
         }
         let mut names = policy.names_for(address, port);
         names.retain(|name| self.check_lookup(&policy, name).is_ok());
         if names.is_empty() {
-            return known.name;
+            return None;
         }
         let search = async {
             let mut searched = sandbox.searched.lock().await;
@@ -208,17 +208,34 @@ impl Dialer {
         chosen: SocketAddrV4,
     ) -> Result<Option<BufReader<Stream>>, Unreached> {
         let address = *chosen.ip();
+        if self.is_behind_upstream(address) || self.check(address).is_err() {
+            return Ok(None);
+        }
+        let name = match name {
+            Some(name) if self.still_has(&connection.sandbox, name, address).await => Some(name),
+            _ => None,
+        };
         let to = Destination { name: name.cloned(), address: Some(address), port: chosen.port() };
         let may_be_denied = name.is_none() && connection.sandbox.policy().denies_names();
         if may_be_denied
-            || self.is_behind_upstream(address)
-            || self.check(address).is_err()
             || connection.follow(Route { to, is_by_name: name.is_some(), passes_tls: false }).is_err()
         {
             return Ok(None);
         }
         let stream = attempt(async { tuned(TcpStream::connect(chosen).await?) }).await?;
         Ok(Some(BufReader::with_capacity(1, stream)))
+    }
+
+    /// Whether an address that the sandbox was given still belongs to its name. This renews an expired answer.
+    async fn still_has(&self, sandbox: &Sandbox, name: &Name, address: Ipv4Addr) -> bool {
+        if !sandbox.recall(address, name)
+            && self.check_lookup(&sandbox.policy(), name).is_ok()
+            && let Ok(found) = self.look_up(name, RecordType::A).await
+            && addresses(&found).any(|current| current == address)
+        {
+            sandbox.remember(address, name);
+        }
+        sandbox.recall(address, name)
     }
 
     /// Connects to the server that a sandbox wants, if it may. `chosen` is the address that the sandbox connected to.
@@ -395,4 +412,29 @@ fn is_in(networks: &[Ipv4Net], address: Ipv4Addr) -> bool {
 pub(crate) fn tuned(stream: TcpStream) -> io::Result<Stream> {
     SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     Stream::new(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_proto::v1;
+
+    use super::*;
+    use crate::log::Log;
+
+    #[tokio::test]
+    async fn an_expired_answer_needs_a_new_lookup() {
+        // Without a name server, every lookup fails.
+        let dialer = Dialer::new(&[], PLACEHOLDERS, Vec::new(), None).unwrap();
+        let own =
+            v1::EgressRules { egress: Some(v1::Egress { allow: vec!["a.test".into()] }), deny: Vec::new() };
+        let policy = Policy::new(&v1::EgressPlan { own: Some(own), ..Default::default() }).unwrap();
+        let sandbox = Sandbox::new(policy.into(), Log::default(), |_, _| {});
+        let (name, address): (Name, _) = ("a.test".parse().unwrap(), Ipv4Addr::new(192, 0, 2, 1));
+        for (seconds, is_open) in [(600, true), (0, false)] {
+            sandbox.remember_until(address, &name, Instant::now() + Duration::from_secs(seconds));
+            let routes =
+                dialer.routes(&sandbox, Some(&name), SocketAddrV4::new(address, 80), Content::Http).await;
+            assert_eq!([routes.is_ok(), dialer.still_has(&sandbox, &name, address).await], [is_open; 2]);
+        }
+    }
 }

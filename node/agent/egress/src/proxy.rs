@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use ipnet::Ipv4Net;
@@ -150,15 +150,15 @@ impl Proxy {
         self.shared.connections.available_permits() < self.shared.max_connections
     }
 
-    /// The addresses that the sandbox at `address` was given for names, with the most recent last.
-    pub fn answers(&self, address: Ipv4Addr) -> Vec<(Ipv4Addr, Name)> {
+    /// The addresses that the sandbox at `address` was given for names, and when each expires.
+    pub fn answers(&self, address: Ipv4Addr) -> Vec<(Ipv4Addr, Name, Instant)> {
         self.shared.sandbox(address.into()).map(|sandbox| sandbox.answers()).unwrap_or_default()
     }
 
     /// Adds one of the [answers](Self::answers) of a retired proxy.
-    pub fn remember(&self, address: Ipv4Addr, answer: Ipv4Addr, name: &Name) {
+    pub fn remember(&self, address: Ipv4Addr, answer: Ipv4Addr, name: &Name, expiry: Instant) {
         if let Some(sandbox) = self.shared.sandbox(address.into()) {
-            sandbox.remember(answer, name);
+            sandbox.remember_until(answer, name, expiry);
         }
     }
 

@@ -6,7 +6,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use sandkeeper_proto::v1::{self, EgressOutcome, EgressProtocol};
@@ -24,6 +24,8 @@ const MAX_CONNECTIONS: usize = 256;
 pub(crate) const MAX_QUERIES: usize = 64;
 /// The most DNS answers that are remembered.
 const MAX_ANSWERS: usize = 1_024;
+/// How long an answer opens its address without a new lookup. The address may pass to another owner.
+const ANSWER_LIFETIME: Duration = Duration::from_mins(5);
 
 /// Counts a decision.
 pub(crate) type Counter = fn(EgressProtocol, EgressOutcome);
@@ -45,8 +47,8 @@ struct State {
     policy: Arc<Policy>,
     open: HashMap<u64, Open>,
     next_id: u64,
-    /// The addresses that the sandbox was given for names, with the most recent last.
-    answers: VecDeque<(Ipv4Addr, Name)>,
+    /// The addresses that the sandbox was given for names, and when each expires. The most recent is last.
+    answers: VecDeque<(Ipv4Addr, Name, Instant)>,
 }
 
 #[derive(Debug)]
@@ -141,26 +143,31 @@ impl Sandbox {
         });
     }
 
-    pub(crate) fn answers(&self) -> Vec<(Ipv4Addr, Name)> {
+    pub(crate) fn answers(&self) -> Vec<(Ipv4Addr, Name, Instant)> {
         self.state.lock().answers.iter().cloned().collect()
     }
 
     pub(crate) fn remember(&self, address: Ipv4Addr, name: &Name) {
+        self.remember_until(address, name, Instant::now() + ANSWER_LIFETIME);
+    }
+
+    pub(crate) fn remember_until(&self, address: Ipv4Addr, name: &Name, expiry: Instant) {
         let answers = &mut self.state.lock().answers;
         answers.retain(|known| (known.0, &known.1) != (address, name));
         if answers.len() == MAX_ANSWERS {
             answers.pop_front();
         }
-        answers.push_back((address, name.clone()));
+        answers.push_back((address, name.clone(), expiry));
     }
 
-    /// Whether the proxy has resolved `name` to `address` for this sandbox. An answer that is in use is forgotten last.
+    /// Whether the proxy has recently resolved `name` to `address` for this sandbox. An answer in use is forgotten last.
     pub(crate) fn recall(&self, address: Ipv4Addr, name: &Name) -> bool {
         let answers = &mut self.state.lock().answers;
         let index = answers.iter().rposition(|known| (known.0, &known.1) == (address, name));
         let found = index.and_then(|index| answers.remove(index));
+        let is_valid = found.as_ref().is_some_and(|known| Instant::now() < known.2);
         answers.extend(found);
-        index.is_some()
+        is_valid
     }
 
     /// The name for which the sandbox got `address`. It prefers one that may use `port`, then one with a header rule,

@@ -79,4 +79,7 @@ pub(super) struct Answer {
     pub(super) address: u32,
     #[prost(string, tag = "2")]
     pub(super) name: String,
+    /// The time until it expires.
+    #[prost(uint32, tag = "3")]
+    pub(super) seconds: u32,
 }

@@ -101,6 +101,7 @@ impl Shim {
                     address.into(),
                     answer.address.into(),
                     &answer.name.parse().map_err(io::Error::other)?,
+                    std::time::Instant::now() + Duration::from_secs(answer.seconds.into()),
                 );
             }
         }
@@ -132,8 +133,11 @@ impl Shim {
                 returned.1 = proxy.retire().await?;
                 for (address, (plan, log)) in &self.sandboxes {
                     let answers = proxy.answers(*address).into_iter();
-                    let answers = answers
-                        .map(|(address, name)| Answer { address: address.into(), name: name.to_string() });
+                    let answers = answers.map(|(address, name, expiry)| Answer {
+                        address: address.into(),
+                        name: name.to_string(),
+                        seconds: expiry.saturating_duration_since(std::time::Instant::now()).as_secs() as u32,
+                    });
                     let sandbox =
                         Sandbox { plan: plan.clone(), answers: answers.collect(), logs: vec![log.take()] };
                     returned.0.all.insert((*address).into(), sandbox);
