@@ -1,4 +1,4 @@
-//! The bytes of cluster versions 5, 10 and 11, which must be read forever. Never regenerate them.
+//! The bytes of cluster versions 5, 10, 11 and 17, which must be read forever. Never regenerate them.
 
 use bytes::Bytes;
 
@@ -11,6 +11,8 @@ const VERSION_5: &str = include_str!("../golden/version-5.hex");
 const VERSION_10: &str = include_str!("../golden/version-10.hex");
 /// The same for damage, repairs and restores.
 const VERSION_11: &str = include_str!("../golden/version-11.hex");
+/// The same for callbacks, rotated keys, the default egress policy and quotas that stop sandboxes.
+const VERSION_17: &str = include_str!("../golden/version-17.hex");
 
 /// A file is replayed rather than decided again, so that reasons can be reworded and decisions improved.
 pub(in crate::tests) fn replay(file: &str) -> (Entry, State) {
@@ -23,6 +25,35 @@ pub(in crate::tests) fn replay(file: &str) -> (Entry, State) {
     let chunks = lines[1..].iter().map(|line| Ok::<_, std::io::Error>(unhex(line)));
     assert!(State::from_snapshot_chunks(chunks).unwrap() == state);
     (entry, state)
+}
+
+#[test]
+fn version_17_matches_its_golden_file() {
+    let world = World { state: replay(VERSION_17).1, ..World::new() };
+    let (state, old, converted) = (&world.state, world.sandbox("box"), world.sandbox("converted"));
+    assert!(world.sealed_texts().starts_with("HOST AUTHORITY AUTHORITY SIGNING NAMED ONE TWO K1"));
+    assert_eq!(state.authority_of(&old.id).unwrap().certificate, "first");
+    assert!(old.spec.template.options().egress_options().headers[0].encoded.is_some());
+    assert_eq!(
+        (converted.end_time(), converted.spec.template.run_limit.unwrap().duration),
+        (None, 100 * SECOND)
+    );
+    assert_eq!(["default", "open"].map(|name| state.egress_policy(&label(name)).is_some()), [true, false]);
+    assert_eq!(state.jobs().filter(|job| job.callback.is_some()).count(), 1);
+}
+
+/// The golden file of version 17 has neither.
+#[test]
+fn the_options_of_pulls_and_builds_keep_their_bytes() {
+    let options = SandboxOptions {
+        always_pull: Some(()),
+        builder: Some(BuilderNeeds::Arm64),
+        ..SandboxOptions::default()
+    };
+    let mut bytes = Vec::new();
+    encoding::encode_into(&options, &mut bytes);
+    assert_eq!(hex(&bytes), "0000ff1132ff1133020000");
+    assert_eq!(decode::<SandboxOptions>(&bytes).unwrap(), options);
 }
 
 #[test]
@@ -78,6 +109,7 @@ fn version_5_matches_its_golden_file() {
         "cluster_image",
         "build",
         "lifetime_end",
+        "run_limit",
         "on_expiry",
         "egress",
     ];
