@@ -296,7 +296,13 @@ impl Planner<'_> {
 
     fn image(&mut self, name: &str) -> Result<Metadata> {
         self.image_names.insert(name.to_owned());
-        self.images.map_or_else(|| Ok(Metadata::default()), |images| images(name))
+        if let Some(images) = self.images {
+            return images(name);
+        }
+        // The image may have a working directory, which makes `.` a valid target of a mount.
+        let mut unknown = Metadata::default();
+        unknown.config.working_dir.push_str("/working/directory");
+        Ok(unknown)
     }
 }
 

@@ -75,6 +75,7 @@ fn some_mistakes_need_the_agent() {
         ("FROM broken", "line 1: the base has an invalid ONBUILD trigger"),
         ("FROM --platform=linux/mips base", "line 1: FROM --platform=linux/mips"),
         ("FROM base\nEXPOSE $PORT/tcp\nEXPOSE $UNSET/tcp", "line 3: EXPOSE"),
+        ("FROM base\nRUN --mount=target=. make", "a target other than /"),
         (&doubling, "expand to more than"),
     ] {
         check(&recipe(dockerfile)).unwrap();
