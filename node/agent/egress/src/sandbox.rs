@@ -283,7 +283,7 @@ pub(crate) struct Slot {
 
 impl Slot {
     pub(crate) fn fill(self, stream: Stream) -> Socket {
-        Socket { stream, slot: self }
+        Socket { stream: stream.cancel_when_abandoned(self.connection.cancel.clone()), slot: self }
     }
 }
 
