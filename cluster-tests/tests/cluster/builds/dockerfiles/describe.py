@@ -24,12 +24,18 @@ def describe(layer: tarfile.TarFile, entry: tarfile.TarInfo) -> str:
     if entry.isfile():
         content = read(layer, entry)
         # Programs and archives differ between hosts.
-        kind = "binary" if b"\0" in content or not content.isascii() else json.dumps(content.decode())
+        kind = (
+            "binary"
+            if b"\0" in content or not content.isascii()
+            else json.dumps(content.decode())
+        )
     elif entry.linkname:
         kind = f"-> {entry.linkname}" if entry.issym() else f"same as {entry.linkname}"
     else:
         kind = "directory" if entry.isdir() else f"type {entry.type.decode()}"
-    names = [name for name in entry.pax_headers if "xattr" in name and not entry.islnk()]
+    names = [
+        name for name in entry.pax_headers if "xattr" in name and not entry.islnk()
+    ]
     return " ".join([f"{entry.mode & 0o7777:o} {entry.uid}:{entry.gid} {kind}", *names])
 
 
@@ -56,7 +62,9 @@ def facts(path: str) -> dict[str, str]:
         def blob(descriptor: dict[str, str]) -> bytes:
             return read(archive, "blobs/" + descriptor["digest"].replace(":", "/"))
 
-        manifest = json.loads(blob(json.loads(read(archive, "index.json"))["manifests"][0]))
+        manifest = json.loads(
+            blob(json.loads(read(archive, "index.json"))["manifests"][0])
+        )
         for layer in manifest["layers"]:
             apply(found, blob(layer))
         document = json.loads(blob(manifest["config"]))
@@ -72,5 +80,7 @@ def facts(path: str) -> dict[str, str]:
 base, image = map(facts, sys.argv[1:])
 for key in sorted(base.keys() | image.keys()):
     parent = posixpath.dirname(key)
-    if base.get(key) != image.get(key) and (key in image or parent in image or parent not in base):
+    if base.get(key) != image.get(key) and (
+        key in image or parent in image or parent not in base
+    ):
         print(key, image.get(key, "is absent"))
