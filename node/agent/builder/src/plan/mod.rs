@@ -289,6 +289,7 @@ impl Planner<'_> {
             None if name == "scratch" => Ok(Origin::Scratch),
             None => match self.image(name) {
                 Ok(_) => Ok(Origin::Image(name.to_owned())),
+                Err(error) if name.contains(['/', ':']) => Err(error),
                 Err(error) => Err(error.context(format_args!("no stage is named {name:?}"))),
             },
         }
