@@ -17,6 +17,7 @@ pub mod judge;
 pub mod man;
 pub mod mcp;
 pub mod namespace;
+mod nodes;
 pub mod sandbox;
 mod spec;
 mod target;

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::nodes::problem::{Kind, Problem};
+use crate::cmd::nodes::problem::{Kind, Problem};
 
 /// The digests of a node, at a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,8 +6,8 @@
 use futures::future::join_all;
 use sandkeeper_client::{Client, v1};
 
-use crate::cmd::cluster::nodes::problem::{Kind, Problem};
-use crate::cmd::cluster::nodes::{self, NodeResponse, Responder, Survey};
+use crate::cmd::nodes::problem::{Kind, Problem};
+use crate::cmd::nodes::{self, NodeResponse, Responder, Survey};
 use crate::human;
 
 /// One node's status.

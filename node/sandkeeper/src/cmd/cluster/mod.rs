@@ -4,7 +4,6 @@ pub mod backup;
 pub mod comparison;
 mod confirm;
 mod health;
-pub mod nodes;
 mod recover;
 mod security;
 mod status;

@@ -7,7 +7,7 @@ use clap::Args;
 use sandkeeper_client::v1;
 
 use super::health::Status;
-use crate::cmd::cluster::nodes::problem::{Kind, Problem};
+use crate::cmd::nodes::problem::{Kind, Problem};
 use crate::context::Context;
 use crate::credentials::is_token;
 use crate::error::CliError;

@@ -8,8 +8,8 @@ use serde::Serialize;
 
 use super::health::{Health, Status};
 use super::security;
-use crate::cmd::cluster::nodes::problem::{self, Kind, Problem};
-use crate::cmd::cluster::nodes::{self, ShownResponse, Survey};
+use crate::cmd::nodes::problem::{self, Kind, Problem};
+use crate::cmd::nodes::{self, ShownResponse, Survey};
 use crate::context::Context;
 use crate::error::{CliError, UNAVAILABLE};
 use crate::{human, output};

@@ -6,8 +6,8 @@ use sandkeeper_client::v1;
 use serde::Serialize;
 
 use crate::cmd::cluster::comparison::{Comparison, Digests, Verdict};
-use crate::cmd::cluster::nodes::Given;
-use crate::cmd::cluster::nodes::problem::{self, Kind, Problem};
+use crate::cmd::nodes::Given;
+use crate::cmd::nodes::problem::{self, Kind, Problem};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::json::Shown;

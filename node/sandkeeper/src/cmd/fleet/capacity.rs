@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use super::agent_view;
 use crate::cmd::cluster::comparison::{Comparison, Digests, Verdict};
-use crate::cmd::cluster::nodes::problem::{self, Kind, Problem};
-use crate::cmd::cluster::nodes::{self, NodeResponse, ShownResponse, Survey};
+use crate::cmd::nodes::problem::{self, Kind, Problem};
+use crate::cmd::nodes::{self, NodeResponse, ShownResponse, Survey};
 use crate::context::Context;
 use crate::error::{CliError, UNAVAILABLE};
 use crate::output::note;

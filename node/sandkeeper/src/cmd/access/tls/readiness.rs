@@ -11,7 +11,7 @@ use sandkeeper_client::{ClientError, v1};
 use sandkeeper_pki::{CertificateInfo, Profile, files};
 
 use super::layout::CaDirectory;
-use crate::cmd::cluster::nodes::{Survey, reason};
+use crate::cmd::nodes::{Survey, reason};
 use crate::context::{Context, Globals};
 use crate::credentials::Credentials;
 use crate::error::CliError;
