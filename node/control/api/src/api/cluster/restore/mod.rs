@@ -26,8 +26,8 @@ use crate::api::call::Call;
 use crate::api::convert::invalid;
 use crate::api::status::{rejected, unavailable};
 
-/// How long a call waits for rehomed agents, which try to connect every 5 s.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a call waits for rehomed agents. A rejected agent pauses for up to 10 s, and then connects twice.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL: Duration = Duration::from_millis(100);
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most pings, and the most commands, that await a response.
@@ -119,11 +119,17 @@ impl Api {
             reviewed.filter_map(|sandbox| Some((sandbox.id.clone(), sandbox.status.agent.clone()?))).collect()
         })
         .await;
-        while let Outcome::Unknown { sandboxes, unheard, .. } =
-            self.order(Command::ListUnknown { agent: None }, call).await?
-        {
-            let known = self.parts().raft.replica().look(|view| view.state.agent_count());
-            let have_joined = unheard == 0 && self.parts().sessions.count() >= known;
+        loop {
+            // An agent has its session before it is registered, and counts as unheard only from then on.
+            let state = self.parts().raft.replica().look(|view| view.state.clone());
+            let are_registered = state.agents().all(|agent| agent.status != AgentStatus::Lost);
+            let Outcome::Unknown { sandboxes, unheard, .. } =
+                self.order(Command::ListUnknown { agent: None }, call).await?
+            else {
+                break;
+            };
+            let have_joined =
+                are_registered && unheard == 0 && self.parts().sessions.count() >= state.agent_count();
             if have_joined || !is_rehomed || Instant::now() >= until {
                 let ours = sandboxes.into_iter().filter(|unknown| unknown.origin == Origin::Ours);
                 all.extend(ours.map(|unknown| (unknown.id, unknown.agent)));
