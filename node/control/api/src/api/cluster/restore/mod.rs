@@ -35,7 +35,7 @@ const CONCURRENT: usize = 128;
 
 impl Api {
     pub(super) async fn review(&self, mode: i32, call: &Call) -> Result<v1::ReviewRestoreResponse, Status> {
-        let Some(found) = self.examine_restore(mode, call).await? else {
+        let Some(found) = Box::pin(self.examine_restore(mode, call)).await? else {
             let text = "this cluster has no unconfirmed restore, so there is nothing to review";
             return Err(rejected(Rejection::FailedPrecondition(text.to_owned())));
         };
@@ -44,7 +44,7 @@ impl Api {
     }
 
     pub(super) async fn confirm(&self, mode: i32, call: &Call) -> Result<v1::ConfirmRestoreResponse, Status> {
-        let mut found = self.examine_restore(mode, call).await?.unwrap_or_default();
+        let mut found = Box::pin(self.examine_restore(mode, call)).await?.unwrap_or_default();
         let changes = stream::iter(found.take_changes()).map(|change| self.correct_backup(change, call));
         changes.buffer_unordered(CONCURRENT).try_collect::<()>().await?;
         self.order(Command::ConfirmRestore, call).await?;
