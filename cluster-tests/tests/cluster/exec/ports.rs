@@ -37,12 +37,15 @@ async fn exchange(address: &str, request: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
-/// Responds with each request once it has ended.
+/// Responds with each request once it has ended. An open that the client repeats on another node may leave an empty connection.
 async fn echo(listener: &TcpListener, connections: usize) {
     let one = async |_| {
-        let (mut socket, mut request) = (listener.accept().await.unwrap().0, Vec::new());
-        socket.read_to_end(&mut request).await.unwrap();
-        socket.write_all(&request).await.unwrap();
+        let mut request = Vec::new();
+        while request.is_empty() {
+            let mut socket = listener.accept().await.unwrap().0;
+            socket.read_to_end(&mut request).await.unwrap();
+            socket.write_all(&request).await.unwrap();
+        }
     };
     timeout(LONG, join_all((0..connections).map(one))).await.unwrap();
 }
