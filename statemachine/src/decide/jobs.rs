@@ -18,8 +18,6 @@ use crate::state::{Job, JobProgress, Phase};
 use crate::version::JUDGE_SINCE;
 use crate::volume::VolumeKind;
 
-/// The job memory that one namespace's users may take.
-const NAMESPACE_SHARE: u64 = MAX_JOB_BYTES / 4;
 /// How long a job's sandbox may take to start and to report, beside waiting for capacity and running, in nanoseconds.
 const START_MARGIN: i64 = 3_600_000_000_000;
 /// The most jobs that one housekeeping deletes.
@@ -133,17 +131,13 @@ impl Draft {
             return Err(Rejection::invalid("task", rule));
         }
         let namespace = &create.spec.name.namespace;
-        match self.state().job_bytes(namespace) {
-            (all, _) if all > MAX_JOB_BYTES => Err(Rejection::TooManyJobs),
-            (_, own) if own > NAMESPACE_SHARE && self.caller_is_confined() => {
-                let why = format!(
-                    "its jobs have their share of {NAMESPACE_SHARE} bytes; wait for some to finish, delete results, or lower \
-                     the output limit, of which an unfinished job reserves twice the amount"
-                );
-                Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why })
-            }
-            _ => Ok(outcome),
+        let (all, own) = self.state().job_bytes(namespace);
+        if all > MAX_JOB_BYTES {
+            return Err(Rejection::TooManyJobs);
         }
+        let what = "bytes of jobs, where an unfinished job reserves twice its output limit";
+        self.check_share(what, all, MAX_JOB_BYTES, |_| own)?;
+        Ok(outcome)
     }
 
     fn finish_job(&mut self, cause: &mut Cause, id: &SandboxId, result: &JobResult) -> Outcome {

@@ -17,6 +17,8 @@ use crate::limits::MAX_REASON_BYTES;
 
 /// What a job takes beside its input or output, including the text of an error.
 const RECORD_BYTES: usize = MAX_REASON_BYTES + 512;
+/// The same for a job that has finished without an error.
+const FINISHED_BYTES: usize = 768;
 
 /// One command that runs at most once, in a sandbox of its own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -101,12 +103,14 @@ impl Job {
     /// About how much memory it takes. An unfinished job reserves its largest result, so that finishing never adds to this.
     pub fn bytes(&self) -> u64 {
         let data = match &self.progress {
-            JobProgress::Unfinished(input) => input.bytes() + input.result_bytes(),
+            JobProgress::Unfinished(input) => RECORD_BYTES + input.bytes() + input.result_bytes(),
             JobProgress::Finished(_, result) => {
-                result.bytes() + self.note.as_ref().map_or(0, |note| note.bytes())
+                (FINISHED_BYTES + result.error.len()).min(RECORD_BYTES)
+                    + result.bytes()
+                    + self.note.as_ref().map_or(0, |note| note.bytes())
             }
         };
-        (RECORD_BYTES + data + self.callback.as_ref().map_or(0, |callback| callback.url.len())) as u64
+        (data + self.callback.as_ref().map_or(0, |callback| callback.url.len())) as u64
     }
 
     /// The blobs that it keeps.

@@ -233,6 +233,25 @@ fn the_input_and_the_memory_of_jobs_are_bounded() {
     assert_eq!(world.state.jobs().len(), world.state.sandbox_count());
 }
 
+#[test]
+fn a_lone_namespace_may_take_half_of_the_memory_of_jobs_and_results_count_less() {
+    let mut world = judge(1);
+    let actor = Actor::Principal(world.user("default").into());
+    let mut sandbox = create("job");
+    sandbox.spec.template_mut().image = "busybox".into();
+    let mut draft = Draft::new(world.state.clone(), world.now);
+    let rejected = (0..2_000).find_map(|id| {
+        let greedy = JobInput { output_limit: MAX_JOB_OUTPUT_BYTES, ..input(0) };
+        let request = Request { actor: actor.clone(), ..submit(sandbox.clone(), &id.to_string(), greedy) };
+        draft.decide(&request, &mut world.around).err()
+    });
+    assert_eq!(rejected.unwrap().code(), "QUOTA_EXCEEDED");
+    let mut job = draft.state().jobs().next().unwrap().clone();
+    assert_eq!(draft.state().jobs().len() as u64, MAX_JOB_BYTES / 2 / job.bytes());
+    job.progress = JobProgress::Finished(START, JobResult::default().into());
+    assert_eq!(job.bytes(), 768);
+}
+
 fn with_callback(url_bytes: usize) -> Command {
     let callback = Some(JobCallback::new("u".repeat(url_bytes)).into());
     let mut sandbox = create("job");
