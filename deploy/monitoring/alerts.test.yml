@@ -190,8 +190,8 @@ tests:
     input_series:
       - series: sandkeeper_raft_has_leader{instance="node-1"}
         values: 1x36
-      - series: sandkeeper_requests_remembered{instance="node-1"}
-        values: 1000x10 950000x25
+      - series: sandkeeper_request_table_usage_ratio{instance="node-1"}
+        values: 0.01x10 0.95x25
     alert_rule_test:
       - {alertname: SandkeeperRequestTableNearlyFull, eval_time: 20m, exp_alerts: []}
       - alertname: SandkeeperRequestTableNearlyFull

@@ -94,7 +94,7 @@ groups:
 
       - alert: SandkeeperRequestTableNearlyFull
         expr: |
-          max by (cluster) (sandkeeper_requests_remembered and on (job, instance) sandkeeper_raft_has_leader == 1) > 900000
+          max by (cluster) (sandkeeper_request_table_usage_ratio and on (job, instance) sandkeeper_raft_has_leader == 1) > 0.9
         for: 10m
         labels: {severity: warning}
         annotations:

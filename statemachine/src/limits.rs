@@ -51,8 +51,11 @@ pub const MAX_WAITING: usize = 20_000;
 /// in memory. About three million typical specs fit. FAILED sandboxes stay until they are terminated, so without a
 /// limit they could exhaust the memory of all nodes.
 pub const MAX_KEPT_BYTES: u64 = 2 << 30;
-/// The most remembered requests: a few hundred megabytes. A batch counts once per sandbox, and each unacknowledged
-/// stream response counts too.
+/// The memory of all remembered requests. Half of it, which one namespace may take, holds ten minutes of 10,000 typical
+/// requests a second.
+pub const MAX_REQUEST_TABLE_BYTES: usize = 1_536 << 20;
+/// The most remembered requests before cluster version 17, whose nodes may not pack them. A batch counts once per
+/// sandbox, and each unacknowledged stream response counts too.
 pub const MAX_REQUESTS: usize = 1_000_000;
 /// The most creates in a batch. They share one entry, and take a few milliseconds to decide.
 pub const MAX_BATCH_CREATES: usize = 1_000;
@@ -88,7 +91,7 @@ pub const MAX_HOUSEKEEPING_EVENTS: usize = 500;
 /// The most distinct shapes of waiting sandboxes. Each release checks the head of every shape's queue.
 pub const MAX_WAITING_SHAPES: usize = 1_000;
 /// Extra table space beyond [`MAX_REQUESTS`] for requests other than creates. A table filled by the requests of live
-/// sandboxes must not block their termination.
+/// sandboxes must not block their termination. [`MAX_REQUEST_TABLE_BYTES`] has a reserve in the same proportion.
 pub const RESERVED_REQUESTS: usize = 100_000;
 /// The maximum length of a reason in bytes, whatever its source. Longer ones are truncated.
 pub const MAX_REASON_BYTES: usize = 1024;

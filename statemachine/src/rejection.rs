@@ -11,8 +11,7 @@ use crate::access::SshKeyId;
 use crate::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
 use crate::image_name::BlobDigest;
 use crate::limits::{
-    MAX_AGENTS, MAX_KEPT_BYTES, MAX_REQUESTS, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES,
-    STREAM_WINDOW, Violation,
+    MAX_AGENTS, MAX_KEPT_BYTES, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES, STREAM_WINDOW, Violation,
 };
 use crate::placement::Shortage;
 use crate::volume::{SnapshotName, VolumeName};
@@ -60,7 +59,7 @@ pub enum Rejection {
     )]
     QueueFull,
     /// Too many requests are remembered.
-    #[error("the limit of {MAX_REQUESTS} retained request ids is reached; try again when some have expired")]
+    #[error("the table of retained request ids is full; try again when some have expired")]
     TooManyRequests,
     /// Too many agents.
     #[error("the limit of {MAX_AGENTS} registered agents is reached; remove some agents")]

@@ -11,8 +11,8 @@ use crate::ids::{AgentId, Digest, Revision, StreamKey, Timestamp};
 use crate::state::digest::{KeptSum, RecordSum};
 use crate::state::{
     AccessRecord, Agent, CatalogRecord, Cluster, Drain, Impossible, Interner, Job, MeterRecord,
-    NamedTemplate, RequestKey, RequestRecord, RequestResult, Sandbox, State, StreamAnswer, StreamClient,
-    Volume, VolumeSnapshot, packed, store_digest,
+    NamedTemplate, RequestKey, RequestRecord, Sandbox, State, StreamAnswer, StreamClient, Volume,
+    VolumeSnapshot, packed, store_digest,
 };
 use crate::version::CLUSTER_VERSION;
 
@@ -81,11 +81,7 @@ impl Chunk {
             }
             Self::Requests(requests) => {
                 for (key, record) in requests {
-                    let sound = match &record.result {
-                        RequestResult::Batch(batch) => batch.is_sound(),
-                        _ => true,
-                    };
-                    sum.add(sound.then(|| record.digest(key))?);
+                    sum.add(record.is_sound(key).then(|| record.digest(key))?);
                 }
             }
             Self::Streams(streams) => streams.iter().for_each(|(key, client)| sum.add(client.digest(key))),
@@ -180,7 +176,6 @@ impl State {
         };
         let end = Chunk::End(Counts::of(self));
         let agents = self.agents.values().cloned().map(Agent::without_derived);
-        let requests = self.requests.iter().map(|(key, record)| (key, record.clone()));
         let streams = self.streams.iter().map(|(key, stream)| (key.clone(), stream.client));
         let answers = self.streams.iter().flat_map(|(key, stream)| {
             let one = |(sequence, answer): (&u64, &StreamAnswer)| (key.clone(), *sequence, answer.clone());
@@ -190,7 +185,7 @@ impl State {
         std::iter::once(Chunk::Head(head))
             .chain(batches(agents, RECORDS_A_CHUNK).map(Chunk::Agents))
             .chain(batches(self.sandboxes.values().cloned(), RECORDS_A_CHUNK).map(Chunk::Sandboxes))
-            .chain(batches(requests, RECORDS_A_CHUNK).map(Chunk::Requests))
+            .chain(batches(self.requests.iter(), RECORDS_A_CHUNK).map(Chunk::Requests))
             .chain(batches(streams, RECORDS_A_CHUNK).map(Chunk::Streams))
             .chain(batches(answers, RECORDS_A_CHUNK).map(Chunk::StreamAnswers))
             .chain(batches(drains, RECORDS_A_CHUNK).map(Chunk::Drains))
@@ -288,8 +283,7 @@ impl State {
             }
             Chunk::Requests(requests) => {
                 for (key, record) in requests {
-                    let first = self.request(&key).is_none();
-                    first.then(|| self.put_request(key, record))?;
+                    self.put_request(&key, record).then_some(())?;
                 }
             }
             Chunk::Streams(streams) => {

@@ -1,6 +1,6 @@
 //! A create through any node makes one sandbox, allocates once, and has one response.
 
-use cluster_tests::{Cluster, ClusterOptions, alive, by_id, by_name, children_of, eventually, shell};
+use cluster_tests::{Cluster, ClusterOptions, alive, by_id, by_name, children_of, eventually, scrape, shell};
 use md5::{Digest as _, Md5};
 use sandkeeper_client::{Code, v1};
 
@@ -174,4 +174,27 @@ async fn a_name_is_free_as_soon_as_terminate_returns() {
         assert_eq!(found.unwrap_err().code(), Some(Code::NotFound), "the name is free");
     }
     cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_finished_create_is_small_and_a_duplicate_for_a_restarted_leader() {
+    let mut cluster = Cluster::start().await;
+    let request = |name| v1::CreateSandboxRequest { request_id: "once".into(), ..shell(name, "sleep 600") };
+    let first = cluster.client().create(request("web")).await.unwrap();
+    cluster.terminate_all().await;
+    cluster.wait_identical().await;
+    let next = cluster.follower().await;
+    cluster.kill_node(next);
+    cluster.start_node(next);
+    cluster.make_leader(next).await;
+
+    let again = cluster.client().create(request("web")).await.unwrap();
+    assert_eq!((again.duplicate, again.revision), (true, first.revision));
+    assert_eq!(again.sandbox.unwrap().sandbox_id, first.sandbox.unwrap().sandbox_id);
+    let reused = cluster.client().create(request("other")).await.unwrap_err();
+    assert_eq!(reused.reason(), Some("REQUEST_ID_REUSED"));
+    let metrics = scrape(&cluster.nodes[next].http).await.unwrap();
+    let count = metrics["sandkeeper_requests_remembered"];
+    assert!(metrics["sandkeeper_request_table_bytes"] / count < 128.0);
+    assert!(count / metrics["sandkeeper_request_table_usage_ratio"] > 6e6);
 }

@@ -31,7 +31,7 @@ impl State {
         let ends = (!made_it).then(|| time.plus(memory.retention));
         let key = RequestKey { namespace, id: request.id.clone() };
         let (digest, retention) = (memory.digest, memory.retention);
-        self.put_request(key, RequestRecord { digest, retention, ends, result });
+        self.put_request(&key, RequestRecord { digest, retention, ends, result });
     }
 
     fn came_of(&self, event: &Event, time: Timestamp) -> RequestResult {
@@ -147,30 +147,30 @@ impl State {
             return;
         }
         let key = RequestKey { namespace: Some(namespace), id: sandbox.spec.request_id.clone() };
-        self.change_open_request(key, |record| {
-            if !record.result.made(sandbox) {
-                return;
+        let open = self.requests.get_open(&key).filter(|record| record.result.made(sandbox));
+        let Some(mut record) = open.cloned() else { return };
+        let others = match &mut record.result {
+            RequestResult::Batch(batch) => {
+                batch.live -= 1;
+                batch.live > 0
             }
-            let others = match &mut record.result {
-                RequestResult::Batch(batch) => {
-                    batch.live -= 1;
-                    batch.live > 0
-                }
-                _ => false,
-            };
-            record.ends = (!others).then(|| time.plus(record.retention));
-            if let Some(result) = rolled_back {
-                record.result = result;
-            }
-        });
+            _ => false,
+        };
+        record.ends = (!others).then(|| time.plus(record.retention));
+        if let Some(result) = rolled_back {
+            record.result = result;
+        }
+        self.put_request(&key, record);
     }
 
     pub(super) fn prune_requests(&mut self, until: Timestamp, limit: u32) {
         let limit = limit as usize;
-        let over: Vec<_> = self.forgettable(until).take(limit).cloned().collect();
-        let mut forgotten = over.len();
-        for key in over {
+        let mut forgotten = 0;
+        while forgotten < limit
+            && let Some(key) = self.requests.first_expired(until)
+        {
             self.remove_request(&key);
+            forgotten += 1;
         }
         while forgotten < limit {
             let Some(key) = self.first_stream_over(until) else { return };

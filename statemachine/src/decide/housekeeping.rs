@@ -11,6 +11,9 @@ use crate::state::Sandbox;
 
 /// The most requests that one event prunes: a few milliseconds of work on every replica.
 const PRUNED_AT_ONCE: u32 = 1_000;
+/// The same for a table of more than [`LARGE_TABLE`] requests, so that pruning keeps up with any rate that fills it.
+const PRUNED_FROM_LARGE_TABLE: u32 = 3_000;
+const LARGE_TABLE: usize = 4_000_000;
 
 impl Draft {
     pub(super) fn keep_house(&mut self, context: &mut dyn DecisionContext) -> Outcome {
@@ -60,8 +63,10 @@ impl Draft {
         self.remove_useless_instances(&pool_budget);
         let contested = self.drain_further(left, context);
         let state = self.state();
-        if state.forgettable(now).next().is_some() || state.first_stream_over(now).is_some() {
-            let kind = EventKind::RequestsPruned { until: now, limit: PRUNED_AT_ONCE };
+        if state.requests.first_expired(now).is_some() || state.first_stream_over(now).is_some() {
+            let limit =
+                if state.requests.len() > LARGE_TABLE { PRUNED_FROM_LARGE_TABLE } else { PRUNED_AT_ONCE };
+            let kind = EventKind::RequestsPruned { until: now, limit };
             self.push(cause, Subject::default(), 0, kind, String::new());
         }
         if !self.state().nobody_waits() {

@@ -39,7 +39,9 @@ use crate::command::{Command, Request, SandboxRef, StartMode, StreamPosition};
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
 use crate::event::{Event, EventKind, RequestMemory, RequestRef};
-use crate::ids::{AgentId, Label, Revision, SandboxId, SandboxName, Timestamp};
+use crate::ids::{
+    AgentId, Label, MAX_REQUEST_ID_BYTES, RequestId, Revision, SandboxId, SandboxName, Timestamp,
+};
 use crate::limits::{MAX_ACTOR_BYTES, MAX_DURATION_NANOS, MAX_REQUESTS, RESERVED_REQUESTS, bounded};
 use crate::rejection::Rejection;
 use crate::state::{
@@ -208,6 +210,10 @@ impl Draft {
             if !(0..=MAX_DURATION_NANOS).contains(&caller.retention) {
                 return Err(Rejection::invalid("request_retention", "must be between 0 and ten years"));
             }
+            if matches!(&caller.id, RequestId::Text(text) if text.len() > MAX_REQUEST_ID_BYTES) {
+                let rule = format!("must have at most {MAX_REQUEST_ID_BYTES} characters");
+                return Err(Rejection::invalid("request_id", rule));
+            }
             let digest = request.command.digest();
             let namespace = request.command.namespace();
             let key = RequestKey { namespace: namespace.clone(), id: caller.id.clone() };
@@ -222,7 +228,7 @@ impl Draft {
                 return Ok(answer);
             }
             let retention = caller.retention;
-            let has_room = room_for(&request.command, self.state().request_count());
+            let has_room = room_for(&request.command, self.state());
             if !has_room && !does_the_same_again(&request.command) {
                 return Err(Rejection::TooManyRequests);
             }
@@ -306,7 +312,7 @@ impl Draft {
 
     /// The original response, if this request is a duplicate.
     fn first_answer_again(&self, key: &RequestKey, digest: [u8; 16]) -> Result<Option<Outcome>, Rejection> {
-        let Some(record) = self.state().request(key) else { return Ok(None) };
+        let Some(record) = self.state().requests.get(key) else { return Ok(None) };
         // An operator may have used this namespace's request id for a sandbox of another one.
         let is_foreign = matches!(&record.result, RequestResult::Sandbox { name, .. } if !self.caller_sees(&name.namespace));
         if record.digest != digest || is_foreign {
@@ -420,15 +426,15 @@ fn does_the_same_again(command: &Command) -> bool {
 }
 
 /// Whether the request table has space for one more request.
-fn room_for(command: &Command, remembered: usize) -> bool {
-    match command {
-        Command::CreateSandbox(_) | Command::CreateInStream { .. } | Command::ForkSandbox { .. } => {
-            remembered < MAX_REQUESTS
-        }
-        Command::Job(_) | Command::Catalog(_) if command.is_new_work() => remembered < MAX_REQUESTS,
-        Command::CreateSandboxes(creates) => remembered + creates.len() <= MAX_REQUESTS,
-        _ => remembered < MAX_REQUESTS + RESERVED_REQUESTS,
-    }
+fn room_for(command: &Command, state: &State) -> bool {
+    let (used, limit) = state.request_table_usage();
+    let (sandboxes, reserve) = match command {
+        Command::CreateSandbox(_) | Command::CreateInStream { .. } | Command::ForkSandbox { .. } => (1, 0),
+        Command::Job(_) | Command::Catalog(_) if command.is_new_work() => (1, 0),
+        Command::CreateSandboxes(creates) => (creates.len(), 0),
+        _ => (1, limit / (MAX_REQUESTS / RESERVED_REQUESTS)),
+    };
+    used + state.request_cost(sandboxes) <= limit + reserve
 }
 
 fn bounded_actor(actor: &Actor) -> Actor {

@@ -22,7 +22,8 @@ pub(crate) fn encode_into(value: &impl Serialize, out: &mut Vec<u8>) {
     value.serialize(&mut Encoder(out)).expect("encoding plain data into a Vec cannot fail");
 }
 
-fn encode(value: &impl Serialize) -> Vec<u8> {
+/// The encoded form of a value.
+pub(crate) fn encode(value: &impl Serialize) -> Vec<u8> {
     let mut encoded = Vec::with_capacity(TYPICAL_BYTES);
     encode_into(value, &mut encoded);
     encoded

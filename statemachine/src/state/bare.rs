@@ -77,7 +77,6 @@ impl State {
             catalogs: self.catalogs,
             uses: self.uses,
             meters: self.meters,
-            request_ends: self.request_ends,
             stream_ends: self.stream_ends,
             remembered_more: self.remembered_more,
             ..Self::default()

@@ -1,8 +1,7 @@
-//! The only writers of records, apart from stream records. Each removes the old record's index entries and adds the new
-//! one's.
+//! The only writers of records, apart from those of requests and streams. Each removes the old record's index entries and
+//! adds the new one's.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use sandkeeper_failpoints::{Bug, planted};
@@ -14,7 +13,7 @@ use crate::spec::SandboxSpec;
 use super::bare::{Impossible, NameIndex, packed};
 use super::usage::Counted;
 use super::warm::{WarmMark, warm_mark};
-use super::{Agent, Held, Phase, RequestKey, RequestRecord, Sandbox, State};
+use super::{Agent, Held, Phase, Sandbox, State};
 
 /// A sandbox's index entries. The default has none.
 #[derive(Default)]
@@ -399,48 +398,6 @@ impl State {
                     self.pools.remove(&old.spec.pool);
                 }
             }
-        }
-    }
-
-    /// Inserts or replaces a request's record.
-    pub(crate) fn put_request(&mut self, key: RequestKey, record: RequestRecord) {
-        self.sum.add(|| record.digest(&key));
-        let (ends, more) = (record.ends, record.result.weight() - 1);
-        if let Some(old) = self.requests.insert(key.clone(), Arc::new(record)) {
-            self.untrace_request(&key, &old);
-        }
-        self.remembered_more += more;
-        if let Some(ends) = ends {
-            self.request_ends.insert((ends, key));
-        }
-    }
-
-    /// Changes a request's record in place, if it exists and its retention has not begun.
-    pub(crate) fn change_open_request(&mut self, key: RequestKey, change: impl FnOnce(&mut RequestRecord)) {
-        let Some(record) = self.requests.get_mut(&key).filter(|record| record.ends.is_none()) else { return };
-        self.sum.remove(|| record.digest(&key));
-        self.remembered_more -= record.result.weight() - 1;
-        change(record);
-        self.sum.add(|| record.digest(&key));
-        self.remembered_more += record.result.weight() - 1;
-        if let Some(ends) = record.ends {
-            self.request_ends.insert((ends, key));
-        }
-    }
-
-    /// Forgets a request.
-    pub(crate) fn remove_request(&mut self, key: &RequestKey) {
-        if let Some(old) = self.requests.remove(key) {
-            self.untrace_request(key, &old);
-        }
-    }
-
-    /// Removes the index entries of a request's record.
-    fn untrace_request(&mut self, key: &RequestKey, old: &RequestRecord) {
-        self.sum.remove(|| old.digest(key));
-        self.remembered_more -= old.result.weight() - 1;
-        if let Some(ends) = old.ends {
-            self.request_ends.remove(&(ends, key.clone()));
         }
     }
 }

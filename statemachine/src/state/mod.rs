@@ -21,6 +21,7 @@ pub(crate) mod digest;
 mod drain;
 mod egress;
 mod egress_plan;
+mod expiry_tree;
 mod garbage;
 mod hashed;
 mod index;
@@ -33,6 +34,7 @@ mod meters;
 mod queues;
 mod references;
 mod request;
+mod request_packing;
 mod request_table;
 mod sandbox;
 mod sealed;
@@ -132,9 +134,8 @@ pub struct State {
     placed_jobs: OrdSet<(Label, SandboxId)>,
     sandbox_images: Counts<ClusterImage>,
     wait_ends: OrdSet<(Timestamp, SandboxId)>,
-    request_ends: OrdSet<(Timestamp, RequestKey)>,
     stream_ends: OrdSet<(Timestamp, StreamKey)>,
-    /// What [`Self::request_count`] counts beyond the records of requests.
+    /// The stored responses of all streams.
     remembered_more: usize,
     ready: OrdMap<Label, OrdSet<(u32, AgentId)>>,
     pools: OrdMap<Label, Pool>,
@@ -323,16 +324,6 @@ impl State {
         self.held.get(agent).into_iter().flatten().map(record)
     }
 
-    /// A remembered request.
-    pub fn request(&self, key: &RequestKey) -> Option<&RequestRecord> {
-        self.requests.get(key)
-    }
-
-    /// How many requests are remembered. A batch counts once per sandbox, and stream responses count too.
-    pub fn request_count(&self) -> usize {
-        self.requests.len() + self.remembered_more
-    }
-
     /// Agents of a pool that have a free slot and may get new sandboxes, least loaded first, ties by name.
     pub(crate) fn ready_agents(&self, pool: &Label) -> impl DoubleEndedIterator<Item = &Agent> {
         self.ready
@@ -369,11 +360,6 @@ impl State {
         due(&self.wait_ends, now).map(|id| self.indexed_sandbox(id))
     }
 
-    /// Requests that may be forgotten at `now`, oldest first.
-    pub(crate) fn forgettable(&self, now: Timestamp) -> impl Iterator<Item = &RequestKey> {
-        due(&self.request_ends, now)
-    }
-
     /// The first stream client whose record has expired at `now`.
     pub(crate) fn first_stream_over(&self, now: Timestamp) -> Option<StreamKey> {
         due(&self.stream_ends, now).next().cloned()
@@ -389,7 +375,7 @@ impl State {
         let firsts = [
             self.expiries.get_min().map(|(time, _)| *time).filter(|_| self.unconfirmed_restore().is_none()),
             self.wait_ends.get_min().map(|(time, _)| *time),
-            self.request_ends.get_min().map(|(time, _)| *time),
+            self.requests.next_expiry(),
             self.stream_ends.get_min().map(|(time, _)| *time),
             self.next_drain(),
             self.next_pool_change(),

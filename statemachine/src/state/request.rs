@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use super::{Sandbox, State};
 use crate::encoding::digest_of;
-use crate::ids::{AgentId, Digest, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp};
+use crate::ids::{
+    AgentId, Digest, Label, MAX_REQUEST_ID_BYTES, RequestId, Revision, SandboxId, SandboxName, StreamKey,
+    Timestamp,
+};
 
 /// A request id with its scope: the sandbox's namespace, or the scope of agent requests.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -135,6 +138,14 @@ impl RequestResult {
 
 impl State {
     /// The result of a remembered request, including a create in a stream.
+    pub fn remembered_result(&self, key: &RequestKey) -> Option<RequestResult> {
+        match key.id {
+            RequestId::Stream { .. } => self.result_of(key).cloned(),
+            _ => self.requests.get(key).map(|record| record.result),
+        }
+    }
+
+    /// The same as a reference, which takes memory: see [`Self::request`].
     pub fn result_of(&self, key: &RequestKey) -> Option<&RequestResult> {
         match (&key.id, &key.namespace) {
             (RequestId::Stream { client, sequence }, Some(namespace)) => {
@@ -147,6 +158,15 @@ impl State {
 }
 
 impl RequestRecord {
+    /// Whether a record from a snapshot is consistent, and its id is within the limit.
+    pub(crate) fn is_sound(&self, key: &RequestKey) -> bool {
+        match (&key.id, &self.result) {
+            (RequestId::Text(text), _) if text.len() > MAX_REQUEST_ID_BYTES => false,
+            (_, RequestResult::Batch(batch)) => batch.is_sound(),
+            _ => true,
+        }
+    }
+
     pub(crate) fn digest(&self, key: &RequestKey) -> Digest {
         let RememberedBatch { revision, digest, live, .. } = match &self.result {
             RequestResult::Batch(batch) => &**batch,

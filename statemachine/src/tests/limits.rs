@@ -1,7 +1,6 @@
 //! Every limit, at and over it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use super::world::*;
 use crate::command::Report;
@@ -286,38 +285,6 @@ fn sandbox_record_memory_is_limited_and_freed_on_removal() {
     };
     draft.decide(&leader(Command::Report(gone)), &mut world.around).unwrap();
     draft.decide(&leader(make(create("more"))), &mut world.around).unwrap();
-}
-
-#[test]
-fn the_request_table_is_limited_and_never_blocks_a_terminate() {
-    let mut world = World::new();
-    world.must(Command::RegisterAgent(Box::new(agent("a1", 2))));
-    world.must(make(create("web")));
-    let result = RequestResult::Agent(agent_id("a1"));
-    let record = Arc::new(RequestRecord { digest: [0; 16], retention: 0, ends: None, result });
-    // Insert directly into the table, bypassing its digest. A million decisions would take too long.
-    let key =
-        |n: usize| RequestKey { namespace: None, id: RequestId::Uuid(uuid::Uuid::from_u128(n as u128)) };
-    world.state.requests = (0..MAX_REQUESTS - 1).map(|n| (key(n), Arc::clone(&record))).collect();
-    let ask = |id: &str, command: Command| {
-        let caller = CallerId { id: id.parse().unwrap(), retention: SECOND };
-        Request { actor: Actor::Client("ann".into()), id: Some(caller), command }
-    };
-    let with_id = |id: &str| {
-        let mut create = create(id);
-        create.spec.request_id = id.parse().unwrap();
-        ask(id, make(create))
-    };
-    let mut draft = Draft::new(world.state.clone(), world.now);
-    draft.decide(&with_id("last"), &mut world.around).unwrap();
-    assert_eq!(draft.decide(&with_id("too-much"), &mut world.around), Err(Rejection::TooManyRequests));
-    let terminate = |id: &str| ask(id, terminate(by_name("web")));
-    draft.decide(&terminate("t1"), &mut world.around).unwrap();
-
-    let full = MAX_REQUESTS + RESERVED_REQUESTS;
-    world.state.requests = (0..full).map(|n| (key(n), Arc::clone(&record))).collect();
-    let mut draft = Draft::new(world.state.clone(), world.now);
-    assert_eq!(draft.decide(&terminate("t2"), &mut world.around), Err(Rejection::TooManyRequests));
 }
 
 #[test]

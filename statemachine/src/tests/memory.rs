@@ -96,7 +96,9 @@ fn memory(number: u64, acknowledged_below: u64) -> RequestMemory {
 fn manual_memory_per_record() {
     #[expect(clippy::disallowed_methods, reason = "how many is asked for")]
     let count: u64 = std::env::var("SANDKEEPER_RECORDS").map_or(20_000, |text| text.parse().unwrap());
-    let uuid = |number: u64| RequestId::Uuid(Uuid::from_u128(u128::from(number) << 64 | 7));
+    let uuid = |number: u64| {
+        RequestId::Uuid(Uuid::from_u128(u128::from(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)) << 64))
+    };
     // Keep all states, so that none reuses memory that another has freed.
     let mut states = Vec::new();
     let mut measure = |what: &str, fill: &dyn Fn(&mut Follower, u64)| {

@@ -11,6 +11,7 @@ mod limits;
 mod mass_loss;
 mod memory;
 mod properties;
+mod requests;
 mod scenarios;
 mod scenarios_of_agents;
 mod scenarios_of_clusters;

@@ -1,7 +1,5 @@
 //! The limits of batches and streams, which are too large for scripts.
 
-use std::sync::Arc;
-
 use uuid::Uuid;
 
 use super::world::*;
@@ -102,10 +100,8 @@ fn a_rejected_batch_names_the_failing_create() {
 #[test]
 fn a_batch_needs_request_table_space_for_every_create() {
     let mut world = fleet();
-    let result = RequestResult::Agent(agent_id("a1"));
-    let record = Arc::new(RequestRecord { digest: [0; 16], retention: 0, ends: None, result });
-    let key = |n: usize| RequestKey { namespace: None, id: RequestId::Uuid(Uuid::from_u128(n as u128)) };
-    world.state.requests = (0..MAX_REQUESTS - 4).map(|n| (key(n), Arc::clone(&record))).collect();
+    let bytes = MAX_REQUEST_TABLE_BYTES - world.state.request_cost(4);
+    world.state.requests.inflate("other", 1, bytes);
     let mut draft = Draft::new(world.state.clone(), world.now);
     assert_eq!(draft.decide(&batch(5, |_, _| {}), &mut world.around), Err(Rejection::TooManyRequests));
     draft.decide(&batch(4, |_, _| {}), &mut world.around).unwrap();

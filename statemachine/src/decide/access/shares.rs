@@ -4,15 +4,15 @@ use crate::command::Command;
 use crate::draft::Draft;
 use crate::ids::Label;
 use crate::limits::{
-    MAX_BATCH_CREATES, MAX_KEPT_BYTES, MAX_READY_SNAPSHOTS, MAX_REQUESTS, MAX_STREAM_CLIENTS, MAX_WAITING,
+    MAX_BATCH_CREATES, MAX_KEPT_BYTES, MAX_READY_SNAPSHOTS, MAX_STREAM_CLIENTS, MAX_WAITING,
     MAX_WAITING_SHAPES,
 };
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
 use crate::state::Phase;
+use crate::version::REQUEST_BYTES_SINCE;
 use crate::volume::VolumeCommand;
 
-const REQUEST_SHARE: usize = MAX_REQUESTS / 10;
 const STREAM_CLIENT_SHARE: usize = MAX_STREAM_CLIENTS / 10;
 const READY_SNAPSHOT_SHARE: usize = MAX_READY_SNAPSHOTS / 8;
 
@@ -106,16 +106,21 @@ impl Draft {
             _ => {}
         }
         // A namespace may exceed its share of the requests while the table has plenty of space.
-        let plenty = if command.is_release() { MAX_REQUESTS / 4 * 3 } else { MAX_REQUESTS / 2 };
-        if !is_remembered || state.request_count() < plenty {
+        let (used, limit) = state.request_table_usage();
+        let plenty = if command.is_release() { limit / 4 * 3 } else { limit / 2 };
+        if !is_remembered || used < plenty {
             return Ok(());
         }
-        // A batch's record counts for each of its sandboxes, so assume that the others are full batches too.
-        let weight = if matches!(command, Command::CreateSandboxes(_)) { MAX_BATCH_CREATES } else { 1 };
-        let own =
-            state.requests.len_in(namespace) * weight + state.stream_answers_in(namespace).sum::<usize>();
-        if own >= REQUEST_SHARE {
-            return exceeded(REQUEST_SHARE, "retained request ids", "try again when some have expired");
+        let (own, what) = if state.cluster_version() < REQUEST_BYTES_SINCE {
+            // A batch's record counts for each of its sandboxes, so assume that the others are full batches too.
+            let weight = if matches!(command, Command::CreateSandboxes(_)) { MAX_BATCH_CREATES } else { 1 };
+            let responses: usize = state.stream_answers_in(namespace).sum();
+            (state.requests.len_in(namespace) * weight + responses, "retained request ids")
+        } else {
+            (state.request_bytes_in(namespace), "bytes of retained request ids")
+        };
+        if own >= limit / 10 {
+            return exceeded(limit / 10, what, "try again when some have expired");
         }
         Ok(())
     }

@@ -36,6 +36,8 @@ pub(super) struct Scraped {
     capacity_allocated: Numbers,
     capacity_free: Numbers,
     requests: Number,
+    request_bytes: Number,
+    request_usage: Gauge<f64, AtomicU64>,
     sessions: Number,
     queue: Number,
     log_fsyncs: Counter,
@@ -132,6 +134,12 @@ impl Scraped {
             self.capacity_free.clone(),
         );
         to.register("requests_remembered", "Request ids retained for deduplication", self.requests.clone());
+        to.register("request_table_bytes", "Memory of the retained request ids", self.request_bytes.clone());
+        to.register(
+            "request_table_usage_ratio",
+            "Used part of the request table's limit",
+            self.request_usage.clone(),
+        );
         to.register("agent_sessions", "Agents that have a session with this node", self.sessions.clone());
         to.register("decider_queue_commands", "Commands queued for the decider", self.queue.clone());
         to.register("log_fsyncs", "Fsync calls on the log", self.log_fsyncs.clone());
@@ -212,6 +220,9 @@ impl Scraped {
         set_capacity(&self.capacity_allocated, capacity.allocated, disk.allocated);
         set_capacity(&self.capacity_free, capacity.free, disk.free);
         self.requests.set(state.request_count() as u64);
+        self.request_bytes.set(state.request_bytes() as u64);
+        let (used, limit) = state.request_table_usage();
+        self.request_usage.set(used as f64 / limit as f64);
     }
 }
 

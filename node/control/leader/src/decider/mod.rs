@@ -77,7 +77,7 @@ const BATCH_BYTES: usize = 256 * 1024;
 /// The minimum interval between checks for expiry and other time-based work.
 const HOUSEKEEPING: Duration = Duration::from_millis(200);
 
-/// The most consecutive rounds per check while work remains. Each forgets up to 1,000 requests.
+/// The most consecutive rounds per check while work remains. Each forgets up to 3,000 requests.
 const HOUSEKEEPING_ROUNDS: usize = 4;
 
 /// The error for commands that arrive while the decider stops.

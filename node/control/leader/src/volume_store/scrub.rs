@@ -79,7 +79,7 @@ impl StoreTasks {
         let (progress, reads) = (Progress::default(), move |pack| share.contains(pack));
         let mut inspector =
             Inspector::open(&self.raft, &self.commands, Some(Actor::Leader), reads, &progress).await?;
-        let state = self.raft.replica().state();
+        let state = self.raft.replica().state().without_requests();
         inspector.list(&state).await?;
         let ids: Vec<_> = state.references().map(|found| found.id).collect();
         let blobs: Vec<_> = state

@@ -35,7 +35,7 @@ impl Api {
             .id
             .as_ref()
             .map(|caller| RequestKey { namespace: request.command.namespace(), id: caller.id.clone() });
-        let is_retry = key.is_some_and(|key| state.result_of(&key).is_some());
+        let is_retry = key.is_some_and(|key| state.remembered_result(&key).is_some());
         let source = source.map(|source| (source.id.clone(), state.has_memory_outside_store(source)));
         // Holding a state forces copy-on-write.
         drop(state);

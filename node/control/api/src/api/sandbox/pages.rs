@@ -114,7 +114,11 @@ impl Pages {
             let oldest = states.iter().position(|kept| counts.get(kept.namespace.as_str()) == most);
             states.remove(oldest.unwrap_or(0));
         }
-        states.push_back(Kept { state: state.clone(), namespace: namespace.to_owned(), until: now + KEEP });
+        states.push_back(Kept {
+            state: state.without_requests(),
+            namespace: namespace.to_owned(),
+            until: now + KEEP,
+        });
     }
 
     /// The state of a revision, if it is still kept.

@@ -37,8 +37,8 @@ fn progress(state: &State, made: &Sandbox, key: &RequestKey) -> Option<Progress>
         return Some(Progress::Ran);
     }
     let Some(sandbox) = state.sandbox(&made.id) else {
-        return Some(match state.result_of(key) {
-            Some(RequestResult::RolledBack { reason }) => Progress::RolledBack(reason.clone()),
+        return Some(match state.remembered_result(key) {
+            Some(RequestResult::RolledBack { reason }) => Progress::RolledBack(reason),
             _ => Progress::Ended,
         });
     };

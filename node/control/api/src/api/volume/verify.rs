@@ -104,7 +104,7 @@ impl Api {
         wire: v1::VerifyVolumesRequest,
         call: Call,
     ) -> Result<ResultStream, Status> {
-        let state = self.read(None, call.deadline).await?.state;
+        let state = self.read(None, call.deadline).await?.state.without_requests();
         let ids = to_verify(&wire, &state).map_err(rejected)?;
         require_support(&state, wire.repair)?;
         let blobs = if wire.all { state.blobs().count() } else { 0 };
@@ -115,10 +115,10 @@ impl Api {
     }
 
     pub(in crate::api) async fn stream_adoption(&self, call: Call) -> Result<ResultStream, Status> {
-        let state = self.read(None, call.deadline).await?.state;
+        let state = self.read(None, call.deadline).await?.state.without_requests();
         require_support(&state, true)?;
         until_searched(&state).await?;
-        let state = self.read(None, call.deadline).await?.state;
+        let state = self.read(None, call.deadline).await?.state.without_requests();
         let ids: Vec<_> = inherited(&state).map(|found| found.id).collect();
         self.stream_results(ids.len() + inherited_blobs(&state).count(), move |api, report| {
             async move { api.adopt_all(call.actor, &state, ids, report).await }.boxed()
