@@ -38,7 +38,7 @@ pub use cluster::{
 pub use ended::{Ended, run_command, run_program, run_to_end};
 pub use links::{Conditions, Counters, Link, LinkFault, Links, Party, Quality};
 pub use process::{
-    Process, alive, children_of, open_files, peak_resident_bytes, processor_time, resident_bytes,
+    Process, alive, bytes_in, children_of, open_files, peak_resident_bytes, processor_time, resident_bytes,
 };
 pub use proxy::{Cut, Proxy};
 pub use quantile::quantile;

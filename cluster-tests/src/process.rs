@@ -130,3 +130,12 @@ pub fn processor_time(pid: u32) -> Duration {
 pub fn open_files(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/fd")).map_or(0, Iterator::count)
 }
+
+/// The size of the files below a directory. Files that a running process removes meanwhile do not count.
+pub fn bytes_in(directory: &Path) -> u64 {
+    let size = |entry: fs::DirEntry| match entry.metadata() {
+        Ok(found) if found.is_dir() => bytes_in(&entry.path()),
+        found => found.map_or(0, |found| found.len()),
+    };
+    fs::read_dir(directory).into_iter().flatten().flatten().map(size).sum()
+}

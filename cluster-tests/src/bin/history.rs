@@ -5,14 +5,13 @@
 //! ```
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
 use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, by_id, eventually_for, resident_bytes, shell};
+use cluster_tests::{Cluster, ClusterOptions, by_id, bytes_in, eventually_for, resident_bytes, shell};
 use comfy_table::Table;
 use comfy_table::presets::UTF8_BORDERS_ONLY;
 use futures::future::try_join_all;
@@ -107,8 +106,8 @@ async fn main() -> anyhow::Result<ExitCode> {
     let pid = node.process.as_ref().context("the node is not running")?.pid();
     let report = Report {
         events: status.header.unwrap_or_default().revision,
-        log_bytes: bytes_in(&node.data_dir.join("log"))?,
-        index_bytes: bytes_in(&node.data_dir.join("index"))?,
+        log_bytes: bytes_in(&node.data_dir.join("log")),
+        index_bytes: bytes_in(&node.data_dir.join("index")),
         resident_bytes: resident_bytes(pid),
         measured,
     };
@@ -269,13 +268,4 @@ impl Report {
         }
         table
     }
-}
-
-fn bytes_in(folder: &Path) -> anyhow::Result<u64> {
-    let mut bytes = 0;
-    for entry in std::fs::read_dir(folder)? {
-        let entry = entry?;
-        bytes += if entry.file_type()?.is_dir() { bytes_in(&entry.path())? } else { entry.metadata()?.len() };
-    }
-    Ok(bytes)
 }

@@ -1,22 +1,31 @@
 //! Leak test: creates and terminates many sandboxes on simulated agents, waits until their request IDs expire, and compares
 //! the tables of every node with their initial sizes. Exits with 1 if a table or a process has grown.
+//! With `--sustain`, it runs [life cycles at full speed](sustain) instead.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --features tools --bin soak -- --sandboxes 100000 --agents 50
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
 
+mod plain;
+mod sustain;
+
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::Parser;
+use clap::builder::ArgPredicate;
 use cluster_tests::soak::report::{Memory, Report, Round, Sample};
 use cluster_tests::soak::tables::{self, Leftover, Tables, left_over, sum_of};
 use cluster_tests::{Cluster, ClusterOptions, by_id, open_files, peak_resident_bytes, resident_bytes, shell};
 use futures::{StreamExt, TryStreamExt, stream};
 use indicatif::{ProgressBar, ProgressStyle};
 use sandkeeper_client::{Client, v1};
+
+/// The allocator of the product, whose client generates the load.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// The maximum slots per agent.
 const MAX_SLOTS: u64 = 4096;
@@ -42,11 +51,11 @@ struct Args {
     /// Number of rounds. Memory that grows with each round is a leak
     #[arg(long, default_value_t = 1)]
     rounds: u32,
-    /// Number of concurrent requests
-    #[arg(long, default_value_t = 128)]
+    /// Number of concurrent requests; 256 with --sustain
+    #[arg(long, default_value_t = 128, default_value_if("sustain", ArgPredicate::IsPresent, "256"))]
     concurrency: usize,
-    /// How long control nodes retain a request ID after its sandbox is removed, in seconds
-    #[arg(long, default_value_t = 10)]
+    /// How long control nodes retain a request ID after its sandbox is removed, in seconds; 600 with --sustain
+    #[arg(long, default_value_t = 10, default_value_if("sustain", ArgPredicate::IsPresent, "600"))]
     request_retention: u64,
     /// Allowed memory growth per process, in MiB, for bounded caches and the allocator
     #[arg(long, default_value_t = 192)]
@@ -54,6 +63,13 @@ struct Args {
     /// Print JSON instead of tables
     #[arg(long)]
     json: bool,
+    /// Run life cycles at full speed for this long, such as 25m, and report after each tenth of the retention
+    #[arg(long, value_name = "DURATION", value_parser = humantime::parse_duration)]
+    #[arg(conflicts_with_all = ["sandboxes", "rounds", "keeps_at_most", "json"])]
+    sustain: Option<Duration>,
+    /// Use plain gRPC calls with request IDs and batches of creates, instead of the Rust client
+    #[arg(long, requires = "sustain")]
+    plain: bool,
 }
 
 #[tokio::main]
@@ -63,6 +79,15 @@ async fn main() -> anyhow::Result<ExitCode> {
         args.sandboxes > 0 && args.agents > 0 && args.concurrency > 0 && args.rounds > 0,
         "the numbers of sandboxes, agents, rounds and concurrent requests must be at least 1"
     );
+    if let Some(duration) = args.sustain {
+        ensure!(
+            !duration.is_zero() && args.request_retention > 0,
+            "the duration and the retention must not be 0"
+        );
+        let mut soak = Soak::start(&args, MAX_SLOTS).await?;
+        Box::pin(soak.sustain(&args, duration)).await.inspect_err(|_| soak.cluster.keep())?;
+        return Ok(ExitCode::SUCCESS);
+    }
     let slots = args.sandboxes.div_ceil(args.agents);
     ensure!(
         slots <= MAX_SLOTS,
