@@ -18,12 +18,14 @@ pub(crate) fn rpcs(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
                 (method.is_client_streaming(), method.is_server_streaming());
             let is_public = service.package_name() == PUBLIC_PACKAGE;
             let rule = if is_public { format!("Some({})", rule(pool, &method)?) } else { "None".to_owned() };
+            let is_unary = is_public && !client_streaming && !server_streaming;
+            let may_be_multiplexed = is_unary && method.input().get_field_by_name("request_id").is_some();
             writeln!(
                 rows,
                 "Rpc {{ path: {path:?}, client_streaming: {client_streaming}, server_streaming: {server_streaming}, \
-                 rule: {rule} }},"
+                 may_be_multiplexed: {may_be_multiplexed}, rule: {rule} }},"
             )?;
-            if is_public && !client_streaming && !server_streaming {
+            if is_unary {
                 writeln!(
                     unary,
                     "impl Unary for v1::{} {{ const PATH: &'static str = {path:?}; type Response = v1::{}; }}",

@@ -11,7 +11,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 29] = [
+const FILES: [&str; 30] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
@@ -24,6 +24,7 @@ const FILES: [&str; 29] = [
     "sandkeeper/v1/process.proto",
     "sandkeeper/v1/file.proto",
     "sandkeeper/v1/resume.proto",
+    "sandkeeper/v1/multiplex.proto",
     "sandkeeper/v1/template.proto",
     "sandkeeper/v1/job.proto",
     "sandkeeper/v1/blob.proto",
@@ -96,6 +97,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".sandkeeper.v1.ForwardPortResponse")
         .bytes(".sandkeeper.v1.UploadBlobRequest")
         .bytes(".sandkeeper.v1.DownloadBlobResponse")
+        .bytes(".sandkeeper.v1.MultiplexedWrite")
+        .bytes(".sandkeeper.v1.MultiplexedResult")
         .btree_map(".sandkeeper")
         .boxed(".sandkeeper.v1.CreateSandboxRequest.options")
         .boxed(".sandkeeper.v1.Sandbox.options")

@@ -14,6 +14,8 @@ pub struct Rpc {
     pub client_streaming: bool,
     /// Its response is a stream of messages.
     pub server_streaming: bool,
+    /// It is a unary write with a request id, which `MultiplexWrites` can carry.
+    pub may_be_multiplexed: bool,
     /// `None` for the protocol between control nodes, which only they may use.
     pub rule: Option<Rule>,
 }
@@ -27,7 +29,7 @@ impl Rpc {
             at_most_once: false,
             without_quorum: false,
         };
-        Self { path, client_streaming, server_streaming, rule: Some(rule) }
+        Self { path, client_streaming, server_streaming, may_be_multiplexed: false, rule: Some(rule) }
     }
 }
 

@@ -47,6 +47,10 @@ pub struct Metrics {
     pub commit_seconds: Histogram,
     /// The decider: commands of one batch.
     pub batch_commands: Histogram,
+    /// Open `MultiplexWrites` calls.
+    pub write_sessions: Gauge,
+    /// Writes that arrived in them.
+    pub multiplexed_writes: Counter,
     /// Watchers of this node right now.
     pub watchers: Gauge,
     /// Watchers that were disconnected for being slow.
@@ -105,6 +109,8 @@ impl Metrics {
             decide_seconds: seconds(),
             commit_seconds: seconds(),
             batch_commands: Histogram::new(exponential_buckets(1.0, 2.0, 12)),
+            write_sessions: Gauge::default(),
+            multiplexed_writes: Counter::default(),
             watchers: Gauge::default(),
             watchers_cut_off: Counter::default(),
             sandbox_ends: Family::default(),
@@ -148,6 +154,12 @@ impl Metrics {
             self.commit_seconds.clone(),
         );
         to.register("batch_commands", "Commands per decider batch", self.batch_commands.clone());
+        to.register("write_sessions", "Open sessions of multiplexed writes", self.write_sessions.clone());
+        to.register(
+            "multiplexed_writes",
+            "Writes that arrived in a session",
+            self.multiplexed_writes.clone(),
+        );
         to.register("watchers", "Open watches on this node", self.watchers.clone());
         to.register(
             "watchers_cut_off",

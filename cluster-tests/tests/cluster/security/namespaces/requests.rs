@@ -55,6 +55,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
             one(json!({"start": {"ref": job, "task": {"command": {"command": ["true"]}}}})),
         ),
         ("RunTask", Enters, one(json!({"open": {"ref": job, "task": {"command": {"command": ["true"]}}}}))),
+        ("MultiplexWrites", Changes, one(json!({}))),
         ("GetSandboxStats", Reads, one(json!({"ref": job}))),
         ("GetEgressLog", Reads, one(json!({"ref": job}))),
         ("ListEgressPolicies", Reads, one(json!({}))),
@@ -242,6 +243,8 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // The server replaces it with the caller.
         | ("RunTaskRequest", "owner")
         | ("ResumeTask", "task_id")
+        // The write is served as a plain call, which `multiplex` tests.
+        | ("MultiplexedWrite", "method" | "request")
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")

@@ -11,6 +11,7 @@
 //! | `task` | logs, commands, processes, files and ports: the calls that are relayed to a sandbox's agent |
 //! | `access` | tokens, quotas, certificates and SSH keys |
 //! | `egress` | named secrets, egress policies and logs, and waiting until agents enforce them |
+//! | `multiplex` | many writes in one stream, each served as a plain call |
 //! | `serve` | the server, its limits, health and reflection |
 //!
 //! Architecture invariants: the state changes only through [`Commands`]. Every wait has a deadline and ends at
@@ -25,6 +26,7 @@ mod egress;
 mod event;
 mod fleet;
 mod job;
+mod multiplex;
 mod namespace;
 mod oversized;
 mod runner;

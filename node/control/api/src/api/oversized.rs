@@ -14,14 +14,15 @@ use super::status::Problem;
 fn translate(status: &Status) -> Option<Status> {
     // The API's own OUT_OF_RANGE errors all have details.
     let is_oversized = status.code() == Code::OutOfRange && status.details().is_empty();
-    is_oversized.then(|| {
-        let text = format!(
-            "the request is too large: a message may have at most {MAX_MESSAGE_BYTES} bytes; send less in each message"
-        );
-        Problem::new(Code::ResourceExhausted, "REQUEST_TOO_LARGE", text)
-            .with("limit_bytes", &MAX_MESSAGE_BYTES)
-            .status()
-    })
+    is_oversized.then(|| too_large(MAX_MESSAGE_BYTES))
+}
+
+/// The error for a message of more than `limit` bytes.
+pub(super) fn too_large(limit: usize) -> Status {
+    let text = format!(
+        "the request is too large: a message may have at most {limit} bytes; send less in each message"
+    );
+    Problem::new(Code::ResourceExhausted, "REQUEST_TOO_LARGE", text).with("limit_bytes", &limit).status()
 }
 
 /// The API's error, if a request stream failed with `status` because a message was oversized, stalled or evicted.

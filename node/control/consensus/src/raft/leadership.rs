@@ -45,6 +45,23 @@ pub(super) async fn other_leader_than(raft: &Raft<TypeConfig, StateMachine>, kno
     }
 }
 
+/// Waits for a leader of a later term than `known`. Returns its term, and whether it is this node.
+pub(super) async fn leader_after(raft: &Raft<TypeConfig, StateMachine>, known: Option<u64>) -> (u64, bool) {
+    let mut server = raft.server_metrics();
+    loop {
+        let (term, is_this_node) = {
+            let now = server.borrow_and_update();
+            now.current_leader.map_or((0, false), |leader| (now.vote.leader_id.term, leader == now.id))
+        };
+        if Some(term) > known {
+            return (term, is_this_node);
+        }
+        if server.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
+
 /// The newest of openraft's metrics.
 pub(super) fn metrics(raft: &Raft<TypeConfig, StateMachine>) -> RaftMetrics<TypeConfig> {
     raft.metrics().borrow_watched().clone()

@@ -362,6 +362,12 @@ impl RaftNode {
         leadership::other_leader_than(&self.inner.raft, known).await;
     }
 
+    /// Waits for a leader of a later term than `known`. Returns its term, and whether it is this node. For `None` it
+    /// returns at once, with term 0 if no leader is known.
+    pub async fn leader_after(&self, known: Option<u64>) -> (u64, bool) {
+        leadership::leader_after(&self.inner.raft, known).await
+    }
+
     /// The term in which this node leads. It is set once an entry of that term is applied, so the state contains
     /// everything that earlier leaders acknowledged.
     pub fn leadership(&self) -> watch::Receiver<Option<LeaderTerm>> {

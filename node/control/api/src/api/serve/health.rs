@@ -29,7 +29,7 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SshKeyService",
 ];
 /// The public services that were added later.
-const LATER_SERVICES: [&str; 7] = [
+const LATER_SERVICES: [&str; 8] = [
     "sandkeeper.v1.BlobService",
     "sandkeeper.v1.ImageService",
     "sandkeeper.v1.BuildService",
@@ -37,6 +37,7 @@ const LATER_SERVICES: [&str; 7] = [
     "sandkeeper.v1.NamespaceService",
     "sandkeeper.v1.EgressService",
     "sandkeeper.v1.TaskService",
+    "sandkeeper.v1.MultiplexService",
 ];
 
 /// The peer protocol, which reflection omits.

@@ -13,6 +13,7 @@ use sandkeeper_control_ingress::ingress::{Bounds, Ingress, Reserve, share_of_fil
 use sandkeeper_control_leader::traces;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
+use sandkeeper_proto::multiplex::MAX_REQUEST_BYTES;
 use sandkeeper_proto::v1::access_service_server::AccessServiceServer;
 use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
 use sandkeeper_proto::v1::blob_service_server::BlobServiceServer;
@@ -24,6 +25,7 @@ use sandkeeper_proto::v1::file_service_server::FileServiceServer;
 use sandkeeper_proto::v1::fleet_service_server::FleetServiceServer;
 use sandkeeper_proto::v1::image_service_server::ImageServiceServer;
 use sandkeeper_proto::v1::job_service_server::JobServiceServer;
+use sandkeeper_proto::v1::multiplex_service_server::MultiplexServiceServer;
 use sandkeeper_proto::v1::namespace_service_server::NamespaceServiceServer;
 use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
@@ -37,10 +39,13 @@ use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 use tonic_health::ServingStatus;
 use tonic_reflection::server::Builder;
+use tower::ServiceBuilder;
 use tower::util::{MapRequestLayer, MapResponseLayer};
 
+use super::multiplex::{Multiplex, Services};
 use super::{Api, oversized, status};
 use crate::access::AccessLayer;
 use crate::limits::Limits;
@@ -101,12 +106,12 @@ pub async fn serve<A: AgentService>(
         acceptor.clone().accept(admitted).map_ok(ingress.grpc_sockets()),
         acceptor.accept(excess).map_ok(ingress.excess_sockets()),
     );
-    let server = grpc_server(LIMITS, KEEPALIVE)
-        .layer(MapRequestLayer::new(move |request| ingress.request(request)))
-        .layer(MapResponseLayer::new(oversized::translate_response))
+    // Plain calls and multiplexed writes pass the same layers, and share their counts.
+    let layers = ServiceBuilder::new()
         .layer(AccessLayer { gate: api.inner.gate.clone(), status: status::denied })
         .layer(ServerLayer::new(traces::is_traced))
-        .layer(Limits::new(parts.user_limits.clone(), Arc::clone(&parts.metrics)))
+        .layer(Limits::new(parts.user_limits.clone(), Arc::clone(&parts.metrics)));
+    let routes = Routes::default()
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ProcessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
@@ -125,7 +130,14 @@ pub async fn serve<A: AgentService>(
         .add_service(ImageServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(BlobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
-        .add_service(ClusterServiceServer::new(api).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(ClusterServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES));
+    let multiplex = Multiplex::new(api, Services::new(layers.service(routes.clone().prepare())));
+    let server = grpc_server(LIMITS, KEEPALIVE)
+        .layer(MapRequestLayer::new(move |request| ingress.request(request)))
+        .layer(MapResponseLayer::new(oversized::translate_response))
+        .layer(layers)
+        .add_routes(routes)
+        .add_service(MultiplexServiceServer::new(multiplex).max_decoding_message_size(MAX_REQUEST_BYTES))
         .add_service(AgentServiceServer::new(agents).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(health)
         .add_service(reflection().build_v1().map_err(io::Error::other)?)
