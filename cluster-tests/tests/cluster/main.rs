@@ -31,6 +31,7 @@ mod life;
 mod lists;
 mod mcp;
 mod membership;
+mod multiplex;
 mod networks;
 mod oci;
 mod ports;

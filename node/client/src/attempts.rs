@@ -51,7 +51,22 @@ impl Client {
         F: Fn(Transport, Request<Req>) -> Fut,
         Fut: Future<Output = Result<Response<Resp>, Status>>,
     {
-        let mut attempts = Attempts::new(self);
+        self.keep_calling(Attempts::new(self), kind, request, send).await
+    }
+
+    /// Like [`Self::call_at`], for a call that may have made an attempt already.
+    pub(crate) async fn keep_calling<Req, Resp, F, Fut>(
+        &self,
+        mut attempts: Attempts<'_>,
+        kind: Kind,
+        request: Req,
+        send: F,
+    ) -> Result<(usize, Resp), ClientError>
+    where
+        Req: Clone,
+        F: Fn(Transport, Request<Req>) -> Fut,
+        Fut: Future<Output = Result<Response<Resp>, Status>>,
+    {
         loop {
             let budget = attempts.budget(kind.span);
             if budget.is_zero() {

@@ -7,10 +7,11 @@ use sandkeeper_transport::address::Address;
 use sandkeeper_transport::tls::Dialer;
 use sandkeeper_transport::{Keepalive, endpoint};
 
-use crate::client::{Client, Selection, Server};
-use crate::connections::Connections;
+use crate::client::{Client, Selection};
+use crate::connections::{Connections, Server};
 use crate::error::ConfigError;
 use crate::metadata::Metadata;
+use crate::multiplex::Multiplexer;
 use crate::tls::{Pem, TlsSettings};
 
 /// The default time limit for a call, including retries. It covers an election (under a second) and a restart.
@@ -35,6 +36,7 @@ impl Client {
             servers: self.servers().map(str::to_owned).collect(),
             deadline: self.deadline(),
             selection: self.selection,
+            multiplex_writes: self.multiplexer.is_some(),
             unreachable_after: self.unreachable_after,
             dialer: self.server(0).connections.dialer().clone(),
             tls: None,
@@ -50,6 +52,7 @@ pub struct ClientBuilder {
     servers: Vec<String>,
     deadline: Duration,
     selection: Selection,
+    multiplex_writes: bool,
     unreachable_after: Option<Duration>,
     dialer: Dialer,
     /// Replaces `dialer`.
@@ -63,6 +66,7 @@ impl Default for ClientBuilder {
             servers: Vec::new(),
             deadline: DEFAULT_DEADLINE,
             selection: Selection::default(),
+            multiplex_writes: true,
             unreachable_after: None,
             dialer: Dialer::default(),
             tls: None,
@@ -87,6 +91,15 @@ impl ClientBuilder {
     /// Sets which server a call tries first. The default is [`Selection::Sticky`].
     pub fn selection(mut self, selection: Selection) -> Self {
         self.selection = selection;
+        self
+    }
+
+    /// Sets whether concurrent writes share a stream, to the leader if it is among the servers. The default is true.
+    ///
+    /// Each write keeps its own credentials, deadline and request ID. A lone write is a plain call, and so are all writes
+    /// to a server that refuses the stream. Reads stay on their server, so a local read needs `min_revision` to see a write.
+    pub fn multiplex_writes(mut self, multiplex: bool) -> Self {
+        self.multiplex_writes = multiplex;
         self
     }
 
@@ -155,7 +168,10 @@ impl ClientBuilder {
         let dialer = self.tls.as_ref().map_or(Ok(self.dialer), TlsSettings::dialer)?;
         let servers = self.servers.into_iter().map(|address| server(address, &dialer));
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
-        Ok(Client::new(servers, self.deadline, self.selection, self.unreachable_after, self.metadata?))
+        let metadata = self.metadata?;
+        let owner = (metadata.has_token() || dialer.has_certificate()).then(|| metadata.clone());
+        let multiplexer = self.multiplex_writes.then(|| Multiplexer::new(servers.clone(), owner));
+        Ok(Client::new(servers, self.deadline, self.selection, self.unreachable_after, metadata, multiplexer))
     }
 }
 

@@ -9,9 +9,10 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::connections::Connections;
+use crate::connections::Server;
 use crate::error::ConfigError;
 use crate::metadata::Metadata;
+use crate::multiplex::Multiplexer;
 
 /// The default time limit for a call that waits for a checkpoint to be uploaded.
 pub const DEFAULT_UPLOAD_DEADLINE: Duration = Duration::from_mins(30);
@@ -22,18 +23,12 @@ const CONCURRENT_RESUMES: usize = 32;
 /// Which server a call tries first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Selection {
-    /// The server that responded last; initially the first in the list.
+    /// The server that responded last; initially the first in the list. [Multiplexed
+    /// writes](crate::ClientBuilder::multiplex_writes) prefer the leader.
     #[default]
     Sticky,
     /// Each call starts with the next server in the list.
     RoundRobin,
-}
-
-/// A control node and the connections to it.
-#[derive(Clone, Debug)]
-pub(crate) struct Server {
-    pub(crate) address: String,
-    pub(crate) connections: Connections,
 }
 
 /// A client for one cluster. It is cheap to clone, and clones share their connections.
@@ -51,6 +46,8 @@ pub struct Client {
     pub(crate) selection: Selection,
     pub(crate) unreachable_after: Option<Duration>,
     pub(crate) metadata: Metadata,
+    /// `None` if all writes are plain calls.
+    pub(crate) multiplexer: Option<Arc<Multiplexer>>,
     pub(crate) resumes_tasks: bool,
     pub(crate) resume_turns: Arc<Semaphore>,
 }
@@ -116,6 +113,7 @@ impl Client {
         selection: Selection,
         unreachable_after: Option<Duration>,
         metadata: Metadata,
+        multiplexer: Option<Multiplexer>,
     ) -> Self {
         let preferred = Arc::new(AtomicUsize::new(0));
         Self {
@@ -128,6 +126,7 @@ impl Client {
             selection,
             unreachable_after,
             metadata,
+            multiplexer: multiplexer.map(Arc::new),
             resumes_tasks: true,
             resume_turns: Arc::new(Semaphore::new(CONCURRENT_RESUMES)),
         }
@@ -188,10 +187,22 @@ impl Client {
         Self { metadata: self.metadata.with_interface(interface, forwarded_for), ..self.clone() }
     }
 
-    /// Returns a clone that sends every attempt of every call through `middleware`, for example to trace it.
+    /// Returns a clone that sends every attempt of every call through `middleware`, for example to trace it. Its
+    /// writes are plain calls, unless it also has a [write hook](Self::with_write_hook).
     #[must_use]
     pub fn with_middleware(&self, middleware: crate::metadata::Middleware) -> Self {
         Self { metadata: self.metadata.with_middleware(middleware), ..self.clone() }
+    }
+
+    /// Returns a clone that calls `hook` for each multiplexed write, which bypasses the middleware.
+    #[must_use]
+    pub fn with_write_hook(&self, hook: crate::metadata::WriteHook) -> Self {
+        Self { metadata: self.metadata.with_write_hook(hook), ..self.clone() }
+    }
+
+    /// How many [multiplexed writes](crate::ClientBuilder::multiplex_writes) of this client and its clones have succeeded.
+    pub fn multiplexed_writes(&self) -> u64 {
+        self.multiplexer.as_deref().map_or(0, Multiplexer::succeeded)
     }
 
     /// Returns a clone whose commands, file calls and connections end when their control node or agent is lost, instead
@@ -242,6 +253,7 @@ impl Client {
         Self {
             servers: Arc::new([server.clone()]),
             preferred: Arc::default(),
+            multiplexer: None,
             reached: Arc::default(),
             ..self.clone()
         }

@@ -23,6 +23,13 @@ const STREAM_FRAME_BYTES: u32 = 512 * 1024;
 /// How many dedicated connections are kept after their streams have ended.
 const SPARE_CONNECTIONS: usize = 8;
 
+/// A control node and the connections to it.
+#[derive(Clone, Debug)]
+pub(crate) struct Server {
+    pub(crate) address: String,
+    pub(crate) connections: Connections,
+}
+
 /// A pool that starts with one connection and grows when all are full. Clones share the pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Connections {

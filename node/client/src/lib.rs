@@ -17,7 +17,7 @@
 //!
 //! A call goes to one server. If that server is unreachable or unavailable, the call moves to the next, until it gets
 //! a response or its deadline passes. A mutation is retried with the *same* request ID, so it takes effect once. A
-//! refusal is final and is never retried.
+//! refusal is final and is never retried. Concurrent mutations [share a stream](ClientBuilder::multiplex_writes).
 //!
 //! A node of an older release ignores request fields that it does not know. The client therefore sends a field only once
 //! every control node supports it; see [`versions`].
@@ -54,6 +54,7 @@ mod forward;
 pub mod lifetime;
 mod logs;
 mod metadata;
+mod multiplex;
 mod shared_templates;
 mod size;
 mod stubs;
@@ -81,7 +82,7 @@ pub use exec::{Exec, ExecEvent, ExecInput, ExecOutput, ExecTask};
 pub use files::{FileReader, FileWatch, FileWriter};
 pub use forward::{PortReader, PortWriter};
 pub use logs::LogStream;
-pub use metadata::Middleware;
+pub use metadata::{Middleware, WriteHook};
 pub use sandkeeper_proto::{PRODUCT_VERSION, text, v1};
 pub use sandkeeper_transport::tls::Dialer;
 pub use shared_templates::split_template;

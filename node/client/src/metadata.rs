@@ -1,18 +1,20 @@
 //! The metadata that identifies the caller in every request.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures::future::{BoxFuture, Either};
 use parking_lot::RwLock;
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
-use tonic::metadata::AsciiMetadataValue;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use crate::error::ConfigError;
 use crate::v1;
@@ -22,6 +24,12 @@ pub(crate) type Transport = InterceptedService<Sender, Metadata>;
 
 /// Sends one HTTP/2 request on a channel that is ready for it. See [`crate::Client::with_middleware`].
 pub type Middleware = fn(&mut Channel, http::Request<Body>) -> BoxFuture<'static, Sent>;
+
+/// Gets the path and the metadata of a multiplexed write. The function that it returns gets the status code, or is dropped
+/// if the write is cancelled or not sent. See [`crate::Client::with_write_hook`].
+pub type WriteHook = fn(&str, &mut http::HeaderMap) -> Finish;
+
+type Finish = Box<dyn FnOnce(Code) + Send>;
 
 type Sent = Result<http::Response<Body>, tonic::transport::Error>;
 
@@ -66,6 +74,7 @@ pub(crate) struct Metadata {
     interface: Option<AsciiMetadataValue>,
     forwarded_for: Option<AsciiMetadataValue>,
     middleware: Option<Middleware>,
+    write_hook: Option<WriteHook>,
 }
 
 impl Metadata {
@@ -140,14 +149,51 @@ impl Metadata {
         Self { middleware: Some(middleware), ..self.clone() }
     }
 
+    pub(crate) fn with_middleware_of(&self, other: &Self) -> Self {
+        Self { middleware: other.middleware, ..self.clone() }
+    }
+
+    pub(crate) fn with_write_hook(&self, hook: WriteHook) -> Self {
+        Self { write_hook: Some(hook), ..self.clone() }
+    }
+
+    pub(crate) fn has_token(&self) -> bool {
+        self.authorization.is_some()
+    }
+
+    /// Whether it has other credentials than `owner`, or acts for somebody else.
+    pub(crate) fn is_guest_of(&self, owner: Option<&Self>) -> bool {
+        let token = |metadata: &Self| metadata.authorization.as_ref().map(Arc::as_ptr);
+        self.acting.is_some() || token(self) != owner.and_then(token)
+    }
+
+    /// Middleware must see every call, unless a hook takes its place.
+    pub(crate) fn may_multiplex(&self) -> bool {
+        self.middleware.is_none() || self.write_hook.is_some()
+    }
+
+    /// The metadata of a multiplexed write, and what the hook has returned for it.
+    pub(crate) fn of_write(
+        &self,
+        path: &str,
+        timeout: Duration,
+    ) -> (BTreeMap<String, String>, Option<Finish>) {
+        let mut request = Request::new(());
+        request.set_timeout(timeout);
+        self.add_to(request.metadata_mut());
+        let mut headers = request.into_parts().0.into_headers();
+        let finish = self.write_hook.map(|hook| hook(path, &mut headers));
+        let entries = headers.iter().map(|(key, value)| {
+            (key.as_str().to_owned(), String::from_utf8_lossy(value.as_bytes()).into_owned())
+        });
+        (entries.collect(), finish)
+    }
+
     pub(crate) fn attach(&self, channel: Channel) -> Transport {
         InterceptedService::new(Sender { channel, middleware: self.middleware }, self.clone())
     }
-}
 
-impl Interceptor for Metadata {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let metadata = request.metadata_mut();
+    fn add_to(&self, metadata: &mut MetadataMap) {
         if let Some(authorization) = &self.authorization {
             metadata.insert("authorization", authorization.read().clone());
         }
@@ -170,6 +216,12 @@ impl Interceptor for Metadata {
         if let Some(address) = &self.forwarded_for {
             metadata.insert("sandkeeper-forwarded-for", address.clone());
         }
+    }
+}
+
+impl Interceptor for Metadata {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        self.add_to(request.metadata_mut());
         Ok(request)
     }
 }

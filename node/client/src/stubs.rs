@@ -4,6 +4,7 @@ use sandkeeper_proto::v1::blob_service_client::BlobServiceClient;
 use sandkeeper_proto::v1::cluster_service_client::ClusterServiceClient;
 use sandkeeper_proto::v1::event_service_client::EventServiceClient;
 use sandkeeper_proto::v1::file_service_client::FileServiceClient;
+use sandkeeper_proto::v1::multiplex_service_client::MultiplexServiceClient;
 use sandkeeper_proto::v1::process_service_client::ProcessServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::task_service_client::TaskServiceClient;
@@ -24,6 +25,10 @@ pub(crate) fn process(channel: Transport) -> ProcessServiceClient<Transport> {
 
 pub(crate) fn task(channel: Transport) -> TaskServiceClient<Transport> {
     TaskServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
+}
+
+pub(crate) fn multiplex(channel: Transport) -> MultiplexServiceClient<Transport> {
+    MultiplexServiceClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
 pub(crate) fn volume(channel: Transport) -> VolumeServiceClient<Transport> {

@@ -8,9 +8,11 @@ use sandkeeper_proto::rpc::Unary;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{GrpcMethod, Request, Response, Status};
 
-use crate::client::{Client, Kind};
+use crate::attempts::Attempts;
+use crate::client::{Client, Kind, LONGEST_TIMEOUT, Selection};
 use crate::error::ClientError;
 use crate::metadata::Transport;
+use crate::multiplex::Write;
 use crate::stubs::MAX_RESPONSE_BYTES;
 
 /// The address of the server that responded, and its response.
@@ -19,7 +21,17 @@ type Encoded<'a> = BoxFuture<'a, Result<(&'a str, Bytes), ClientError>>;
 impl Client {
     /// Makes a call with the retries of `attempts.rs`.
     pub(crate) async fn unary<R: Unary>(&self, kind: Kind, request: &R) -> Result<R::Response, ClientError> {
-        decode(self.encoded(kind, R::PATH, request.encode_to_vec().into()).await?)
+        decode(self.encoded(kind, R::PATH, request.encode_to_vec().into(), None).await?)
+    }
+
+    /// Like [`Self::unary`], for a request with an ID. Its first attempt may be multiplexed.
+    pub(crate) async fn mutate<R: Unary>(&self, kind: Kind, request: &R) -> Result<R::Response, ClientError> {
+        let write = self.multiplexer.as_ref().and_then(|multiplexer| multiplexer.begin(&self.metadata));
+        let response = self.encoded(kind, R::PATH, request.encode_to_vec().into(), write.as_ref()).await?;
+        if let Some(write) = &write {
+            write.succeeded();
+        }
+        decode(response)
     }
 
     /// Makes a call that needs the sandbox's agent, with the retries of `agent_call.rs`.
@@ -31,10 +43,31 @@ impl Client {
         decode(self.encoded_to_agent(kind, R::PATH, request.encode_to_vec().into()).await?)
     }
 
-    fn encoded(&self, kind: Kind, path: &'static str, request: Bytes) -> Encoded<'_> {
+    fn encoded<'a>(
+        &'a self,
+        kind: Kind,
+        path: &'static str,
+        request: Bytes,
+        write: Option<&'a Write<'a>>,
+    ) -> Encoded<'a> {
         Box::pin(async move {
-            let (server, response) =
-                self.call_at(kind, request, |transport, request| send(transport, path, request)).await?;
+            let mut attempts = Attempts::new(self);
+            let budget = attempts.budget(kind.span).min(LONGEST_TIMEOUT);
+            let prefers_leader = self.selection == Selection::Sticky;
+            if let Some(write) = write
+                && let Some((server, outcome)) =
+                    write.attempt(attempts.server, prefers_leader, path, request.clone(), budget).await
+            {
+                attempts.server = server;
+                match outcome {
+                    // The preferred server stays, so that reads do not all move to the leader.
+                    Ok(response) => return Ok((self.server(server).address.as_str(), response)),
+                    Err(failure) => attempts.failed(failure, kind.retry).await?,
+                }
+            }
+            let (server, response) = self
+                .keep_calling(attempts, kind, request, |transport, request| send(transport, path, request))
+                .await?;
             Ok((self.server(server).address.as_str(), response))
         })
     }

@@ -51,7 +51,11 @@ impl Gateway {
     /// Creates a gateway. `client` must have credentials with the role `gateway`. Its deadline is how long a request waits
     /// for a cluster or an agent that does not respond.
     pub fn new(config: Config, client: Client, key: SigningKey) -> Self {
-        let client = if trace::is_enabled() { client.with_middleware(trace::grpc::send) } else { client };
+        let client = if trace::is_enabled() {
+            client.with_middleware(trace::grpc::send).with_write_hook(trace::grpc::multiplexed)
+        } else {
+            client
+        };
         let deadline = client.deadline();
         Self(Arc::new(Shared {
             capacity: Capacity::new(&config),

@@ -36,7 +36,7 @@ macro_rules! change {
         let mut request = $request;
         let id = $crate::calls::with_request_id(&mut request.request_id);
         let kind = $crate::client::Kind { retry: $crate::client::Retry::SameId, ..$kind };
-        $client.unary(kind, &request).await.map_err(|error| error.of_request(id))
+        $client.mutate(kind, &request).await.map_err(|error| error.of_request(id))
     }};
 }
 use change;

@@ -72,13 +72,25 @@ pub fn send(
     channel: &mut Channel,
     mut request: Request<Body>,
 ) -> BoxFuture<'static, Result<Response<Body>, tonic::transport::Error>> {
-    let name = request.uri().path().trim_start_matches('/');
+    let uri = request.uri().clone();
+    let span = client_span(uri.path(), request.headers_mut());
+    Box::pin(finish(span, is_client_error, channel.call(request)))
+}
+
+/// Like [`send`], for a call that travels inside a stream. The returned function records its status.
+pub fn multiplexed(path: &str, headers: &mut HeaderMap) -> Box<dyn FnOnce(Code) + Send> {
+    let span = client_span(path, headers);
+    Box::new(move |code| record_status(&span, is_client_error, code))
+}
+
+fn client_span(path: &str, headers: &mut HeaderMap) -> Span {
+    let name = path.trim_start_matches('/');
     let span = Span::current().child(SpanKind::Client, name.to_owned());
     describe(&span, name);
     if let Some(context) = span.context() {
-        context.add_to(request.headers_mut());
+        context.add_to(headers);
     }
-    Box::pin(finish(span, |code| code != Code::Ok, channel.call(request)))
+    span
 }
 
 /// Sets the attributes of a call to `package.Service/Method`.
@@ -97,6 +109,17 @@ fn is_server_error(code: Code) -> bool {
     matches!(code, Unknown | DeadlineExceeded | Unimplemented | Internal | Unavailable | DataLoss)
 }
 
+fn is_client_error(code: Code) -> bool {
+    code != Code::Ok
+}
+
+fn record_status(span: &Span, is_error: fn(Code) -> bool, code: Code) {
+    span.set_number(STATUS_CODE, code as u64);
+    if is_error(code) {
+        span.fail(format_args!("{code:?}"));
+    }
+}
+
 /// Records the status, which is in the headers of an empty response and in the trailers of any other.
 async fn finish<E>(
     span: Span,
@@ -106,12 +129,7 @@ async fn finish<E>(
     if !span.is_recording() {
         return response.await;
     }
-    let record = move |code: Code| {
-        span.set_number(STATUS_CODE, code as u64);
-        if is_error(code) {
-            span.fail(format_args!("{code:?}"));
-        }
-    };
+    let record = move |code: Code| record_status(&span, is_error, code);
     let response = response.await.inspect_err(|_| record(Code::Unavailable))?;
     if let Some(code) = code_in(response.headers()) {
         record(code);

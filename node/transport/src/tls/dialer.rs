@@ -119,6 +119,15 @@ impl Dialer {
         !matches!(self.mode, Mode::Plain)
     }
 
+    /// Whether this dialer presents a client certificate.
+    pub fn has_certificate(&self) -> bool {
+        match &self.mode {
+            Mode::Plain => false,
+            Mode::Member(_) => true,
+            Mode::Fixed(config) => config.client_auth_cert_resolver.has_certs(),
+        }
+    }
+
     /// Like [`crate::connect_lazy`]. `connect_timeout` bounds the TCP connection and the handshake, each.
     ///
     /// # Panics

@@ -2,7 +2,8 @@
 
 mod collector;
 
-use cluster_tests::{Cluster, ClusterOptions, Process, Security, eventually};
+use cluster_tests::{Cluster, ClusterOptions, Process, Security, eventually, scrape};
+use futures::future::join_all;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use sandkeeper_client::v1;
 use serde_json::json;
@@ -151,4 +152,57 @@ async fn one_trace_spans_gateway_follower_leader_and_agent() {
         assert!(gateways.log(index).contains("spans were lost"), "{}", gateways.log(index));
     }
     cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn multiplexed_writes_keep_their_callers_and_traces() {
+    let collector = Collector::start().await;
+    let endpoint = format!("--otlp-endpoint=http://{}", collector.address);
+    let cluster = Cluster::start_with(ClusterOptions {
+        nodes: 1,
+        agents: 1,
+        slots: 4_096,
+        security: Security::Secured,
+        agent_flags: vec!["--runtime=simulated".into()],
+        server_flags: vec![endpoint.clone()],
+        environment: vec![("OTEL_BSP_SCHEDULE_DELAY".into(), "20".into())],
+        ..ClusterOptions::default()
+    })
+    .await;
+    let mut gateways = Gateways::prepare(&cluster, 2).await;
+    gateways.flags[1].push(endpoint);
+    let mut users = Vec::new();
+    for name in ["ada", "bob", "cy", "dee"] {
+        users.push((name, cluster.create_token(name, v1::Role::User, name).await));
+    }
+    let metric = async |name: &str| scrape(&cluster.nodes[0].http).await.unwrap()[name] as u64;
+    let mut callers = Vec::new();
+    for index in 0..2 {
+        gateways.restart(index).await;
+        let http = gateways.http(index);
+        let create = async |(namespace, token): &(&str, String)| {
+            let caller = format!("{:016x}", rand::random::<u64>());
+            let body = json!({"name": format!("s-{caller}"), "command": ["true"]});
+            let request = http.with_token(token).json_request("POST", "/v1/sandboxes", &body);
+            let reply = Reply::to(request.header("traceparent", format!("00-{TRACE}-{caller}-01"))).await;
+            assert_eq!(reply.json(201)["namespace"], *namespace);
+            caller
+        };
+        callers = eventually("the writes of several users share one session", || async {
+            let before = metric("sandkeeper_multiplexed_writes_total").await;
+            let callers = join_all(users.iter().map(&create)).await;
+            let writes = metric("sandkeeper_multiplexed_writes_total").await - before;
+            let sessions = metric("sandkeeper_write_sessions").await;
+            (writes > 1 && sessions == 1).then_some(callers).ok_or_else(|| format!("{writes} in {sessions}"))
+        })
+        .await;
+        stop(&mut gateways, index);
+    }
+    for (caller, (namespace, _)) in callers.iter().zip(users) {
+        let request = collector.child_of(caller, "POST /v1/sandboxes").await;
+        let call = collector.child_of(&request.id, CREATE).await;
+        let served = collector.child_of(&call.id, CREATE).await;
+        assert_eq!([&call, &served].map(|span| span.get("rpc.grpc.status_code")), ["0", "0"]);
+        assert_eq!(served.get("sandkeeper.namespace"), namespace);
+    }
 }
