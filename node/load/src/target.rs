@@ -51,6 +51,16 @@ impl Target {
         Self { pools: Some((pools.into(), each)), ..self }
     }
 
+    /// Uses new connections, and a gRPC call for each write.
+    ///
+    /// # Errors
+    /// If a client cannot be built.
+    pub fn with_plain_calls(self) -> Result<Self, LoadError> {
+        let plain = |client: &Client| client.to_builder().multiplex_writes(false).build();
+        let clients: Result<Arc<[Client]>, _> = self.clients.iter().map(plain).collect();
+        Ok(Self { clients: clients.map_err(ClientError::from)?, ..self })
+    }
+
     /// Makes a call on each connection, so that dialing is not measured and an unreachable cluster is reported early.
     ///
     /// # Errors

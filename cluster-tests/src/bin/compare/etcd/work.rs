@@ -137,7 +137,7 @@ async fn schedule(etcd: &Etcd, load: Load, batch: usize) -> anyhow::Result<Found
     let scheduler = scheduler::start(etcd, batch).await?;
     let client = || Client::builder().servers([scheduler.address()]).dialer(etcd.dialer.clone()).build();
     let clients = (0..connections(load.callers, 1)).map(|_| client()).collect::<Result<Vec<_>, _>>()?;
-    let target = Target::new(clients, String::new());
+    let target = Target::new(clients, String::new()).with_plain_calls()?;
     Work::Create.run(&target, warm_up(load), DEFAULT_BATCH).await?;
     Ok(Work::Create.run(&target, load, DEFAULT_BATCH).await?)
 }

@@ -12,8 +12,9 @@ use crate::section::Section;
 /// The main comparison has 256 clients.
 const ALL: &[u16] = &[1, 16, 64];
 
-const OURS: [Cell<OurWork>; 3] = [
+const OURS: [Cell<OurWork>; 4] = [
     Cell::new("create", OurWork::Any(Work::Create), ALL),
+    Cell::new("create, plain calls", OurWork::Plain(Work::Create), &[16, 64]),
     Cell::new("create, one hot agent", OurWork::HotAgent(0), &[64]),
     Cell::new("create, one hot agent", OurWork::HotAgent(HOT_AGENTS / 2), &[256]),
 ];
@@ -31,6 +32,8 @@ const DESCRIPTION: &str = "\
 
 - **create** checks slots, CPU, memory and ports, places the sandbox, records the request for retries and writes the
   history. The agents start the sandboxes and report them during the measurement. Those reports are committed too.
+  The Rust client [multiplexes](api.md#multiplexed-writes) concurrent creates.
+- **create, plain calls** makes a gRPC call for each create, as other clients do.
 - **create, one hot agent** directs all clients to the same agent.
 
 etcd workloads:
@@ -62,6 +65,6 @@ pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) ->
     }
     section.paragraph("Sandkeeper's create throughput divided by the throughput of each etcd workload:");
     section.table(&["Clients", "create", "scheduler", "batching scheduler", "put"], rows);
-    measured.add_costs(section, &[("create", 1), ("create", 64)]);
+    measured.add_costs(section, &[("create", 1), ("create", 64), ("create, plain calls", 64)]);
     Ok(())
 }

@@ -11,7 +11,7 @@ use crate::progress::Progress;
 use crate::section::Section;
 
 /// The number of hot agents. Each has its own pool, and they are filled one after another.
-pub const HOT_AGENTS: u64 = 12;
+pub const HOT_AGENTS: u64 = 20;
 
 const COSTS: &str = "\
 Cost of one operation in each Sandkeeper process. Disk bytes are the total for all three nodes, as counted by the
@@ -41,6 +41,8 @@ impl<W> Cell<W> {
 pub enum OurWork {
     /// Sent to all nodes.
     Any(Work),
+    /// Sent to all nodes, without multiplexing.
+    Plain(Work),
     /// Sent to followers only.
     Followers(Work),
     /// Creates on one hot agent at a time, starting with this one. Earlier ones may be full.
@@ -52,6 +54,7 @@ impl OurWork {
         let all: Vec<usize> = (0..cluster.nodes.len()).collect();
         let (work, target) = match self {
             Self::Any(work) => (work, ours::target(cluster, &all, load.callers).await?),
+            Self::Plain(work) => (work, ours::target(cluster, &all, load.callers).await?.with_plain_calls()?),
             Self::Followers(work) => {
                 let leader = cluster.wait_leader().await;
                 let followers: Vec<_> = all.into_iter().filter(|node| *node != leader).collect();

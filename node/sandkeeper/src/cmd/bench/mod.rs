@@ -53,6 +53,9 @@ pub struct BenchArgs {
     /// Sandboxes per batch
     #[arg(long, value_name = "N", default_value_t = DEFAULT_BATCH, value_parser = clap::value_parser!(u16).range(1..=1000))]
     batch: u16,
+    /// Make a gRPC call for each write, instead of multiplexing concurrent writes
+    #[arg(long)]
+    plain_calls: bool,
     /// Measure a temporary local cluster, and report the resource usage of each of its processes
     #[arg(long)]
     dev: bool,
@@ -162,6 +165,7 @@ impl<'a> Subject<'a> {
         let context = Context::new(globals)?;
         context.identify().await?;
         let target = Target::new(clients(args, &context)?, context.namespace());
+        let target = if args.plain_calls { target.with_plain_calls()? } else { target };
         target.check().await?;
         Ok(Self { target, own, rows: Vec::new(), killed: Vec::new() })
     }

@@ -6,14 +6,15 @@ use super::figure::{Figure, SYSTEMS, number};
 
 /// The color of each of [`SYSTEMS`]. Bars are also labelled, so nothing depends on color alone.
 const COLORS: [&str; 4] = ["#0969da", "#8c959f", "#57606a", "#afb8c1"];
+const PLAIN_CALLS_COLOR: &str = "#54aeff";
 const COLUMNS: usize = 2;
 const MARGIN: usize = 20;
 const PANEL_WIDTH: usize = 430;
 /// The height of a panel's title and of the gap below its bars.
 const PANEL_FRAME: usize = 62;
 const LINE_HEIGHT: usize = 24;
-const LABEL_WIDTH: usize = 128;
-const LONGEST_BAR: f64 = 220.0;
+const LABEL_WIDTH: usize = 158;
+const LONGEST_BAR: f64 = 195.0;
 
 /// The image has a background of its own, so it is readable on light and dark pages.
 pub fn draw(figures: &[&Figure]) -> String {
@@ -22,8 +23,8 @@ pub fn draw(figures: &[&Figure]) -> String {
         for (column, figure) in row.iter().enumerate() {
             panels.push_str(&panel(figure, MARGIN + column * PANEL_WIDTH, top));
         }
-        let bars = row.iter().map(|figure| figure.values.iter().flatten().count()).max().unwrap_or(0);
-        top += PANEL_FRAME + bars * LINE_HEIGHT;
+        let lines = row.iter().map(|figure| bars(figure).len()).max().unwrap_or(0);
+        top += PANEL_FRAME + lines * LINE_HEIGHT;
     }
     let width = MARGIN + COLUMNS * PANEL_WIDTH;
     format!(
@@ -46,10 +47,9 @@ fn panel(figure: &Figure, left: usize, top: usize) -> String {
 "##,
         figure.title
     );
-    let largest = figure.values.iter().flatten().map(|value| value.median).fold(f64::MIN_POSITIVE, f64::max);
-    let systems = SYSTEMS.iter().zip(COLORS).zip(figure.values);
-    let bars = systems.filter_map(|((name, color), value)| Some((name, color, value?.median)));
-    for (line, (name, color, value)) in bars.enumerate() {
+    let bars = bars(figure);
+    let largest = bars.iter().map(|(.., value)| *value).fold(f64::MIN_POSITIVE, f64::max);
+    for (line, (name, color, value)) in bars.into_iter().enumerate() {
         let (y, length) = (40 + line * LINE_HEIGHT, (value / largest * LONGEST_BAR).max(1.0));
         let (baseline, end) = (y + 14, LABEL_WIDTH as f64 + length + 6.0);
         let _ = writeln!(
@@ -59,4 +59,14 @@ fn panel(figure: &Figure, left: usize, top: usize) -> String {
         );
     }
     svg + "</g>\n"
+}
+
+/// The label, color and value of each bar.
+fn bars(figure: &Figure) -> Vec<(&'static str, &'static str, f64)> {
+    let mut bars: Vec<_> = SYSTEMS.into_iter().zip(COLORS).zip(figure.values).collect();
+    if figure.plain_calls.is_some() {
+        bars[0] = (("Sandkeeper, multiplexed", COLORS[0]), figure.values[0]);
+        bars.insert(1, (("Sandkeeper, plain calls", PLAIN_CALLS_COLOR), figure.plain_calls));
+    }
+    bars.into_iter().filter_map(|((name, color), value)| Some((name, color, value?.median))).collect()
 }

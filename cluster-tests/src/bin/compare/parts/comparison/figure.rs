@@ -13,6 +13,8 @@ pub struct Figure {
     pub higher_is_better: bool,
     /// The result of each of [`SYSTEMS`], if it was measured.
     pub values: [Option<Value>; 4],
+    /// Sandkeeper's result with plain calls, if the one in `values` is for multiplexed writes.
+    pub plain_calls: Option<Value>,
 }
 
 /// The median and the range of some samples.
@@ -34,8 +36,8 @@ impl Value {
 }
 
 impl Figure {
-    /// The cells of a table row.
-    pub fn row(&self) -> Vec<String> {
+    /// The cells of its table rows.
+    pub fn rows(&self) -> Vec<Vec<String>> {
         let cell = |value: &Option<Value>| match *value {
             Some(Value { median, range: Some((low, high)) }) => {
                 format!("{} ({}–{})", number(median), number(low), number(high))
@@ -43,7 +45,17 @@ impl Figure {
             Some(Value { median, range: None }) => number(median),
             None => String::new(),
         };
-        std::iter::once(self.title.clone()).chain(self.values.iter().map(cell)).collect()
+        let row = |suffix: &str, values: [Option<Value>; 4]| -> Vec<String> {
+            std::iter::once(format!("{}{suffix}", self.title)).chain(values.iter().map(cell)).collect()
+        };
+        let [ours, etcd, scheduler, nomad] = self.values;
+        match self.plain_calls {
+            None => vec![row("", self.values)],
+            plain => vec![
+                row(": multiplexed", [ours, None, None, None]),
+                row(": plain calls", [plain, etcd, scheduler, nomad]),
+            ],
+        }
     }
 }
 

@@ -29,9 +29,10 @@ const RESTARTS: u16 = 3;
 const IDLE: Duration = Duration::from_secs(10);
 
 // Reads run first, because agents and schedulers are still busy after the creates.
-const OURS: [Cell<OurWork>; 2] = [
+const OURS: [Cell<OurWork>; 3] = [
     Cell::new("get", OurWork::Any(Work::Get), &[CALLERS]),
     Cell::new("create", OurWork::Any(Work::Create), &[CALLERS]),
+    Cell::new("create, plain calls", OurWork::Plain(Work::Create), &[CALLERS]),
 ];
 const ETCD: [Cell<EtcdWork>; 3] = [
     Cell::new("get", EtcdWork::Get, &[CALLERS]),
@@ -49,7 +50,9 @@ const DIFFERENCES: &str = "\
 The systems do different amounts of work:
 
 - **Creates.** Sandkeeper places each sandbox on one of 100 simulated agents, which start it and report it during the
-  measurement. Both designs on etcd only store a record and have no agents: one uses a transaction for each create, and
+  measurement. Its Rust client and its gateway [multiplex](api.md#multiplexed-writes) concurrent writes. Plain calls, one
+  for each create, are what all other systems get. Both designs on etcd
+  only store a record and have no agents: one uses a transaction for each create, and
   the scheduler batches up to 60 ([Creates](#creates)). Nomad registers a job with one task over HTTP and JSON, and
   responds before placement. It has no client nodes, so its schedulers evaluate each job and place nothing.
 - **Reads** fetch one record through all three nodes. Sandkeeper and etcd confirm the leader with a quorum. Nomad's
@@ -76,12 +79,15 @@ pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) ->
     ];
     let reads =
         [measured.mine("get", CALLERS), measured.other("get", CALLERS), None, measured.nomad("get", CALLERS)];
-    let creates = rate("Creates", writes);
-    let reads = rate("Consistent reads", reads);
+    let plain = measured.mine("create, plain calls", CALLERS);
+    let creates = rate("Creates", writes, plain);
+    let reads = rate("Consistent reads", reads, None);
+    let p99 = |row: &Summary| Value { median: row.p99_ms, range: None };
     let latency = Figure {
         title: format!("Create latency at p99, {CALLERS} callers, ms"),
         higher_is_better: false,
-        values: writes.map(|row| row.map(|row| Value { median: row.p99_ms, range: None })),
+        values: writes.map(|row| row.map(p99)),
+        plain_calls: plain.map(p99),
     };
     let [killed, frozen] = Box::pin(failovers(args, progress)).await?;
     let [restarts, idle, resident] = Box::pin(restarts(args, progress)).await?;
@@ -92,20 +98,27 @@ pub async fn measure(args: &Args, section: &mut Section, progress: &Progress) ->
     let header = [&["Measurement"][..], &SYSTEMS[..]].concat();
     section.table(
         &header,
-        [&creates, &latency, &reads, &killed, &frozen, &restarts, &idle, &resident].map(Figure::row),
+        [&creates, &latency, &reads, &killed, &frozen, &restarts, &idle, &resident]
+            .map(Figure::rows)
+            .concat(),
     );
     measured.add_failures(section);
     section.paragraph(DIFFERENCES);
     Ok(())
 }
 
-fn rate(what: &str, rows: [Option<&Summary>; 4]) -> Figure {
+fn rate(what: &str, rows: [Option<&Summary>; 4], plain_calls: Option<&Summary>) -> Figure {
     let value = |row: &Summary| Value {
         median: row.per_second,
         range: Some((row.per_second_min, row.per_second_max)),
     };
     let title = format!("{what} per second, {CALLERS} callers");
-    Figure { title, higher_is_better: true, values: rows.map(|row| row.map(value)) }
+    Figure {
+        title,
+        higher_is_better: true,
+        values: rows.map(|row| row.map(value)),
+        plain_calls: plain_calls.map(value),
+    }
 }
 
 /// A figure from the samples of Sandkeeper, etcd and Nomad.
@@ -114,6 +127,7 @@ fn cost(title: impl Into<String>, [ours, etcd, nomad]: [Vec<f64>; 3]) -> Figure 
         title: title.into(),
         higher_is_better: false,
         values: [ours, etcd, Vec::new(), nomad].map(Value::of),
+        plain_calls: None,
     }
 }
 
