@@ -354,6 +354,7 @@ impl Campaign {
             nodes: options.nodes,
             seconds: rig.oracle.now().as_secs_f64(),
             acknowledged: counts.acknowledged,
+            multiplexed: self.workload.multiplexed_writes(),
             read: counts.read,
             refused: counts.refused,
             unknown: counts.unknown,

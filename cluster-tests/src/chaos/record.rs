@@ -13,7 +13,7 @@ pub const LIVES: &str = "lives";
 pub struct Operation {
     /// Which client made it.
     pub client: String,
-    /// The node that was called.
+    /// The node that was called. It means nothing for the writes of a multiplexing client, whose name ends with `m`.
     pub node: usize,
     /// The request.
     pub action: Action,

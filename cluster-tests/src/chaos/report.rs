@@ -25,6 +25,8 @@ pub struct Report {
     pub seconds: f64,
     /// Successful writes.
     pub acknowledged: u64,
+    /// How many of them were multiplexed. `None` in a soak.
+    pub multiplexed: Option<u64>,
     /// Successful reads.
     pub read: u64,
     /// Operations that were refused.
@@ -162,10 +164,11 @@ pub fn checks(counts: &BTreeMap<Invariant, u64>, violations: &[Violation], has_v
 }
 
 impl Report {
-    /// Whether every invariant was checked and held, the volumes were in use, and a soak has passed.
+    /// Whether every invariant was checked and held, sessions and volumes were in use, and a soak has passed.
     pub fn is_proof(&self) -> bool {
         self.violations.is_empty()
             && self.unchecked().next().is_none()
+            && self.multiplexed != Some(0)
             && self.idle().next().is_none()
             && self.soak.iter().all(|soak| soak.failures().is_empty())
     }
@@ -198,6 +201,9 @@ impl Report {
         } else if self.volumes.is_none() {
             parts.push("SKIPPED: volumes, images, drains, I10 to I13 and I15 to I17 (not root)".to_owned());
         }
+        if self.multiplexed == Some(0) {
+            parts.push("NO WRITE WAS MULTIPLEXED".to_owned());
+        }
         for what in self.idle() {
             parts.push(format!("VOLUMES WERE IDLE: no {what}"));
         }
@@ -220,6 +226,7 @@ impl Report {
             "nodes",
             "time",
             "acknowledged",
+            "multiplexed",
             "read",
             "refused",
             "indeterminate",
@@ -234,6 +241,7 @@ impl Report {
             self.nodes.to_string(),
             format!("{:.0} s", self.seconds),
             self.acknowledged.to_string(),
+            self.multiplexed.unwrap_or(0).to_string(),
             self.read.to_string(),
             self.refused.to_string(),
             self.unknown.to_string(),

@@ -14,7 +14,7 @@ use crate::chaos::oracle::Oracle;
 use crate::chaos::record::{Action, Operation, Outcome, Refused};
 
 /// The deadline of a call to one node, including retries.
-const DEADLINE: Duration = Duration::from_secs(4);
+pub(super) const DEADLINE: Duration = Duration::from_secs(4);
 /// The maximum pause before retrying a call with an unknown outcome.
 const PAUSE_MILLIS: u64 = 250;
 
@@ -28,10 +28,11 @@ pub enum Stage {
     Finish,
 }
 
-/// A client that calls one node at a time.
+/// A client that makes plain calls to one node at a time, unless it [multiplexes](Self::multiplexing).
 pub struct Caller {
     name: String,
     nodes: Vec<Client>,
+    shared: Option<Client>,
     oracle: Arc<Oracle>,
     /// The source of its random choices.
     pub rng: StdRng,
@@ -51,9 +52,18 @@ impl Caller {
         oracle: Arc<Oracle>,
         stage: watch::Receiver<Stage>,
     ) -> Self {
-        let client = |api| Api::client(std::slice::from_ref(api), DEADLINE).with_upload_deadline(DEADLINE);
+        let client = |api| {
+            let builder =
+                Api::client(std::slice::from_ref(api), DEADLINE).to_builder().multiplex_writes(false);
+            builder.build().expect("the address is valid").with_upload_deadline(DEADLINE)
+        };
         let nodes = apis.iter().map(client).collect();
-        Self { name, nodes, oracle, rng: StdRng::seed_from_u64(seed), stage, requests: 0 }
+        Self { name, nodes, shared: None, oracle, rng: StdRng::seed_from_u64(seed), stage, requests: 0 }
+    }
+
+    /// Sends its creates and changes through `shared`, which multiplexes them with those of other callers.
+    pub fn multiplexing(self, shared: Client) -> Self {
+        Self { name: format!("{}m", self.name), shared: Some(shared), ..self }
     }
 
     /// A second client, for concurrent calls.
@@ -61,6 +71,7 @@ impl Caller {
         Self {
             name: format!("{}'", self.name),
             nodes: self.nodes.clone(),
+            shared: self.shared.clone(),
             oracle: Arc::clone(&self.oracle),
             rng: StdRng::seed_from_u64(self.rng.random()),
             stage: self.stage.clone(),
@@ -99,7 +110,9 @@ impl Caller {
     {
         let node = self.rng.random_range(0..self.nodes.len());
         let (began, floor) = (self.oracle.now(), self.oracle.floor());
-        let outcome = call(self.nodes[node].clone()).await.unwrap_or_else(|error| outcome_of(&error));
+        let is_write = matches!(action, Action::Create { .. } | Action::Batch { .. } | Action::Change { .. });
+        let client = self.shared.as_ref().filter(|_| is_write).unwrap_or(&self.nodes[node]);
+        let outcome = call(client.clone()).await.unwrap_or_else(|error| outcome_of(&error));
         self.oracle.note(Operation {
             client: self.name.clone(),
             node,

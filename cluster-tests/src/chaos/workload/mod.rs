@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_client::Client;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -42,7 +43,7 @@ pub const REAL: &str = "real";
 /// The pool of the mock agent.
 pub const LIES: &str = "lies";
 
-/// Clients that create, change and read, in pairs that share a namespace.
+/// Clients that create, change and read, in pairs that share a namespace. One of each pair multiplexes its writes.
 const WORKERS: usize = 16;
 /// How many of them use the tight pool.
 const IN_TIGHT: usize = 6;
@@ -65,6 +66,8 @@ pub struct Workload {
     workers: JoinSet<()>,
     /// These run until the workload is dropped.
     observers: JoinSet<()>,
+    /// The client of the workers that multiplex.
+    shared: Option<Client>,
 }
 
 /// The cluster to load.
@@ -95,12 +98,13 @@ impl Workload {
             observers.spawn(polls::poll(node, api.clone(), Arc::clone(oracle)));
         }
         observers.spawn(polls::verify(target.apis.clone(), Arc::clone(oracle)));
-        Self { stage: watch::Sender::new(Stage::Work), workers: JoinSet::new(), observers }
+        Self { stage: watch::Sender::new(Stage::Work), workers: JoinSet::new(), observers, shared: None }
     }
 
     /// Starts all tasks.
     pub fn start(target: &Target, oracle: &Arc<Oracle>) -> Self {
-        let Self { stage, mut workers, mut observers } = Self::observers(target, oracle);
+        let Self { stage, mut workers, mut observers, .. } = Self::observers(target, oracle);
+        let shared = Api::client(&target.apis, caller::DEADLINE);
         let listener = stage.subscribe();
         let caller = |name: String, number: u64| {
             let seed = target.seed.wrapping_mul(1_000).wrapping_add(number);
@@ -110,6 +114,7 @@ impl Workload {
             let pool = if index < WORKERS - IN_TIGHT { ROOMY } else { TIGHT };
             let namespace = format!("ns{}", index / 2);
             let caller = caller(format!("w{index}"), index as u64);
+            let caller = if index % 2 == 0 { caller } else { caller.multiplexing(shared.clone()) };
             workers.spawn(workers::work(caller, namespace, pool));
         }
         workers.spawn(templates::work(caller("templates".to_owned(), 600), ROOMY));
@@ -166,7 +171,12 @@ impl Workload {
                 index == 0,
             ));
         }
-        Self { stage, workers, observers }
+        Self { stage, workers, observers, shared: Some(shared) }
+    }
+
+    /// The writes that have succeeded in a session. `None` without workers.
+    pub fn multiplexed_writes(&self) -> Option<u64> {
+        self.shared.as_ref().map(Client::multiplexed_writes)
     }
 
     /// Adds a task that runs until the workload is dropped.
