@@ -142,7 +142,7 @@ async fn metrics(Shared(pages): Shared<Pages>, headers: HeaderMap) -> impl IntoR
     let (status, state) = (pages.raft.status(), pages.raft.replica().state());
     let confirmed = pages.raft.read_index(Instant::now() + READY_TIMEOUT).await;
     let serves = matches!(confirmed, Ok(_) | Err(ReadError::Behind { .. }));
-    // A scrape reads every agent and volume, which can take tens of milliseconds.
+    // A scrape reads every agent and warm pool, which can take milliseconds.
     let turn = TURN.acquire().await;
     let scrape = move || {
         let _turn = turn;

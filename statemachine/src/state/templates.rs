@@ -23,6 +23,8 @@ pub(super) struct TemplateTable {
     pub(super) pooled: OrdSet<TemplateName>,
     pub(super) counts: Counts<Label>,
     bytes: Counts<Label>,
+    /// The number of those with a cluster image, and the sum of their revisions.
+    with_images: (u64, u64),
 }
 
 /// A sandbox specification with a name and a pool of warm instances.
@@ -110,6 +112,11 @@ impl State {
         self.templates.records.range((start, Bound::Unbounded)).map(|(_, template)| template.as_ref())
     }
 
+    /// A value that changes whenever a template with a cluster image is created, updated or deleted.
+    pub fn template_images_stamp(&self) -> (u64, u64) {
+        self.templates.with_images
+    }
+
     pub(crate) fn has_templates_in(&self, namespace: &Label) -> bool {
         self.templates.counts.get(namespace) > 0
     }
@@ -119,11 +126,14 @@ impl State {
         (self.templates.counts.get(namespace) as usize, self.templates.bytes.get(namespace))
     }
 
-    fn count_template(&mut self, NamedTemplate { name, spec, .. }: &NamedTemplate, change: i64) {
+    fn count_template(&mut self, NamedTemplate { name, spec, revision, .. }: &NamedTemplate, change: i64) {
         self.templates.counts.add(&name.namespace, change);
         self.templates.bytes.add(&name.namespace, change * spec.text_bytes().cast_signed());
         if let Some(image) = spec.instance.template.cluster_image.as_deref() {
             self.uses.images.add(image, change);
+            let (count, revisions) = &mut self.templates.with_images;
+            *count = count.wrapping_add_signed(change);
+            *revisions = revisions.wrapping_add_signed(revision.cast_signed().wrapping_mul(change));
         }
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use uuid::Uuid;
 
+use super::counts::Counts;
 use super::digest::RecordSum;
 use super::{Agent, Pin, Sandbox, State, Volume, VolumeSnapshot};
 use crate::encoding::digest_of;
@@ -37,6 +38,8 @@ pub(crate) struct VolumeTable {
     origins: OrdSet<(VolumeId, Uuid)>,
     ready: OrdSet<Uuid>,
     pub(super) stored: OrdMap<Label, Stored>,
+    kind_counts: Counts<VolumeKind>,
+    kind_bytes: Counts<VolumeKind>,
 }
 
 /// The volumes and snapshots of one namespace.
@@ -52,6 +55,19 @@ pub(crate) struct Stored {
 struct Pinned {
     ids: OrdSet<VolumeId>,
     bytes: u64,
+    /// The same volumes, by the time since which the store may lack their writes.
+    attached: OrdSet<(Timestamp, VolumeId)>,
+    detached: OrdSet<(Timestamp, VolumeId)>,
+}
+
+impl Pinned {
+    fn by_age(&mut self, volume: &Volume) -> &mut OrdSet<(Timestamp, VolumeId)> {
+        if volume.attached.is_some() { &mut self.attached } else { &mut self.detached }
+    }
+}
+
+fn age_entry(volume: &Volume, pin: &Pin) -> (Timestamp, VolumeId) {
+    (volume.head.as_ref().map_or(pin.since, |head| head.time.max(pin.since)), volume.id)
 }
 
 /// Disk space for volumes, of one agent or of all.
@@ -86,6 +102,13 @@ impl VolumeTable {
         if *stored == Stored::default() {
             self.stored.remove(namespace);
         }
+    }
+
+    fn count_volume(&mut self, volume: &Volume, change: i64) {
+        let bytes = volume.size_bytes.cast_signed().wrapping_mul(change);
+        self.count(&volume.name.namespace, change, 0, bytes.cast_unsigned());
+        self.kind_counts.add(&volume.name.kind, change);
+        self.kind_bytes.add(&volume.name.kind, bytes);
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -129,6 +152,31 @@ impl State {
     /// How many volumes there are.
     pub fn volume_count(&self) -> usize {
         self.volumes.volumes.len()
+    }
+
+    /// How many volumes of a kind there are, and the sum of their sizes.
+    pub fn volumes_of_kind(&self, kind: VolumeKind) -> (u64, u64) {
+        (self.volumes.kind_counts.get(&kind), self.volumes.kind_bytes.get(&kind))
+    }
+
+    /// How many volumes are pinned.
+    pub fn pinned_volume_count(&self) -> usize {
+        self.volumes.pinned.values().map(|pinned| pinned.ids.len()).sum()
+    }
+
+    /// How many pinned volumes are detached or on a lost agent, and since when the store may lack writes of one of them.
+    /// Without a store, none counts.
+    pub fn unsaved_volumes(&self) -> (usize, Option<Timestamp>) {
+        let (mut count, mut oldest) = (0, None);
+        for (agent, pinned) in self.volumes.pinned.iter().filter(|_| self.volume_store().is_some()) {
+            for volumes in
+                self.is_lost(agent).then_some(&pinned.attached).into_iter().chain([&pinned.detached])
+            {
+                count += volumes.len();
+                oldest = volumes.get_min().map(|(since, _)| *since).into_iter().chain(oldest).min();
+            }
+        }
+        (count, oldest)
     }
 
     /// The volumes of a sandbox, in the order of its mounts.
@@ -263,13 +311,14 @@ impl State {
         table.derived.extend(volume.snapshot.as_ref().map(|(snapshot, _)| (*snapshot, volume.id)));
         table.heads.extend(index_entry(volume.head.as_ref(), volume.id));
         table.damaged.extend(volume.damage.as_ref().map(|_| volume.id));
-        if let Some(agent) = volume.pinned_to() {
-            let pinned = table.pinned.entry(agent.clone()).or_default();
+        if let Some(pin) = &volume.pin {
+            let pinned = table.pinned.entry(pin.agent.clone()).or_default();
             pinned.ids.insert(volume.id);
+            pinned.by_age(&volume).insert(age_entry(&volume, pin));
             // A damaged snapshot may have any size. Its digest is checked after it is loaded.
             pinned.bytes = pinned.bytes.wrapping_add(volume.size_bytes);
         }
-        table.count(&volume.name.namespace, 1, 0, volume.size_bytes);
+        table.count_volume(&volume, 1);
         let holder = volume.holder.clone();
         table.volumes.insert(volume.id, Arc::new(volume));
         if let Some(holder) = holder {
@@ -282,7 +331,7 @@ impl State {
         let table = &mut self.volumes;
         let old = Arc::unwrap_or_clone(table.volumes.remove(id)?);
         self.sum.remove(|| old.digest());
-        table.count(&old.name.namespace, -1, 0, old.size_bytes.wrapping_neg());
+        table.count_volume(&old, -1);
         table.volume_names.remove(&(old.name.clone(), old.created));
         table.damaged.remove(id);
         if let Some(entry) = index_entry(old.head.as_ref(), *id) {
@@ -291,13 +340,14 @@ impl State {
         if let Some((snapshot, _)) = &old.snapshot {
             table.derived.remove(&(*snapshot, *id));
         }
-        if let Some(agent) = old.pinned_to()
-            && let Some(pinned) = table.pinned.get_mut(agent)
+        if let Some(pin) = &old.pin
+            && let Some(pinned) = table.pinned.get_mut(&pin.agent)
         {
             pinned.ids.remove(id);
+            pinned.by_age(&old).remove(&age_entry(&old, pin));
             pinned.bytes = pinned.bytes.wrapping_sub(old.size_bytes);
             if pinned.ids.is_empty() {
-                table.pinned.remove(agent);
+                table.pinned.remove(&pin.agent);
             }
         }
         self.meter_storage(&old.name.namespace, old.size_bytes.wrapping_neg());

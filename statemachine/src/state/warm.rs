@@ -322,9 +322,14 @@ impl State {
         if !is_worth_selecting || self.agents().any(|agent| agent.spec.runs_virtual_machines()) {
             return self.templates().collect();
         }
+        self.templates_with_pools().collect()
+    }
+
+    /// The templates that have warm instances or a target for them, by name.
+    pub fn templates_with_pools(&self) -> impl Iterator<Item = &NamedTemplate> {
         let names: BTreeSet<_> =
             self.warm.groups.keys().map(|(name, _)| name).chain(&self.templates.pooled).collect();
-        names.into_iter().filter_map(|name| self.template(name)).collect()
+        names.into_iter().filter_map(|name| self.template(name))
     }
 
     /// The earliest time at which a warm pool may need a change.

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// How often a node looks at the templates.
+/// How often a node checks whether the templates have changed.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The newest templates that are considered, and the most images for one agent. A namespace may have thousands.
 const CANDIDATES: usize = 256;
@@ -29,11 +29,12 @@ pub fn follow(
 ) -> (watch::Receiver<TemplateImages>, impl Future<Output = ()> + Send + 'static) {
     let (sender, images) = watch::channel(Vec::new());
     let task = async move {
-        let mut seen = 0;
+        let mut seen = (0, 0);
         while stop.run_until_cancelled(sleep(INTERVAL)).await.is_some() {
-            let state = replica.look(|view| (view.revision() != seen).then(|| view.state.clone()));
+            let state =
+                replica.look(|view| (view.state.template_images_stamp() != seen).then(|| view.state.clone()));
             let Some(state) = state else { continue };
-            seen = state.revision();
+            seen = state.template_images_stamp();
             let newest = newest(&state);
             sender.send_if_modified(|known| std::mem::replace(known, newest) != *known);
         }

@@ -83,7 +83,7 @@ impl TemplateMetrics {
 
     pub(super) fn compute(&self, state: &State, now: Timestamp) {
         let (mut ready, mut starting, mut target, mut backing_off) = (0, 0, 0, 0);
-        for pool in state.templates().map(|template| state.pool_status(template, now)) {
+        for pool in state.templates_with_pools().map(|template| state.pool_status(template, now)) {
             ready += u64::from(pool.ready);
             starting += u64::from(pool.starting);
             target += u64::from(pool.target);

@@ -3,8 +3,7 @@
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::registry::Registry;
 use sandkeeper_statemachine::{
-    AgentStatus, CheckpointChange, EventKind, SnapshotEvent, State, Timestamp, Volume, VolumeEvent,
-    VolumeKind,
+    CheckpointChange, EventKind, SnapshotEvent, State, Timestamp, VolumeEvent, VolumeKind,
 };
 
 use super::labels::{Number, Numbers, set};
@@ -91,44 +90,25 @@ impl VolumeMetrics {
     }
 
     pub(super) fn compute(&self, state: &State, now: Timestamp, failing_transfers: usize) {
-        let mut kinds = [
+        for (kind, label) in [
             (VolumeKind::Named, "named"),
             (VolumeKind::Home, "home"),
             (VolumeKind::Disk, "disk"),
             (VolumeKind::Machine, "machine"),
-        ]
-        .map(|(kind, label)| (kind, label, 0, 0));
-        let (mut pinned, mut unsaved, mut oldest) = (0, 0, now);
-        for volume in state.volumes() {
-            for (_, _, count, bytes) in kinds.iter_mut().filter(|(kind, ..)| *kind == volume.name.kind) {
-                *count += 1;
-                *bytes += volume.size_bytes;
-            }
-            pinned += u64::from(volume.pin.is_some());
-            if let Some(since) = unsaved_since(state, volume) {
-                unsaved += 1;
-                oldest = oldest.min(since);
-            }
-        }
-        for (_, label, count, bytes) in kinds {
+        ] {
+            let (count, bytes) = state.volumes_of_kind(kind);
             set(&self.volumes, "kind", label, count);
             set(&self.size_bytes, "kind", label, bytes);
         }
-        self.pinned.set(pinned);
-        self.unsaved.set(unsaved);
+        let (unsaved, oldest) = state.unsaved_volumes();
+        let oldest = oldest.unwrap_or(now).min(now);
+        self.pinned.set(state.pinned_volume_count() as u64);
+        self.unsaved.set(unsaved as u64);
         self.unsaved_seconds.set((now.0.saturating_sub(oldest.0) / NANOS_PER_SECOND).unsigned_abs());
         self.snapshots.set(state.volume_snapshot_count() as u64);
         self.damaged.set(state.damaged_count() as u64);
         self.transfers_failing.set(failing_transfers as u64);
     }
-}
-
-/// For a pinned volume that is detached or on a lost agent: the time since which the store may lack its writes.
-fn unsaved_since(state: &State, volume: &Volume) -> Option<Timestamp> {
-    let pin = volume.pin.as_ref().filter(|_| state.volume_store().is_some())?;
-    let is_lost = || state.agent(&pin.agent).is_none_or(|agent| agent.status == AgentStatus::Lost);
-    let since = volume.head.as_ref().map_or(pin.since, |head| head.time.max(pin.since));
-    (volume.attached.is_none() || is_lost()).then_some(since)
 }
 
 #[cfg(test)]
@@ -153,5 +133,9 @@ mod tests {
         assert_eq!(gauges(&world), [1, 1, 90]);
         world.checkpoint(&home, true);
         assert_eq!(gauges(&world), [0, 0, 0]);
+        assert_eq!(world.state.volumes_of_kind(VolumeKind::Home), (1, world.volume(&home).size_bytes));
+        assert_eq!(world.state.volumes_of_kind(VolumeKind::Disk), (0, 0));
+        world.terminate(&id);
+        assert_eq!(world.state.volumes_of_kind(VolumeKind::Home), (0, 0));
     }
 }

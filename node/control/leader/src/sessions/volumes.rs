@@ -1,6 +1,7 @@
 //! What an agent reports about its volumes in heartbeats. Every node receives it, and it is never replicated.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
 use sandkeeper_proto::v1;
@@ -16,6 +17,7 @@ const MAX_ERROR_BYTES: usize = 512;
 pub struct VolumeActivities {
     by_id: Mutex<HashMap<Uuid, VolumeActivity>>,
     store_error: Mutex<Option<String>>,
+    failing: AtomicUsize,
 }
 
 /// The status of a volume, a ready pool or a salvage upload on one agent.
@@ -37,7 +39,11 @@ impl VolumeActivities {
                 transfer.map(|transfer| v1::Transfer { error: bounded(&transfer.error), ..transfer });
             Some((Uuid::try_parse(&id).ok()?, VolumeActivity { used_bytes, transfer, prepared_clones }))
         });
-        *self.by_id.lock() = activities.collect();
+        let activities: HashMap<_, _> = activities.collect();
+        let transfers = activities.values().filter_map(|activity| activity.transfer.as_ref());
+        self.failing
+            .store(transfers.filter(|transfer| !transfer.error.is_empty()).count(), Ordering::Relaxed);
+        *self.by_id.lock() = activities;
     }
 
     /// The status of the volume or snapshot with this id.
@@ -72,9 +78,7 @@ impl VolumeActivities {
 
     /// How many transfers have failed in their last attempt.
     pub(crate) fn failing(&self) -> usize {
-        let activities = self.by_id.lock();
-        let transfers = activities.values().filter_map(|activity| activity.transfer.as_ref());
-        transfers.filter(|transfer| !transfer.error.is_empty()).count()
+        self.failing.load(Ordering::Relaxed)
     }
 }
 
