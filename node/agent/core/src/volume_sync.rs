@@ -22,17 +22,37 @@ pub(crate) struct VolumeSync {
     source: Option<PlanSource>,
     /// A plan or a change has not been reported.
     is_due: bool,
+    /// The newest plan was partial, so its sender understands partial inventories.
+    is_incremental: bool,
+    /// A complete plan has not been answered.
+    owes_complete: bool,
     not_before: Instant,
 }
 
 impl VolumeSync {
     pub(crate) fn new(manager: Volumes) -> Self {
         let inventory = manager.inventory();
-        Self { manager, inventory, source: None, is_due: false, not_before: Instant::now() }
+        Self {
+            manager,
+            inventory,
+            source: None,
+            is_due: false,
+            is_incremental: false,
+            owes_complete: false,
+            not_before: Instant::now(),
+        }
     }
 
     /// Makes the manager follow `plan`.
     pub(crate) fn apply(&mut self, source: PlanSource, cluster_id: &str, plan: v1::VolumePlan) {
+        if plan.changed.is_some()
+            && self.source != Some(PlanSource { sequence: plan.base_sequence, ..source })
+        {
+            // The leader sends a complete plan when this one is not acknowledged.
+            return;
+        }
+        self.is_incremental = plan.changed.is_some();
+        self.owes_complete |= !self.is_incremental;
         self.manager.apply(cluster_id, plan);
         (self.source, self.is_due) = (Some(source), true);
     }
@@ -60,8 +80,10 @@ impl VolumeSync {
         }
         let source = self.source.filter(|_| std::mem::take(&mut self.is_due))?;
         self.not_before = Instant::now() + INTERVAL;
-        let inventory = self.inventory.borrow_and_update().clone();
-        Some(wire::volume_inventory(source, inventory))
+        self.inventory.mark_unchanged();
+        let complete = std::mem::take(&mut self.owes_complete) || !self.is_incremental;
+        let (inventory, changed) = self.manager.take_inventory(complete);
+        Some(wire::volume_inventory(source, inventory, changed))
     }
 }
 
@@ -70,6 +92,30 @@ mod tests {
     use sandkeeper_volumes::Config;
 
     use super::*;
+
+    #[tokio::test]
+    async fn only_a_partial_plan_gets_a_partial_inventory() {
+        let mut sync = VolumeSync::new(Volumes::simulated(Config::new("unused")));
+        let mut copies_after = async |sequence, base: Option<u64>, ids: &[&str]| {
+            let volume_ids: Vec<_> = ids.iter().map(ToString::to_string).collect();
+            let assign =
+                |volume_id| v1::VolumeAssignment { volume_id, copy_expected: true, ..Default::default() };
+            let plan = v1::VolumePlan {
+                assignments: volume_ids.iter().cloned().map(assign).collect(),
+                changed: base.map(|_| v1::ChangedVolumes { volume_ids }),
+                base_sequence: base.unwrap_or(0),
+                ..Default::default()
+            };
+            sync.apply(PlanSource { session: 1, term: 1, sequence }, "cluster", plan);
+            tokio::task::yield_now().await;
+            let v1::agent_message::Body::VolumeInventory(found) = sync.report(1)?.body? else { return None };
+            Some((found.copies.len(), found.changed.is_some()))
+        };
+        assert_eq!(copies_after(1, None, &["a", "b"]).await, Some((2, false)));
+        assert_eq!(copies_after(2, Some(1), &["c"]).await, Some((1, true)));
+        assert_eq!(copies_after(4, Some(3), &["d"]).await, None, "it changes another plan");
+        assert_eq!(copies_after(5, None, &["a", "b", "c"]).await, Some((3, false)));
+    }
 
     #[tokio::test]
     async fn the_first_inventory_waits_for_the_recovery() {

@@ -14,7 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::config::Config;
 use crate::error::MountError;
 use crate::host::{self, Host};
-use crate::plan::{Access, Inventory, State};
+use crate::plan::{Access, Inventory, Scope, State};
 use crate::reconcile::Shared;
 use crate::simulated;
 use crate::startup::{self, Pending, Startup};
@@ -109,7 +109,8 @@ impl Volumes {
         self.capacity
     }
 
-    /// Replaces the plan. When this returns, the inventory has no offer that the plan has made obsolete.
+    /// Replaces the plan, or the part that a partial plan names. When this returns, the inventory has no offer that the plan
+    /// has made obsolete. A plan must be complete while the manager [is recovering](Self::is_recovering).
     pub fn apply(&self, cluster_id: &str, mut plan: VolumePlan) {
         if self.startup.defer(|pending| pending.plan = Some((cluster_id.to_owned(), plan.clone()))) {
             return;
@@ -127,6 +128,20 @@ impl Volumes {
     /// The copies and offers to report to the leader.
     pub fn inventory(&self) -> watch::Receiver<Inventory> {
         self.shared.inventory.subscribe()
+    }
+
+    /// The inventory for the next report. Unless it must be `complete`, it may have only the copies of the volumes that have
+    /// changed since the previous call. Their ids are then returned with it.
+    pub fn take_inventory(&self, complete: bool) -> (Inventory, Option<Vec<String>>) {
+        let mut unreported = self.shared.unreported.lock();
+        let inventory = self.shared.inventory.borrow();
+        match std::mem::replace(&mut *unreported, Scope::EMPTY) {
+            Scope::Only(ids) if !complete => {
+                let ids = Vec::from_iter(ids);
+                (inventory.with_copies_of(&ids), Some(ids))
+            }
+            _ => (inventory.clone(), None),
+        }
     }
 
     /// The usage and the transfers to report to every control node.

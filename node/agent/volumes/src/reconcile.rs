@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::guest_sync::GuestSync;
 use crate::host::Host;
-use crate::plan::{Inventory, Running, State};
+use crate::plan::{Inventory, Running, Scope, State};
 use crate::step::{Fault, Step};
 use crate::store_check::{self, PlannedStore};
 use crate::transfer::Stores;
@@ -18,6 +18,8 @@ use crate::{disk, simulated};
 
 /// How often the planner runs while the agent has volumes and nothing else happens.
 const TICK: Duration = Duration::from_millis(500);
+/// The shortest time between updates of the status, outside reviews. It covers all volumes, and only heartbeats carry it.
+const STATUS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// What the handles, the reconciler and the running steps share.
 pub(crate) struct Shared {
@@ -31,6 +33,8 @@ pub(crate) struct Shared {
     /// Signals each pass of the planner.
     pub passes: watch::Sender<()>,
     pub inventory: watch::Sender<Inventory>,
+    /// The volumes whose copies have changed since the inventory was last taken. It is locked before `inventory`.
+    pub unreported: Mutex<Scope>,
     pub status: watch::Sender<VolumeStatus>,
 }
 
@@ -38,6 +42,7 @@ impl Shared {
     pub(crate) fn new(state: State, host: Option<Arc<Host>>, stores: Stores) -> Self {
         Self {
             inventory: watch::Sender::new(state.inventory()),
+            unreported: Mutex::new(Scope::All),
             status: watch::Sender::default(),
             planned_store: watch::Sender::default(),
             passes: watch::Sender::new(()),
@@ -58,8 +63,15 @@ impl Shared {
 
     /// The caller holds the lock, so that an older report never replaces a newer one.
     pub(crate) fn publish(&self, state: &State) {
-        replace_if_changed(&self.inventory, state.inventory());
-        replace_if_changed(&self.planned_store, state.planned_store());
+        let mut unreported = self.unreported.lock();
+        self.inventory.send_if_modified(|inventory| state.update_inventory(inventory, &mut unreported));
+        if state.is_review() {
+            replace_if_changed(&self.planned_store, state.planned_store());
+            self.publish_status(state);
+        }
+    }
+
+    fn publish_status(&self, state: &State) {
         let activities = state.status().activities;
         self.status.send_if_modified(|status| {
             std::mem::replace(&mut status.activities, activities) != status.activities
@@ -69,6 +81,7 @@ impl Shared {
     pub(crate) async fn reconcile(self: Arc<Self>, stop: CancellationToken) {
         let mut checks =
             Box::pin(store_check::run(&self.stores, self.planned_store.subscribe(), &self.status));
+        let mut status_due = None;
         loop {
             let now = Instant::now();
             let deadline = {
@@ -77,13 +90,25 @@ impl Shared {
                     tokio::spawn(self.clone().run(running));
                 }
                 self.publish(&state);
-                state.needs_timer().then(|| state.next_retry(now).map_or(now + TICK, |at| at.min(now + TICK)))
+                if status_due.take_if(|at| *at <= now).is_some() {
+                    self.publish_status(&state);
+                }
+                if state.has_running_steps() {
+                    status_due.get_or_insert(now + STATUS_INTERVAL);
+                }
+                state.narrow_scope();
+                [state.needs_timer().then_some(now + TICK), state.next_retry(now), status_due]
+                    .into_iter()
+                    .flatten()
+                    .min()
             };
             self.passes.send_replace(());
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = &mut checks => return,
-                () = self.wake.notified() => {}
+                () = self.wake.notified() => {
+                    status_due.get_or_insert(Instant::now() + STATUS_INTERVAL);
+                }
                 () = async { tokio::time::sleep_until(deadline.unwrap_or(now).into()).await }, if deadline.is_some() => {}
             }
         }

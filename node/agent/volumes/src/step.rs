@@ -267,6 +267,20 @@ pub(crate) enum Lane {
 }
 
 impl Step {
+    /// The volume on whose copy the step works.
+    pub(crate) fn volume_id(&self) -> Option<&String> {
+        match self {
+            Self::Create(record, _)
+            | Self::Mount(record)
+            | Self::Unmount(record)
+            | Self::Save(record)
+            | Self::Remove(record) => Some(&record.volume_id),
+            Self::Capture(capture) => Some(&capture.record.volume_id),
+            Self::Upload(upload) => Some(&upload.record.volume_id),
+            _ => None,
+        }
+    }
+
     pub(crate) fn key(&self) -> Key {
         match self {
             Self::Open => Key::Open,

@@ -39,8 +39,12 @@ pub(super) fn restore(memory: v1::SavedMemory, volumes: &[VolumeSpec]) -> Result
     Ok(SavedMemory { machine: memory.machine, key })
 }
 
-/// The inventory that answers the plan from `source`.
-pub(crate) fn volume_inventory(source: PlanSource, inventory: Inventory) -> v1::AgentMessage {
+/// The inventory that answers the plan from `source`. A partial one has the copies of the volumes in `changed`.
+pub(crate) fn volume_inventory(
+    source: PlanSource,
+    inventory: Inventory,
+    changed: Option<Vec<String>>,
+) -> v1::AgentMessage {
     message(v1::agent_message::Body::VolumeInventory(v1::VolumeInventory {
         term: source.term,
         plan_sequence: source.sequence,
@@ -49,6 +53,8 @@ pub(crate) fn volume_inventory(source: PlanSource, inventory: Inventory) -> v1::
         faults: inventory.faults,
         damage: inventory.damage,
         repairs: inventory.repairs,
+        changed: changed.map(|volume_ids| v1::ChangedVolumes { volume_ids }),
+        accepts_partial_plans: true,
     }))
 }
 

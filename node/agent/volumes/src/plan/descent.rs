@@ -11,7 +11,8 @@ impl State {
     /// Advances the lineage of each assigned copy to its head, or marks the copy as stale.
     pub(super) fn check_descent(&mut self) {
         let Some(plan) = &self.plan else { return };
-        for copy in self.copies.values_mut().filter(|copy| !copy.record.is_stale) {
+        for id in self.scoped_copy_ids() {
+            let Some(copy) = self.copies.get_mut(&id).filter(|copy| !copy.record.is_stale) else { continue };
             let Some(assignment) = plan.assignment_of(&copy.record) else { continue };
             if copy.record.lineage.as_ref().is_some_and(|lineage| lineage.is_at(assignment)) {
                 continue;

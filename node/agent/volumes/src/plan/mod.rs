@@ -5,6 +5,7 @@ mod descent;
 mod mounts;
 mod repairs;
 mod report;
+mod scope;
 mod state;
 mod steps;
 #[cfg(test)]
@@ -12,4 +13,4 @@ mod tests;
 mod transitions;
 
 pub use report::Inventory;
-pub(crate) use state::{Access, LocalCopy, Running, State};
+pub(crate) use state::{Access, LocalCopy, Running, Scope, State};

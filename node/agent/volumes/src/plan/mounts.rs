@@ -2,7 +2,7 @@
 
 use sandkeeper_proto::v1::{CopyAction, VolumeAssignment};
 
-use super::state::{Access, LocalCopy, Plan, State, User, Waiter};
+use super::state::{Access, LocalCopy, Plan, Scope, State, User, Waiter};
 use crate::error::MountError;
 use crate::record::{Record, is_marked, reference};
 use crate::step::{Download, Key, Mounted, Source, Step};
@@ -10,6 +10,7 @@ use crate::step::{Download, Key, Mounted, Source, Step};
 impl State {
     /// Registers a call of `mount` and returns its ticket.
     pub(crate) fn add_waiter(&mut self, volume_id: &str, attachment: i64, access: Access) -> u64 {
+        self.scope.add(volume_id);
         self.next_waiter += 1;
         let waiter = Waiter { volume_id: volume_id.to_owned(), attachment, access, result: None };
         self.waiters.insert(self.next_waiter, waiter);
@@ -38,8 +39,9 @@ impl State {
     }
 
     pub(crate) fn release(&mut self, volume_id: &str, attachment: i64) {
-        for copy in self.copies.values_mut() {
-            if copy.record.attachment == attachment && copy.record.volume_id == volume_id {
+        self.scope.add(volume_id);
+        for id in self.copy_ids.get(volume_id).into_iter().flatten() {
+            if let Some(copy) = self.copies.get_mut(id).filter(|copy| copy.record.attachment == attachment) {
                 copy.user = User::None;
             }
         }
@@ -47,6 +49,7 @@ impl State {
 
     /// Releases the copies that were found mounted, except those that the runtime still uses.
     pub(crate) fn recovered(&mut self, in_use: &[(String, i64)]) {
+        self.scope = Scope::All;
         for copy in self.copies.values_mut().filter(|copy| copy.user == User::Unknown) {
             let Record { volume_id, attachment, .. } = &copy.record;
             let is_used = in_use.iter().any(|used| (&used.0, &used.1) == (volume_id, attachment));
@@ -156,7 +159,7 @@ impl State {
         let Some(head) = &assignment.head else {
             return create(Source::Empty);
         };
-        let older = || self.copies.values().filter(|copy| copy.record.volume_id == assignment.volume_id);
+        let older = || self.copies_of(&assignment.volume_id);
         let is_reusable = |copy: &&LocalCopy| {
             copy.record.matches_head(assignment)
                 && !copy.mounted

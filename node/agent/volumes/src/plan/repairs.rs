@@ -35,6 +35,9 @@ impl State {
     /// Drops the reports that the plan shows, and the offers that it no longer asks for.
     pub(super) fn drop_finished_repairs(&mut self) {
         let Some(plan) = &self.plan else { return };
+        if self.damage.is_empty() && self.repaired.is_empty() {
+            return;
+        }
         let assignments = plan.assignments.values().filter(|assignment| !assignment.repair_id.is_empty());
         let known =
             assignments.map(|found| &found.head).chain(plan.repairs.iter().map(|order| &order.checkpoint));

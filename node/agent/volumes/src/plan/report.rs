@@ -1,6 +1,6 @@
 //! What the agent reports: its inventory and the status of its transfers.
 
-use std::collections::HashMap;
+use std::ops::Range;
 
 use prost::Message;
 use sandkeeper_proto::v1::{
@@ -8,7 +8,7 @@ use sandkeeper_proto::v1::{
     TransferDirection, VolumeActivity, VolumeAssignment, VolumeCopy, VolumeStatus,
 };
 
-use super::state::{LocalCopy, State, unchanged_offer};
+use super::state::{LocalCopy, Scope, State, unchanged_offer};
 use crate::record::Record;
 use crate::step::{Key, Lane, Step};
 
@@ -33,18 +33,87 @@ pub struct Inventory {
     pub repairs: Vec<RepairOffer>,
 }
 
+impl Inventory {
+    fn copies_of(&self, volume_id: &str) -> &[VolumeCopy] {
+        &self.copies[range_of(&self.copies, volume_id, |copy| &copy.volume_id)]
+    }
+
+    /// The same with only the copies of these volumes.
+    pub(crate) fn with_copies_of(&self, volume_ids: &[String]) -> Self {
+        let copies = volume_ids.iter().flat_map(|id| self.copies_of(id));
+        Self {
+            copies: copies.cloned().collect(),
+            offers: self.offers.clone(),
+            faults: self.faults.clone(),
+            damage: self.damage.clone(),
+            repairs: self.repairs.clone(),
+        }
+    }
+}
+
+/// The items of one volume, in a list that is sorted by volume.
+fn range_of<T>(items: &[T], volume_id: &str, key: fn(&T) -> &str) -> Range<usize> {
+    items.partition_point(|item| key(item) < volume_id)..items.partition_point(|item| key(item) <= volume_id)
+}
+
+/// Replaces the items of one volume in such a list. Returns whether they differ.
+fn splice<T: PartialEq>(
+    items: &mut Vec<T>,
+    volume_id: &str,
+    key: fn(&T) -> &str,
+    new: impl IntoIterator<Item = T>,
+) -> bool {
+    let (range, new) = (range_of(items, volume_id, key), new.into_iter().collect::<Vec<_>>());
+    let differs = items[range.clone()] != new;
+    if differs {
+        items.splice(range, new);
+    }
+    differs
+}
+
 impl State {
+    /// Updates the volumes of the scope in an earlier inventory, and adds those whose copies differ to `changed`. Returns
+    /// whether anything differs.
+    pub(crate) fn update_inventory(&self, inventory: &mut Inventory, changed: &mut Scope) -> bool {
+        let Scope::Only(ids) = &self.scope else {
+            let old = std::mem::replace(inventory, self.inventory());
+            if old.copies != inventory.copies {
+                for VolumeCopy { volume_id, .. } in old.copies.iter().chain(&inventory.copies) {
+                    if old.copies_of(volume_id) != inventory.copies_of(volume_id) {
+                        changed.add(volume_id);
+                    }
+                }
+            }
+            return old != *inventory;
+        };
+        let Inventory { copies, offers, faults, damage, repairs } = inventory;
+        let mut differs = std::mem::replace(damage, self.damage_reports()) != *damage;
+        differs |= std::mem::replace(repairs, self.repair_offers()) != *repairs;
+        for id in ids {
+            let assignment = self.plan.as_ref().and_then(|plan| plan.assignments.get(id));
+            let copy = assignment.and_then(|assignment| self.copy_for(assignment));
+            let offer = assignment.and_then(|assignment| self.offer(assignment, copy));
+            differs |= splice(offers, id, |offer| &offer.volume_id, offer);
+            differs |= splice(faults, id, |fault| &fault.volume_id, copy.and_then(fault));
+            if splice(copies, id, |copy| &copy.volume_id, self.copies_of(id).map(describe)) {
+                changed.add(id);
+                differs = true;
+            }
+        }
+        differs
+    }
+
+    fn repair_offers(&self) -> Vec<RepairOffer> {
+        self.repaired.iter().map(|(offer, _)| offer.clone()).collect()
+    }
+
+    /// The whole inventory. Its copies, offers and faults are sorted by volume.
     pub(crate) fn inventory(&self) -> Inventory {
         let plan = self.plan.as_ref();
         let offers = self.assigned_copies().filter_map(|(assignment, copy)| self.offer(assignment, copy));
         let offers: Vec<_> = offers.collect();
-        let assigned = self
-            .copies
-            .values()
-            .filter(|copy| plan.is_some_and(|plan| plan.assignment_of(&copy.record).is_some()));
-        let faults: Vec<_> = assigned.filter_map(fault).collect();
-        let (damage, repairs) =
-            (self.damage_reports(), self.repaired.iter().map(|(offer, _)| offer.clone()).collect::<Vec<_>>());
+        let faults: Vec<_> = self.assigned_copies().filter_map(|(_, copy)| fault(copy?)).collect();
+        let (damage, repairs) = (self.damage_reports(), self.repair_offers());
 
         let mut copies: Vec<_> = self.copies.values().collect();
         copies.sort_by_cached_key(|copy| {
@@ -57,19 +126,15 @@ impl State {
             bytes += copy.encoded_len() + 4;
             bytes <= MAX_INVENTORY_BYTES
         });
-        Inventory { copies: copies.collect(), offers, faults, damage, repairs }
+        let mut copies: Vec<_> = copies.collect();
+        copies.sort_unstable_by(|a, b| (&a.volume_id, &a.copy_id).cmp(&(&b.volume_id, &b.copy_id)));
+        Inventory { copies, offers, faults, damage, repairs }
     }
 
-    /// Each assignment with its copy, without a search for each.
+    /// Each assignment with its copy.
     fn assigned_copies(&self) -> impl Iterator<Item = (&VolumeAssignment, Option<&LocalCopy>)> {
-        let copies: HashMap<_, _> = self
-            .copies
-            .values()
-            .rev()
-            .map(|copy| ((&copy.record.volume_id, copy.record.pin), copy))
-            .collect();
         let assignments = self.plan.iter().flat_map(|plan| plan.assignments.values());
-        assignments.map(move |found| (found, copies.get(&(&found.volume_id, found.pin)).copied()))
+        assignments.map(|found| (found, self.copy_for(found)))
     }
 
     fn offer(&self, assignment: &VolumeAssignment, copy: Option<&LocalCopy>) -> Option<CheckpointOffer> {
@@ -98,6 +163,11 @@ impl State {
     pub(crate) fn planned_store(&self) -> Option<(String, String)> {
         let plan = self.plan.as_ref().filter(|plan| plan.has_store())?;
         Some((plan.store_url.clone(), plan.cluster_id.clone()))
+    }
+
+    /// Whether the status can change without a call or the end of a step.
+    pub(crate) fn has_running_steps(&self) -> bool {
+        self.running.keys().any(|lane| *lane != Lane::Measure)
     }
 
     pub(crate) fn status(&self) -> VolumeStatus {
@@ -185,8 +255,8 @@ impl State {
 
     /// The copy that is mounted for this attachment of a volume.
     pub(crate) fn mounted_copy(&self, volume_id: &str, attachment: i64) -> Option<&Record> {
-        let mut records = self.copies.values().filter(|copy| copy.mounted).map(|copy| &copy.record);
-        records.find(|record| record.volume_id == volume_id && record.attachment == attachment)
+        let mut records = self.copies_of(volume_id).filter(|copy| copy.mounted).map(|copy| &copy.record);
+        records.find(|record| record.attachment == attachment)
     }
 
     /// What the mount of a volume waits for, and how many bytes it has downloaded.

@@ -1,6 +1,6 @@
 //! What the manager knows: the plan, the local copies, and the work in progress.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,29 @@ use crate::record::{Record, reference};
 use crate::step::{Key, Lane, Mounted, Purpose, Step, Upload};
 use crate::temp_file::TempFile;
 
+/// With more copies, the inventory may not fit into a message, and only a review can choose what to leave out.
+pub(super) const MAX_SCOPED: usize = 1_024;
+
+/// A set of volumes.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) enum Scope {
+    All,
+    Only(BTreeSet<String>),
+}
+
+impl Scope {
+    pub(crate) const EMPTY: Self = Self::Only(BTreeSet::new());
+
+    pub(super) fn add(&mut self, volume_id: &str) {
+        match self {
+            Self::Only(ids) if ids.len() < MAX_SCOPED => {
+                ids.insert(volume_id.to_owned());
+            }
+            _ => *self = Self::All,
+        }
+    }
+}
+
 /// The leader's plan, indexed.
 #[derive(Debug)]
 pub(super) struct Plan {
@@ -26,7 +49,7 @@ pub(super) struct Plan {
     pub assignments: BTreeMap<String, VolumeAssignment>,
     pub pools: Vec<ReadyPool>,
     pub repairs: Vec<RepairOrder>,
-    orders: BTreeMap<Uuid, CopyOrder>,
+    pub orders: BTreeMap<Uuid, CopyOrder>,
 }
 
 impl Plan {
@@ -219,6 +242,15 @@ pub(crate) struct State {
     /// `None` until the first plan arrives. Until then nothing is mounted, uploaded or deleted.
     pub(super) plan: Option<Plan>,
     pub(super) copies: BTreeMap<Uuid, LocalCopy>,
+    /// The ids of each volume's copies.
+    pub(super) copy_ids: BTreeMap<String, BTreeSet<Uuid>>,
+    /// The volumes that the next pass looks at.
+    pub(super) scope: Scope,
+    /// The volumes for which the last pass wanted a step.
+    pub(super) unsettled: Option<BTreeSet<String>>,
+    /// The last pass wanted an eviction.
+    pub(super) is_evicting: bool,
+    pub(super) reviewed: Instant,
     /// The checkpoint images by digest, each with its prepared clones.
     pub(super) images: BTreeMap<String, Vec<Arc<TempFile>>>,
     pub(super) waiters: BTreeMap<u64, Waiter>,
@@ -248,10 +280,15 @@ impl State {
         images: Option<Vec<String>>,
         now: Instant,
     ) -> Self {
-        Self {
+        let mut state = Self {
             capacity,
             plan: None,
-            copies: copies.into_iter().map(|copy| (copy.record.copy_id, copy)).collect(),
+            copies: BTreeMap::new(),
+            copy_ids: BTreeMap::new(),
+            scope: Scope::All,
+            unsettled: None,
+            is_evicting: false,
+            reviewed: now,
             is_open: images.is_some(),
             images: images.into_iter().flatten().map(|digest| (digest, Vec::new())).collect(),
             waiters: BTreeMap::new(),
@@ -265,12 +302,37 @@ impl State {
             measured: now,
             shortfall: 0,
             stopping: false,
+        };
+        for copy in copies {
+            state.insert_copy(copy);
         }
+        state
+    }
+
+    pub(super) fn insert_copy(&mut self, copy: LocalCopy) {
+        self.copy_ids.entry(copy.record.volume_id.clone()).or_default().insert(copy.record.copy_id);
+        self.copies.insert(copy.record.copy_id, copy);
+    }
+
+    /// Removes a copy with its order. `None` if there is no such copy.
+    pub(super) fn remove_copy(&mut self, id: Uuid) -> Option<()> {
+        let volume_id = self.copies.remove(&id)?.record.volume_id;
+        if let Some(plan) = &mut self.plan {
+            plan.orders.remove(&id);
+        }
+        let ids = self.copy_ids.get_mut(&volume_id)?;
+        if ids.remove(&id) && ids.is_empty() {
+            self.copy_ids.remove(&volume_id);
+        }
+        Some(())
+    }
+
+    pub(super) fn copies_of(&self, volume_id: &str) -> impl Iterator<Item = &LocalCopy> + use<'_> {
+        self.copy_ids.get(volume_id).into_iter().flatten().filter_map(|id| self.copies.get(id))
     }
 
     pub(super) fn copy_for(&self, assignment: &VolumeAssignment) -> Option<&LocalCopy> {
-        let mut copies = self.copies.values();
-        copies.find(|copy| copy.record.pin == assignment.pin && copy.record.volume_id == assignment.volume_id)
+        self.copies_of(&assignment.volume_id).find(|copy| copy.record.pin == assignment.pin)
     }
 
     /// The assignments for which a call of `mount` still waits.

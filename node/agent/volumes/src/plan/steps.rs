@@ -78,19 +78,27 @@ impl State {
         self.damage.retain(|_, (_, until)| *until > now);
         self.repaired.retain(|(_, until)| *until > now);
         self.verified.retain(|_, until| *until > now);
+        self.review_if_due(now);
         self.drop_obsolete();
         if self.running.contains_key(&Lane::Storage) {
             return Vec::new();
         }
         let mut wanted = self.wanted_steps(now);
+        wanted.extend(self.evictions());
+        self.unsettled = Some(wanted.iter().filter_map(Step::volume_id).cloned().collect());
         self.forget_failures(&wanted, now);
         // A repair or verification that has failed is not due for a long time, and must not keep the directory open.
         wanted.retain(|step| !matches!(step, Step::Repair(_) | Step::Verify(_)) || self.is_due(step, now));
         let has_pools = !self.stopping && self.plan.as_ref().is_some_and(|plan| !plan.pools.is_empty());
-        let is_busy = self.running.keys().any(|lane| *lane != Lane::Measure);
-        if !wanted.is_empty() || is_busy || has_pools || self.copies.values().any(|copy| copy.mounted) {
+        let is_busy = self.has_running_steps();
+        if !wanted.is_empty() || is_busy || has_pools || self.scoped_copies().iter().any(|copy| copy.mounted)
+        {
             self.last_active = now;
-        } else if self.is_open && self.running.is_empty() && now >= self.last_active + self.idle_timeout() {
+        } else if self.is_review()
+            && self.is_open
+            && self.running.is_empty()
+            && now >= self.last_active + self.idle_timeout()
+        {
             wanted.push(Step::Close);
         }
         if !self.is_open && !wanted.is_empty() {
@@ -145,7 +153,7 @@ impl State {
 
     /// Forgets the failures of steps that are no longer wanted.
     fn forget_failures(&mut self, wanted: &[Step], now: Instant) {
-        if self.failures.is_empty() {
+        if self.failures.is_empty() || !self.is_review() {
             return;
         }
         let running = self.running.values().map(|running| &running.step);
@@ -170,7 +178,8 @@ impl State {
             self.awaited()
                 .any(|found| found.pin == copy.record.pin && found.volume_id == copy.record.volume_id)
         };
-        for copy in self.copies.values().filter(|copy| !is_awaited(copy)) {
+        let mut copies = self.scoped_copies();
+        for copy in copies.iter().filter(|copy| !is_awaited(copy)) {
             if copy.mounted && !self.is_in_use(copy) {
                 steps.push(Step::Unmount(copy.record.clone()));
             }
@@ -183,7 +192,6 @@ impl State {
         };
 
         // The longest wait goes first, so that no volume starves.
-        let mut copies: Vec<_> = self.copies.values().collect();
         copies.sort_by_key(|copy| {
             let failure = self.failures.get(&Key::Upload(copy.record.copy_id));
             failure.map_or(copy.examined, |failure| failure.retry_at)
@@ -200,8 +208,16 @@ impl State {
         }
         steps.extend(self.repair_steps(plan));
         steps.extend(self.pool_steps(plan));
-        steps.extend(self.cache_evictions(plan));
+        steps
+    }
+
+    /// Evictions depend on all volumes, so only a review begins them. The passes after it finish them.
+    fn evictions(&mut self) -> Vec<Step> {
+        let is_due = !self.stopping && (self.is_review() || self.is_evicting);
+        let Some(plan) = self.plan.as_ref().filter(|_| is_due) else { return Vec::new() };
+        let mut steps = self.cache_evictions(plan);
         steps.extend(self.image_evictions(plan));
+        self.is_evicting = !steps.is_empty();
         steps
     }
 }

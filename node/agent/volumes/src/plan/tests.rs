@@ -4,13 +4,13 @@ use std::time::{Duration, Instant};
 
 use prost::Message;
 use sandkeeper_proto::v1::{
-    Checkpoint, CheckpointOffer, CopyAction, CopyOrder, ReadyPool, VolumeAssignment, VolumeInventory,
-    VolumePlan,
+    ChangedVolumes, Checkpoint, CheckpointOffer, CopyAction, CopyOrder, ReadyPool, VolumeAssignment,
+    VolumeInventory, VolumePlan,
 };
 
 use super::caches::MAX_COPIES;
 use super::state::Finished;
-use super::{Access, LocalCopy, Running, State};
+use super::{Access, Inventory, LocalCopy, Running, Scope, State};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Fault, Mounted, Outcome, Snapshot, Source, Step};
@@ -65,6 +65,8 @@ struct Bench {
     transfers: Vec<Running>,
     /// The damage that store checks report.
     damage: Option<String>,
+    /// If set, each pass updates this inventory and narrows the scope.
+    reported: Option<(Inventory, Scope)>,
 }
 
 impl Bench {
@@ -82,6 +84,7 @@ impl Bench {
             now,
             transfers: Vec::new(),
             damage: None,
+            reported: None,
         }
     }
 
@@ -109,6 +112,11 @@ impl Bench {
         let mut steps = Vec::new();
         loop {
             let started = self.state.start_steps(self.now);
+            if let Some((inventory, changed)) = &mut self.reported {
+                self.state.update_inventory(inventory, changed);
+                assert_eq!(*inventory, self.state.inventory());
+                self.state.narrow_scope();
+            }
             if started.is_empty() {
                 steps.retain(|step| !matches!(step, Step::Measure(_)));
                 return steps;
@@ -170,6 +178,36 @@ impl Bench {
     fn offers(&self) -> Vec<CheckpointOffer> {
         self.state.inventory().offers
     }
+}
+
+#[test]
+fn the_life_of_a_volume_involves_no_other() {
+    let mut bench = Bench::attached();
+    bench.reported = Some((bench.state.inventory(), Scope::EMPTY));
+    bench.run();
+    let change = |bench: &mut Bench, assignments, orders| {
+        let changed = Some(ChangedVolumes { volume_ids: vec!["b".to_owned()] });
+        bench.state.apply(CLUSTER, VolumePlan { assignments, orders, changed, ..VolumePlan::default() });
+        assert!(bench.state.scoped_copies().iter().all(|copy| copy.record.volume_id == "b"));
+        bench.run()
+    };
+    change(&mut bench, vec![assignment("b")], Vec::new());
+    assert!(bench.mount("b", 1).unwrap().is_ok());
+    bench.run();
+    assert_eq!(bench.state.scope, Scope::EMPTY);
+    bench.state.release("b", 1);
+    assert!(matches!(bench.run()[..], [Step::Unmount(_)]));
+    change(&mut bench, vec![VolumeAssignment { detached: true, ..assignment("b") }], Vec::new());
+    bench.uploaded("last");
+    bench.run();
+    assert!(bench.offers()[0].is_final);
+    let removal = order(&bench.state.copies_of("b").next().unwrap().record, CopyAction::Remove);
+    assert!(matches!(change(&mut bench, Vec::new(), vec![removal])[..], [Step::Remove(_)]));
+    assert_eq!(bench.reported.as_ref().unwrap().1, Scope::Only(["b".to_owned()].into()));
+    assert!(bench.state.plan.as_ref().unwrap().orders.is_empty());
+
+    let periodic = bench.wait(INTERVAL);
+    assert!(matches!(&periodic[0], Step::Capture(capture) if capture.record.volume_id == "a"));
 }
 
 #[test]
@@ -327,7 +365,7 @@ fn a_missing_copy_is_neither_mounted_nor_released() {
 fn an_order_applies_only_to_an_unassigned_and_unmounted_copy_with_its_pin() {
     let records = ["assigned", "mounted", "repinned", "obsolete"].map(|id| record(&with_head(id, "c1")));
     let mut bench = Bench::new(&records, false);
-    bench.state.copies.insert(records[1].copy_id, LocalCopy::new(records[1].clone(), true, bench.now));
+    bench.state.insert_copy(LocalCopy::new(records[1].clone(), true, bench.now));
     let steps = bench.change(|plan| {
         plan.assignments.push(with_head("assigned", "c1"));
         plan.orders = records.iter().map(|record| order(record, CopyAction::Remove)).collect();
@@ -426,9 +464,13 @@ fn an_inventory_fits_into_a_message_and_has_every_assigned_copy() {
         copy.finished =
             plan.purpose_for(copy).map(|purpose| Finished { purpose, checkpoint: None, repaired: false });
     }
-    let super::Inventory { copies, offers, .. } = bench.state.inventory();
+    let Inventory { copies, offers, .. } = bench.state.inventory();
     assert!(copies.len() < records.len() && offers.len() == 512);
-    assert!(offers.iter().all(|offer| copies[..512].iter().any(|copy| copy.volume_id == offer.volume_id)));
+    assert!(
+        offers.iter().all(|offer| copies
+            .iter()
+            .any(|copy| (&copy.volume_id, copy.pin) == (&offer.volume_id, offer.pin)))
+    );
     assert!(VolumeInventory { copies, offers, ..VolumeInventory::default() }.encoded_len() < 1 << 20);
 }
 
@@ -437,7 +479,7 @@ fn salvage_uploads_run_one_at_a_time_and_do_not_delay_a_final_upload() {
     let mut bench = Bench::attached();
     for record in ["b", "c", "d"].map(|id| record(&assignment(id))) {
         bench.plan.orders.push(order(&record, CopyAction::Salvage));
-        bench.state.copies.insert(record.copy_id, LocalCopy::new(record, false, bench.now));
+        bench.state.insert_copy(LocalCopy::new(record, false, bench.now));
     }
     bench.change(|_| {});
     assert_eq!(bench.transfers.len(), 1);

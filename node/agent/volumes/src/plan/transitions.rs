@@ -1,6 +1,5 @@
 //! How a new plan, and the start and the end of a step, change the state.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -8,7 +7,7 @@ use sandkeeper_proto::v1::{Checkpoint, VolumePlan};
 use sandkeeper_store::Progress;
 use tokio_util::sync::CancellationToken;
 
-use super::state::{Failure, Finished, LocalCopy, Plan, Running, State};
+use super::state::{Failure, Finished, LocalCopy, Plan, Running, Scope, State};
 use crate::error::MountError;
 use crate::record::{Record, reference};
 use crate::step::{FREEZE_TIMEOUT, Fault, Lane, Outcome, Purpose, Snapshot, Source, Step, Upload};
@@ -30,25 +29,37 @@ fn is_current(old: &Purpose, now: &Purpose) -> bool {
 }
 
 impl State {
-    pub(crate) fn apply(&mut self, cluster_id: &str, plan: VolumePlan) {
-        self.plan = Some(Plan::new(cluster_id, plan));
+    pub(crate) fn apply(&mut self, cluster_id: &str, mut plan: VolumePlan) {
+        match (plan.changed.take(), Plan::new(cluster_id, plan), &mut self.plan) {
+            (None, new, _) => (self.plan, self.scope) = (Some(new), Scope::All),
+            (Some(changed), new, Some(plan)) => {
+                for volume_id in &changed.volume_ids {
+                    self.scope.add(volume_id);
+                    plan.assignments.remove(volume_id);
+                    for id in self.copy_ids.get(volume_id).into_iter().flatten() {
+                        plan.orders.remove(id);
+                    }
+                }
+                plan.assignments.extend(new.assignments);
+                plan.orders.extend(new.orders.into_iter().filter(|(id, _)| self.copies.contains_key(id)));
+            }
+            (Some(_), _, None) => {}
+        }
         self.drop_obsolete();
     }
 
     /// Invents the copies that the plan expects. A simulated manager has no disk to keep them across a restart.
     pub(crate) fn assume_expected_copies(&mut self, cluster_id: &str, plan: &VolumePlan, now: Instant) {
-        let known: HashSet<_> =
-            self.copies.values().map(|copy| (copy.record.volume_id.clone(), copy.record.pin)).collect();
         for assignment in &plan.assignments {
-            if assignment.copy_expected && !known.contains(&(assignment.volume_id.clone(), assignment.pin)) {
+            if assignment.copy_expected && self.copy_for(assignment).is_none() {
                 let record = Record::new(cluster_id, assignment);
-                self.copies.insert(record.copy_id, LocalCopy::new(record, false, now));
+                self.insert_copy(LocalCopy::new(record, false, now));
             }
         }
     }
 
     pub(crate) fn stop(&mut self) {
-        self.stopping = true;
+        (self.stopping, self.scope) = (true, Scope::All);
         self.drop_obsolete();
     }
 
@@ -58,7 +69,8 @@ impl State {
         self.drop_finished_repairs();
         self.reject_waiters();
         let Some(plan) = &self.plan else { return };
-        for (id, copy) in &mut self.copies {
+        for id in self.scoped_copy_ids() {
+            let Some(copy) = self.copies.get_mut(&id) else { continue };
             if plan.assignment_of(&copy.record).is_some() && copy.record.cluster_id != plan.cluster_id {
                 copy.record.cluster_id.clone_from(&plan.cluster_id);
                 copy.unsaved = true;
@@ -74,7 +86,7 @@ impl State {
             }
             let now = plan.purpose_for(copy).filter(|_| !self.stopping);
             // An upload that is not running gives way to a capture that also fulfils a newer request.
-            let is_running = self.running.contains_key(&Lane::Upload(*id));
+            let is_running = self.running.contains_key(&Lane::Upload(id));
             let keeps = |purpose: &Purpose, has_value: bool| {
                 now.as_ref()
                     .is_some_and(|now| if has_value { is_current(purpose, now) } else { purpose == now })
@@ -82,8 +94,10 @@ impl State {
             copy.upload.take_if(|upload| !keeps(&upload.purpose, is_running));
             copy.finished.take_if(|finished| !keeps(&finished.purpose, finished.checkpoint.is_some()));
         }
-        for (digest, clones) in &mut self.images {
-            clones.truncate(if self.stopping { 0 } else { plan.wanted_clones(digest) });
+        if self.is_review() {
+            for (digest, clones) in &mut self.images {
+                clones.truncate(if self.stopping { 0 } else { plan.wanted_clones(digest) });
+            }
         }
         for running in self.running.values() {
             let is_wanted = match &running.step {
@@ -112,7 +126,7 @@ impl State {
     pub(super) fn start(&mut self, mut step: Step, now: Instant) -> Option<Running> {
         match &mut step {
             Step::Measure(_) => self.measured = now,
-            Step::Create(_, Source::Copy(id)) => drop(self.copies.remove(id)?),
+            Step::Create(_, Source::Copy(id)) => self.remove_copy(*id)?,
             Step::Create(record, source @ Source::Clone(_)) => {
                 let digest = &record.matches.as_ref()?.digest;
                 *source =
@@ -160,6 +174,12 @@ impl State {
         let attempts = previous.as_ref().map_or(0, |failure| failure.attempts);
         let mut delay = (FIRST_RETRY * 2_u32.pow(attempts.min(8))).min(MAX_RETRY);
         self.running.remove(&step.lane());
+        // The other steps concern only their own volume, or those that wait for them.
+        if matches!(step, Step::Open | Step::Close | Step::Verify(_) | Step::Repair(_))
+            || matches!(result, Ok(Outcome::Measured { .. } | Outcome::StorageFailed))
+        {
+            self.scope = Scope::All;
+        }
         let is_damage = matches!(result, Err(Fault::DamagedAmong(..)));
         let error = match result {
             Ok(outcome) => {
@@ -269,7 +289,7 @@ impl State {
                 let origin = record.matches.as_ref().filter(|head| !head.name.contains(&record.volume_id));
                 let origin = origin.map(|head| head.digest.clone());
                 let copy = LocalCopy { unsaved: true, origin, ..LocalCopy::new(record, false, now) };
-                self.copies.insert(copy.record.copy_id, copy);
+                self.insert_copy(copy);
             }
             (Step::Mount(mut record), Outcome::Mounted { mounted, clean_at, repaired }) => {
                 record.repaired |= repaired;
@@ -298,7 +318,7 @@ impl State {
             }
             (Step::Remove(record), _) => {
                 self.shortfall = self.shortfall.saturating_sub(record.used_bytes);
-                self.copies.remove(&record.copy_id);
+                self.remove_copy(record.copy_id);
             }
             (Step::Evict(digest), _) => {
                 let mut pools = self.plan.as_ref()?.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());

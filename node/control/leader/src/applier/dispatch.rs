@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::sessions::Sessions;
+use crate::sessions::{DirtyVolumes, Sessions};
 use crate::waiters::Waiters;
 
 /// How much history is read at once.
@@ -121,11 +121,11 @@ fn wake_for_volumes(event: &Event, sessions: &Sessions) {
         _ => false,
     };
     if concerns_all {
-        sessions.all().iter().for_each(|session| session.dirty.mark_volumes());
+        sessions.all().iter().for_each(|session| session.dirty.mark_volumes(DirtyVolumes::All));
     } else if let Some(volume) = &subject.volume {
         sessions.copies.wake(volume.id());
         if let Some(session) = subject.agent.as_ref().and_then(|agent| sessions.get(agent)) {
-            session.dirty.mark_volumes();
+            session.dirty.mark_volumes(DirtyVolumes::one(volume.id()));
         }
     }
 }

@@ -46,7 +46,7 @@ use super::wire;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
 use crate::secrets::Secrets;
-use crate::sessions::{CopyIndex, Marked, Session, Turns};
+use crate::sessions::{CopyIndex, DirtyVolumes, Marked, Session, Turns};
 
 /// The most sandboxes for which the state is read in place, which blocks the state machine.
 const FEW: usize = 64;
@@ -226,7 +226,7 @@ impl Worker {
         let may_be_late =
             self.sent_at.len() + self.orphans.len() + self.undecided.len() + self.unconfirmed.len();
         self.with_state(replica, may_be_late, Self::look_after_in);
-        if self.volumes.as_ref().is_some_and(|volumes| volumes.is_retry_due()) {
+        if self.volumes.as_ref().is_some_and(|volumes| volumes.is_review_due()) {
             self.sync_volumes_now(replica);
         }
     }
@@ -282,7 +282,8 @@ impl Worker {
             self.reconcile_all(&state);
             return;
         }
-        if marked.volumes {
+        if !marked.volumes.is_empty() {
+            self.mark_volumes(marked.volumes);
             self.sync_volumes_now(replica);
         }
         let ids = marked.sandboxes;
@@ -292,6 +293,7 @@ impl Worker {
     }
 
     fn reconcile_all(&mut self, state: &State) {
+        self.mark_volumes(DirtyVolumes::All);
         self.sync_volumes(state);
         let Some(view) = &self.view else { return };
         let agent = &self.session.spec.agent_id;
@@ -319,10 +321,10 @@ impl Worker {
             }
             self.note_unknown(state, &id);
             // A sandbox that has run changes the assignments of its volumes, without an event about them.
-            if self.volumes.as_ref().is_some_and(|volumes| volumes.has_assignments())
-                && state.sandbox(&id).is_some_and(has_volumes)
+            if self.volumes.as_ref().is_some_and(|volumes| volumes.has_volumes())
+                && let Some(sandbox) = state.sandbox(&id).filter(|sandbox| has_volumes(sandbox))
             {
-                self.sync_volumes(state);
+                self.sync_volumes_of(state, sandbox);
             }
         }
         self.publish_unknown();

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use sandkeeper_statemachine::VolumeId;
 
-use super::dirty::Dirty;
+use super::dirty::{Dirty, DirtyVolumes};
 
 /// The workers to wake for each volume. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -42,30 +42,34 @@ impl CopyIndex {
     /// Wakes the workers whose agents have a copy of the volume.
     pub(crate) fn wake(&self, volume: VolumeId) {
         let index = self.inner.lock();
-        index.workers.range((volume, 0)..=(volume, u64::MAX)).for_each(|(_, dirty)| dirty.mark_volumes());
+        index
+            .workers
+            .range((volume, 0)..=(volume, u64::MAX))
+            .for_each(|(_, dirty)| dirty.mark_volumes(DirtyVolumes::one(volume)));
     }
 }
 
 impl CopySubscription {
     /// Replaces the volumes that wake this worker.
-    pub(crate) fn set(&mut self, volumes: BTreeSet<VolumeId>) {
-        if volumes == self.volumes {
-            return;
+    pub(crate) fn set(&mut self, volumes: &BTreeSet<VolumeId>) {
+        for volume in &self.volumes ^ volumes {
+            self.set_one(volume, volumes.contains(&volume));
         }
-        let mut index = self.index.inner.lock();
-        for gone in self.volumes.difference(&volumes) {
-            index.workers.remove(&(*gone, self.number));
+    }
+
+    /// Sets whether a volume wakes this worker.
+    pub(crate) fn set_one(&mut self, volume: VolumeId, wakes: bool) {
+        if wakes && self.volumes.insert(volume) {
+            self.index.inner.lock().workers.insert((volume, self.number), Arc::clone(&self.dirty));
+        } else if !wakes && self.volumes.remove(&volume) {
+            self.index.inner.lock().workers.remove(&(volume, self.number));
         }
-        for new in volumes.difference(&self.volumes) {
-            index.workers.insert((*new, self.number), Arc::clone(&self.dirty));
-        }
-        self.volumes = volumes;
     }
 }
 
 impl Drop for CopySubscription {
     fn drop(&mut self) {
-        self.set(BTreeSet::new());
+        self.set(&BTreeSet::new());
     }
 }
 
@@ -80,12 +84,12 @@ mod tests {
         let (index, dirty) = (CopyIndex::default(), Arc::new(Dirty::default()));
         let wakes = |volume| {
             index.wake(VolumeId::from_u128(volume));
-            dirty.take().now_or_never().is_some_and(|marked| marked.volumes)
+            dirty.take().now_or_never().is_some_and(|marked| !marked.volumes.is_empty())
         };
         let mut subscription = index.subscribe(Arc::clone(&dirty));
-        subscription.set([1, 2].map(VolumeId::from_u128).into());
+        subscription.set(&[1, 2].map(VolumeId::from_u128).into());
         assert_eq!([1, 2, 3].map(wakes), [true, true, false]);
-        subscription.set([2, 3].map(VolumeId::from_u128).into());
+        subscription.set(&[2, 3].map(VolumeId::from_u128).into());
         assert_eq!([1, 2, 3].map(wakes), [false, true, true]);
         drop(subscription);
         assert!(index.inner.lock().workers.is_empty());

@@ -16,7 +16,7 @@ use std::time::Duration;
 pub(crate) use copies::{CopyIndex, CopySubscription};
 use departed::Departed;
 pub use dirty::Dirty;
-pub(crate) use dirty::Marked;
+pub(crate) use dirty::{DirtyVolumes, Marked};
 use parking_lot::Mutex;
 pub use pings::Pings;
 use sandkeeper_proto::v1;

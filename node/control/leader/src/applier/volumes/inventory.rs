@@ -1,9 +1,12 @@
 //! Decodes an agent's volume inventory, which is untrusted input.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_PINNED_VOLUMES, MAX_VOLUME_BYTES};
 use sandkeeper_statemachine::{
-    AgentId, Checkpoint, CheckpointOffer, CopyFault, FaultKind, LocalCopy, State, Timestamp, VolumeName,
+    AgentId, Checkpoint, CheckpointOffer, CopyFault, FaultKind, LocalCopy, State, Timestamp, VolumeId,
+    VolumeName,
 };
 use sandkeeper_store::{CheckpointRef, Target};
 use uuid::Uuid;
@@ -21,11 +24,16 @@ pub(super) const MAX_ORDERS: usize = 128;
 /// The length of a BLAKE3 digest in hex.
 const DIGEST_CHARS: usize = 64;
 
+/// A copy, with its salvage upload if that is complete.
+type ReportedCopy = (LocalCopy, Option<Checkpoint>);
+
 /// The valid part of an agent's inventory.
 #[derive(Debug, Default)]
 pub(in crate::applier) struct Inventory {
-    /// Each copy, with its salvage upload if that is complete.
-    pub copies: Vec<(LocalCopy, Option<Checkpoint>)>,
+    /// By the ids of the volume and of the copy.
+    pub copies: BTreeMap<(VolumeId, Uuid), ReportedCopy>,
+    /// In a partial inventory, the volumes whose copies it replaces.
+    pub changed: Option<BTreeSet<VolumeId>>,
     pub offers: Vec<CheckpointOffer>,
     pub faults: Vec<CopyFault>,
     /// The name of each checkpoint that the agent has found damaged, and the reason.
@@ -47,7 +55,7 @@ impl Inventory {
         }
         for wire in wire.copies.into_iter().take(MAX_COPIES) {
             match copy(wire, cluster) {
-                Ok(copy) => inventory.copies.push(copy),
+                Ok(copy) => drop(inventory.copies.insert((copy.0.volume, copy.0.id), copy)),
                 Err(problem) => drop(inventory.problem.get_or_insert(problem)),
             }
         }
@@ -73,7 +81,33 @@ impl Inventory {
             wire.damage.into_iter().take(MAX_ORDERS).filter(|wire| wire.checkpoint.len() <= MAX_NAME_BYTES);
         let reason = |text: String| text[..text.floor_char_boundary(MAX_REASON_BYTES)].to_owned();
         inventory.damage = damage.map(|wire| (wire.checkpoint, reason(wire.reason))).collect();
+        inventory.changed = wire.changed.map(|changed| {
+            changed.volume_ids.iter().take(MAX_COPIES).filter_map(|id| Uuid::try_parse(id).ok()).collect()
+        });
         inventory
+    }
+
+    /// Takes over the next inventory of the agent. Returns the volumes that it names, if it is partial.
+    pub(in crate::applier) fn update(&mut self, next: Self) -> Option<BTreeSet<VolumeId>> {
+        let mut copies = std::mem::replace(self, next).copies;
+        let changed = self.changed.take()?;
+        for volume in &changed {
+            copies.extract_if((*volume, Uuid::nil())..=(*volume, Uuid::max()), |_, _| true).for_each(drop);
+        }
+        let named =
+            std::mem::take(&mut self.copies).into_iter().filter(|((volume, _), _)| changed.contains(volume));
+        copies.extend(named.take(MAX_COPIES - copies.len()));
+        self.copies = copies;
+        Some(changed)
+    }
+
+    pub(in crate::applier) fn copies_of(&self, volume: VolumeId) -> impl Iterator<Item = &ReportedCopy> {
+        self.copies.range((volume, Uuid::nil())..=(volume, Uuid::max())).map(|(_, copy)| copy)
+    }
+
+    /// The volumes of which the agent has a copy.
+    pub(in crate::applier) fn volumes(&self) -> BTreeSet<VolumeId> {
+        self.copies.keys().map(|(volume, _)| *volume).collect()
     }
 }
 
@@ -99,7 +133,7 @@ fn repair(wire: v1::RepairOffer, cluster: Uuid) -> Result<(String, Uuid, Option<
     Ok((name, id, replacement.transpose()?))
 }
 
-fn copy(wire: v1::VolumeCopy, cluster: Uuid) -> Result<(LocalCopy, Option<Checkpoint>), String> {
+fn copy(wire: v1::VolumeCopy, cluster: Uuid) -> Result<ReportedCopy, String> {
     let id = uuid("copy.copy_id", &wire.copy_id)?;
     let namespace = named("copy.namespace", wire.namespace.parse())?;
     let copy = LocalCopy {

@@ -6,11 +6,13 @@ mod repairs;
 mod tests;
 
 use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentId, Capabilities, CopyVerdict, LocalCopy, Sandbox, State, Volume, VolumeCommand, VolumeSnapshot,
+    AgentId, Capabilities, CopyVerdict, LocalCopy, Sandbox, State, Volume, VolumeCommand, VolumeId,
+    VolumeSnapshot,
 };
 use uuid::Uuid;
 
@@ -21,26 +23,94 @@ use crate::wire::{checkpoint, volume_kind};
 const DEPENDENTS_PER_COPY: usize = 8;
 const MAX_DEPENDENTS: usize = 1_024;
 
-/// The plan for an agent, given its last inventory.
+/// An agent's plan, or what it says about some volumes.
+#[derive(Debug, PartialEq)]
+pub(super) struct Plan {
+    /// All but the assignments and the orders.
+    common: v1::VolumePlan,
+    /// None of them is empty.
+    parts: BTreeMap<VolumeId, Part>,
+}
+
+/// What a plan says about one volume.
+#[derive(Debug, Default, PartialEq)]
+struct Part {
+    assignment: Option<v1::VolumeAssignment>,
+    orders: Vec<v1::CopyOrder>,
+}
+
+impl Plan {
+    pub(super) fn volume_count(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// The message for a plan of [`all_volumes`].
+    pub(super) fn complete(&self) -> v1::VolumePlan {
+        with_parts(self.common.clone(), self.parts.values())
+    }
+
+    /// Those of `volumes` about which `sent` says something else. `None` if the difference needs a complete plan.
+    pub(super) fn changes_from(&self, sent: &Self, volumes: &BTreeSet<VolumeId>) -> Option<Vec<VolumeId>> {
+        let changed = volumes.iter().copied().filter(|id| self.parts.get(id) != sent.parts.get(id));
+        (self.common == sent.common).then(|| changed.collect())
+    }
+
+    /// The message that changes these volumes in the plan of `base_sequence`.
+    pub(super) fn partial(&self, volumes: &[VolumeId], base_sequence: u64) -> v1::VolumePlan {
+        let changed = Some(v1::ChangedVolumes { volume_ids: volumes.iter().map(Uuid::to_string).collect() });
+        let empty = v1::VolumePlan { changed, base_sequence, ..v1::VolumePlan::default() };
+        with_parts(empty, volumes.iter().filter_map(|id| self.parts.get(id)))
+    }
+
+    /// Takes over what `newer` says about these volumes.
+    pub(super) fn update(&mut self, mut newer: Self, volumes: &[VolumeId]) {
+        for id in volumes {
+            self.parts.remove(id);
+            self.parts.extend(newer.parts.remove_entry(id));
+        }
+    }
+}
+
+fn with_parts<'a>(mut plan: v1::VolumePlan, parts: impl Iterator<Item = &'a Part>) -> v1::VolumePlan {
+    for part in parts {
+        plan.assignments.extend(part.assignment.clone());
+        plan.orders.extend_from_slice(&part.orders);
+    }
+    plan
+}
+
+/// The volumes that are pinned to an agent, or of which it has a copy.
+pub(super) fn all_volumes(state: &State, agent: &AgentId, inventory: &Inventory) -> BTreeSet<VolumeId> {
+    state.volumes_pinned_to(agent).map(|volume| volume.id).chain(inventory.volumes()).collect()
+}
+
+/// An agent's plan for these volumes, given its last inventory.
 pub(super) fn plan(
     state: &State,
     agent: &AgentId,
     inventory: &Inventory,
+    volumes: &BTreeSet<VolumeId>,
     checkpoint_interval: Duration,
-) -> v1::VolumePlan {
+) -> Plan {
     let features = state.agent(agent).map(|agent| &agent.spec.effective_capabilities().features);
     let has_vms = features.is_some_and(|features| features.contains(Capabilities::VIRTUAL_MACHINES));
     // An older agent would check the file system of a snapshot that a virtual machine has written.
     let is_usable =
         |pool: &v1::ReadyPool| has_vms || pool.checkpoint.as_ref().is_some_and(|data| !data.vm_written);
-    v1::VolumePlan {
+    let common = v1::VolumePlan {
         store_url: state.volume_store().unwrap_or_default().to_owned(),
         checkpoint_interval_millis: u64::try_from(checkpoint_interval.as_millis()).unwrap_or(u64::MAX),
-        assignments: state.volumes_pinned_to(agent).filter_map(assignment).collect(),
         pools: state.ready_snapshots().filter_map(pool).filter(is_usable).collect(),
-        orders: orders(state, agent, inventory),
         repairs: repairs::orders(state, inventory),
-    }
+        ..v1::VolumePlan::default()
+    };
+    let mut budget = MAX_DEPENDENTS;
+    let parts = volumes.iter().map(|id| {
+        let pinned = state.volume(id).filter(|volume| volume.pinned_to() == Some(agent));
+        let orders = inventory.copies_of(*id).filter_map(|(copy, _)| order(state, agent, copy, &mut budget));
+        (*id, Part { assignment: pinned.and_then(assignment), orders: orders.collect() })
+    });
+    Plan { common, parts: parts.filter(|(_, part)| *part != Part::default()).collect() }
 }
 
 fn assignment(volume: &Volume) -> Option<v1::VolumeAssignment> {
@@ -69,20 +139,11 @@ fn pool(snapshot: &VolumeSnapshot) -> Option<v1::ReadyPool> {
     Some(v1::ReadyPool { snapshot_id: snapshot.id.to_string(), checkpoint, clones: snapshot.ready })
 }
 
-fn orders(state: &State, agent: &AgentId, inventory: &Inventory) -> Vec<v1::CopyOrder> {
-    let mut budget = MAX_DEPENDENTS;
-    let mut order = |copy: &LocalCopy| {
-        let action = action(state, agent, copy)?;
-        let dependents: Vec<_> = dependents(state, copy).take(budget).collect();
-        budget -= dependents.len();
-        Some(v1::CopyOrder {
-            copy_id: copy.id.to_string(),
-            pin: copy.pin.0,
-            action: action.into(),
-            dependents,
-        })
-    };
-    inventory.copies.iter().filter_map(|(copy, _)| order(copy)).collect()
+fn order(state: &State, agent: &AgentId, copy: &LocalCopy, budget: &mut usize) -> Option<v1::CopyOrder> {
+    let action = action(state, agent, copy)?.into();
+    let dependents: Vec<_> = dependents(state, copy).take(*budget).collect();
+    *budget -= dependents.len();
+    Some(v1::CopyOrder { copy_id: copy.id.to_string(), pin: copy.pin.0, action, dependents })
 }
 
 /// The checkpoint that a copy matches, if it has another name by now, and the newest snapshots of the copy's volume.
@@ -110,7 +171,13 @@ fn action(state: &State, agent: &AgentId, copy: &LocalCopy) -> Option<v1::CopyAc
 }
 
 /// The commands that follow from an inventory and would change the state, each with the id of what it is about.
-pub(super) fn proposals(state: &State, agent: &AgentId, inventory: &Inventory) -> Vec<(Uuid, VolumeCommand)> {
+/// Only the copies of `volumes` are considered for salvage.
+pub(super) fn proposals(
+    state: &State,
+    agent: &AgentId,
+    inventory: &Inventory,
+    volumes: &BTreeSet<VolumeId>,
+) -> Vec<(Uuid, VolumeCommand)> {
     let reports = repairs::proposals(state, inventory);
     // Damage to a head is recorded before its successor, so that the history shows it and snapshots of it are repaired.
     let is_reported = |name: &String| {
@@ -124,7 +191,7 @@ pub(super) fn proposals(state: &State, agent: &AgentId, inventory: &Inventory) -
             && !offer.parent.iter().any(is_reported)
     });
     let offers = accepted.map(|offer| (offer.volume, VolumeCommand::Offer(offer.clone())));
-    let salvages = inventory.copies.iter().filter_map(|(copy, salvaged)| {
+    let salvages = volumes.iter().flat_map(|id| inventory.copies_of(*id)).filter_map(|(copy, salvaged)| {
         let command = match state.copy_verdict(agent, copy) {
             CopyVerdict::StartSalvage => {
                 VolumeCommand::StartSalvage { agent: agent.clone(), copy: copy.clone() }

@@ -21,7 +21,7 @@ pub(super) fn orders(state: &State, inventory: &Inventory) -> Vec<v1::RepairOrde
     }
     // The copies by the volumes whose data they have had, and by the checkpoint that they match.
     let (mut by_volume, mut by_name) = (HashMap::<Uuid, Vec<Uuid>>::new(), HashMap::new());
-    for (copy, _) in &inventory.copies {
+    for (copy, _) in inventory.copies.values() {
         let source = state.volume(&copy.volume).and_then(|volume| volume.snapshot.as_ref());
         for id in [copy.volume].into_iter().chain(source.map(|(snapshot, _)| *snapshot)) {
             by_volume.entry(id).or_default().push(copy.id);
@@ -29,7 +29,7 @@ pub(super) fn orders(state: &State, inventory: &Inventory) -> Vec<v1::RepairOrde
         by_name.extend(copy.matches.as_deref().map(|name| (name, copy.id)));
     }
     let reported: HashSet<_> = inventory.damage.iter().map(|(name, _)| name.as_str()).collect();
-    let own = inventory.copies.iter().filter_map(|(copy, _)| state.reference(&copy.volume));
+    let own = inventory.copies.values().filter_map(|(copy, _)| state.reference(&copy.volume));
     let named = reported.iter().filter_map(|name| state.references_to(name).next());
     let mut orders = BTreeMap::new();
     for found in own.chain(state.damaged_references().take(MAX_SCANNED)).chain(named) {

@@ -8,6 +8,7 @@ use super::inventory::MAX_COPIES;
 use super::*;
 
 const COPY: Uuid = Uuid::from_u128(0xc0);
+const INTERVAL: Duration = Duration::from_secs(60);
 
 fn decode(world: &World, copies: &[v1::VolumeCopy], offers: &[v1::CheckpointOffer]) -> Inventory {
     let wire = v1::VolumeInventory { copies: copies.to_vec(), offers: offers.to_vec(), ..Default::default() };
@@ -15,7 +16,11 @@ fn decode(world: &World, copies: &[v1::VolumeCopy], offers: &[v1::CheckpointOffe
 }
 
 fn plan_for(world: &World, copies: &[v1::VolumeCopy]) -> v1::VolumePlan {
-    plan(&world.state, &agent(), &decode(world, copies, &[]), Duration::from_secs(60))
+    whole_plan(world, &agent(), &decode(world, copies, &[])).complete()
+}
+
+fn whole_plan(world: &World, agent: &AgentId, inventory: &Inventory) -> Plan {
+    plan(&world.state, agent, inventory, &all_volumes(&world.state, agent, inventory), INTERVAL)
 }
 
 fn actions(world: &World, copy: &v1::VolumeCopy) -> Vec<CopyAction> {
@@ -24,7 +29,8 @@ fn actions(world: &World, copy: &v1::VolumeCopy) -> Vec<CopyAction> {
 
 /// Decides what follows from the inventory, and returns how many commands that took.
 fn follow(world: &mut World, copies: &[v1::VolumeCopy], offers: &[v1::CheckpointOffer]) -> usize {
-    let commands = proposals(&world.state, &agent(), &decode(world, copies, offers));
+    let inventory = decode(world, copies, offers);
+    let commands = proposals(&world.state, &agent(), &inventory, &inventory.volumes());
     let count = commands.len();
     for (_, command) in commands {
         let before = world.state.revision();
@@ -76,7 +82,7 @@ fn an_assignment_follows_its_volume_until_the_final_checkpoint() {
     assert_eq!((first.next_sequence, first.checkpoint_request), (1, 0));
     let mounts = attached(&world.state, world.state.sandbox(&id).unwrap());
     assert_eq!((mounts[0].path.as_str(), mounts[0].attachment), ("/home/agent", first.attachment));
-    let other = plan(&world.state, &"a2".parse().unwrap(), &Inventory::default(), Duration::from_secs(60));
+    let other = whole_plan(&world, &"a2".parse().unwrap(), &Inventory::default()).complete();
     assert_eq!(other, empty);
 
     world.run_volume(VolumeCommand::RequestCheckpoint(home.clone()));
@@ -194,7 +200,9 @@ fn an_invalid_offer_is_reported_and_does_not_block_the_others() {
 fn copies_are_bounded_and_invalid_ones_get_no_order() {
     let (world, copy) = broken_pin();
     let obsolete = v1::VolumeCopy { pin: 1, ..copy };
-    assert_eq!(plan_for(&world, &vec![obsolete.clone(); MAX_COPIES + 1]).orders.len(), MAX_COPIES);
+    let numbered = |id| v1::VolumeCopy { copy_id: Uuid::from_u128(id).to_string(), ..obsolete.clone() };
+    let many: Vec<_> = (1..).take(MAX_COPIES + 1).map(numbered).collect();
+    assert_eq!(plan_for(&world, &many).orders.len(), MAX_COPIES);
     for bad in [
         v1::VolumeCopy { copy_id: "../x".into(), ..obsolete.clone() },
         v1::VolumeCopy { cluster_id: String::new(), ..obsolete.clone() },
@@ -203,4 +211,30 @@ fn copies_are_bounded_and_invalid_ones_get_no_order() {
     ] {
         assert_eq!(actions(&world, &bad), [], "{bad:?}");
     }
+}
+
+#[test]
+fn partial_plans_and_inventories_add_up_to_complete_ones() {
+    let mut world = World::with_volumes();
+    let ((_, other), (id, home)) = (world.run_with_home("db"), world.run_with_home("web"));
+    let other = v1::VolumeCopy { copy_id: Uuid::max().to_string(), ..copy_of(&world, &other) };
+    let mut inventory = decode(&world, &[other, copy_of(&world, &home)], &[]);
+    let mut sent = whole_plan(&world, &agent(), &inventory);
+    let volumes = BTreeSet::from([world.volume(&home).id]);
+    let mut send = |world: &World, inventory: &Inventory| {
+        let newer = plan(&world.state, &agent(), inventory, &volumes, INTERVAL);
+        let changed = newer.changes_from(&sent, &volumes).unwrap();
+        let message = newer.partial(&changed, 1);
+        sent.update(newer, &changed);
+        assert_eq!(sent, whole_plan(world, &agent(), inventory));
+        [changed.len(), message.assignments.len(), message.orders.len()]
+    };
+    assert_eq!(send(&world, &inventory), [0, 0, 0]);
+    world.stop(&id);
+    assert_eq!(send(&world, &inventory), [1, 1, 0]);
+    world.checkpoint(&home, true);
+    assert_eq!(send(&world, &inventory), [1, 0, 1]);
+    inventory.update(Inventory { changed: Some(volumes.clone()), ..Inventory::default() });
+    assert_eq!(inventory.copies.len(), 1);
+    assert_eq!(send(&world, &inventory), [1, 0, 0]);
 }

@@ -34,7 +34,7 @@ impl Worker {
             return;
         }
         // The agent can mount only what its plan assigns to it.
-        if has_volumes(sandbox) && !self.sync_volumes(state) {
+        if has_volumes(sandbox) && !self.sync_volumes_of(state, sandbox) {
             let retried =
                 if self.plan_waits_for_outbox() { &mut self.wants_outbox } else { &mut self.undecided };
             retried.insert(id.clone());

@@ -1,4 +1,7 @@
 //! Keeps an agent's volume plan current, and hands its offers and salvage steps to the decider.
+//!
+//! An event or a partial inventory marks its volumes, and only those are planned and sent again. The order for a copy can
+//! also depend on other volumes and on snapshots, so a *review* of the whole plan follows within a few seconds.
 
 use std::collections::{BTreeSet, HashMap};
 use std::error::Error;
@@ -7,7 +10,9 @@ use std::time::Duration;
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
-use sandkeeper_statemachine::{Actor, Command, Request, Revision, State, VOLUMES_SINCE, VolumeCommand};
+use sandkeeper_statemachine::{
+    Actor, Command, Request, Revision, Sandbox, State, VOLUMES_SINCE, VolumeCommand, VolumeId,
+};
 use sandkeeper_store::{CheckpointRef, Store};
 use tokio::time::Instant;
 use tracing::{debug, warn};
@@ -16,14 +21,16 @@ use uuid::Uuid;
 use super::Worker;
 use super::pending::Finished;
 use super::sending::{MAX_RETRY, REPORT_DEADLINE, RETRY};
-use crate::applier::volumes::{Inventory, plan, proposals};
-use crate::sessions::CopySubscription;
+use crate::applier::volumes::{Inventory, Plan, all_volumes, plan, proposals};
+use crate::sessions::{CopySubscription, DirtyVolumes};
 use crate::wire::stored;
 
 /// The most volume commands of one agent that are in flight to the decider.
 const MAX_PROPOSALS: usize = 64;
 /// The delay before repeating a command that was decided without effect, for example at the limit of snapshots.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
+/// The time from planning some volumes to the review of all.
+const REVIEW_AFTER: Duration = Duration::from_secs(5);
 
 /// The volume state of a worker whose agent supports volumes.
 pub(super) struct VolumeSync {
@@ -31,8 +38,14 @@ pub(super) struct VolumeSync {
     inventory: Inventory,
     subscription: CopySubscription,
     sent: Option<SentPlan>,
-    /// The revision from which the sent plan was computed. `None` if the plan must be computed again.
-    planned_at: Option<Revision>,
+    /// The agent has sent a complete inventory, and accepts partial plans.
+    is_incremental: bool,
+    dirty: DirtyVolumes,
+    /// The volumes with a copy from which a command follows. They are part of every pass.
+    salvaging: BTreeSet<VolumeId>,
+    /// The revision of the last review. `None` if the inventory or the proposals have changed since.
+    reviewed_at: Option<Revision>,
+    next_review: Option<Instant>,
     /// The plan did not fit into the outbox.
     wants_outbox: bool,
     /// The last command about each volume or copy, for as long as it follows from the inventory.
@@ -43,8 +56,10 @@ pub(super) struct VolumeSync {
 }
 
 struct SentPlan {
-    plan: v1::VolumePlan,
+    plan: Plan,
     sequence: u64,
+    /// The newest sequence that the agent has acknowledged since the last complete plan.
+    acknowledged: u64,
     /// When to send it again, and the delay that led to that time. `None` once the agent has acknowledged it.
     resend: Option<(Instant, Duration)>,
 }
@@ -62,7 +77,11 @@ impl VolumeSync {
             inventory: Inventory::default(),
             subscription,
             sent: None,
-            planned_at: None,
+            is_incremental: false,
+            dirty: DirtyVolumes::All,
+            salvaging: BTreeSet::new(),
+            reviewed_at: None,
+            next_review: None,
             wants_outbox: false,
             proposed: HashMap::new(),
             in_flight: 0,
@@ -73,9 +92,9 @@ impl VolumeSync {
     /// Forgets the plan and the inventory, when the agent must register again.
     pub(super) fn reset(&mut self) {
         self.inventory = Inventory::default();
-        self.subscription.set(BTreeSet::new());
-        (self.sent, self.planned_at, self.next_retry) = (None, None, None);
-        self.wants_outbox = false;
+        self.subscription.set(&BTreeSet::new());
+        (self.sent, self.reviewed_at, self.next_review, self.next_retry) = (None, None, None, None);
+        (self.dirty, self.is_incremental, self.wants_outbox) = (DirtyVolumes::All, false, false);
     }
 
     pub(super) fn wants_outbox(&self) -> bool {
@@ -83,17 +102,22 @@ impl VolumeSync {
     }
 
     /// Whether the last plan has a volume.
-    pub(super) fn has_assignments(&self) -> bool {
-        self.sent.as_ref().is_some_and(|sent| !sent.plan.assignments.is_empty())
+    pub(super) fn has_volumes(&self) -> bool {
+        self.sent.as_ref().is_some_and(|sent| sent.plan.volume_count() > 0)
     }
 
-    pub(super) fn is_retry_due(&self) -> bool {
-        self.next_retry.is_some_and(|at| at <= Instant::now())
+    pub(super) fn is_review_due(&self) -> bool {
+        self.next_retry.into_iter().chain(self.next_review).any(|at| at <= Instant::now())
     }
 
-    /// About how many records a plan reads.
-    fn size(&self) -> usize {
-        self.inventory.copies.len() + self.sent.as_ref().map_or(0, |sent| sent.plan.assignments.len())
+    /// About how many records the next pass reads. Any copy may be the source of a repair.
+    fn size(&self, has_damage: bool) -> usize {
+        match &self.dirty {
+            DirtyVolumes::Only(ids) if self.is_incremental && !has_damage && !self.is_review_due() => {
+                ids.len() + self.salvaging.len() + self.inventory.offers.len()
+            }
+            _ => self.inventory.copies.len() + self.sent.as_ref().map_or(0, |sent| sent.plan.volume_count()),
+        }
     }
 
     fn schedule_retry(&mut self) {
@@ -125,46 +149,98 @@ async fn check_replacement(
 }
 
 impl Worker {
+    /// Adds volumes to the next pass of [`Self::sync_volumes`].
+    pub(super) fn mark_volumes(&mut self, dirty: DirtyVolumes) {
+        if let Some(volumes) = &mut self.volumes {
+            volumes.dirty.add(dirty);
+        }
+    }
+
+    /// Runs [`Self::sync_volumes`] for a sandbox's volumes, whose events may not have been dispatched yet.
+    pub(super) fn sync_volumes_of(&mut self, state: &State, sandbox: &Sandbox) -> bool {
+        let mounts = sandbox.spec.template.mounts().iter();
+        self.mark_volumes(DirtyVolumes::Only(mounts.map(|mount| mount.volume).collect()));
+        self.sync_volumes(state)
+    }
+
     /// Runs [`Self::sync_volumes`] on the newest state.
     pub(super) fn sync_volumes_now(&mut self, replica: &Replica) {
-        let Some(size) = self.volumes.as_ref().map(|volumes| volumes.size()) else { return };
+        let Some(volumes) = &self.volumes else { return };
+        let size = volumes.size(replica.look(|view| view.state.damaged_count() > 0));
         self.with_state(replica, size, |worker, state| {
             worker.sync_volumes(state);
         });
     }
 
     /// Sends the plan if it has changed or is overdue, and proposes what follows from the inventory. Returns whether
-    /// the agent has been sent the plan of this state.
+    /// the agent has been sent what this state plans for the marked volumes.
     pub(super) fn sync_volumes(&mut self, state: &State) -> bool {
         let Some(mut volumes) = self.volumes.take() else { return false };
         if self.view.is_none() || state.cluster_version() < VOLUMES_SINCE || !self.is_registered(state) {
             volumes.reset();
-        } else if volumes.planned_at != Some(state.revision()) || volumes.is_retry_due() {
-            volumes.wants_outbox = !self.send_plan(&mut volumes, state);
-            volumes.planned_at = (!volumes.wants_outbox).then(|| state.revision());
-            self.propose(&mut volumes, state);
+        } else if volumes.reviewed_at == Some(state.revision()) && !volumes.is_review_due() {
+            volumes.dirty = DirtyVolumes::default();
+        } else {
+            let ids =
+                self.send_changes(&mut volumes, state).unwrap_or_else(|| self.review(&mut volumes, state));
+            self.propose(&mut volumes, state, ids);
             volumes.schedule_retry();
         }
-        self.volumes.insert(volumes).planned_at.is_some()
+        self.volumes.insert(volumes).dirty.is_empty()
+    }
+
+    /// Plans the marked volumes, and returns them. `None` if a partial plan will not do, or the outbox is full.
+    fn send_changes(&mut self, volumes: &mut VolumeSync, state: &State) -> Option<BTreeSet<VolumeId>> {
+        let DirtyVolumes::Only(mut ids) = std::mem::take(&mut volumes.dirty) else { return None };
+        if !volumes.is_incremental || volumes.is_review_due() {
+            return None;
+        }
+        ids.append(&mut volumes.salvaging);
+        let (sent, now) = (volumes.sent.as_mut()?, Instant::now());
+        let plan =
+            plan(state, &self.session.spec.agent_id, &volumes.inventory, &ids, volumes.checkpoint_interval);
+        let changed = plan.changes_from(&sent.plan, &ids)?;
+        if !changed.is_empty() {
+            sent.sequence = self.send(Body::VolumePlan(plan.partial(&changed, sent.sequence)))?;
+            sent.resend.get_or_insert((now + RETRY, RETRY));
+            sent.plan.update(plan, &changed);
+        }
+        volumes.next_review.get_or_insert(now + REVIEW_AFTER);
+        Some(ids)
+    }
+
+    /// Plans all volumes, and returns them.
+    fn review(&mut self, volumes: &mut VolumeSync, state: &State) -> BTreeSet<VolumeId> {
+        let agent = &self.session.spec.agent_id;
+        let ids = all_volumes(state, agent, &volumes.inventory);
+        let plan = plan(state, agent, &volumes.inventory, &ids, volumes.checkpoint_interval);
+        volumes.wants_outbox = !self.send_plan(volumes, plan);
+        if volumes.wants_outbox {
+            volumes.dirty = DirtyVolumes::All;
+        }
+        volumes.reviewed_at = (!volumes.wants_outbox).then(|| state.revision());
+        volumes.next_review = None;
+        ids
     }
 
     /// Returns false if the outbox is full.
-    fn send_plan(&mut self, volumes: &mut VolumeSync, state: &State) -> bool {
-        let plan = plan(state, &self.session.spec.agent_id, &volumes.inventory, volumes.checkpoint_interval);
+    fn send_plan(&mut self, volumes: &mut VolumeSync, plan: Plan) -> bool {
         let now = Instant::now();
         let delay = match volumes.sent.as_ref().filter(|sent| sent.plan == plan).map(|sent| sent.resend) {
             None => RETRY,
             Some(Some((at, delay))) if at <= now => (delay * 2).min(MAX_RETRY),
             Some(_) => return true,
         };
-        let Some(sequence) = self.send(Body::VolumePlan(plan.clone())) else { return false };
-        volumes.sent = Some(SentPlan { plan, sequence, resend: Some((now + delay, delay)) });
+        let Some(sequence) = self.send(Body::VolumePlan(plan.complete())) else { return false };
+        volumes.sent = Some(SentPlan { plan, sequence, acknowledged: 0, resend: Some((now + delay, delay)) });
         true
     }
 
-    fn propose(&self, volumes: &mut VolumeSync, state: &State) {
+    fn propose(&self, volumes: &mut VolumeSync, state: &State, mut ids: BTreeSet<VolumeId>) {
         let (agent, now) = (&self.session.spec.agent_id, Instant::now());
-        let wanted: HashMap<_, _> = proposals(state, agent, &volumes.inventory).into_iter().collect();
+        let wanted: HashMap<_, _> = proposals(state, agent, &volumes.inventory, &ids).into_iter().collect();
+        ids.retain(|id| volumes.inventory.copies_of(*id).any(|(copy, _)| wanted.contains_key(&copy.id)));
+        volumes.salvaging = ids;
         volumes.proposed.retain(|id, known| {
             known.repeat_at.is_none_or(|at| now < at && wanted.get(id) == Some(&known.command))
         });
@@ -202,7 +278,7 @@ impl Worker {
     pub(super) fn proposed(&mut self, id: Uuid, decided: bool) {
         let Some(volumes) = &mut self.volumes else { return };
         volumes.in_flight -= 1;
-        volumes.planned_at = None;
+        volumes.reviewed_at = None;
         if let Some(proposal) = volumes.proposed.get_mut(&id) {
             proposal.repeat_at = Some(Instant::now() + if decided { REPEAT_AFTER } else { RETRY });
         }
@@ -214,6 +290,19 @@ impl Worker {
         let Some(sent) = &mut volumes.sent else { return };
         if wire.plan_sequence >= sent.sequence {
             sent.resend = None;
+        } else if let Some((at, delay)) =
+            sent.resend.as_mut().filter(|_| wire.plan_sequence > sent.acknowledged)
+        {
+            // The agent keeps up, although a newer plan is on its way.
+            *at = Instant::now() + *delay;
+        }
+        sent.acknowledged = wire.plan_sequence;
+        volumes.schedule_retry();
+        if wire.changed.is_none() {
+            volumes.is_incremental = wire.accepts_partial_plans;
+        } else if !volumes.is_incremental {
+            // It continues an inventory from before the reset. The response to the complete plan follows.
+            return;
         }
         self.with_state(replica, size, |worker, state| {
             let (Some(volumes), agent) = (&mut worker.volumes, &worker.session.spec.agent_id) else { return };
@@ -223,8 +312,16 @@ impl Worker {
             {
                 warn!(%agent, %problem, "ignoring part of an agent's volume inventory");
             }
-            volumes.subscription.set(inventory.copies.iter().map(|(copy, _)| copy.volume).collect());
-            (volumes.inventory, volumes.planned_at) = (inventory, None);
+            volumes.reviewed_at = None;
+            if let Some(changed) = volumes.inventory.update(inventory) {
+                for id in &changed {
+                    volumes.subscription.set_one(*id, volumes.inventory.copies_of(*id).next().is_some());
+                }
+                volumes.dirty.add(DirtyVolumes::Only(changed));
+            } else {
+                volumes.subscription.set(&volumes.inventory.volumes());
+                volumes.dirty = DirtyVolumes::All;
+            }
         });
         // Read the state again after subscribing, so that no event is missed in between.
         self.sync_volumes_now(replica);
