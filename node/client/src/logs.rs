@@ -12,8 +12,11 @@ use crate::client::{Client, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::ClientError;
 use crate::failure::{AGENT_NOT_CONNECTED, Failure, THROTTLED, UPGRADE_REQUIRED, upgrade_required};
 
-/// A stream with positions has a message every second. After this much silence, it moves to another server.
-const SILENCE: Duration = Duration::from_secs(4);
+/// The first and the longest interval between the heartbeats of an idle stream with positions. Each is twice the last.
+const FIRST_HEARTBEAT: Duration = Duration::from_secs(1);
+const LAST_HEARTBEAT: Duration = Duration::from_secs(8);
+/// When a heartbeat is this late, the stream moves to another server.
+const LATE: Duration = Duration::from_secs(3);
 /// The pause before resuming again, if a resumed stream fails without progress.
 const PAUSE: Duration = Duration::from_millis(250);
 
@@ -44,6 +47,8 @@ struct Open {
     stream: Streaming<StreamLogsResponse>,
     /// The first message, if it was read to check that the server resumed.
     first: Option<StreamLogsResponse>,
+    /// The time until the next heartbeat. Zero before the first message.
+    heartbeat: Duration,
 }
 
 impl LogStream {
@@ -93,8 +98,9 @@ impl LogStream {
                 }
                 Some(Err(status)) => status,
                 None => {
+                    let silence = open.heartbeat + LATE;
                     self.silent = self.open.take();
-                    Status::unavailable(format!("the log stream was silent for {} s", SILENCE.as_secs()))
+                    Status::unavailable(format!("the log stream was silent for {} s", silence.as_secs()))
                 }
             };
             (self.open, failed_server) = (None, Some(index));
@@ -166,7 +172,7 @@ impl LogStream {
     }
 
     async fn call(&self, server: usize) -> Result<Open, Status> {
-        let mut request = self.request.clone();
+        let mut request = StreamLogsRequest { heartbeat_backoff: true, ..self.request.clone() };
         // `since` is an age, so it grows while the call is retried. An invalid one is left for the server to reject.
         if let Some(Ok(since)) = request.since.map(Duration::try_from) {
             request.since = since.saturating_add(self.began.elapsed()).try_into().ok();
@@ -174,10 +180,12 @@ impl LogStream {
         let channel = self.client.metadata.attach(self.client.server(server).connections.dedicated());
         let mut stream = crate::stubs::sandbox(channel).stream_logs(request).await?.into_inner();
         if self.request.position.is_empty() {
-            return Ok(Open { server, stream, first: None });
+            return Ok(Open { server, stream, first: None, heartbeat: Duration::ZERO });
         }
         match stream.message().await? {
-            Some(first) if !first.position.is_empty() => Ok(Open { server, stream, first: Some(first) }),
+            Some(first) if !first.position.is_empty() => {
+                Ok(Open { server, stream, first: Some(first), heartbeat: FIRST_HEARTBEAT })
+            }
             _ => Err(upgrade_required("cannot resume the log: the control node or the agent is too old")),
         }
     }
@@ -189,10 +197,16 @@ impl Open {
         if let Some(first) = self.first.take() {
             return Some(Ok(Some(first)));
         }
-        if !has_heartbeats {
-            return Some(self.stream.message().await);
-        }
-        timeout(SILENCE, self.stream.message()).await.ok()
+        let next = self.stream.message();
+        let received =
+            if has_heartbeats { timeout(self.heartbeat + LATE, next).await.ok()? } else { next.await };
+        self.heartbeat = match &received {
+            Ok(Some(message)) if message.data.is_empty() => {
+                (2 * self.heartbeat).clamp(FIRST_HEARTBEAT, LAST_HEARTBEAT)
+            }
+            _ => FIRST_HEARTBEAT,
+        };
+        Some(received)
     }
 }
 

@@ -142,7 +142,7 @@ async fn get_logs(
     let LogQuery { follow, tail_lines, since, timestamps } = call.query;
     let (r#ref, since) = (Some(call.sandbox(sandbox)), since.map(Into::into));
     let request =
-        v1::StreamLogsRequest { r#ref, follow, tail_lines, since, timestamps, position: Vec::new() };
+        v1::StreamLogsRequest { r#ref, follow, tail_lines, since, timestamps, ..Default::default() };
     let mut logs = call.client().continued_by(gateway.own_client()).logs(request).await?;
     // An agent that cannot read the log reports that in its first message, and that error should have its own status.
     let wait = if follow { FIRST_CHUNK_WAIT } else { Duration::MAX };

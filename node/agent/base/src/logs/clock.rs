@@ -1,6 +1,6 @@
 //! Timestamps and trims the logs that workloads write directly.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::fs::{Metadata, OpenOptions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 
+use super::change::Change;
 use super::times;
 use super::times::{Entry, RESOLUTION, Times, append};
 use crate::files::{self, FileFault};
@@ -26,10 +27,16 @@ const BLOCK: u64 = 512;
 
 /// Tracks the size of each log at its last check.
 #[derive(Debug, Default)]
-pub struct Clock(Mutex<HashMap<PathBuf, Seen>>);
+pub struct Clock {
+    known: Mutex<HashMap<PathBuf, Seen>>,
+    /// The logs that the next round checks for the first time.
+    added: Mutex<Vec<PathBuf>>,
+}
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug, Default)]
 struct Seen {
+    /// Until this happens, the log needs no check.
+    change: Option<Change>,
     millis: u64,
     size: u64,
 }
@@ -42,33 +49,55 @@ impl Clock {
     pub fn look(&self, log: &Path) -> io::Result<u64> {
         let mut known = self.known();
         let metadata = std::fs::metadata(log)?;
-        let now = Seen { millis: millis(SystemTime::now()), size: metadata.size() };
+        let (now, size) = (millis(SystemTime::now()), metadata.size());
         let before = match known.get(log) {
             Some(seen) => Some(Entry { millis: seen.millis, offset: seen.size }),
             None => first(log, &metadata)?,
         };
-        if let Some(entry) = before.filter(|entry| entry.offset < now.size) {
+        if let Some(entry) = before.filter(|entry| entry.offset < size) {
             append(&times(log), entry)?;
         }
-        known.insert(log.to_owned(), now);
-        Ok(now.size)
+        let seen = known.entry(log.to_owned()).or_default();
+        (seen.millis, seen.size) = (now, size);
+        Ok(size)
     }
 
-    /// Checks all active logs, and those that just became inactive one last time. Blocks.
-    pub fn look_at_all(&self, written: &BTreeSet<PathBuf>) {
-        let known: BTreeSet<_> = self.known().keys().cloned().collect();
-        for log in known.union(written) {
-            match self.look(log).and_then(|_| shorten(log)) {
-                Ok(()) => {}
-                Err(error) if error.kind() == ErrorKind::NotFound => {}
+    /// Tracks a log until it is removed.
+    pub fn add(&self, log: PathBuf) {
+        self.added.lock().push(log);
+    }
+
+    /// Checks and trims the logs that may have changed. Blocks.
+    pub fn look_at_changed(&self) {
+        for log in self.take_due() {
+            let change = Change::of(&log);
+            match self.look(&log).and_then(|_| shorten(&log)) {
+                Ok(()) => {
+                    self.known().entry(log).and_modify(|seen| seen.change = change);
+                }
+                Err(error) if error.kind() == ErrorKind::NotFound => drop(self.known().remove(&log)),
                 // The log itself is unchanged.
                 Err(error) => {
-                    tracing::warn!(log = %log.display(), %error, "cannot timestamp or truncate a log")
+                    tracing::warn!(log = %log.display(), %error, "cannot timestamp or truncate a log");
+                    if !self.known().contains_key(&log) {
+                        self.add(log);
+                    }
                 }
             }
         }
-        // A log that another caller checked meanwhile is trimmed next time.
-        self.known().retain(|log, _| written.contains(log) || !known.contains(log));
+    }
+
+    /// The logs that may have changed. The others count as checked now.
+    fn take_due(&self) -> Vec<PathBuf> {
+        let (mut due, now) = (std::mem::take(&mut *self.added.lock()), millis(SystemTime::now()));
+        for (log, seen) in &mut *self.known() {
+            if seen.change.as_ref().is_none_or(Change::has_happened) {
+                due.push(log.clone());
+            } else {
+                seen.millis = now;
+            }
+        }
+        due
     }
 
     /// Removes all files of a log, and stops tracking it.
@@ -79,7 +108,7 @@ impl Clock {
     }
 
     fn known(&self) -> MutexGuard<'_, HashMap<PathBuf, Seen>> {
-        self.0.lock()
+        self.known.lock()
     }
 }
 
@@ -147,7 +176,7 @@ mod tests {
         let clock = Clock::default();
         assert_eq!(clock.look(&log).unwrap(), 0);
         assert!(Times::open(&times(&log)).unwrap().is_none(), "nothing has been written");
-        let before = clock.0.lock()[&log].millis;
+        let before = clock.known()[&log].millis;
         file.write_all(b"first\n").unwrap();
         assert_eq!(clock.look(&log).unwrap(), 6);
         clock.look(&log).unwrap();
@@ -162,9 +191,15 @@ mod tests {
         assert_eq!(Clock::default().look(&log).unwrap(), 13);
         assert_eq!(found.last().unwrap(), Some(Entry { millis: millis(later), offset: 0 }));
         file.write_all(b"last\n").unwrap();
-        clock.look_at_all(&BTreeSet::new());
-        assert!(clock.known().is_empty());
+        clock.look_at_changed();
         assert_eq!(found.last().unwrap().unwrap().offset, 6, "it was looked at once more");
+        assert!(clock.take_due().is_empty(), "a quiet log is not checked");
+        file.write_all(b"again\n").unwrap();
+        let began = std::time::Instant::now();
+        while clock.take_due().is_empty() {
+            assert!(began.elapsed().as_secs() < 60, "the write was not noticed");
+            std::thread::yield_now();
+        }
         clock.remove(&log).unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }
@@ -174,10 +209,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("a.log");
         let line = format!("{}\n", "x".repeat(1023));
-        let (lines, written) = (40 << 10, BTreeSet::from([log.clone()]));
+        let lines = 40 << 10;
         std::fs::write(&log, line.repeat(lines) + "end\n").unwrap();
         let clock = Clock::default();
-        clock.look_at_all(&written);
+        clock.add(log.clone());
+        clock.look_at_changed();
         let metadata = std::fs::metadata(&log).unwrap();
         assert_eq!(metadata.size(), (lines * line.len() + 4) as u64);
         assert!(metadata.blocks() * BLOCK < KEPT + (1 << 20), "{} blocks", metadata.blocks());

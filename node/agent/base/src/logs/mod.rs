@@ -5,8 +5,9 @@
 //! DATA/logs/<sandbox_id>.times    when it was written, to the second; .times.1: of .log.1
 //! ```
 //! Our own log writers also write the timestamps. A workload of the runtime `process` writes its log directly, so the
-//! agent samples the log's size once a second ([`Clock`]).
+//! agent samples the log's size once a second while it changes ([`Clock`]).
 
+mod change;
 mod clock;
 mod part;
 mod position;
@@ -15,6 +16,7 @@ mod times;
 
 use std::path::{Path, PathBuf};
 
+pub use change::Change;
 pub use clock::Clock;
 pub use position::Position;
 pub use reader::{Reader, Wanted};

@@ -3,11 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use sandkeeper_agent_shim::shim::{SandboxDir, ShimProcess};
 use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
+use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
 
+/// How often a guard is checked if it has no pidfd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a sandbox has exited or is frozen. It can be sent to a shim.
@@ -33,8 +36,16 @@ impl Liveness {
     /// Returns when the guard has exited, in any process.
     pub(crate) async fn until_ended(&self) {
         let guard = self.guard;
+        // It is opened before the check, which proves that the id has not been reused.
+        let process = Pid::from_raw(guard.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
+        // Like a pipe, it becomes readable at the exit. It is never read.
+        let mut process = process.and_then(|fd| pipe::Receiver::from_owned_fd_unchecked(fd).ok());
         while !self.ended.is_cancelled() && blocking(move || guard.is_running()).await {
-            tokio::time::sleep(CHECK_INTERVAL).await;
+            if let Some(process) = process.take() {
+                let _ = self.ended.run_until_cancelled(process.readable()).await;
+            } else {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
         }
     }
 }

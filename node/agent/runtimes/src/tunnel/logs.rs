@@ -2,25 +2,28 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
-use sandkeeper_agent_base::logs::{Clock, Position, Reader, Wanted};
-use sandkeeper_async::blocking;
+use sandkeeper_agent_base::logs::{Change, Clock, Position, Reader, Wanted};
+use sandkeeper_async::{Backoff, blocking};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{Failure, Gone, Tunnel, Up};
 
-/// The longest pause between two reads of a followed log. Workloads write to it directly, so there is no notification.
+/// The pause between two reads of a followed log that cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The first pause. A new follower usually waits for a workload that is just starting.
-const FIRST_POLL: Duration = Duration::from_millis(1);
+/// The shortest time between two waits for output, so that many small writes are sent together.
+const BATCHING_DELAY: Duration = Duration::from_millis(20);
 /// How often an idle stream repeats its position. Clients detect a frozen node by its absence.
 const HEARTBEAT: Duration = Duration::from_secs(1);
+/// The longest such interval, for a client that lets it double.
+const LONGEST_HEARTBEAT: Duration = Duration::from_secs(8);
 
 /// The log that a tunnel streams.
 #[derive(Clone, Debug)]
@@ -82,30 +85,52 @@ async fn read(mut reader: Reader, with_data: bool) -> Result<(Reader, v1::LogChu
     read.await.map_err(|error| unreadable(&error))
 }
 
+/// The next change of a followed log. After a rotation, the path names the new file, or none for a moment.
+async fn watch(source: &Source, request: &v1::LogsRequest) -> Option<Change> {
+    let path = request.follow.then(|| source.path.clone())?;
+    blocking(move || Change::of(&path)).await
+}
+
+async fn until_changed(change: Option<Change>, not_before: Instant) {
+    let Some(change) = change else { return sleep_until(Instant::now() + POLL_INTERVAL).await };
+    change.happened().await;
+    sleep_until(not_before).await;
+}
+
 async fn copy(source: &Source, request: &v1::LogsRequest, up: &Up) -> Result<(), Failure> {
     let (mut reader, mut chunk) = read(open(source, request).await?, false).await?;
     if send(chunk, request, up).await.is_err() {
         return Ok(());
     }
-    let (mut sent, mut pause) = (Instant::now(), FIRST_POLL);
+    let mut heartbeats =
+        Backoff::new(HEARTBEAT, if request.heartbeat_backoff { LONGEST_HEARTBEAT } else { HEARTBEAT });
+    let (mut heartbeat, mut not_before) = (Instant::now() + heartbeats.advance(), Instant::now());
+    let mut change = watch(source, request).await;
     loop {
         // Check before the read, so that the read includes all output from before the end.
         let last = !request.follow || source.ended.is_cancelled();
         (reader, chunk) = read(reader, true).await?;
-        let idle = chunk.data.is_empty();
-        if !idle || chunk.gap || sent.elapsed() >= HEARTBEAT {
+        if !chunk.data.is_empty() || chunk.gap {
             if send(chunk, request, up).await.is_err() {
                 return Ok(());
             }
-            sent = Instant::now();
+            heartbeats.reset();
+            heartbeat = Instant::now() + heartbeats.advance();
+            continue;
         }
-        if idle && last {
+        if last {
             break;
         }
-        if idle {
-            source.ended.run_until_cancelled(sleep(pause)).await;
-            pause = POLL_INTERVAL.min(pause + pause / 2);
+        let mut changed = pin!(source.ended.run_until_cancelled(until_changed(change, not_before)));
+        // A log can keep changing without new output, which must not suppress the heartbeats.
+        while heartbeat <= Instant::now() || timeout_at(heartbeat, &mut changed).await.is_err() {
+            if send(chunk.clone(), request, up).await.is_err() {
+                return Ok(());
+            }
+            heartbeat = Instant::now() + heartbeats.advance();
         }
+        not_before = Instant::now() + BATCHING_DELAY;
+        change = watch(source, request).await;
     }
     if request.positions {
         // Mark the end, because a tunnel that is cancelled looks to the node like one that was closed.
@@ -162,6 +187,44 @@ mod tests {
         }
         assert_eq!(rest, b"last");
         copying.await.unwrap().unwrap();
+    }
+
+    fn follow(path: PathBuf, request: v1::LogsRequest) -> mpsc::Receiver<v1::TunnelUp> {
+        let source = Source { path, clock: None, ended: CancellationToken::new() };
+        let ((sender, queue), request) = (mpsc::channel(AHEAD), v1::LogsRequest { follow: true, ..request });
+        tokio::spawn(async move { copy(&source, &request, &Up(sender)).await });
+        queue
+    }
+
+    #[tokio::test]
+    async fn a_follower_is_woken_across_rotations() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.log");
+        let mut file = std::fs::File::create(&path).unwrap();
+        let mut queue = follow(path.clone(), v1::LogsRequest::default());
+        for number in 0..9 {
+            if number % 3 == 2 {
+                std::fs::rename(&path, sandkeeper_agent_base::logs::older(&path)).unwrap();
+                file = std::fs::File::create(&path).unwrap();
+            }
+            file.write_all(&[number]).unwrap();
+            let data = tokio::time::timeout(Duration::from_secs(60), next(&mut queue)).await.unwrap();
+            assert_eq!(data.unwrap()[..], [number]);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn heartbeats_back_off_only_for_a_client_that_allows_it() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (heartbeat_backoff, expected) in [(false, 32), (true, 7)] {
+            let request = v1::LogsRequest { positions: true, heartbeat_backoff, ..Default::default() };
+            let mut queue = follow(file.path().to_owned(), request);
+            let (end, mut messages) = (Instant::now() + Duration::from_millis(31_500), 0);
+            while let Ok(Some(_)) = timeout_at(end, queue.recv()).await {
+                messages += 1;
+            }
+            assert_eq!(messages, expected);
+        }
     }
 
     #[tokio::test]

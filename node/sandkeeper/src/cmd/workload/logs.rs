@@ -51,7 +51,7 @@ pub async fn run(args: &LogsArgs, context: &Context) -> Result<(), CliError> {
         tail_lines: args.tail.unwrap_or_default(),
         since: since_when(args.tail, args.since)?,
         timestamps: args.timestamps,
-        position: Vec::new(),
+        ..Default::default()
     };
     let mut logs = context.client.logs(request).await?;
     copy(&mut logs).await?;

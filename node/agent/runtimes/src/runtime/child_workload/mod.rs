@@ -12,7 +12,7 @@ mod recover;
 mod remove;
 mod virtual_machine;
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -41,7 +41,7 @@ use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, RuntimeFault, SandboxVolumes};
 use crate::config::{AgentConfig, RuntimeConfig};
 
-/// How often the sizes of the logs are checked. This is the precision of their timestamps.
+/// How often the sizes of changing logs are checked. This is the precision of their timestamps.
 const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
 /// The timeout of the check for namespaces at the agent's start.
 const PROBE_DEADLINE: Duration = Duration::from_secs(10);
@@ -211,15 +211,8 @@ fn group_of(agent_id: &str, data_dir: &Path) -> Result<String, FileFault> {
 async fn note_times(shims: Arc<Shims>) {
     let mut ticks = tokio::time::interval(LOOK_AT_LOGS);
     while shims.guards.unless_released(ticks.tick()).await.is_some() {
-        let written: BTreeSet<_> = shims
-            .guards
-            .living()
-            .iter()
-            .filter(|id| !shims.is_container(id))
-            .map(|id| shims.guards.log(id))
-            .collect();
         let clock = Arc::clone(&shims.clock);
-        blocking(move || clock.look_at_all(&written)).await;
+        blocking(move || clock.look_at_changed()).await;
     }
 }
 
@@ -244,6 +237,12 @@ async fn probe(program: &Path) -> Result<(), String> {
 impl Guarded for Shims {
     fn guards(&self) -> &Guards {
         &self.guards
+    }
+
+    fn watched(&self, sandbox_id: &str) {
+        if !self.is_container(sandbox_id) {
+            self.clock.add(self.guards.log(sandbox_id));
+        }
     }
 
     /// Without an exit record, the shim was killed, so this kills any remaining processes.

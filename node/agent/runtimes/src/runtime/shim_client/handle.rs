@@ -222,6 +222,7 @@ fn watch_from<G: Guarded>(
 ) {
     let guards = shared.guards();
     guards.handles().insert(handle.sandbox_id.clone(), Arc::clone(&handle));
+    shared.watched(&handle.sandbox_id);
     guards.watchers.spawn(watch_until_released(Arc::clone(shared), handle, gone));
 }
 

@@ -85,6 +85,9 @@ pub struct Guards {
 pub(super) trait Guarded: Send + Sync + 'static {
     fn guards(&self) -> &Guards;
 
+    /// Called when the agent begins to watch a sandbox's guard.
+    fn watched(&self, _sandbox_id: &str) {}
+
     /// How a sandbox ended after its guard exited. `None`: it is running, and has a new guard.
     fn how_it_ended(
         self: &Arc<Self>,

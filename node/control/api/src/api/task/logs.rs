@@ -93,6 +93,7 @@ impl Api {
             since_millis: since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
             timestamps: wire.timestamps,
             positions: true,
+            heartbeat_backoff: wire.heartbeat_backoff,
             position: from.map(|from| from.in_log).unwrap_or_default(),
         });
         let (sandbox_id, stop) = (sandbox.id.to_string(), self.parts().stop.clone());
