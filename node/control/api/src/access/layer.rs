@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use futures::task::AtomicWaker;
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
 use sandkeeper_transport::ConnectionInfo;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -21,11 +22,10 @@ use tower::{Layer, Service};
 use super::audit::Audit;
 use super::caller::Caller;
 use super::gate::{Denial, Gate};
+use super::open_calls::{OpenCalls, RECHECK};
 use super::policy::{Rule, may_be_continued};
 use super::presented::Presented;
 
-/// How often the credentials of an open call are checked.
-const RECHECK: Duration = Duration::from_millis(500);
 /// How long a secured node keeps a call without credentials open, such as a health watch.
 const PUBLIC_CALL_LIFETIME: Duration = Duration::from_mins(1);
 
@@ -35,6 +35,13 @@ pub(crate) struct AccessLayer {
     pub gate: Gate,
     /// Builds the API's error for a denial.
     pub status: fn(&Denial) -> Status,
+    open: Arc<OpenCalls<OpenCall>>,
+}
+
+impl AccessLayer {
+    pub(crate) fn new(gate: Gate, status: fn(&Denial) -> Status) -> Self {
+        Self { gate, status, open: OpenCalls::start(OpenCall::may_continue) }
+    }
 }
 
 impl<S> Layer<S> for AccessLayer {
@@ -78,7 +85,7 @@ where
             parts.extensions.insert(call.caller.clone());
             let streams = call.rule.streams();
             if streams {
-                tokio::spawn(watch(Arc::downgrade(&call)));
+                call.layer.open.add(&call);
             }
             let guard = |body, side| if streams { call.guard(body, side) } else { body };
             let response = inner.call(Request::from_parts(parts, guard(body, Side::Request)));
@@ -111,6 +118,7 @@ struct OpenCall {
     began: Instant,
     /// Why it was cut off.
     cut: OnceLock<Status>,
+    was_cut: Notify,
     /// The request and response of a streaming call.
     bodies: [Slot; 2],
 }
@@ -153,6 +161,7 @@ impl OpenCall {
             remote,
             began: Instant::now(),
             cut: OnceLock::new(),
+            was_cut: Notify::new(),
             bodies: Default::default(),
         })
     }
@@ -164,7 +173,7 @@ impl OpenCall {
 
     /// The status that ends the call, if it is no longer authorized.
     fn recheck(&self) -> Option<Status> {
-        let AccessLayer { gate, status } = &self.layer;
+        let AccessLayer { gate, status, .. } = &self.layer;
         let status = if let Some(status) = self.cut.get() {
             status.clone()
         } else if self.rule.is_public() {
@@ -190,25 +199,31 @@ impl OpenCall {
     }
 
     /// Returns when the call is no longer authorized.
-    async fn ended(&self) -> Status {
-        loop {
+    async fn ended(self: &Arc<Self>) -> Status {
+        if !self.rule.streams() {
+            // Most calls end sooner, and never take the shared lock.
             sleep(RECHECK).await;
-            if let Some(status) = self.recheck() {
-                return status;
+            if self.may_continue() {
+                self.layer.open.add(self);
             }
         }
-    }
-}
-
-/// Drops the bodies of a streaming call that is no longer authorized. They are not polled while their client
-/// does not read.
-async fn watch(call: Weak<OpenCall>) {
-    loop {
-        sleep(RECHECK).await;
-        let Some(call) = call.upgrade() else { return };
-        if call.recheck().is_some() {
-            return call.bodies.iter().for_each(Slot::clear);
+        loop {
+            if let Some(status) = self.cut.get() {
+                return status.clone();
+            }
+            self.was_cut.notified().await;
         }
+    }
+
+    /// Cuts off a call that is no longer authorized. It drops the bodies, because they are not polled while their client
+    /// does not read.
+    fn may_continue(&self) -> bool {
+        let is_authorized = self.recheck().is_none();
+        if !is_authorized {
+            self.bodies.iter().for_each(Slot::clear);
+            self.was_cut.notify_one();
+        }
+        is_authorized
     }
 }
 

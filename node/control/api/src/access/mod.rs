@@ -8,6 +8,7 @@
 //! | `authenticate` | Checks credentials against a state. Pure. |
 //! | `gate` | Decides with this node's state, and knows how fresh that is. |
 //! | `layer` | Applies the gate to each call, at its start and while it lasts. |
+//! | `open_calls` | Checks all lasting calls again, with one timer. |
 //! | `audit` | Writes a call's line of the audit log. |
 //! | `subject` | Selects the parts of a request that the audit log may hold. |
 //!
@@ -19,6 +20,7 @@ mod authenticate;
 mod caller;
 mod gate;
 mod layer;
+mod open_calls;
 mod policy;
 mod presented;
 mod subject;

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use sandkeeper_statemachine::{Event, Label, Revision, SandboxId};
+use sandkeeper_statemachine::{AgentId, Event, Label, Revision, SandboxId};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -18,6 +18,7 @@ pub enum Topic {
     /// The sandboxes with this name, in any namespace.
     Name(Label),
     Namespace(Label),
+    Agent(AgentId),
 }
 
 /// The namespace that an event is about.
@@ -32,7 +33,8 @@ fn topics_of(event: &Event) -> impl Iterator<Item = Topic> {
     let sandbox = event.header.subject.sandbox.iter();
     let of_sandbox =
         sandbox.flat_map(|(id, name)| [Topic::Sandbox(id.clone()), Topic::Name(name.name.clone())]);
-    of_sandbox.chain(namespace_of(event).cloned().map(Topic::Namespace))
+    let of_agent = event.header.subject.agent.clone().map(Topic::Agent);
+    of_sandbox.chain(namespace_of(event).cloned().map(Topic::Namespace)).chain(of_agent)
 }
 
 /// The topics that watchers wait for: at most one each. Cheap to clone.

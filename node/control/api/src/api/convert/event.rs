@@ -97,7 +97,9 @@ impl Filter {
     pub(crate) fn topic(&self) -> Option<Topic> {
         let of_sandbox =
             self.sandbox.clone().map(Topic::Sandbox).or_else(|| self.name.clone().map(Topic::Name));
-        of_sandbox.or_else(|| self.namespace.clone().map(Topic::Namespace))
+        of_sandbox
+            .or_else(|| self.namespace.clone().map(Topic::Namespace))
+            .or_else(|| self.agent.clone().map(Topic::Agent))
     }
 
     /// Whether the filter selects an event.

@@ -7,7 +7,7 @@
 //! An event is encoded once, for all watchers of the node. Viewers get their own copies of events with
 //! environment values.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -200,6 +200,14 @@ impl End {
     }
 }
 
+/// When idle watchers get their next bookmark. They share that moment, so the node wakes once for all, and writes to each
+/// connection once.
+fn next_round() -> Instant {
+    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
+    let (first, now) = (*FIRST, Instant::now());
+    now + BOOKMARK - Duration::from_nanos(((now - first).as_nanos() % BOOKMARK.as_nanos()) as u64)
+}
+
 struct Watcher {
     node: String,
     /// Cleared once it has been sent.
@@ -216,7 +224,7 @@ struct Watcher {
 
 impl Watcher {
     async fn run(mut self) -> End {
-        let mut last_sent = Instant::now();
+        let mut bookmark = Instant::now() + BOOKMARK;
         let (filter, scope) = (std::mem::take(&mut self.filter), self.scope.clone());
         loop {
             let entries = match self.history.read(self.next, READ_BYTES).await {
@@ -228,13 +236,13 @@ impl Watcher {
                 Err(error) => return End::History(error),
             };
             let Some(last) = entries.last().map(AppliedEntry::last_revision) else {
-                match self.idle(filter.topic(), last_sent + BOOKMARK).await {
+                match self.idle(filter.topic(), bookmark).await {
                     Ok(true) => {}
                     Ok(false) => {
                         if let Err(end) = self.send(Vec::new()).await {
                             return end;
                         }
-                        last_sent = Instant::now();
+                        bookmark = next_round();
                     }
                     Err(end) => return end,
                 }
@@ -245,15 +253,15 @@ impl Watcher {
                 if let Err(end) = self.send(events).await {
                     return end;
                 }
-                last_sent = Instant::now();
+                bookmark = Instant::now() + BOOKMARK;
             }
             self.next = last + 1;
             // The filter may skip many events, so report progress to the caller.
-            if last_sent.elapsed() >= BOOKMARK {
+            if bookmark <= Instant::now() {
                 if let Err(end) = self.send(Vec::new()).await {
                     return end;
                 }
-                last_sent = Instant::now();
+                bookmark = next_round();
             }
         }
     }

@@ -108,7 +108,7 @@ pub async fn serve<A: AgentService>(
     );
     // Plain calls and multiplexed writes pass the same layers, and share their counts.
     let layers = ServiceBuilder::new()
-        .layer(AccessLayer { gate: api.inner.gate.clone(), status: status::denied })
+        .layer(AccessLayer::new(api.inner.gate.clone(), status::denied))
         .layer(ServerLayer::new(traces::is_traced))
         .layer(Limits::new(parts.user_limits.clone(), Arc::clone(&parts.metrics)));
     let routes = Routes::default()
