@@ -7,10 +7,16 @@ use sandkeeper_client::v1;
 
 use crate::operations::{Operation, PAGE, TEAM, plain};
 
+const BRIEFLY: Duration = Duration::from_secs(1);
+/// An agent samples a new sandbox twice before it counts as idle, and a new stream has more heartbeats.
+const BACKED_OFF: Duration = Duration::from_secs(11);
+
 /// Something of which a cluster can have many.
 pub struct Dimension {
     pub name: &'static str,
     pub usual: u32,
+    /// The time for background work to finish after it has grown.
+    pub settle: Duration,
     /// The runtime and the slots of its own agent.
     pub agent: Option<(&'static str, u32)>,
     /// Adds one.
@@ -37,12 +43,8 @@ macro_rules! read {
     };
 }
 
-/// What is measured in every dimension.
+/// What is measured in every dimension, besides an idle second.
 pub const EVERYWHERE: &[(&str, Operation)] = &[
-    (
-        "one idle second",
-        op!(_rig => async { tokio::time::sleep(Duration::from_secs(1)).await; anyhow::Ok(()) }),
-    ),
     ("plain create and terminate", op!(rig => rig.cycle(plain(&rig.name())))),
     ("scrape metrics", op!(rig => async { scrape(&rig.metrics).await.map_err(anyhow::Error::msg) })),
 ];
@@ -51,6 +53,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "sandboxes",
         usual: 30,
+        settle: BACKED_OFF,
         agent: Some(("process", 4_096)),
         add: op!(rig => rig.create(rig.on_own_agent())),
         operations: &[
@@ -63,6 +66,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "images",
         usual: 200,
+        settle: BRIEFLY,
         agent: None,
         add: op!(rig => rig.push(rig.name())),
         operations: &[
@@ -75,6 +79,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "blobs",
         usual: 500,
+        settle: BRIEFLY,
         agent: None,
         add: op!(rig => rig.upload()),
         operations: &[
@@ -86,6 +91,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "volumes",
         usual: 1_000,
+        settle: BRIEFLY,
         agent: None,
         add: op!(rig => rig.create_volume()),
         operations: &[("create and delete", op!(rig => rig.cycle_volume()))],
@@ -93,6 +99,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "mounts",
         usual: 40,
+        settle: BRIEFLY,
         agent: Some(("simulated", 4_096)),
         add: op!(rig => rig.create(rig.with_disk())),
         operations: &[("create and terminate with a disk", op!(rig => rig.cycle(rig.with_disk())))],
@@ -100,6 +107,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "templates",
         usual: 400,
+        settle: BRIEFLY,
         agent: None,
         add: op!(rig => rig.create_template()),
         operations: &[
@@ -110,6 +118,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "jobs",
         usual: 500,
+        settle: BRIEFLY,
         agent: Some(("process", 1)),
         add: op!(rig => rig.queue_job()),
         operations: &[
@@ -122,6 +131,7 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "waiting-disks",
         usual: 400,
+        settle: BRIEFLY,
         agent: Some(("simulated", 1)),
         add: op!(rig => rig.queue_disk()),
         operations: &[("queue one and start one", op!(rig => rig.advance(rig.queue_disk())))],
@@ -129,14 +139,23 @@ pub const DIMENSIONS: &[Dimension] = &[
     Dimension {
         name: "streams",
         usual: 50,
+        settle: BACKED_OFF,
         agent: Some(("process", 1)),
         add: op!(rig => rig.follow_logs()),
         operations: &[("exec", op!(rig => rig.run_true()))],
     },
-    Dimension { name: "watches", usual: 100, agent: None, add: op!(rig => rig.watch()), operations: &[] },
+    Dimension {
+        name: "watches",
+        usual: 100,
+        settle: BRIEFLY,
+        agent: None,
+        add: op!(rig => rig.watch()),
+        operations: &[],
+    },
     Dimension {
         name: "namespaces",
         usual: 200,
+        settle: BRIEFLY,
         agent: None,
         add: op!(rig => rig.add_namespace()),
         operations: &[

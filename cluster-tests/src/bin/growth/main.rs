@@ -22,11 +22,12 @@ use self::operations::{OWN_POOL, Operation, Rig};
 
 /// Concurrent calls while a dimension grows.
 const CALLERS: usize = 32;
-/// An operation is repeated this often, or for [`LONGEST`].
+/// An operation is repeated this often, but for a time between [`SHORTEST`] and [`LONGEST`].
 const REPEATS: u32 = 200;
+const SHORTEST: Duration = Duration::from_millis(500);
 const LONGEST: Duration = Duration::from_secs(2);
-/// The time for background work to finish after a dimension has grown.
-const SETTLE: Duration = Duration::from_secs(1);
+/// An idle second is the mean over this time, which covers the heartbeats of every stream.
+const IDLE: Duration = Duration::from_secs(8);
 
 /// Measure the servers' CPU time per operation at a usual size and at ten times that
 #[derive(Debug, Parser)]
@@ -68,11 +69,15 @@ async fn rows(dimension: &Dimension, args: &Args) -> anyhow::Result<Vec<Vec<Stri
     let rig = Rig::new(&cluster, if args.containers { BUSYBOX } else { "" }).await;
     let mut costs: Vec<_> =
         EVERYWHERE.iter().chain(dimension.operations).map(|one| (one, [0.0; 2])).collect();
+    let mut idle = [0.0; 2];
     for (round, items) in [0..usual, usual..10 * usual].into_iter().enumerate() {
         eprintln!("{name}: growing to {}", items.end);
         let added = stream::iter(items).map(|_| (dimension.add)(&rig));
         added.buffer_unordered(CALLERS).try_collect::<()>().await?;
-        tokio::time::sleep(SETTLE).await;
+        tokio::time::sleep(dimension.settle).await;
+        let before = cpu_time(&cluster)?;
+        tokio::time::sleep(IDLE).await;
+        idle[round] = cpu_time(&cluster)?.saturating_sub(before).div_duration_f64(IDLE) * 1e6;
         for ((what, operation), micros) in &mut costs {
             micros[round] = measure(&cluster, &rig, *operation).await.context(*what)?;
             eprintln!("{name}: {what}: {:.0} µs", micros[round]);
@@ -81,9 +86,10 @@ async fn rows(dimension: &Dimension, args: &Args) -> anyhow::Result<Vec<Vec<Stri
     if args.containers {
         cluster.terminate_all().await;
     }
-    let rows = costs.into_iter().map(|((what, _), [small, large])| {
+    let costs = costs.into_iter().map(|((what, _), micros)| (*what, micros));
+    let rows = [("one idle second", idle)].into_iter().chain(costs).map(|(what, [small, large])| {
         let figures = [format!("{small:.0}"), format!("{large:.0}"), format!("{:.1}", large / small)];
-        [[name.to_owned(), usual.to_string(), (*what).to_owned()], figures].concat()
+        [[name.to_owned(), usual.to_string(), what.to_owned()], figures].concat()
     });
     Ok(rows.collect())
 }
@@ -114,7 +120,7 @@ fn options(dimension: &Dimension, containers: bool) -> ClusterOptions {
 /// The mean CPU time of an operation, in microseconds.
 async fn measure(cluster: &Cluster, rig: &Rig, operation: Operation) -> anyhow::Result<f64> {
     let (began, before, mut done) = (Instant::now(), cpu_time(cluster)?, 0);
-    while done < REPEATS && began.elapsed() < LONGEST {
+    while began.elapsed() < if done < REPEATS { LONGEST } else { SHORTEST } {
         operation(rig).await?;
         done += 1;
     }
