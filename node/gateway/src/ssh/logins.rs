@@ -13,6 +13,7 @@ use super::boxes::{Boxes, describe};
 use super::commands::namespace_of_user;
 use super::config::SshConfig;
 use super::limits::{Rate, Slot, Slots};
+use crate::cache::Cache;
 use crate::gateway::Gateway;
 use crate::server::client_of;
 
@@ -40,9 +41,12 @@ pub(super) struct Logins {
     keys: Slots<String>,
     connections: Pool,
     channels: Pool,
+    /// Lets the connections of one key share their checks. A result expires before the first check of a later login.
+    rechecks: Cache<Registration, String>,
 }
 
 /// What the cluster knows about a key.
+#[derive(Clone)]
 pub(super) enum Registration {
     Known(v1::SshKey),
     /// The key is unknown or unverified, and may sign up.
@@ -76,6 +80,7 @@ impl Logins {
             keys: Slots::new(per_key, usize::MAX),
             connections: Pool::new(size, "SSH connections of this gateway", RAISE),
             channels: Pool::new(size, "SSH channels of this gateway", RAISE),
+            rechecks: Cache::new(RECHECK_INTERVAL / 2),
             config: Arc::new(config),
         }
     }
@@ -178,7 +183,9 @@ impl Logins {
         let client = self.gateway.own_client().with_deadline(RECHECK_DEADLINE);
         loop {
             sleep(RECHECK_INTERVAL).await;
-            match self.resolve(&client, &login.public_key).await {
+            let resolve =
+                async { self.resolve(&client, &login.public_key).await.map_err(|error| error.to_string()) };
+            match self.rechecks.get_or(&login.public_key, Box::pin(resolve)).await {
                 Ok(Registration::Known(now)) => {
                     let then = login.boxes.key();
                     if (&now.namespace, &now.grants) != (&then.namespace, &then.grants) {
