@@ -316,6 +316,7 @@ impl State {
             termination_grace: None,
             suspension: None,
             resumed: None,
+            wait: None,
             revision: self.revision,
         };
         let mut record = SandboxRecord { id, created: time, spec: Hashed::new(created.spec.clone()), status };

@@ -232,6 +232,9 @@ pub enum Command {
         /// None: it continues from its saved memory, if it has any.
         #[serde(with = "tags::StartMode")]
         mode: Option<StartMode>,
+        /// How long to wait for capacity and quota, in nanoseconds. After that, the start is undone.
+        #[serde(with = "tags::QueueTimeout")]
+        queue: Option<i64>,
         /// Queue it if no agent has capacity.
         wait: bool,
     },
@@ -426,6 +429,10 @@ pub struct CreateSandbox {
     /// The template that supplies what this create does not set.
     #[serde(with = "tags::FromTemplate")]
     pub from_template: Option<Box<FromTemplate>>,
+    /// How long to wait for capacity and quota, in nanoseconds. A sandbox that has to wait is
+    /// [provisional](crate::Status::is_provisional), and one that can never fit is rejected.
+    #[serde(with = "tags::QueueTimeout")]
+    pub queue: Option<i64>,
     /// See [`crate::event::SandboxCreated`].
     pub labels: Labels,
     /// When it expires.
@@ -571,7 +578,7 @@ impl Command {
     }
 
     /// A digest of the canonical form, which distinguishes a retry from another request with the same id. A create's
-    /// digest excludes its stream position.
+    /// digest excludes its stream position, and no digest includes a queue timeout.
     ///
     /// # Panics
     /// Never: the full digest is longer than 16 bytes.
@@ -585,6 +592,19 @@ impl Command {
             Self::TerminateWithoutVolumes { target, grace } => {
                 digest_of(&Self::TerminateSandbox { target: target.clone(), grace: *grace })
             }
+            Self::CreateSandbox(create) if create.queue.is_some() => {
+                digest_of(&Self::CreateSandbox(Box::new(CreateSandbox { queue: None, ..(**create).clone() })))
+            }
+            Self::ForkSandbox { target, fork } => {
+                let fork = Box::new(Fork { queue: None, ..(**fork).clone() });
+                digest_of(&Self::ForkSandbox { target: target.clone(), fork })
+            }
+            Self::StartSandbox { target, mode, wait, .. } => digest_of(&Self::StartSandbox {
+                target: target.clone(),
+                mode: *mode,
+                queue: None,
+                wait: *wait,
+            }),
             other => digest_of(other),
         };
         *digest.0.first_chunk().expect("a digest has 32 bytes")

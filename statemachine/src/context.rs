@@ -3,7 +3,7 @@
 use imbl::{OrdMap, OrdSet};
 use uuid::Uuid;
 
-use crate::ids::{AgentId, SandboxId};
+use crate::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
 use crate::unknown::UnknownByAgent;
 
 /// Inputs that only the leader has: randomness, and unreplicated information about agents.
@@ -60,30 +60,50 @@ pub trait DecisionContext {
     fn keep_reservations(&mut self, _reservations: Reservations) {}
 }
 
-/// The sandboxes that drains have stopped, by the agent that keeps capacity for them. Cheap to clone.
+/// The capacity that agents keep for sandboxes that are moving or waiting. Cheap to clone.
 ///
-/// An entry counts only while the state shows its sandbox as moving, and housekeeping adds the missing ones. The list
+/// An entry counts only while the state shows its sandbox as such, and the leader adds the missing ones. The list
 /// therefore needs no replication.
 #[derive(Clone, Debug, Default)]
-pub struct Reservations(pub(crate) OrdMap<AgentId, OrdSet<SandboxId>>);
+pub struct Reservations {
+    /// The sandboxes that drains have stopped, by their destination.
+    pub(crate) moves: OrdMap<AgentId, OrdSet<SandboxId>>,
+    /// The current or last hold of each pool.
+    pub(crate) holds: OrdMap<Label, Hold>,
+}
+
+/// An agent keeps its freed capacity for a large sandbox. See `decide/holds.rs`.
+#[derive(Clone, Debug)]
+pub(crate) struct Hold {
+    pub agent: AgentId,
+    pub sandbox: SandboxId,
+    pub namespace: Label,
+    /// The sandbox's place in the queue.
+    pub queued: Revision,
+    pub since: Timestamp,
+    /// When it was last seen in force.
+    pub seen: Timestamp,
+    /// When it ends at the latest. None: it has ended.
+    pub until: Option<Timestamp>,
+}
 
 impl Reservations {
     pub(crate) fn add(&mut self, agent: AgentId, sandbox: SandboxId) {
-        self.0.entry(agent).or_default().insert(sandbox);
+        self.moves.entry(agent).or_default().insert(sandbox);
     }
 
     pub(crate) fn remove(&mut self, agent: &AgentId, sandbox: &SandboxId) {
-        if let Some(sandboxes) = self.0.get_mut(agent) {
+        if let Some(sandboxes) = self.moves.get_mut(agent) {
             sandboxes.remove(sandbox);
         }
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.0.values().map(OrdSet::len).sum()
+        self.moves.values().map(OrdSet::len).sum()
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&AgentId, &SandboxId)> {
-        self.0.iter().flat_map(|(agent, sandboxes)| sandboxes.iter().map(move |sandbox| (agent, sandbox)))
+        self.moves.iter().flat_map(|(agent, sandboxes)| sandboxes.iter().map(move |sandbox| (agent, sandbox)))
     }
 }
 

@@ -25,9 +25,10 @@ use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
     BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE,
-    TEMPLATES_SINCE, VOLUMES_SINCE,
+    TEMPLATES_SINCE, VOLUMES_SINCE, WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
+use crate::wait::Wait;
 
 /// One fact. Its revision and time follow from its place in the entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -283,6 +284,13 @@ pub enum EventKind {
     SandboxResuming,
     /// Something happened to blobs, cluster images or builds.
     Catalog(Box<CatalogEvent>),
+    /// The terms on which the sandbox waits have changed.
+    SandboxQueued {
+        /// The new terms.
+        wait: Wait,
+        /// The end of the wait.
+        until: Option<Timestamp>,
+    },
 }
 
 impl EventKind {
@@ -328,6 +336,7 @@ impl EventKind {
                 TEMPLATES_SINCE
             }
             Self::Job(JobEvent::CallbackClaimed { .. } | JobEvent::CallbackFinished) => CALLBACKS_SINCE,
+            Self::SandboxQueued { .. } => WAITS_SINCE,
             Self::Job(_) => JOBS_SINCE,
             Self::Catalog(_) => IMAGES_SINCE,
             Self::AgentRegistered(_)

@@ -45,6 +45,7 @@ mod text_map;
 mod unknown;
 mod version;
 mod volume;
+mod wait;
 
 pub use access::{
     AccessCommand, AccessEvent, Amounts, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants,
@@ -108,7 +109,7 @@ pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, FleetCapacity,
     FoundImage, Hashed, Held, Impossible, Job, JobProgress, JobQueue, MemorySnapshot, NameIndex,
-    NamedTemplate, Phase, Pin, PoolStatus, Reference, RememberedBatch, RequestKey, RequestRecord,
+    NamedTemplate, Phase, Pin, PoolDemand, PoolStatus, Reference, RememberedBatch, RequestKey, RequestRecord,
     RequestResult, Restored, Sandbox, SandboxRecord, State, Status, StreamAnswer, StreamClient, Suspension,
     TOGETHER_NANOS, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
 };
@@ -124,3 +125,4 @@ pub use volume::{
     LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin,
     VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName, VolumeRequests, VolumeSubject,
 };
+pub use wait::Wait;

@@ -69,3 +69,6 @@ pub(crate) const DEFAULT_POLICY_SINCE: u32 = 17;
 
 /// The first version in which the interception authority can be replaced, and secrets can be encrypted again.
 pub(crate) const KEY_ROTATION_SINCE: u32 = 17;
+
+/// The first version in which work waits for its quota, and a large sandbox holds capacity while it waits.
+pub(crate) const WAITS_SINCE: u32 = 17;

@@ -223,5 +223,6 @@ fn create(number: u64) -> CreateSandbox {
         failure_policy: FailurePolicy::Manual,
         recovery_timeout_seconds: 60,
         wait: None,
+        queue: None,
     }
 }

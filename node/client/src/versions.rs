@@ -29,6 +29,8 @@ pub const JUDGE: u64 = 15;
 pub const TEAMS: u64 = 16;
 /// The options of builds, and their registry logins with tokens.
 pub const BUILD_OPTIONS: u64 = 17;
+/// The field `queue_timeout`, and jobs and builds that wait for their quota.
+pub const QUEUE_TIMEOUTS: u64 = 17;
 /// The callbacks of jobs.
 pub const CALLBACKS: u64 = 17;
 /// Quotas that stop sandboxes instead of terminating them.

@@ -4,7 +4,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::resources::Capacity;
 use crate::volume::format_size;
+use crate::wait::Need;
 
 /// The limits of a namespace. None: unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,9 +38,11 @@ pub struct QuotaChange {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usage {
-    /// Sandboxes in any phase, since each takes memory on every control node.
+    /// Sandboxes in any phase, since each takes memory on every control node. New ones that wait for the quota are
+    /// left out.
     pub sandboxes: u64,
-    /// The CPU of its active sandboxes: all but those that stay STOPPED or FAILED until a caller starts them.
+    /// The CPU of its active sandboxes: all but those that stay STOPPED or FAILED until a caller starts them, and
+    /// those that wait for the quota.
     pub cpu_millis: u64,
     /// The memory of its active sandboxes.
     pub memory_bytes: u64,
@@ -52,6 +56,31 @@ pub struct Usage {
     pub waiting: u64,
     /// Its part of [`crate::limits::MAX_KEPT_BYTES`].
     pub(crate) kept_bytes: u64,
+    /// The part of its jobs and builds that have an agent, and so end by themselves.
+    pub(crate) one_off: Capacity,
+    /// Its active warm instances.
+    pub(crate) instances: u64,
+}
+
+impl Usage {
+    fn plus(mut self, Need { is_new, resources, storage_bytes }: Need) -> Self {
+        self.sandboxes += u64::from(is_new);
+        self.cpu_millis = self.cpu_millis.saturating_add(resources.cpu_millis);
+        self.memory_bytes = self.memory_bytes.saturating_add(resources.memory_bytes);
+        self.storage_bytes = self.storage_bytes.saturating_add(storage_bytes);
+        self.without_cpu += u64::from(resources.cpu_millis == 0);
+        self.without_memory += u64::from(resources.memory_bytes == 0);
+        self
+    }
+
+    /// The usage once these sandboxes and this much storage are gone.
+    pub(crate) fn without(mut self, sandboxes: Capacity, storage_bytes: u64) -> Self {
+        self.sandboxes = self.sandboxes.saturating_sub(sandboxes.slots);
+        self.cpu_millis = self.cpu_millis.saturating_sub(sandboxes.cpu_millis);
+        self.memory_bytes = self.memory_bytes.saturating_sub(sandboxes.memory_bytes);
+        self.storage_bytes = self.storage_bytes.saturating_sub(storage_bytes);
+        self
+    }
 }
 
 /// The advice for a request that alone exceeds a quota or a maximum.
@@ -78,32 +107,82 @@ impl Quota {
     }
 
     /// Whether a `QuotaExceeded` rejection with this `why` would also occur in an empty namespace. The rejection's
-    /// released encoding has only the text.
+    /// released encoding has only the text. No decision depends on this.
     pub fn never_admits(why: &str) -> bool {
         [ASK_FOR_LESS, "each sandbox needs", "its sandboxes must have"].iter().any(|part| why.contains(part))
     }
 
     /// Why a usage change is rejected. A namespace over its quota may still make changes that do not raise its usage.
-    pub(crate) fn objection(&self, before: &Usage, after: &Usage) -> Option<String> {
-        for (name, limit, part, format) in self.dimensions() {
+    /// A permanent objection goes before the others.
+    pub(crate) fn objection(&self, before: &Usage, after: &Usage) -> Option<Objection> {
+        let exceeded = self.dimensions().into_iter().filter_map(|(name, limit, part, format)| {
             let (used, wanted) = (part(before), part(after));
-            if let Some(limit) = limit.filter(|limit| wanted > used && wanted > *limit) {
-                let advice = if wanted - used > limit { ASK_FOR_LESS } else { "remove what is not needed" };
-                let (limit, more, used) = (format(limit), format(wanted - used), format(used));
-                return Some(format!(
-                    "its quota for {name} is {limit}, it uses {used}, and the request needs {more} more; {advice}, or \
-                     ask an operator to raise the quota"
-                ));
-            }
-        }
+            let limit = limit.filter(|limit| wanted > used && wanted > *limit)?;
+            Some(Objection::Exceeded { name, format, limit, used, more: wanted - used })
+        });
         let unlimited = [
             ("CPU", "--cpu", self.cpu_millis, after.without_cpu > before.without_cpu),
             ("memory", "--memory", self.memory_bytes, after.without_memory > before.without_memory),
         ];
-        let (name, flag, ..) = unlimited.into_iter().find(|(.., limit, more)| limit.is_some() && *more)?;
-        Some(format!(
-            "it has a quota for {name}, so each sandbox needs a {name} limit; create it with {flag}"
-        ))
+        let unlimited = unlimited.into_iter().filter(|(.., limit, more)| limit.is_some() && *more);
+        exceeded
+            .chain(unlimited.map(|(name, flag, ..)| Objection::Unlimited { name, flag }))
+            .min_by_key(|objection| !objection.is_permanent())
+    }
+
+    /// Why one more sandbox does not fit beside this usage.
+    pub(crate) fn objection_to(&self, need: Need, usage: &Usage) -> Option<Objection> {
+        self.objection(usage, &usage.plus(need))
+    }
+
+    pub(crate) fn admits(&self, need: Need, usage: &Usage) -> bool {
+        self.objection_to(need, usage).is_none()
+    }
+}
+
+/// Why a quota does not admit a request.
+pub(crate) enum Objection {
+    Exceeded {
+        name: &'static str,
+        format: fn(u64) -> String,
+        limit: u64,
+        used: u64,
+        more: u64,
+    },
+    /// A sandbox has no limit for something that the quota limits.
+    Unlimited {
+        name: &'static str,
+        flag: &'static str,
+    },
+}
+
+impl Objection {
+    /// Whether it would also occur in an empty namespace, so that waiting cannot help.
+    pub(crate) fn is_permanent(&self) -> bool {
+        match self {
+            Self::Exceeded { limit, more, .. } => more > limit,
+            Self::Unlimited { .. } => true,
+        }
+    }
+}
+
+impl fmt::Display for Objection {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Self::Exceeded { name, format, limit, used, more } => {
+                let advice = if self.is_permanent() { ASK_FOR_LESS } else { "remove what is not needed" };
+                let (limit, more, used) = (format(limit), format(more), format(used));
+                write!(
+                    f,
+                    "its quota for {name} is {limit}, it uses {used}, and the request needs {more} more; {advice}, or \
+                     ask an operator to raise the quota"
+                )
+            }
+            Self::Unlimited { name, flag } => write!(
+                f,
+                "it has a quota for {name}, so each sandbox needs a {name} limit; create it with {flag}"
+            ),
+        }
     }
 }
 

@@ -147,6 +147,12 @@ impl State {
             return;
         }
         let key = RequestKey { namespace: Some(namespace), id: sandbox.spec.request_id.clone() };
+        // It has had no effect, like a create that was rejected, so it can be tried again.
+        if sandbox.status.has_queued_in_vain()
+            && self.requests.get_open(&key).is_some_and(|record| record.result.made(sandbox))
+        {
+            return self.remove_request(&key);
+        }
         let open = self.requests.get_open(&key).filter(|record| record.result.made(sandbox));
         let Some(mut record) = open.cloned() else { return };
         let others = match &mut record.result {

@@ -5,6 +5,7 @@ use crate::event::{EventKind, Header};
 use crate::ids::{Generation, Revision, Timestamp};
 use crate::state::{Held, Phase, Sandbox, Status, Suspension};
 use crate::version::{KEPT_SETTINGS_SINCE, RESUME_TIME_SINCE};
+use crate::wait::{Undo, Wait};
 
 /// Applies an event to a sandbox's status, as the cluster version `version` does.
 pub(super) fn change_status(
@@ -47,6 +48,9 @@ pub(super) fn change_status(
             // A timeout that has passed stays, so that AUTO_RECREATE does not start another wait.
             status.wait_until = kept_wait.filter(|end| released.is_none() && *end <= time);
             status.endpoints = Box::default();
+        }
+        EventKind::SandboxQueued { wait, until } => {
+            (status.wait, status.wait_until) = (wait.stored(), *until)
         }
         EventKind::SandboxLost => {
             status.phase = Phase::Lost;
@@ -131,10 +135,24 @@ pub(super) fn change_status(
         Suspension::Frozen | Suspension::Resuming => matches!(status.phase, Phase::Running | Phase::Lost),
         Suspension::Saved => matches!(status.phase, Phase::Stopped | Phase::Pending),
     });
+    if let Some(wait) = status.wait.take() {
+        status.wait = remaining_wait(*wait, status, kind).stored();
+    }
     if new_reason {
         status.reason.clone_from(&header.reason);
     }
     status.revision = revision;
+}
+
+/// The terms that still apply after an event has led to this status.
+fn remaining_wait(wait: Wait, status: &Status, kind: &EventKind) -> Wait {
+    let undo = wait.undo.filter(|undo| match (undo, kind) {
+        (_, EventKind::SandboxStarted) => false,
+        (Undo::Remove, EventKind::SandboxUpdated(update)) => update.expire_time.is_none() || !status.ever_ran,
+        (Undo::Remove, _) => true,
+        (Undo::Stop | Undo::Idle, _) => matches!(status.phase, Phase::Pending | Phase::Allocated),
+    });
+    Wait { quota: wait.quota.filter(|_| status.phase == Phase::Pending), undo }
 }
 
 /// Gives a sandbox with an expiry policy its next expiry time, if an event at `time` has paused, resumed or restarted it.

@@ -201,5 +201,6 @@ fn as_asked_for(adoptable: &Adoptable, name: SandboxName, pool: Label) -> Create
         failure_policy: FailurePolicy::Manual,
         recovery_timeout_seconds: DEFAULT_RECOVERY_TIMEOUT_SECONDS,
         wait: None,
+        queue: None,
     }
 }

@@ -101,6 +101,12 @@ fn check_batch(creates: &[CreateSandbox]) -> Result<(), Rejection> {
         if !names.insert(name) {
             violated(format!("creates[{index}].name"), "appears earlier in the batch");
         }
+        if create.queue.is_some() {
+            violated(
+                format!("creates[{index}].queue_timeout"),
+                "cannot be used in a batch; use wait_for_capacity",
+            );
+        }
         if create.from_template.is_some() {
             let text = "a create from a template is STRONG, which a batch does not support; create the sandboxes one by \
                  one or in a stream";

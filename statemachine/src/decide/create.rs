@@ -19,6 +19,7 @@ use crate::spec::{Mode, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::KEPT_SETTINGS_SINCE;
 use crate::volume::Mount;
+use crate::wait::{Undo, Wait};
 
 /// How long a create without a capacity timeout waits for warm instances to be evicted, in nanoseconds.
 const EVICTION_TIMEOUT: i64 = 60_000_000_000;
@@ -163,12 +164,15 @@ impl Draft {
         mounts: Vec<Mount>,
         context: &mut dyn DecisionContext,
     ) -> Result<SandboxId, Rejection> {
-        let (ref spec, expire_time) = self.checked_new_spec(cause, create, mounts)?;
+        let (ref spec, mut expire_time) = self.checked_new_spec(cause, create, mounts)?;
         let created = self.next_time();
         let shape = spec.template.shape();
+        let (quota, lacks_quota) = self.quota_wait_of(create, &spec.template)?.unzip();
+        let queue = create.queue.filter(|timeout| *timeout > 0);
+        let timeout = queue.or(create.wait);
         let ahead = self.state().queue_length(&shape);
         let known_shortage = self.known_shortage(&shape);
-        let agent = if ahead > 0 || known_shortage.is_some() {
+        let agent = if quota.is_some() || ahead > 0 || known_shortage.is_some() {
             None // queued sandboxes go first
         } else {
             let preferred = Preference::of(context, &spec.template);
@@ -188,15 +192,14 @@ impl Draft {
         }
         // Housekeeping evicts for a sandbox that joins a queue.
         let may_evict = agent.is_none()
-            && (ahead == 0 || create.wait.is_none())
+            && quota.is_none()
+            && (ahead == 0 || timeout.is_none())
             && known_shortage.is_none()
             && self.state().unconfirmed_restore().is_none();
         let victims =
             may_evict.then(|| instances_to_evict(self.state(), &shape, constraints, false)).flatten();
-        let wait = create
-            .wait
-            .or(victims.as_ref().map(|_| EVICTION_TIMEOUT))
-            .or(lacks_store.then_some(STORE_TIMEOUT));
+        let wait =
+            timeout.or(victims.as_ref().map(|_| EVICTION_TIMEOUT)).or(lacks_store.then_some(STORE_TIMEOUT));
         if agent.is_none() && wait.is_none() {
             return Err(Rejection::NoCapacity(
                 known_shortage.unwrap_or_else(|| self.find_shortage(&shape, constraints)),
@@ -205,17 +208,24 @@ impl Draft {
         if agent.is_none() {
             self.check_queue(&shape)?;
         }
+        let queue = queue.filter(|_| agent.is_none());
+        if let Some(timeout) = queue {
+            self.require_suitable_agent(&shape)?;
+            if !matches!(create.expiry, Some(Expiry::At(_))) {
+                expire_time = expire_time.map(|time| time.plus(timeout));
+            }
+        }
         let id = match spec.mode {
             Mode::Fast => SandboxId::fast(&spec.name, created),
             Mode::Strong => SandboxId::Strong(context.new_uuid()),
         };
         self.require_free_id(&id)?;
-        let reason = match (agent, &victims) {
+        let reason = lacks_quota.unwrap_or_else(|| match (agent, &victims) {
             (Some(_), _) => String::new(),
             (None, Some(_)) => "warm instances are giving way to it".to_owned(),
             (None, None) if lacks_store => NO_STORE.to_owned(),
             (None, None) => self.why_it_waits(&shape, ahead, Constraints::of(context)),
-        };
+        });
         let may_wait = agent.is_none() || self.state().cluster_version() >= KEPT_SETTINGS_SINCE;
         let wait_until = wait.filter(|_| may_wait).map(|nanos| created.plus(nanos));
         let kind =
@@ -226,6 +236,13 @@ impl Draft {
         if let Some(agent) = agent {
             let subject = Subject { agent: Some(agent.spec.agent_id.clone()), ..subject };
             let second = cause.event(subject, revision, allocated(agent, spec, 1, revision), String::new());
+            self.push_all([first, second]);
+        } else if quota.is_some() || queue.is_some() {
+            let kind = EventKind::SandboxQueued {
+                wait: Wait { quota, undo: queue.map(|_| Undo::Remove) },
+                until: wait_until,
+            };
+            let second = cause.event(subject, revision, kind, first.header.reason.clone());
             self.push_all([first, second]);
         } else {
             self.push_all([first]);

@@ -167,6 +167,7 @@ impl Draft {
     /// works, or if another leader has stopped it.
     fn renewed_reservations(&self, context: &dyn DecisionContext) -> Reservations {
         let (state, mut renewed, mut known) = (self.state(), Reservations::default(), BTreeMap::new());
+        renewed.holds = context.reservations().map(|old| old.holds.clone()).unwrap_or_default();
         for (agent, id) in context.reservations().into_iter().flat_map(Reservations::iter) {
             if state.sandbox(id).is_some_and(|sandbox| state.is_moving(sandbox)) {
                 renewed.add(agent.clone(), id.clone());

@@ -61,7 +61,7 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.target(&Target { sandbox: wanted.clone(), expected_revision: None })?;
         let (state, shape) = (self.state(), sandbox.spec.template.shape());
-        let waits = sandbox.status.phase == Phase::Pending;
+        let waits = sandbox.status.phase == Phase::Pending && sandbox.status.quota_need().is_none();
         let mut agents = Vec::new();
         // What an agent lacks shows what other namespaces use. So does the place in a queue without turns.
         let sees_all = !self.caller_is_confined();
@@ -75,7 +75,15 @@ impl Draft {
         }
         let takes_turns = state.cluster_version() >= TEAMS_SINCE;
         let ahead = (waits && (sees_all || takes_turns)).then(|| state.place_in_queue(&sandbox));
-        let said = match sandbox.status.phase {
+        let mut said = match sandbox.status.phase {
+            Phase::Pending if let Some(need) = sandbox.status.quota_need() => {
+                let namespace = &sandbox.spec.name.namespace;
+                let why = state.why_not_admitted(namespace, need, &state.usage(namespace));
+                Diagnosis {
+                    summary: format!("The sandbox is pending, because {why}."),
+                    advice: vec![format!("see the quota and its use: sandkeeper quota get -n {namespace}")],
+                }
+            }
             Phase::Pending if waits_for_store(state, &shape, Constraints::of(context)) => {
                 volumes::without_store()
             }
@@ -91,6 +99,9 @@ impl Draft {
             Phase::Failed => failed(state, &sandbox),
             Phase::Lost => lost(state, &sandbox),
         };
+        if waits {
+            said.summary.extend(self.about_hold(&sandbox, context));
+        }
         Ok(Outcome::Explained(Box::new(Explanation {
             queue_position: ahead.filter(|_| takes_turns).map(|ahead| ahead as u64 + 1),
             pool_agents: state.pool(&shape.pool).agents as u64,
@@ -99,6 +110,14 @@ impl Draft {
             agents,
             advice: said.advice,
         })))
+    }
+
+    /// A sentence about the hold in the pool of a waiting sandbox, if there is one.
+    fn about_hold(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> Option<String> {
+        let hold = context.reservations()?.holds.get(&sandbox.spec.template.pool)?;
+        let whom = if hold.holder(self.state())?.id == sandbox.id { "it" } else { "another large sandbox" };
+        let seconds = (hold.until?.0 - self.next_time().0).max(0) / 1_000_000_000 + 1;
+        Some(format!(" One agent holds its freed capacity for {whom}, for at most {seconds} s more."))
     }
 }
 

@@ -55,10 +55,13 @@ impl Draft {
             if budget == 0 {
                 break;
             }
-            budget = budget.saturating_sub(sandbox.event_weight());
-            let reason = format!("waited too long for capacity; {}", sandbox.status.reason);
-            self.fail(cause, &sandbox, None, None, &reason);
+            // An undone request has up to two more events.
+            budget = budget.saturating_sub(sandbox.event_weight() + sandbox.status.undo().map_or(0, |_| 2));
+            self.end_wait(cause, &sandbox);
         }
+        let at_quota = self.in_turn(self.state().namespaces_at_quota().cloned().collect());
+        self.admit_waiting(at_quota, budget);
+        self.review_holds(context);
         self.delete_expired_jobs(now);
         self.remove_useless_instances(&pool_budget);
         let contested = self.drain_further(left, context);

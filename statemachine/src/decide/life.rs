@@ -78,7 +78,7 @@ impl Draft {
         let unchanged = new_envs.is_none()
             && new_egress.is_none()
             && update.on_expiry.is_none_or(|policy| policy == old.options().on_expiry)
-            && update.expire_time.is_none_or(|time| time == status.expire_time)
+            && update.expire_time.is_none_or(|time| time == status.expire_time && !status.is_provisional())
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)
             && update.failure_policy.is_none_or(|policy| policy == status.failure_policy)
             && update

@@ -15,10 +15,12 @@ mod create;
 mod drain;
 mod egress;
 mod explain;
+mod holds;
 mod housekeeping;
 mod jobs;
 mod life;
 mod memory;
+mod quota_waits;
 mod recovery;
 mod report;
 mod stop;
@@ -33,6 +35,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use self::stop::Queueing;
 use crate::access::{AccessCommand, SshCommand, Token};
 use crate::actor::Actor;
 use crate::command::{Command, Request, SandboxRef, StartMode, StreamPosition};
@@ -174,9 +177,11 @@ impl Draft {
         let revision = self.state().revision();
         let outcome = self.decide_new(request, context);
         debug_assert!(outcome.is_ok() || self.len() == before, "a refusal must not leave events behind");
+        let admitted = self.admit_to_freed_quota(before);
         if !self.state().nobody_waits() {
             let freed = freed_agents(&self.events()[before..]);
             self.allocate_freed(&freed, revision, context);
+            self.allocate_admitted(&admitted, context);
         }
         outcome
     }
@@ -271,12 +276,16 @@ impl Draft {
                 self.terminate_without_volumes(cause, target, *grace)
             }
             Command::StopSandbox { target, grace } => self.stop_sandbox(cause, target, *grace),
-            Command::StartSandbox { target, mode: Some(StartMode::Resume), wait } => {
-                self.resume_sandbox(cause, target, *wait, context)
+            Command::StartSandbox { target, mode: Some(StartMode::Resume), wait, queue } => {
+                self.resume_sandbox(cause, target, Queueing::of(*wait, *queue), context)
             }
-            Command::StartSandbox { target, mode, wait } => {
-                self.start_sandbox(cause, target, *mode == Some(StartMode::Cold), *wait, context)
-            }
+            Command::StartSandbox { target, mode, wait, queue } => self.start_sandbox(
+                cause,
+                target,
+                *mode == Some(StartMode::Cold),
+                Queueing::of(*wait, *queue),
+                context,
+            ),
             Command::ForkSandbox { target, fork } => self.fork_sandbox(cause, target, fork, context),
             Command::Volume(command) => self.decide_volume(cause, command, context),
             Command::RecoverSandbox { sandbox_id, generation } => {
@@ -303,7 +312,7 @@ impl Draft {
             Command::ExplainSandbox(sandbox) => self.explain_sandbox(sandbox, context),
             Command::Access(command) => self.decide_access(cause, command, context),
             Command::SuspendSandbox(target) => self.suspend_sandbox(cause, target),
-            Command::ResumeSandbox(target) => self.resume_sandbox(cause, target, false, context),
+            Command::ResumeSandbox(target) => self.resume_sandbox(cause, target, Queueing::Never, context),
             Command::Template(command) => self.decide_template(cause, command, context),
             Command::Job(command) => self.decide_job(cause, command, context),
             Command::Catalog(command) => self.decide_catalog(cause, command, context),

@@ -89,7 +89,9 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) {
         let shape = sandbox.spec.template.shape();
-        if self.state().queue_length(&shape) != 1 {
+        let lacks_quota =
+            self.state().sandbox(&sandbox.id).is_some_and(|now| now.status.quota_need().is_some());
+        if lacks_quota || self.state().queue_length(&shape) != 1 {
             return;
         }
         let preferred = Preference::of(context, &sandbox.spec.template);

@@ -154,7 +154,10 @@ impl Draft {
         let Some(sandbox) = self.state().sandbox(id).cloned() else { return };
         let status = &sandbox.status;
         let failed = status.phase == Phase::Failed && !status.ever_ran;
-        if sandbox.spec.mode == Mode::Strong && failed && status.held.is_empty() {
+        if (sandbox.spec.mode == Mode::Strong || status.has_queued_in_vain())
+            && failed
+            && status.held.is_empty()
+        {
             let reason = status.reason.clone();
             self.push_sandbox(cause, &sandbox, EventKind::SandboxRemoved { released: None }, reason);
         }

@@ -9,8 +9,26 @@ use crate::event::EventKind;
 use crate::limits::check_grace;
 use crate::placement::{Preference, instances_to_evict, place, shortage_under, waits_for_store};
 use crate::rejection::Rejection;
-use crate::state::{Phase, Sandbox};
+use crate::state::{IDLE_REASON, Phase, Sandbox};
 use crate::version::JOBS_SINCE;
+use crate::wait::{Need, Undo, Wait};
+
+/// Whether a start waits if its sandbox does not fit now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Queueing {
+    Never,
+    ForCapacity,
+    /// For capacity and quota, for this many nanoseconds.
+    Within(i64),
+}
+
+impl Queueing {
+    pub(super) fn of(wait: bool, queue: Option<i64>) -> Self {
+        queue
+            .filter(|timeout| *timeout > 0)
+            .map_or(if wait { Self::ForCapacity } else { Self::Never }, Self::Within)
+    }
+}
 
 impl Draft {
     pub(super) fn stop_sandbox(
@@ -23,6 +41,13 @@ impl Draft {
         let sandbox = self.owned_target(target)?;
         let reason = match sandbox.status.phase {
             Phase::Terminating => return Err(being_terminated(&sandbox)),
+            // It would then count towards a quota that has not admitted it.
+            _ if sandbox.status.quota_need().is_some_and(|need| need.is_new) => {
+                return Err(Rejection::FailedPrecondition(format!(
+                    "cannot stop {}: it is new and waits for its quota; terminate it instead",
+                    sandbox.spec.name
+                )));
+            }
             _ if sandbox.status.is_saved() => "stopped by the caller",
             // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
             _ if sandbox.status.idle_timed_out() && self.state().cluster_version() >= JOBS_SINCE => {
@@ -45,7 +70,7 @@ impl Draft {
         cause: &mut Cause,
         target: &Target,
         cold: bool,
-        wait: bool,
+        wait: Queueing,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
@@ -72,7 +97,7 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         sandbox: &Sandbox,
-        wait: bool,
+        wait: Queueing,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let (state, status) = (self.state(), &sandbox.status);
@@ -97,13 +122,54 @@ impl Draft {
             )));
         }
         self.require_compatible_agent(sandbox)?;
-        self.require_place_or_queue(sandbox, wait, context)?;
+        self.require_place_or_queue(sandbox, wait != Queueing::Never, context)?;
+        let queued = match wait {
+            Queueing::Within(timeout) => Some(self.queued_start(sandbox, timeout)?),
+            Queueing::Never | Queueing::ForCapacity => None,
+        };
         let revision = self.state().revision() + 1;
         let resumes = self.state().saved_memory(sandbox).is_some();
         let reason = if resumes { "resumed by the caller" } else { "started by the caller" };
         self.push_sandbox(cause, sandbox, EventKind::SandboxStarted, reason);
+        if let Some((kind, why)) = queued {
+            self.push_sandbox(cause, sandbox, kind, why.as_deref().unwrap_or(reason));
+        }
         self.place_again(cause, sandbox, None, context);
         Ok(self.answer_about(sandbox, revision))
+    }
+
+    /// The event for a start with a queue timeout, and why it waits for its quota, if it does.
+    fn queued_start(
+        &self,
+        sandbox: &Sandbox,
+        timeout: i64,
+    ) -> Result<(EventKind, Option<String>), Rejection> {
+        let (status, shape) = (&sandbox.status, sandbox.spec.template.shape());
+        self.require_suitable_agent(&shape)?;
+        let need = Need { is_new: false, resources: shape.resources, storage_bytes: 0 };
+        let is_counted = !status.held.is_empty() || status.is_recoverable();
+        let (quota, why) =
+            if is_counted { None } else { self.quota_wait(&sandbox.spec.name.namespace, need, 0)? }.unzip();
+        if quota.is_some() {
+            self.check_queue(&shape)?;
+        }
+        let undo = Some(if status.idle_timed_out() { Undo::Idle } else { Undo::Stop });
+        let until = Some(self.next_time().plus(timeout));
+        Ok((EventKind::SandboxQueued { wait: Wait { quota, undo }, until }, why))
+    }
+
+    /// Returns a sandbox to rest, if it is PENDING after a start with a queue timeout. Returns whether it was.
+    pub(super) fn undo_start(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) -> bool {
+        let reason = match sandbox.status.undo().filter(|_| sandbox.status.phase == Phase::Pending) {
+            Some(Undo::Stop) => why.to_owned(),
+            Some(Undo::Idle) => format!("{IDLE_REASON} too long, and then {why}"),
+            Some(Undo::Remove) | None => return false,
+        };
+        self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, &reason);
+        if sandbox.status.held.is_empty() && self.state().saved_memory(sandbox).is_some() {
+            self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, reason);
+        }
+        true
     }
 
     /// Succeeds if the sandbox fits now, or may wait. It always may while its own stop or the store is in the way.

@@ -6,6 +6,7 @@ use crate::capabilities::Capabilities;
 use crate::command::Target;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
+use crate::decide::stop::Queueing;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::options::IdleAction;
@@ -19,6 +20,9 @@ impl Draft {
         target: &Target,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
+        if self.undo_start(cause, &sandbox, "its start was withdrawn by the caller") {
+            return Ok(self.answer_about(&sandbox, self.state().revision()));
+        }
         let is_saved = sandbox.status.is_saved();
         if !is_saved {
             require_running(&sandbox, "suspend")?;
@@ -36,7 +40,7 @@ impl Draft {
         &mut self,
         cause: &mut Cause,
         target: &Target,
-        wait: bool,
+        wait: Queueing,
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;

@@ -10,9 +10,12 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Generation, Label, Revision, SandboxId};
 use crate::limits::{MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS};
-use crate::placement::{Preference, connect, connectable, place, place_on};
+use crate::placement::{Preference, connect, connectable, fits_when_empty, place, place_on, shortage};
+use crate::rejection::Rejection;
+use crate::shared_spec::Shape;
 use crate::spec::SandboxSpec;
-use crate::state::{Agent, Sandbox};
+use crate::state::{Agent, Phase, Sandbox};
+use crate::wait::Wait;
 
 /// How often the first queue rotates if one pass cannot check all queues, in nanoseconds.
 const HOUSEKEEPING_TURN: i64 = 100_000_000;
@@ -51,14 +54,64 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) {
         let pools = freed.iter().filter_map(|id| Some(self.state().agent(id)?.spec.pool.clone())).collect();
+        self.hold_freed(freed, &pools, context);
         self.allocate_waiting(&pools, 0, |draft, sandbox| {
             // A sandbox that an agent has just refused is not offered to it again until the next housekeeping.
             let refused = sandbox.status.refusals > 0 && sandbox.status.queued > since;
             let refused_by = sandbox.status.agent.as_ref().filter(|_| refused);
-            let preferred = Preference::of(context, &sandbox.spec.template);
+            let mut preferred = Preference::of(context, &sandbox.spec.template);
+            // A sandbox that restarts gets back what its previous generation has just released.
+            if sandbox.status.ever_ran && sandbox.status.revision > since && sandbox.status.undo().is_none() {
+                preferred.constraints = preferred.constraints.without_holds();
+            }
             place_on(draft.state(), freed, &sandbox.spec.template.shape(), preferred, refused_by)
                 .map(|agent| agent.spec.agent_id.clone())
         });
+    }
+
+    /// Offers all agents to sandboxes that their quota has just admitted. Housekeeping continues after the first that fits nowhere.
+    pub(super) fn allocate_admitted(&mut self, admitted: &[SandboxId], context: &dyn DecisionContext) {
+        for id in admitted {
+            let Some(sandbox) = self.state().sandbox(id).filter(|now| now.status.phase == Phase::Pending)
+            else {
+                continue;
+            };
+            let spec = &sandbox.spec.template;
+            let Some(agent) = place(self.state(), &spec.shape(), Preference::of(context, spec), None) else {
+                return;
+            };
+            let agent = agent.spec.agent_id.clone();
+            self.allocate(&mut Cause::leader(), id, agent, "");
+        }
+    }
+
+    /// Fails if no agent could ever take the shape. A pool without agents may be about to get some.
+    pub(super) fn require_suitable_agent(&self, shape: &Shape) -> Result<(), Rejection> {
+        let state = self.state();
+        let suits = |agent: &Agent| agent.spec.pool == shape.pool && fits_when_empty(state, agent, shape);
+        if state.pool(&shape.pool).agents == 0 || state.agents().any(suits) {
+            return Ok(());
+        }
+        Err(Rejection::NoCapacity(shortage(state, shape)))
+    }
+
+    /// Ends the wait of a sandbox that has got no capacity, quota or confirmation in time.
+    pub(super) fn end_wait(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
+        let status = &sandbox.status;
+        let restored = self.state().cluster().and_then(|cluster| cluster.restored);
+        if status.phase == Phase::Pending {
+            let what = if status.quota_need().is_some() { "quota" } else { "capacity" };
+            let reason = format!("waited too long for {what}; {}", status.reason);
+            if !self.undo_start(cause, sandbox, &reason) {
+                self.fail(cause, sandbox, None, None, &reason);
+            }
+        } else if restored.is_some_and(|restored| sandbox.created < restored.time) {
+            // It may have been confirmed after the backup.
+            let kind = EventKind::SandboxQueued { wait: Wait::default(), until: None };
+            self.push_sandbox(cause, sandbox, kind, &status.reason);
+        } else {
+            self.terminate(cause, sandbox, Some(0), "it had to wait, and its caller has not confirmed it");
+        }
     }
 
     /// Offers all agents to the waiting sandboxes, including those that were refused or exceeded a command's budget.

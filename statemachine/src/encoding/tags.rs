@@ -114,6 +114,12 @@ pub(crate) type EncodedHeader = Tag<17, 2>;
 pub(crate) type StopOnExpiry = Tag<17, 3>;
 /// [`crate::SharedSpec::run_limit`].
 pub(crate) type RunLimit = Tag<17, 4>;
+/// `queue` in [`crate::CreateSandbox`], [`crate::Fork`] and [`crate::Command::StartSandbox`].
+pub(crate) type QueueTimeout = Tag<17, 80>;
+/// [`crate::Status::wait`].
+pub(crate) type Wait = Tag<17, 81>;
+/// [`crate::Shortage::held`].
+pub(crate) type HeldCapacity = Tag<17, 82>;
 /// [`crate::SandboxOptions::always_pull`].
 pub(crate) type AlwaysPull = Tag<17, 50>;
 /// [`crate::SandboxOptions::builder`].

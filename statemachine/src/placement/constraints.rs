@@ -1,11 +1,11 @@
-//! What rules out an agent beyond the state: capacity that drains have reserved, and access to the volume store.
+//! What rules out an agent beyond the state: capacity that is reserved or held, and access to the volume store.
 
 use super::ports::{connect, connectable};
 use super::volumes;
 use crate::capabilities::Capabilities;
-use crate::context::{DecisionContext, Reservations, StoreStatus};
+use crate::context::{DecisionContext, Hold, Reservations, StoreStatus};
 use crate::shared_spec::Shape;
-use crate::state::{Agent, Sandbox, State, Volume};
+use crate::state::{Agent, Phase, Sandbox, State, Volume};
 
 /// The most moves for which one agent keeps capacity. This bounds the cost of checking that agent.
 const MAX_RESERVATIONS: usize = 32;
@@ -15,17 +15,28 @@ const MAX_RESERVATIONS: usize = 32;
 pub(crate) struct Constraints<'a> {
     context: Option<&'a dyn DecisionContext>,
     reservations: Option<&'a Reservations>,
+    ignores_holds: bool,
     /// A drain looks for a destination, so the pins of the sandbox's volumes do not count.
     pub(super) is_move: bool,
     /// The agent whose saved memory the destination must be able to restore.
     memory_source: Option<&'a Agent>,
 }
 
-/// An agent as it will be when the sandboxes that are moving to it have arrived.
+/// An agent as it will be when the sandboxes for which it keeps capacity have arrived.
 pub(super) struct Reserved {
     pub agent: Agent,
     /// The bytes and the number of their volumes.
     pub volumes: (u64, usize),
+}
+
+impl Hold {
+    /// Its sandbox, while the hold is in force.
+    pub(crate) fn holder<'a>(&self, state: &'a State) -> Option<&'a Sandbox> {
+        let waits = |sandbox: &&Sandbox| {
+            sandbox.status.phase == Phase::Pending && sandbox.status.queued == self.queued
+        };
+        self.until.and_then(|_| state.sandbox(&self.sandbox)).filter(waits)
+    }
 }
 
 impl<'a> Constraints<'a> {
@@ -43,6 +54,28 @@ impl<'a> Constraints<'a> {
         Self { reservations: Some(reservations), ..self }
     }
 
+    pub(crate) fn without_holds(self) -> Self {
+        Self { ignores_holds: true, ..self }
+    }
+
+    /// The sandbox that holds the agent against this shape. One that is at least as large competes with it in turns, and
+    /// one that a drain is moving has been promised its place.
+    pub(super) fn holder<'s>(self, state: &'s State, agent: &Agent, shape: &Shape) -> Option<&'s Sandbox> {
+        let all = self.reservations.filter(|_| !self.ignores_holds)?;
+        let hold = all.holds.get(&shape.pool).filter(|hold| hold.agent == agent.spec.agent_id)?;
+        let holder = hold.holder(state)?;
+        let size = |shape: &Shape| {
+            let taken = agent.spec.taken_by(shape.resources);
+            [taken.cpu_millis, taken.memory_bytes, volumes::missing(state, agent, shape).0]
+        };
+        let is_smaller =
+            size(shape).into_iter().zip(size(&holder.spec.template.shape())).any(|(own, held)| own < held);
+        let owner = volumes::volumes(state, shape).find_map(|volume| volume.holder.as_ref());
+        let is_promised =
+            all.moves.get(&hold.agent).zip(owner).is_some_and(|(moves, owner)| moves.contains(owner));
+        (is_smaller && !is_promised).then_some(holder)
+    }
+
     /// Whether a drain may stop a sandbox because of this agent's capacity.
     pub(super) fn allow_move(self, state: &State, agent: &Agent, shape: &Shape) -> bool {
         self.context.is_none_or(|context| context.is_connected(&agent.spec.agent_id))
@@ -52,7 +85,7 @@ impl<'a> Constraints<'a> {
 
     /// The sandboxes for which the agent keeps capacity, except the one that has this shape's volumes.
     fn arriving<'s>(self, state: &'s State, agent: &Agent, shape: &Shape) -> Vec<&'s Sandbox> {
-        let Some(ids) = self.reservations.and_then(|all| all.0.get(&agent.spec.agent_id)) else {
+        let Some(ids) = self.reservations.and_then(|all| all.moves.get(&agent.spec.agent_id)) else {
             return Vec::new();
         };
         let is_other =
@@ -63,11 +96,14 @@ impl<'a> Constraints<'a> {
     /// None if the agent keeps no capacity for other sandboxes.
     pub(super) fn reserved(self, state: &State, agent: &Agent, shape: &Shape) -> Option<Reserved> {
         let mut reserved = None;
-        for sandbox in self.arriving(state, agent, shape) {
+        for sandbox in self.arriving(state, agent, shape).into_iter().chain(self.holder(state, agent, shape))
+        {
             let Reserved { agent, volumes: taken } =
                 reserved.get_or_insert_with(|| Reserved { agent: agent.clone(), volumes: (0, 0) });
             let shape = sandbox.spec.template.shape();
             agent.allocated = agent.allocated.plus(agent.allocation_of(shape.resources));
+            // A holder gets the slot of a sandbox that it waits for.
+            agent.allocated.slots -= u64::from(!state.is_moving(sandbox));
             if let Ok(mode) = connectable(agent, &shape) {
                 let ports = connect(agent, mode, &shape.ports, &shape.network, 0).ports;
                 agent.ports.extend(ports.iter().map(|published| published.host_port));

@@ -62,7 +62,8 @@ fn is_leaving(sandbox: &Sandbox) -> bool {
     sandbox.status.phase == Phase::Terminating
 }
 
-fn fits_without<'a>(
+/// Whether the shape would fit on the agent if these sandboxes were gone.
+pub(crate) fn fits_without<'a>(
     state: &State,
     agent: &Agent,
     gone: impl Iterator<Item = &'a Sandbox>,

@@ -82,7 +82,10 @@ pub(crate) fn lacks(
         Err(Obstacle::Ports) => lacks.push(which_ports(state, agent, shape)),
     }
     if lacks.is_empty() && fit_beside_reserved(state, agent, shape, constraints).is_err() {
-        lacks.push("its free capacity is reserved for sandboxes that a drain is moving".to_owned());
+        lacks.push(match constraints.holder(state, agent, shape) {
+            Some(holder) => format!("its free capacity is held for the larger sandbox {}", holder.spec.name),
+            None => "its free capacity is reserved for sandboxes that a drain is moving".to_owned(),
+        });
     }
     match constraints.store_access(state, agent, shape) {
         StoreStatus::Available => {}

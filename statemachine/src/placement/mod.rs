@@ -16,7 +16,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::constraints::Constraints;
-pub(crate) use self::eviction::{fits_after_evictions, instances_to_evict};
+pub(crate) use self::eviction::{fits_after_evictions, fits_without, instances_to_evict};
 pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
 pub(crate) use self::ports::{connect, connectable, network_on};
@@ -46,6 +46,9 @@ pub struct Shortage {
     pub small: usize,
     /// Without a free slot.
     pub slots: usize,
+    /// Set if the free capacity of an agent is held for a larger sandbox.
+    #[serde(with = "tags::HeldCapacity")]
+    pub held: Option<()>,
     /// With too little CPU left.
     pub cpu: usize,
     /// With too little memory left.
@@ -94,6 +97,7 @@ impl fmt::Display for Shortage {
             (self.slots, "with no free slot"),
             (self.cpu, "with insufficient free CPU"),
             (self.memory, "with insufficient free memory"),
+            (usize::from(self.held.is_some()), "whose free capacity is held for a larger sandbox"),
             (self.network, "without the requested network"),
             (self.ports, "with a port conflict"),
             (volumes.unsupported, "without support for volumes (an agent needs root for them)"),
@@ -132,6 +136,7 @@ enum Misfit {
     NoVolumes,
     Disk,
     Pinned,
+    Held,
     /// It has everything else, but would have to download a volume and is not known to reach the store.
     Store,
 }
@@ -142,7 +147,8 @@ fn fit(state: &State, agent: &Agent, shape: &Shape, constraints: Constraints<'_>
     if constraints.is_move && !constraints.allow_move(state, agent, shape) {
         return Err(Misfit::Unavailable);
     }
-    fit_beside_reserved(state, agent, shape, constraints)?;
+    fit_beside_reserved(state, agent, shape, constraints)
+        .map_err(|misfit| constraints.holder(state, agent, shape).map_or(misfit, |_| Misfit::Held))?;
     match constraints.store_access(state, agent, shape) {
         StoreStatus::Available => Ok(()),
         _ => Err(Misfit::Store),
@@ -195,6 +201,22 @@ fn fit_without_volumes(agent: &Agent, shape: &Shape) -> Result<(), Misfit> {
     }
 }
 
+/// Whether the agent could take the shape if it were available and had no other sandbox.
+pub(crate) fn fits_when_empty(state: &State, agent: &Agent, shape: &Shape) -> bool {
+    agent.spec.labels.includes(&shape.agent_selector)
+        && has_room(&agent.clone().without_derived(), shape).is_ok()
+        && matches!(fit_volumes(state, agent, shape, true), Ok(()) | Err(Misfit::Disk))
+}
+
+/// Whether the shape lacks CPU, memory or disk space on the agent only because of its other sandboxes.
+pub(crate) fn is_too_full(state: &State, agent: &Agent, shape: &Shape) -> bool {
+    matches!(
+        fit(state, agent, shape, Constraints::default()),
+        Err(Misfit::Cpu | Misfit::Memory | Misfit::Disk)
+    ) && volumes::pinned_elsewhere(state, agent, shape).is_none()
+        && fits_when_empty(state, agent, shape)
+}
+
 /// Whether one of these shapes fits on an agent once a sandbox has left it.
 pub(crate) fn any_fits_after(
     state: &State,
@@ -240,7 +262,14 @@ pub(crate) fn lack_of_room(agent: &Agent, shape: &Shape) -> Option<&'static str>
         Err(Misfit::Network) => Some("no support for the sandbox's network"),
         Err(Misfit::Ports) => Some("a port conflict"),
         Ok(())
-        | Err(Misfit::Unavailable | Misfit::Labels | Misfit::Disk | Misfit::Pinned | Misfit::Store) => None,
+        | Err(
+            Misfit::Unavailable
+            | Misfit::Labels
+            | Misfit::Disk
+            | Misfit::Pinned
+            | Misfit::Store
+            | Misfit::Held,
+        ) => None,
     }
 }
 
@@ -419,6 +448,7 @@ impl Shortage {
             Err(Misfit::Runtime) => self.runtime += 1,
             Err(Misfit::Small) => self.small += 1,
             Err(Misfit::Slots) => self.slots += 1,
+            Err(Misfit::Held) => self.held = Some(()),
             Err(Misfit::Cpu) => self.cpu += 1,
             Err(Misfit::Memory) => self.memory += 1,
             Err(Misfit::Network) => self.network += 1,

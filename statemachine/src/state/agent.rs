@@ -65,6 +65,11 @@ impl Agent {
         self.status == AgentStatus::Ready && !self.cordoned
     }
 
+    /// Whether it is READY and holds no allocation.
+    pub(crate) fn is_vacant(&self) -> bool {
+        self.status == AgentStatus::Ready && self.allocated.slots == 0
+    }
+
     /// Marks it READY, and clears the record of its loss.
     pub(crate) fn return_to_ready(&mut self) {
         self.status = AgentStatus::Ready;

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
 use crate::spec::SandboxSpec;
+use crate::wait::Need;
 
 use super::bare::{Impossible, NameIndex, packed};
 use super::usage::Counted;
@@ -41,6 +42,7 @@ struct Marks {
     named: bool,
     expiry: Option<Timestamp>,
     queued: Option<Revision>,
+    quota_wait: Option<(Revision, Need)>,
     wait_end: Option<Timestamp>,
     recoverable: bool,
     counted: Counted,
@@ -60,8 +62,9 @@ impl Marks {
             phase: Some(status.phase),
             named: has_name(status.phase),
             expiry: sandbox.next_expiry().filter(|_| live),
-            queued: waits.then_some(status.queued),
-            wait_end: status.wait_until.filter(|_| waits),
+            queued: (waits && status.quota_need().is_none()).then_some(status.queued),
+            quota_wait: status.quota_need().map(|need| (status.queued, need)),
+            wait_end: status.wait_end(),
             recoverable: status.is_recoverable(),
             counted: Counted::of(status),
             suspended: status.is_suspended(),
@@ -278,6 +281,9 @@ impl State {
         {
             self.sandbox_images.add(image, if after.phase.is_some() { 1 } else { -1 });
         }
+        if before.quota_wait != after.quota_wait {
+            self.requeue_for_quota(id, &spec.name.namespace, before.quota_wait, after.quota_wait);
+        }
         if before.queued != after.queued {
             self.requeue(id, spec, before.queued, after.queued);
         }
@@ -331,6 +337,7 @@ impl State {
         let ports = held.connection.ports.iter().map(|published| published.host_port);
         let agent = self.agents.get_mut(id).expect("an agent stays in the state while it holds allocations");
         let (before, amount) = (ready_load(agent), agent.allocation_of(spec.template.resources));
+        let was_vacant = agent.is_vacant();
         if taken {
             agent.allocated = agent.allocated.plus(amount);
             agent.ports.extend(ports);
@@ -342,6 +349,11 @@ impl State {
         }
         let after = ready_load(agent);
         let pool = agent.spec.pool.clone();
+        if was_vacant != agent.is_vacant()
+            && let Some(counts) = self.pools.get_mut(&pool)
+        {
+            counts.empty = if was_vacant { counts.empty - 1 } else { counts.empty + 1 };
+        }
         self.index_ready(&pool, id, before, after);
     }
 
@@ -376,6 +388,7 @@ impl State {
         }
         let pool = self.pools.entry(agent.spec.pool.clone()).or_default();
         pool.agents += 1;
+        pool.empty += usize::from(agent.is_vacant());
         pool.unavailable += usize::from(!agent.schedulable());
         self.index_unsettled(&id, agent.is_unsettled());
         self.index_ready(&agent.spec.pool, &id, None, ready_load(&agent));
@@ -393,6 +406,7 @@ impl State {
             self.index_unsettled(id, false);
             if let Some(pool) = self.pools.get_mut(&old.spec.pool) {
                 pool.agents -= 1;
+                pool.empty -= usize::from(old.is_vacant());
                 pool.unavailable -= usize::from(!old.schedulable());
                 if pool.agents == 0 {
                     self.pools.remove(&old.spec.pool);

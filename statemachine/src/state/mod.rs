@@ -31,7 +31,9 @@ mod lost_work;
 mod machines;
 mod mass_loss;
 mod meters;
+mod pool_demand;
 mod queues;
+mod quota_queues;
 mod references;
 mod request;
 mod request_packing;
@@ -67,6 +69,7 @@ pub use jobs::{Job, JobProgress, JobQueue};
 pub use mass_loss::TOGETHER_NANOS;
 pub(crate) use meters::MeterRecord;
 pub use meters::{Consumption, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS};
+pub use pool_demand::PoolDemand;
 pub use references::Reference;
 pub use request::{BatchSandbox, RememberedBatch, RequestKey, RequestRecord, RequestResult};
 pub(crate) use sandbox::{FORK_REASON, IDLE_REASON, SAVE_FAILED};
@@ -96,6 +99,7 @@ use garbage::Uses;
 use jobs::JobTable;
 use meters::Meters;
 use queues::{Queue, QueueKey};
+use quota_queues::QuotaQueue;
 use request_table::RequestTable;
 use templates::TemplateTable;
 use volumes::VolumeTable;
@@ -130,6 +134,10 @@ pub struct State {
     queues: OrdMap<QueueKey, Queue>,
     /// The queue of each waiting sandbox with volumes. It changes with the volumes.
     queue_keys: OrdMap<SandboxId, Arc<QueueKey>>,
+    /// The sum of the queues of each pool.
+    waiting_demand: OrdMap<Label, Capacity>,
+    quota_queues: OrdMap<Label, QuotaQueue>,
+    waiting_for_quota: u64,
     /// The sandboxes of jobs that are not PENDING, by namespace.
     placed_jobs: OrdSet<(Label, SandboxId)>,
     sandbox_images: Counts<ClusterImage>,
@@ -166,6 +174,8 @@ pub(crate) struct Pool {
     pub agents: usize,
     /// Those that are lost or cordoned.
     pub unavailable: usize,
+    /// Those that are READY and hold no allocation.
+    pub empty: usize,
 }
 
 impl State {
@@ -355,7 +365,7 @@ impl State {
         due(&self.expiries, now).take_while(move |_| knows).map(|id| self.indexed_sandbox(id))
     }
 
-    /// Sandboxes that have waited for capacity for too long at `now`.
+    /// Sandboxes that have waited too long for capacity, quota or confirmation at `now`.
     pub(crate) fn waited_too_long(&self, now: Timestamp) -> impl Iterator<Item = &Sandbox> {
         due(&self.wait_ends, now).map(|id| self.indexed_sandbox(id))
     }
@@ -366,10 +376,10 @@ impl State {
     }
 
     /// The earliest time at which [`crate::Command::Housekeeping`] may have work. It is the time of the last event if a
-    /// command left work unfinished, or if a sandbox is waiting in a pool with a free slot.
+    /// command left work unfinished, or if a sandbox is waiting for its quota or in a pool with a free slot.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        let may_fit = || self.queues.keys().any(|key| self.ready.contains_key(&key.shape.pool));
-        if !self.unsettled.is_empty() || may_fit() {
+        let may_fit = || self.waiting_demand.keys().any(|pool| self.ready.contains_key(pool));
+        if !self.unsettled.is_empty() || self.waiting_for_quota > 0 || may_fit() {
             return Some(self.last_time);
         }
         let firsts = [

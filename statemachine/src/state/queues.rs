@@ -50,7 +50,7 @@ impl State {
 
     /// The pools that have waiting sandboxes.
     pub(crate) fn waiting_pools(&self) -> BTreeSet<Label> {
-        self.queues.keys().map(|key| key.shape.pool.clone()).collect()
+        self.waiting_demand.keys().cloned().collect()
     }
 
     /// The queue for a shape, with its volumes as they are now.
@@ -171,6 +171,9 @@ impl State {
         before: Option<Revision>,
         after: Option<Revision>,
     ) {
+        if before.is_some() != after.is_some() {
+            self.count_waiting_demand(&spec.template, after.is_some());
+        }
         if let Some(place) = before {
             let key = self
                 .queue_keys

@@ -14,6 +14,7 @@ use crate::options::{ExpiryPolicy, IdlePolicy};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
 use crate::text_map::Labels;
+use crate::wait::{Need, Undo, Wait};
 
 /// The prefix of the reason of a sandbox that its idle policy has suspended or stopped. Stored states contain it.
 pub(crate) const IDLE_REASON: &str = "idle for";
@@ -25,7 +26,7 @@ pub(crate) const SAVE_FAILED: &str = "; cannot save the memory: ";
 /// The lifecycle phase of a sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {
-    /// Waits for capacity.
+    /// Waits for capacity or quota.
     Pending,
     /// Has an agent, and is not yet known to run.
     Allocated,
@@ -97,6 +98,8 @@ impl Deref for Sandbox {
 }
 
 const SECOND: i64 = 1_000_000_000;
+/// How long a provisional sandbox runs.
+const CONFIRMATION_TIMEOUT: i64 = 30 * SECOND;
 
 // Includes the two `Arc` counters. The next allocator size class is 640 bytes, times a million sandboxes.
 const _: () = assert!(size_of::<SandboxRecord>() + 16 <= 512);
@@ -177,6 +180,9 @@ pub struct Status {
     /// When this generation was last resumed, in Unix seconds, rounded up. A [`Timestamp`] would not fit in the record.
     #[serde(with = "tags::Resumed")]
     pub resumed: Option<NonZeroU32>,
+    /// Set while it waits for its quota, or under a queue timeout, or is provisional.
+    #[serde(with = "tags::Wait")]
+    pub wait: Option<Box<Wait>>,
     /// The revision of the last change.
     pub revision: Revision,
 }
@@ -189,6 +195,38 @@ fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<[Held; 1]>, 
 impl Status {
     pub(crate) fn record_resume(&mut self, time: Timestamp) {
         self.resumed = u32::try_from(time.0 / SECOND + 1).ok().and_then(NonZeroU32::new);
+    }
+
+    /// What it needs of its namespace's quota, if it waits for that.
+    pub(crate) fn quota_need(&self) -> Option<Need> {
+        self.wait.as_ref()?.quota
+    }
+
+    pub(crate) fn undo(&self) -> Option<Undo> {
+        self.wait.as_ref()?.undo
+    }
+
+    /// Whether its create had to wait under a queue timeout. Its caller may be gone by the time that it runs, so it is
+    /// terminated unless an update then sets its expiry time.
+    pub fn is_provisional(&self) -> bool {
+        self.undo() == Some(Undo::Remove)
+    }
+
+    /// Whether it is provisional, and has failed because its queue timeout has passed.
+    pub(crate) fn has_queued_in_vain(&self) -> bool {
+        self.is_provisional() && self.phase == Phase::Failed && self.wait_until.is_some()
+    }
+
+    /// When it stops waiting for capacity, quota or its caller's confirmation.
+    pub(crate) fn wait_end(&self) -> Option<Timestamp> {
+        match self.phase {
+            Phase::Pending => self.wait_until,
+            Phase::Terminating => None,
+            _ => self
+                .running_since
+                .filter(|_| self.is_provisional())
+                .map(|since| since.plus(CONFIRMATION_TIMEOUT)),
+        }
     }
 
     /// Whether it is to be frozen on its agent. The API shows it as SUSPENDED.

@@ -12,16 +12,20 @@ use crate::spec::SandboxSpec;
 pub(super) enum Counted {
     #[default]
     Absent,
-    /// It holds nothing, and gets nothing until a caller asks.
+    /// It holds nothing, and gets nothing until a caller asks or its quota admits it.
     AtRest,
+    /// It is active, and waits for capacity.
+    Queued,
     Active,
 }
 
 impl Counted {
     pub(super) fn of(status: &Status) -> Self {
         let is_down = matches!(status.phase, Phase::Stopped | Phase::Failed | Phase::Terminating);
-        if is_down && status.held.is_empty() && !status.is_recoverable() {
+        if (is_down && status.held.is_empty() && !status.is_recoverable()) || status.quota_need().is_some() {
             Self::AtRest
+        } else if status.phase == Phase::Pending {
+            Self::Queued
         } else {
             Self::Active
         }
@@ -32,10 +36,11 @@ impl State {
     /// What a namespace uses.
     pub fn usage(&self, namespace: &Label) -> Usage {
         let of_sandboxes = self.usage.get(namespace).copied().unwrap_or_default();
-        Usage {
+        let all = Usage {
             storage_bytes: self.stored_in(namespace).bytes.saturating_add(self.blob_bytes(namespace)),
             ..of_sandboxes
-        }
+        };
+        self.quota_queues.get(namespace).map_or(all, |queue| queue.leave_out_of(all))
     }
 
     /// The namespaces that have a resource, a token, an SSH key or an egress policy. It scans most tables, but no sandboxes.
@@ -75,12 +80,19 @@ impl State {
             let part = |counted| if counts(counted) { amount } else { 0 };
             *sum = sum.wrapping_sub(part(before)).wrapping_add(part(after));
         };
-        let is_active = |counted| counted == Counted::Active;
+        let is_active = |counted| matches!(counted, Counted::Queued | Counted::Active);
         count(&mut usage.sandboxes, 1, |counted| counted != Counted::Absent);
         count(&mut usage.cpu_millis, resources.cpu_millis, is_active);
         count(&mut usage.memory_bytes, resources.memory_bytes, is_active);
         count(&mut usage.without_cpu, (resources.cpu_millis == 0).into(), is_active);
         count(&mut usage.without_memory, (resources.memory_bytes == 0).into(), is_active);
+        count(&mut usage.instances, spec.template.is_warm().into(), is_active);
+        if spec.template.job.or(spec.template.build).is_some() {
+            let is_placed = |counted| counted == Counted::Active;
+            count(&mut usage.one_off.slots, 1, is_placed);
+            count(&mut usage.one_off.cpu_millis, resources.cpu_millis, is_placed);
+            count(&mut usage.one_off.memory_bytes, resources.memory_bytes, is_placed);
+        }
         if usage.sandboxes == 0 {
             self.usage.remove(namespace);
         }

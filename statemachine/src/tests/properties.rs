@@ -70,7 +70,7 @@ impl Run {
                 );
             }
             check_step(&before, draft.state(), request, &outcome);
-            self.excused.check_queues(draft.state());
+            self.excused.check_queues(draft.state(), &self.world.around.reservations);
             answers.push(outcome);
         }
         let (entry, working) = draft.seal(TERM);

@@ -160,6 +160,7 @@ pub fn create(text: &str) -> CreateSandbox {
         failure_policy: FailurePolicy::Manual,
         recovery_timeout_seconds: 60,
         wait: None,
+        queue: None,
     }
 }
 

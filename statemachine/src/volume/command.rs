@@ -201,6 +201,9 @@ pub struct Fork {
     /// Variables that it gets in addition to the source's. Unlike an update, this does not discard its memory.
     #[serde(with = "tags::ForkEnvs")]
     pub envs: Option<crate::text_map::TextMap>,
+    /// See [`crate::CreateSandbox::queue`].
+    #[serde(with = "tags::QueueTimeout")]
+    pub queue: Option<i64>,
     /// Its lifetime in nanoseconds. None: it expires with the source.
     pub ttl: Option<i64>,
     /// See [`crate::CreateSandbox::wait`].

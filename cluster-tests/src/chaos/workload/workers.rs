@@ -253,6 +253,7 @@ impl Worker {
                         r#ref,
                         expected_revision: 0,
                         wait_for_capacity: false,
+                        queue_timeout: None,
                     };
                     client.resume(request).await.map(|answer| sandbox(answer.header, answer.sandbox))
                 }

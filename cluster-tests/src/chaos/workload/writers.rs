@@ -181,6 +181,7 @@ impl Writer {
                         expected_revision: 0,
                         wait_for_capacity: true,
                         cold: false,
+                        queue_timeout: None,
                     };
                     client.start(request).await.map(|answer| sandbox(answer.header, answer.sandbox))
                 }

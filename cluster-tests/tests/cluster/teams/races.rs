@@ -84,7 +84,9 @@ async fn race(cluster: &Cluster) -> usize {
     let dir = context(cluster, &format!("FROM {BASE}\nRUN echo built >/built"), &[]).display().to_string();
     // This uploads the context, so that the racing builds need not.
     cluster.cli(&format!("image build {dir} -t first")).await;
-    let (outcomes, began) = (RefCell::new([[0; 3]; KINDS.len()]), Instant::now());
+    // A build waits for its quota, so it need not be rejected for a total.
+    let excused = KINDS.map(|(command, ..)| if command.starts_with("image") { [0, 3, 0] } else { [0; 3] });
+    let (outcomes, began) = (RefCell::new(excused), Instant::now());
     let worker = async |kind: usize, node: usize| {
         let (command, within, beyond) = KINDS[kind];
         let connection = ["--servers", &cluster.nodes[node].api, "--token", &token, "--deadline=50s"];
@@ -127,6 +129,7 @@ fn check(events: &[v1::Event]) -> usize {
         .map(|disk| (&disk.volume_id, disk.size_bytes))
         .collect();
     let (mut held, mut seen) = (BTreeMap::<_, Amounts>::new(), BTreeSet::new());
+    let mut waiting = BTreeMap::<_, Amounts>::new();
     for event in events.iter().filter(|event| event.namespace == "default") {
         let id = &event.sandbox_id;
         match event.r#type() {
@@ -141,9 +144,15 @@ fn check(events: &[v1::Event]) -> usize {
                 assert!(fits(amounts, CEILINGS), "{amounts:?} in {event:?}");
                 let expires = (1..=event.time + MAX_LIFETIME_NANOS).contains(&sandbox.expire_time);
                 assert!(sandbox.warm || expires, "{event:?}");
-                held.insert(id, amounts);
+                if event.reason.contains("quota") {
+                    waiting.insert(id, amounts);
+                } else {
+                    held.insert(id, amounts);
+                }
                 seen.insert(id);
             }
+            // A build that has waited counts at the latest when it gets an agent.
+            EventType::SandboxAllocated => held.extend(waiting.remove_entry(&id)),
             EventType::SandboxFailed => held.get_mut(id).unwrap()[1..3].fill(0),
             EventType::SandboxRemoved => _ = held.remove(id),
             _ => {}

@@ -130,6 +130,7 @@ impl Client {
         &self,
         request: v1::StartSandboxRequest,
     ) -> Result<v1::StartSandboxResponse, ClientError> {
+        self.check_queue_timeout(request.queue_timeout.is_some()).await?;
         change!(self, Kind::SHORT, request)
     }
 
@@ -146,6 +147,7 @@ impl Client {
         &self,
         request: v1::ResumeSandboxRequest,
     ) -> Result<v1::ResumeSandboxResponse, ClientError> {
+        self.check_queue_timeout(request.queue_timeout.is_some()).await?;
         change!(self, Kind::SHORT, request)
     }
 
@@ -155,6 +157,7 @@ impl Client {
         &self,
         request: v1::ForkSandboxRequest,
     ) -> Result<v1::ForkSandboxResponse, ClientError> {
+        self.check_queue_timeout(request.queue_timeout.is_some()).await?;
         if request.stopped || !request.envs.is_empty() {
             self.require_version(
                 crate::versions::EXPIRY_POLICIES,

@@ -16,7 +16,8 @@ use crate::client::{Client, Kind};
 use crate::error::{ClientError, ServerFailure, ServerFailureKind};
 use crate::failure::upgrade_required;
 use crate::versions::{
-    BOXES, EGRESS_NAMES, EXPIRY_POLICIES, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES, VOLUMES,
+    BOXES, EGRESS_NAMES, EXPIRY_POLICIES, QUEUE_TIMEOUTS, RUNTIME_CLASSES, SECURITY, TASKS, TEMPLATES,
+    VOLUMES,
 };
 
 /// How long a version that was read counts. A cluster's version never decreases, but a rollback puts an older cluster at the
@@ -67,6 +68,11 @@ impl Client {
         self.outdated(version).await?.map_or(Ok(()), |old| Err(old.refusal(old.message(feature))))
     }
 
+    /// Checks a start, resume or fork that may set `queue_timeout`.
+    pub(crate) async fn check_queue_timeout(&self, is_set: bool) -> Result<(), ClientError> {
+        if is_set { self.require_version(QUEUE_TIMEOUTS, "queue_timeout").await } else { Ok(()) }
+    }
+
     /// Checks the specification of a sandbox, a template or a job.
     pub(crate) async fn check_spec(
         &self,
@@ -87,6 +93,7 @@ impl Client {
             |rule: &String| rule.split('/').next().is_some_and(|address| address.parse::<IpAddr>().is_err());
         let has_name = spec.egress.iter().flat_map(|egress| &egress.allow).any(is_name);
         let fields = [
+            (QUEUE_TIMEOUTS, "queue_timeout", spec.queue_timeout.is_some()),
             (EGRESS_NAMES, "an egress rule with a name", has_name),
             (BOXES, "a template of another namespace", !spec.template_namespace.is_empty()),
             (BOXES, "no_memory_snapshot", spec.no_memory_snapshot),

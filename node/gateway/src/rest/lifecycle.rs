@@ -107,7 +107,14 @@ async fn start_sandbox(
 ) -> Result<Json<Sandbox>, ApiError> {
     let StartOptions { wait_for_capacity, cold, expected_revision } = options;
     let r#ref = Some(call.sandbox(sandbox));
-    let request = v1::StartSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity, cold };
+    let request = v1::StartSandboxRequest {
+        request_id,
+        r#ref,
+        expected_revision,
+        wait_for_capacity,
+        cold,
+        queue_timeout: None,
+    };
     Ok(Sandbox::json(call.client().start(request).await?.sandbox))
 }
 
@@ -144,7 +151,13 @@ async fn resume_sandbox(
     let r#ref = Some(call.sandbox(sandbox));
     let response = call
         .client()
-        .resume(v1::ResumeSandboxRequest { request_id, r#ref, expected_revision, wait_for_capacity })
+        .resume(v1::ResumeSandboxRequest {
+            request_id,
+            r#ref,
+            expected_revision,
+            wait_for_capacity,
+            queue_timeout: None,
+        })
         .await?;
     Ok(Sandbox::with_warning(response.sandbox, response.warning))
 }

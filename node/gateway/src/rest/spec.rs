@@ -242,6 +242,7 @@ impl SandboxSpec {
             no_memory_snapshot: self.no_memory_snapshot,
             template_namespace,
             options: self.options.map(|options| options.0),
+            queue_timeout: None,
         })
     }
 }

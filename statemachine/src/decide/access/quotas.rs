@@ -89,7 +89,9 @@ impl Draft {
         self.attempt(|draft| {
             let outcome = decide(draft)?;
             match quota.objection(&before, &draft.state().usage(namespace)) {
-                Some(why) => Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why }),
+                Some(why) => {
+                    Err(Rejection::QuotaExceeded { namespace: namespace.clone(), why: why.to_string() })
+                }
                 None => Ok(outcome),
             }
         })

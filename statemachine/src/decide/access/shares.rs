@@ -9,6 +9,7 @@ use crate::limits::{
 };
 use crate::rejection::Rejection;
 use crate::shared_spec::Shape;
+use crate::spec::SandboxSpec;
 use crate::state::Phase;
 use crate::version::REQUEST_BYTES_SINCE;
 use crate::volume::VolumeCommand;
@@ -51,6 +52,15 @@ impl Draft {
         }
         let own = |namespace: &Label| self.state().usage(namespace).kept_bytes;
         self.check_share("bytes of sandbox specs", total, MAX_KEPT_BYTES, own)
+    }
+
+    /// Whether a sandbox that has waited for its quota may join a queue for capacity. Its creator is no longer known, so the
+    /// share of a user applies.
+    pub(in crate::decide) fn has_queue_for(&self, spec: &SandboxSpec) -> bool {
+        let (state, shared) = (self.state(), MAX_WAITING_SHAPES - MAX_WAITING_SHAPES / 8);
+        state.queue_count() < shared / 2
+            || state.queued_alike(&spec.template.shape()) > 0
+            || state.queue_count() + state.queues_with(&spec.name.namespace) < shared
     }
 
     /// Checks that one more sandbox may wait for capacity.

@@ -95,9 +95,13 @@ impl Draft {
         create.spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
         self.confine(&mut create.spec)?;
         self.govern(&mut create.spec)?;
+        // A claim within a namespace adds nothing to its usage.
+        let is_admitted = |instance: &Sandbox| {
+            template.name.namespace == *own || !self.would_wait_for_quota(&create, instance)
+        };
         let (start, instance) =
             match can_take_on(&base, &create, self.state().cluster_version() >= EGRESS_NAMES_SINCE)
-                .then(|| self.ready_instance(template, &create.spec, context))
+                .then(|| self.ready_instance(template, &create.spec, context).filter(is_admitted))
             {
                 Some(Some(instance)) => (TemplateStart::Claimed, Some(instance)),
                 Some(None) if self.pool_has_network(template, &create.spec) => (TemplateStart::Missed, None),

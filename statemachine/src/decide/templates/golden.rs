@@ -26,10 +26,13 @@ impl Draft {
             state.golden_instance(template).filter(|golden| state.is_saved_in_store(golden)).cloned()
         {
             self.require_free_name(&create.spec.name)?;
-            let (mut own_cause, at_once) = (cause.clone(), CreateSandbox { wait: None, ..create.clone() });
+            let (mut own_cause, mut restore) = (cause.clone(), create.clone());
+            if !self.would_wait_for_quota(create, &golden) {
+                (restore.wait, restore.queue) = (None, None);
+            }
             let restored = self.attempt(|draft| {
                 let mounts = draft.copy_volumes(&own_cause, &golden, &create.spec.name, context)?;
-                draft.make_with_mounts(&mut own_cause, &at_once, mounts, context)
+                draft.make_with_mounts(&mut own_cause, &restore, mounts, context)
             });
             if !matches!(restored, Err(Rejection::NoCapacity(_))) {
                 *cause = own_cause;

@@ -236,6 +236,7 @@ fn create_of(spec: &TemplateSpec, name: SandboxName) -> CreateSandbox {
         failure_policy: spec.failure_policy,
         recovery_timeout_seconds: spec.recovery_timeout_seconds,
         wait: None,
+        queue: None,
     }
 }
 

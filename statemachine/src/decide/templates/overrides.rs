@@ -45,6 +45,7 @@ pub(super) fn merged(base: &CreateSandbox, create: &CreateSandbox, from: &FromTe
         recovery_timeout_seconds: if from.sets_recovery_timeout { create } else { base }
             .recovery_timeout_seconds,
         wait: create.wait,
+        queue: create.queue,
     }
 }
 

@@ -68,7 +68,7 @@ impl Draft {
         }
     }
 
-    /// Frees capacity for waiting sandboxes, and then moves each pool towards its target. Nothing is started in the
+    /// Frees capacity and quota for waiting sandboxes, and then moves each pool towards its target. Nothing is started in the
     /// `contested` agent pools.
     pub(in crate::decide) fn adjust_pools(
         &mut self,
@@ -80,6 +80,12 @@ impl Draft {
             return;
         }
         contested.append(&mut self.give_way_to_waiting(&budget, Constraints::of(context)));
+        let in_the_way = self.instances_in_the_way();
+        for instance in in_the_way.values().flatten() {
+            if !budget.is_spent(self) {
+                self.discard(instance, "another sandbox needs its quota");
+            }
+        }
         let (state, now) = (self.state(), self.next_time());
         let is_off_target = |template: &&NamedTemplate| {
             let (ready, starting) = state.pool_size(template);
@@ -90,7 +96,9 @@ impl Draft {
         for name in self.in_turn(due) {
             let Some(template) = self.state().template(&name).cloned() else { continue };
             self.shrink(&template, &budget);
-            if !contested.contains(&template.spec.instance.template.pool) {
+            if !contested.contains(&template.spec.instance.template.pool)
+                && !in_the_way.contains_key(&name.namespace)
+            {
                 self.fill(&template, &mut budget, context);
             }
         }
@@ -294,7 +302,7 @@ impl Draft {
     }
 
     /// Rotates a list by the time, so that a spent budget does not always hit the same items.
-    fn in_turn<T>(&self, mut items: Vec<T>) -> Vec<T> {
+    pub(in crate::decide) fn in_turn<T>(&self, mut items: Vec<T>) -> Vec<T> {
         let turn = usize::try_from(self.next_time().0 / TURN).unwrap_or(0).checked_rem(items.len());
         items.rotate_left(turn.unwrap_or(0));
         items

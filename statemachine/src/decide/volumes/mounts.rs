@@ -7,6 +7,7 @@ use sandkeeper_failpoints::{Bug, planted};
 use crate::command::{CreateSandbox, Expiry, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
+use crate::decide::stop::Queueing;
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind};
 use crate::ids::SandboxName;
@@ -180,6 +181,7 @@ impl Draft {
             failure_policy: status.failure_policy,
             recovery_timeout_seconds: status.recovery_timeout_seconds,
             wait: fork.wait,
+            queue: fork.queue,
         };
         let template = create.spec.template_mut();
         (template.origin, template.job, template.job_needs, template.lifetime_end) = (None, None, None, None);
@@ -195,7 +197,7 @@ impl Draft {
         let id = self.attempt(|draft| {
             let mounts = draft.copy_volumes(cause, &source, &create.spec.name, context)?;
             if fork.memory.is_some() && status.is_suspended_for_fork() {
-                draft.start(&mut cause.consequence(), &source, true, context)?;
+                draft.start(&mut cause.consequence(), &source, Queueing::ForCapacity, context)?;
             }
             if fork.stopped.is_some() {
                 return draft.make_stopped(cause, &create, mounts);

@@ -46,7 +46,10 @@ fn a_stopped_sandbox_frees_its_cpu_and_needs_it_to_start() {
     }));
     world.must(with_cpu("a/y", 600));
     assert_eq!(
-        world.denied(&admin(START), Command::StartSandbox { target: by_id(&id), wait: true, mode: None }),
+        world.denied(
+            &admin(START),
+            Command::StartSandbox { target: by_id(&id), wait: true, mode: None, queue: None }
+        ),
         "QUOTA_EXCEEDED"
     );
     let used = world.state.usage(&label("a"));

@@ -150,8 +150,8 @@ pub struct Excused(BTreeSet<Shape>);
 
 impl Excused {
     /// Each queue head waits because it fits nowhere, or because it or its predecessor was refused by an agent that it
-    /// fits on. The next housekeeping offers that agent again.
-    pub fn check_queues(&mut self, state: &State) {
+    /// fits on. The next housekeeping offers that agent again, as it does one that was held.
+    pub fn check_queues(&mut self, state: &State, reservations: &Reservations) {
         let pending = state.sandboxes().filter(|sandbox| sandbox.status.phase == Phase::Pending);
         self.0.extend(
             pending
@@ -160,6 +160,10 @@ impl Excused {
         );
         let waiting = waiting_in_vain(state);
         for (shape, text) in &waiting {
+            let held = reservations.holds.get(&shape.pool).map(|hold| &hold.agent);
+            if place(state, shape, Preference::default(), held).is_none() {
+                self.0.insert(shape.clone());
+            }
             assert!(self.0.contains(shape), "{text}");
             assert_eq!(state.next_deadline(), Some(state.last_time()), "nobody will offer: {text}");
         }

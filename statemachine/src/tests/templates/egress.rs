@@ -264,7 +264,7 @@ fn a_policy_governs_old_and_new_sandboxes() {
     world.must(policy("default", Some("pypi.org")));
 
     world.must(Command::RegisterAgent(Box::new(capable_agent("a0", 100))));
-    world.must(Command::StartSandbox { target: by_name("old"), mode: None, wait: false });
+    world.must(Command::StartSandbox { target: by_name("old"), mode: None, wait: false, queue: None });
     world.must(make(create("new")));
     world.must(define("py", spec("serve"), 1, 1));
     world.settle();

@@ -78,7 +78,7 @@ fn a_sandbox_is_stopped_and_kept_without_a_retention() {
     assert_eq!(world.web_after(101), ("STOPPING", None));
     world.report_all(Phase::Stopping, &ReportedState::Absent);
     assert_eq!(world.web_after(1_000_000), ("STOPPED", None));
-    world.must(Command::StartSandbox { target: by_name("web"), mode: None, wait: false });
+    world.must(Command::StartSandbox { target: by_name("web"), mode: None, wait: false, queue: None });
     assert_eq!(world.web_after(0), ("ALLOCATED", Some(50)));
 }
 

@@ -18,13 +18,13 @@ fn job_agent(id: &str, slots: u64) -> Command {
     Command::RegisterAgent(Box::new(agent))
 }
 
-fn judge(slots: u64) -> World {
+pub(super) fn judge(slots: u64) -> World {
     let mut world = World::new();
     world.must(job_agent("a1", slots));
     world
 }
 
-fn input(stdin: usize) -> JobInput {
+pub(super) fn input(stdin: usize) -> JobInput {
     JobInput {
         command: vec!["cat".into()],
         stdin: Blob(vec![b'x'; stdin]),
@@ -36,14 +36,14 @@ fn input(stdin: usize) -> JobInput {
     }
 }
 
-fn submit(mut sandbox: CreateSandbox, id: &str, input: JobInput) -> Request {
+pub(super) fn submit(mut sandbox: CreateSandbox, id: &str, input: JobInput) -> Request {
     (sandbox.wait, sandbox.spec.request_id) = (Some(60 * SECOND), id.parse().unwrap());
     let submit =
         JobCommand::Submit { sandbox: sandbox.clone().into(), input: input.into(), retention: 600 * SECOND };
     Request { command: Command::Job(submit.into()), ..request(sandbox) }
 }
 
-fn finish(id: &SandboxId, stdout: &str) -> Command {
+pub(super) fn finish(id: &SandboxId, stdout: &str) -> Command {
     let stdout = Blob(stdout.into());
     let result = JobResult { verdict: Verdict::Exited, exit_code: Some(3), stdout, ..JobResult::default() };
     Command::Job(JobCommand::Finish { id: id.clone(), result }.into())
@@ -54,7 +54,7 @@ fn delete(id: &SandboxId) -> Command {
 }
 
 impl World {
-    fn submitted(&mut self, sandbox: CreateSandbox, id: &str) -> SandboxId {
+    pub(super) fn submitted(&mut self, sandbox: CreateSandbox, id: &str) -> SandboxId {
         match self.run(&submit(sandbox, id, input(3))).0.unwrap() {
             Outcome::Sandbox { sandbox, .. } => sandbox.id.clone(),
             Outcome::Gone { id, .. } => id,
@@ -62,7 +62,7 @@ impl World {
         }
     }
 
-    fn result(&self, id: &SandboxId) -> Option<JobResult> {
+    pub(super) fn result(&self, id: &SandboxId) -> Option<JobResult> {
         match &self.state.job(id).unwrap().progress {
             JobProgress::Finished(_, result) => Some((**result).clone()),
             JobProgress::Unfinished(_) => None,
@@ -234,7 +234,7 @@ fn the_input_and_the_memory_of_jobs_are_bounded() {
 }
 
 #[test]
-fn a_lone_namespace_may_take_half_of_the_memory_of_jobs_and_results_count_less() {
+fn a_lone_namespace_gets_its_share_of_the_memory_of_jobs_and_results_count_less() {
     let mut world = judge(1);
     let actor = Actor::Principal(world.user("default").into());
     let mut sandbox = create("job");
@@ -247,7 +247,7 @@ fn a_lone_namespace_may_take_half_of_the_memory_of_jobs_and_results_count_less()
     });
     assert_eq!(rejected.unwrap().code(), "QUOTA_EXCEEDED");
     let mut job = draft.state().jobs().next().unwrap().clone();
-    assert_eq!(draft.state().jobs().len() as u64, MAX_JOB_BYTES / 2 / job.bytes());
+    assert_eq!(draft.state().jobs().len() as u64, MAX_JOB_BYTES / 16 * 7 / job.bytes());
     job.progress = JobProgress::Finished(START, JobResult::default().into());
     assert_eq!(job.bytes(), 768);
 }

@@ -128,7 +128,7 @@ fn instances_are_evicted_for_a_create_and_do_not_take_its_capacity_back() {
     world.report_all(Phase::Stopping, &ReportedState::Absent);
     world.settle();
     assert_eq!(world.pool("py").ready, 4);
-    world.must(Command::StartSandbox { target: by_name("big"), wait: false, mode: None });
+    world.must(Command::StartSandbox { target: by_name("big"), wait: false, mode: None, queue: None });
     world.settle();
     assert_eq!((world.named("big").status.phase, world.pool("py").ready), (Phase::Running, 2));
 }

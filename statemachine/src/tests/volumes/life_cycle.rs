@@ -210,7 +210,7 @@ fn a_sandbox_that_waits_for_its_pin_does_not_block_others() {
     world.hear("web", ReportedState::Absent);
     world.must(Command::CordonAgent { agent: agent_id("a1"), reason: String::new() });
     assert_snapshot!(world.rejects(start("web")), @r#"NO_CAPACITY: no agent has room: of 2 agents in pool "default": 1 lost or cordoned, 1 ruled out because a volume is pinned to another agent"#);
-    world.must(Command::StartSandbox { target: by_name("web"), wait: true, mode: None });
+    world.must(Command::StartSandbox { target: by_name("web"), wait: true, mode: None, queue: None });
     world.launch(with_home("other"));
     assert_eq!((world.place_of("web"), world.place_of("other")), ("PENDING -".into(), "RUNNING a2".into()));
 }

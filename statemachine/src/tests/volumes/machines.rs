@@ -294,3 +294,30 @@ fn an_older_cluster_has_no_machine_volumes() {
     world.launch(with_image(create("plain")));
     assert!(world.rejects(start_cold("plain")).contains("version 10"));
 }
+
+#[test]
+fn a_resume_that_waits_in_vain_keeps_the_saved_memory() {
+    let mut world = with_saved_box();
+    for id in ["a1", "a2"] {
+        world.must(drain(id, false));
+    }
+    for is_withdrawn in [false, true] {
+        world.must(Command::StartSandbox {
+            target: by_name("box"),
+            mode: Some(StartMode::Resume),
+            queue: Some(SECOND),
+            wait: false,
+        });
+        assert_eq!(world.sandbox("box").status.phase, Phase::Pending);
+        if is_withdrawn {
+            world.must(suspend("box"));
+        } else {
+            world.now = world.now.plus(2 * SECOND);
+            world.keep_house();
+        }
+        assert_eq!(
+            (world.sandbox("box").status.phase_name(), world.memory_of("box")),
+            ("SUSPENDED", Some("k1".into()))
+        );
+    }
+}

@@ -76,7 +76,7 @@ fn resume(text: &str) -> Command {
 }
 
 fn start_cold(text: &str) -> Command {
-    Command::StartSandbox { target: by_name(text), mode: Some(StartMode::Cold), wait: false }
+    Command::StartSandbox { target: by_name(text), mode: Some(StartMode::Cold), wait: false, queue: None }
 }
 
 /// A cluster with the agents a1 and a2, and no store.
@@ -140,7 +140,7 @@ fn stop(text: &str) -> Command {
 }
 
 fn start(text: &str) -> Command {
-    Command::StartSandbox { target: by_name(text), wait: false, mode: None }
+    Command::StartSandbox { target: by_name(text), wait: false, mode: None, queue: None }
 }
 
 fn fork(source: &str, new: &str) -> Command {
@@ -156,6 +156,7 @@ fn fork_step(source: &str, new: &str, memory: Option<ForkMemory>) -> Command {
         envs: None,
         ttl: None,
         wait: None,
+        queue: None,
     };
     Command::ForkSandbox { target: by_name(source), fork: Box::new(fork) }
 }

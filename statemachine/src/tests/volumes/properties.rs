@@ -86,7 +86,9 @@ impl Model {
             2 => make(policy(CreateSandbox { wait: Some(SECOND), ..with_mount(text, "data", "/data") })),
             3 => create_volume("data", None, (a % 2 == 0).then_some("golden")),
             4 | 5 => stop(text),
-            6..=8 => Command::StartSandbox { target: by_name(text), wait: b % 2 == 0, mode: None },
+            6..=8 => {
+                Command::StartSandbox { target: by_name(text), wait: b % 2 == 0, mode: None, queue: None }
+            }
             9 => Command::ResetSandbox(by_name(text)),
             10 => set_env(text, "K", id),
             11 => terminate(by_name(text)),

@@ -31,7 +31,7 @@ fn a_pinned_or_larger_volume_blocks_no_other_sandbox() {
             world.must(Command::CordonAgent { agent: "a1".parse().unwrap(), reason: String::new() });
             world.must(stop(text));
             world.report_all(Phase::Stopping, &ReportedState::Absent);
-            world.must(Command::StartSandbox { target: by_name(text), wait: true, mode: None });
+            world.must(Command::StartSandbox { target: by_name(text), wait: true, mode: None, queue: None });
         }
     }
     world.must(Command::RegisterAgent(Box::new(volume_agent("a2", 4))));

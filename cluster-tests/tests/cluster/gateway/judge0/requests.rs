@@ -183,7 +183,7 @@ async fn a_gateway_with_other_settings_echoes_the_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_quota_that_can_admit_a_submission_later_is_a_full_queue() {
+async fn a_submission_waits_for_its_quota_unless_it_can_never_fit() {
     let (gateways, cluster) = start(1).await;
     let (http, small) = (gateways.http(0), bash("true", json!({})));
     for (rule, cause) in [
@@ -201,5 +201,7 @@ async fn only_a_quota_that_can_admit_a_submission_later_is_a_full_queue() {
     let batch = http.post(BATCH, &json!({ "submissions": [large, small] })).await.json(201);
     assert!(batch[0]["error"].is_string() && batch[1]["token"].is_string(), "{batch}");
     assert_error(&http.post(SUBMISSIONS, &large).await, 422, "ask for less");
-    assert_error(&http.post(SUBMISSIONS, &small).await, 503, "queue is full");
+    let token = http.post(SUBMISSIONS, &small).await.json(201)["token"].take();
+    let explained = cluster.cli(&format!("explain --id {}", token.as_str().unwrap())).await;
+    assert!(explained.contains("is at its quota"), "{explained}");
 }

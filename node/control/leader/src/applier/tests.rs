@@ -56,6 +56,7 @@ impl World {
             failure_policy,
             recovery_timeout_seconds: 60,
             wait: None,
+            queue: None,
         };
         if let Outcome::Sandbox { sandbox, .. } = world.decide(Command::CreateSandbox(Box::new(create))) {
             world.id = sandbox.id.clone();

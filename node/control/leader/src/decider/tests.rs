@@ -138,6 +138,7 @@ fn create(name: &str, request_id: &str) -> Request {
         failure_policy: FailurePolicy::Manual,
         recovery_timeout_seconds: 60,
         wait: None,
+        queue: None,
     };
     Request {
         actor: Actor::Client("test".into()),

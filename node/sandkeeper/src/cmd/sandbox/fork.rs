@@ -60,6 +60,7 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
         from_last_checkpoint: true,
         stopped: false,
         envs: std::collections::BTreeMap::new(),
+        queue_timeout: None,
     };
     if !args.from_last_checkpoint {
         let source =

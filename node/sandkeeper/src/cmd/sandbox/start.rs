@@ -39,6 +39,7 @@ pub async fn run(args: StartArgs, context: &Context) -> Result<(), CliError> {
         expected_revision: args.guard.expected_revision,
         wait_for_capacity: args.wait_for_capacity,
         cold: args.cold,
+        queue_timeout: None,
     };
     let v1::StartSandboxResponse { header, sandbox } = context.client.start(request).await?;
     wait::print_started(header, sandbox, args.wait, context).await

@@ -91,6 +91,7 @@ pub async fn resume(
             r#ref: Some(target),
             expected_revision,
             wait_for_capacity: *wait_for_capacity,
+            queue_timeout: None,
         };
         let mut response = context
             .client

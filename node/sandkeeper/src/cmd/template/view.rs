@@ -150,5 +150,6 @@ fn as_sandbox(template: &v1::Template, spec: v1::CreateSandboxRequest) -> v1::Sa
         saved_on_machine: String::new(),
         golden: false,
         no_memory_snapshot: false,
+        provisional: false,
     }
 }

@@ -1,5 +1,7 @@
 //! Several teams on one cluster.
 
+mod holds;
+mod quota_waits;
 mod rules;
 mod turns;
 mod usage;
@@ -26,6 +28,17 @@ pub(super) fn quota(namespace: &str, edit: impl FnOnce(&mut QuotaChange, &mut Ru
     Command::Access(
         AccessCommand::ChangeQuota { namespace: namespace.parse().ok(), change: Some(change) }.into(),
     )
+}
+
+fn explained(world: &mut World, target: Target) -> String {
+    let Outcome::Explained(said) = world.must(Command::ExplainSandbox(target.sandbox)) else { panic!() };
+    said.summary
+}
+
+/// Terminates a sandbox, and has its agent confirm that.
+fn remove(world: &mut World, text: &str) {
+    world.must(terminate(by_name(text)));
+    world.report_all(Phase::Terminating, &ReportedState::Absent);
 }
 
 fn from_platform(template: &str, text: &str) -> CreateSandbox {

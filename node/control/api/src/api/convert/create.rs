@@ -47,6 +47,9 @@ pub(super) fn what(
     let lifecycle = lifecycle(fields, &mut wire);
     let failure_policy = failure_policy(fields, wire.failure_policy);
     let wait = wait(fields, &wire);
+    let queue = queue_timeout(fields, wire.queue_timeout, wire.wait_for_capacity);
+    let is_streamed = matches!(request_id, RequestId::Stream { .. });
+    fields.require(queue.is_none() || !is_streamed, "queue_timeout", "cannot be used in a stream");
     let volumes = volume_request::of_create(fields, &wire);
     let options = options::of_create(fields, &wire);
     let from_template = from_template(fields, &wire);
@@ -101,6 +104,7 @@ pub(super) fn what(
         failure_policy,
         recovery_timeout_seconds: recovery_timeout(wire.recovery_timeout_seconds),
         wait,
+        queue,
     };
     fields.check(check_create(&create));
     create
@@ -163,6 +167,18 @@ fn wait(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option<i64> {
         (true, None) => Some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
         (true, Some(timeout)) => duration(fields, "capacity_timeout", timeout),
     }
+}
+
+/// Decodes a queue timeout to nanoseconds.
+pub(super) fn queue_timeout(
+    fields: &mut Fields,
+    wire: Option<WireDuration>,
+    wait_for_capacity: bool,
+) -> Option<i64> {
+    let nanos = nanos_of(&wire?).filter(|nanos| (0..=DEFAULT_CAPACITY_TIMEOUT_NANOS).contains(nanos));
+    fields.require(nanos.is_some(), "queue_timeout", "must be between 0 and 1 hour");
+    fields.require(!wait_for_capacity, "queue_timeout", "cannot be set for a job, or with wait_for_capacity");
+    nanos
 }
 
 fn read_expiry(fields: &mut Fields, wire: WireExpiry) -> Option<Expiry> {

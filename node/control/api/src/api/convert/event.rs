@@ -135,7 +135,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::SandboxRunning { .. } => v1::EventType::SandboxRunning,
         EventKind::SandboxFailed { .. } => v1::EventType::SandboxFailed,
         EventKind::SandboxLost => v1::EventType::SandboxLost,
-        EventKind::SandboxUpdated(_) => v1::EventType::SandboxUpdated,
+        EventKind::SandboxUpdated(_) | EventKind::SandboxQueued { .. } => v1::EventType::SandboxUpdated,
         EventKind::SandboxReset => v1::EventType::SandboxReset,
         EventKind::SandboxTerminating { .. } => v1::EventType::SandboxTerminating,
         EventKind::AllocationReleased { .. } => v1::EventType::AllocationReleased,
@@ -285,6 +285,12 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
                 wire.sandbox = Some(v1::Sandbox { revision, phase: v1::Phase::Running.into(), ..asked });
             }
             EventKind::SandboxRunning { endpoints, .. } => wire.endpoints.clone_from(endpoints),
+            EventKind::SandboxQueued { .. } => {
+                (wire.changed, wire.sandbox) = (
+                    vec!["reason".to_owned()],
+                    Some(v1::Sandbox { reason: header.reason.clone(), ..Default::default() }),
+                );
+            }
             EventKind::SandboxUpdated(update) => {
                 let (changed, values) = sandbox::updated(update);
                 wire.changed = changed;

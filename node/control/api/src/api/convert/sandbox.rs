@@ -99,6 +99,7 @@ pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         labels: (&status.labels).into(),
         expire_time: status.expire_time.map_or(0, |time| time.0),
         stop_time: sandbox.stop_time().map_or(0, |time| time.0),
+        provisional: sandbox.status.is_provisional(),
         failure_policy: wire_failure_policy(status.failure_policy).into(),
         recovery_timeout_seconds: status.recovery_timeout_seconds,
         revision: status.revision,
@@ -296,5 +297,6 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         suspension: 0,
         idle_timed_out: false,
         saved_on_machine: String::new(),
+        provisional: false,
     }
 }

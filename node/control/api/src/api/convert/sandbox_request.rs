@@ -156,6 +156,7 @@ pub(crate) fn start(
         target,
         mode: wire.cold.then_some(StartMode::Cold),
         wait: wire.wait_for_capacity,
+        queue: create::queue_timeout(&mut fields, wire.queue_timeout, wire.wait_for_capacity),
     });
     let caller = retention.caller_id(&mut fields, &wire.request_id);
     finish(fields, actor, caller, start)
@@ -182,9 +183,15 @@ pub(crate) fn resume(
     let mut fields = Fields::default();
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let caller = retention.caller_id(&mut fields, &wire.request_id);
+    let queue = create::queue_timeout(&mut fields, wire.queue_timeout, wire.wait_for_capacity);
     let resume = target.map(|target| {
-        if wire.wait_for_capacity {
-            Command::StartSandbox { target, mode: Some(StartMode::Resume), wait: true }
+        if wire.wait_for_capacity || queue.is_some() {
+            Command::StartSandbox {
+                target,
+                mode: Some(StartMode::Resume),
+                wait: wire.wait_for_capacity,
+                queue,
+            }
         } else {
             Command::ResumeSandbox(target)
         }
@@ -210,6 +217,7 @@ pub(crate) fn fork(
         envs: (!wire.envs.is_empty()).then(|| wire.envs.clone().into()),
         ttl: wire.ttl.and_then(|ttl| create::duration(&mut fields, "ttl", &ttl)),
         wait: wire.wait_for_capacity.then_some(DEFAULT_CAPACITY_TIMEOUT_NANOS),
+        queue: create::queue_timeout(&mut fields, wire.queue_timeout, wire.wait_for_capacity),
     });
     finish(fields, actor, caller, target.map(|target| Command::ForkSandbox { target, fork }))
 }

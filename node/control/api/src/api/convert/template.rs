@@ -118,6 +118,7 @@ pub(super) fn spec(fields: &mut Fields, wire: Option<v1::CreateSandboxRequest>) 
         ("expire_time", matches!(wire.expiry, Some(WireExpiry::ExpireTime(_)))),
         ("wait_for_capacity", wire.wait_for_capacity),
         ("capacity_timeout", wire.capacity_timeout.is_some()),
+        ("queue_timeout", wire.queue_timeout.is_some()),
         ("volumes", !wire.volumes.is_empty()),
         ("template", !wire.template.is_empty()),
     ] {
@@ -223,6 +224,7 @@ fn wire_spec(spec: &TemplateSpec) -> v1::CreateSandboxRequest {
         secret_envs: BTreeMap::new(),
         template: String::new(),
         template_namespace: String::new(),
+        queue_timeout: None,
     }
 }
 

@@ -93,7 +93,7 @@ impl Api {
         let sandbox = SandboxRef::Id { namespace: source.spec.name.namespace.clone(), id };
         let target = Target { sandbox, expected_revision: None };
         call.deadline = Instant::now() + DEFAULT_DEADLINE;
-        let resume = Command::StartSandbox { target, mode: Some(StartMode::Resume), wait: true };
+        let resume = Command::StartSandbox { target, mode: Some(StartMode::Resume), wait: true, queue: None };
         if let Err(status) = self.order(resume, &call).await {
             tracing::warn!(id = %source.id, error = status.message(), "cannot resume the source of a fork");
         }
