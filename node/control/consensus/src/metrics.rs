@@ -6,6 +6,7 @@
 mod backups;
 mod creates;
 mod labels;
+mod pools;
 mod scraped;
 mod templates;
 mod tls;
@@ -26,6 +27,7 @@ pub use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 use self::backups::BackupMetrics;
 use self::creates::CreateMetrics;
 pub use self::labels::{CallLabels, CommandLabels, Number, OneLabel};
+use self::pools::PoolMetrics;
 use self::scraped::Scraped;
 pub use self::scraped::Sources;
 use self::templates::TemplateMetrics;
@@ -78,6 +80,7 @@ pub struct Metrics {
     pub limited_calls: Family<OneLabel, Counter>,
     pub ingress: ingress::Counters,
     registry: Registry,
+    pools: PoolMetrics,
     scraped: Scraped,
     /// Serializes scrapes, so that none sees another's values.
     scrape: Mutex<()>,
@@ -128,6 +131,7 @@ impl Metrics {
             limited_calls: Family::default(),
             ingress: ingress::Counters::default(),
             registry: Registry::with_prefix(PREFIX),
+            pools: PoolMetrics::default(),
             scraped: Scraped::default(),
             scrape: Mutex::default(),
         };
@@ -204,6 +208,7 @@ impl Metrics {
         self.templates.register(to);
         self.tls.register(to);
         self.backups.register(to);
+        self.pools.register(to);
         self.scraped.register(to);
     }
 
@@ -213,6 +218,7 @@ impl Metrics {
     /// If a metric cannot be encoded.
     pub fn scrape(&self, sources: &Sources<'_>) -> Result<String, fmt::Error> {
         let _one = self.scrape.lock();
+        self.pools.compute(sources.state);
         self.scraped.compute(sources);
         self.volumes.compute(sources.state, sources.now, sources.failing_transfers);
         self.templates.compute(sources.state, sources.now);
