@@ -86,6 +86,7 @@ gateway:
   # A Secret of the type kubernetes.io/tls, for DOMAIN and *.DOMAIN. With it, the gateway serves HTTPS.
   httpsSecret: ""
   # For example: {domain: sandboxes.example, behind_tls_proxy: true}. ssh_template adds port 22 to the Service.
+  # e2b_queue_timeout (50s) is how long E2B's creates wait for capacity. An Ingress must allow requests of that length.
   settings: {}
   # Plain HTTP for metrics and probes. With 0, the probes only check that the public port is open.
   monitoringPort: 7607

@@ -12,7 +12,7 @@ use axum::http::request::Parts;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use sandkeeper_client::v1;
-use sandkeeper_transport::shares::{Claim, Permit, Pool};
+use sandkeeper_transport::shares::{Claim, Full, Permit, Pool};
 
 use crate::config::Config;
 use crate::error::ApiError;
@@ -28,6 +28,9 @@ const NO_NAMESPACE: &str = "";
 pub(crate) struct Capacity {
     requests: Pool,
     transfers: Pool,
+    /// Far fewer than the requests, so that those which would free capacity are still admitted. By default, a namespace's
+    /// share is also below a control node's limit on one user's calls.
+    queued: Pool,
     memory: Pool,
 }
 
@@ -37,6 +40,7 @@ impl Capacity {
         Self {
             requests: Pool::new(requests, "open requests of this gateway", remedy),
             transfers: Pool::new(requests.div_ceil(4), "file transfers of this gateway", remedy),
+            queued: Pool::new(requests.div_ceil(10), "waiting creates and resumes of this gateway", remedy),
             memory: Pool::new(
                 config.body_bytes(),
                 "bytes of this gateway's memory for request bodies and command output",
@@ -110,6 +114,12 @@ impl Admission {
         let taken = held.capacity.transfers.take(&held.claim());
         held.permits.push(taken.map_err(|full| ApiError::limit("TOO_MANY_TRANSFERS", full))?);
         Ok(())
+    }
+
+    /// Counts the request as one that waits for the cluster's capacity, until the permit is dropped.
+    pub(crate) fn queue(&self) -> Result<Permit, Full> {
+        let held = self.0.lock();
+        held.capacity.queued.take(&held.claim())
     }
 
     /// The request's memory counts until the connection has sent these bytes.

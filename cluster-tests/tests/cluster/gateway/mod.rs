@@ -31,3 +31,4 @@ mod shared_templates;
 mod ssh;
 mod templates;
 mod traces;
+mod waits;

@@ -31,6 +31,8 @@ pub struct Config {
     pub open_files: Option<u64>,
     /// How long a shutdown waits for requests, streams and SSH connections before it ends them.
     pub shutdown_timeout: Duration,
+    /// How long a create or resume through E2B's API waits for capacity and quota, at most one hour. `None`: 50 s.
+    pub e2b_queue_timeout: Option<Duration>,
     /// The settings of Judge0's API.
     pub judge0: Judge0Config,
 }

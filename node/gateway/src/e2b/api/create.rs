@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use super::creation::Creation;
 use super::network::{NetworkOptions, Wanted};
+use super::queue::Queue;
 use super::sandbox::{self, Change, Connection, MIB, RESERVED_PREFIX, RETENTION_LABEL, STARTED_LABEL};
 use super::template_name::TemplateName;
 use super::unsupported::{self, OtherOptions};
@@ -96,6 +97,7 @@ struct Mount {
 pub(super) async fn create(
     State(gateway): State<Gateway>,
     caller: Caller,
+    queue: Queue,
     creation: Creation,
     headers: HeaderMap,
     Json(mut new): Json<NewSandbox>,
@@ -108,9 +110,24 @@ pub(super) async fn create(
     let mut request = request(new, ttl, &caller, &creation)?;
     request.labels.extend(network.public_label(gateway.config())?);
     let names = vec![request.name.clone()];
-    let work = Box::pin(start(caller.clone(), request, egress, kills));
+    let (owner, _connected) = (caller.clone(), queue.disconnected.clone().drop_guard());
+    let work = Box::pin(queue.run(caller.client.clone(), move |queue_timeout| {
+        let request = v1::CreateSandboxRequest { queue_timeout, ..request.clone() };
+        let (client, started) =
+            (owner.client.clone(), Box::pin(start(owner.clone(), request, egress.clone(), kills)));
+        async move { sandbox::update(&client, started.await?, move |sandbox| confirm(sandbox, ttl)).await }
+    }));
     let sandbox = creation.run(&gateway, &caller, names, work).await?;
     Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &caller, &sandbox))))
+}
+
+/// Keeps a sandbox that had to wait, and begins its timeout. If the gateway dies before this, the cluster terminates it.
+fn confirm(sandbox: &v1::Sandbox, ttl: Duration) -> Change {
+    if !sandbox.provisional {
+        return Change::default();
+    }
+    let labels = sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect();
+    Change { expire_time: Some(sandbox::from_now(ttl)), ..Change::labels(labels) }
 }
 
 /// Older SDKs send `autoPause: false` although their user has chosen nothing. That must not override a template.
@@ -233,7 +250,7 @@ async fn from_template(
         }
         request.template = tagged.template.name;
     }
-    let client = caller.client.with_deadline(sandbox::START_DEADLINE);
+    let client = caller.client.with_deadline(sandbox::start_deadline(request.queue_timeout));
     let created = holder::evicting(&client, || client.create(request.clone())).await;
     catalog::unless("TEMPLATE_NOT_FOUND", created).map_err(sandbox::in_e2b_terms)
 }
@@ -269,6 +286,7 @@ async fn from_snapshot(
         resources,
         volumes,
         options,
+        queue_timeout,
         ..
     } = request;
     let Some(snapshot) = snapshots::named(caller, &template).await?.pop() else {
@@ -281,8 +299,11 @@ async fn from_snapshot(
     labels.insert(sandbox::TEMPLATE_LABEL.to_owned(), template);
     labels.extend(sandbox::origin_label(&snapshot));
     let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };
-    let mut request =
-        v1::ForkSandboxRequest { from_last_checkpoint: true, ..fork::request(&snapshot, &name, ttl) };
+    let mut request = v1::ForkSandboxRequest {
+        from_last_checkpoint: true,
+        queue_timeout,
+        ..fork::request(&snapshot, &name, ttl)
+    };
     // Variables that are set afterwards restart the sandbox, which would discard its memory.
     if !snapshot.saved_on_machine.is_empty() {
         request.envs = std::mem::take(&mut envs);
@@ -295,5 +316,5 @@ async fn from_snapshot(
         None => fork::copy(caller, request).await?,
     };
     let change = Change { envs, expiry_policy: options.map(|options| *options), ..Change::default() };
-    fork::finish(caller, forked, labels, change).await
+    fork::finish(caller, forked, labels, change, queue_timeout).await
 }

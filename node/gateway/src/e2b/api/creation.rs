@@ -23,7 +23,8 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 
 /// Rejections after which it is certain that nothing was created, and that a later attempt may succeed.
-const SAFE_TO_RETRY: [&str; 4] = ["NO_CAPACITY", "QUOTA_EXCEEDED", "RATE_LIMITED", "TOO_MANY_CALLS"];
+const SAFE_TO_RETRY: [&str; 5] =
+    ["NO_CAPACITY", "QUEUE_FULL", "QUOTA_EXCEEDED", "RATE_LIMITED", "TOO_MANY_CALLS"];
 
 /// One HTTP request that creates sandboxes.
 #[derive(Clone)]

@@ -82,7 +82,7 @@ async fn fork_all(
         .map(|name| v1::ForkSandboxRequest { from_last_checkpoint: true, ..request(origin, name) });
     let others: Vec<_> = others.map(|request| copy(caller, request)).collect();
     let mut copies = join_all(others).await;
-    copies.insert(0, if stopped { start(caller, &first).await } else { Ok(first) });
+    copies.insert(0, if stopped { start(caller, &first, None).await } else { Ok(first) });
 
     let mut labels = source.labels.clone();
     labels.remove(RETAINED_LABEL);
@@ -93,7 +93,7 @@ async fn fork_all(
         // The start has replaced the timeout of a sandbox with an expiry policy.
         let (labels, change) = (labels.clone(), Change::expiry(stopped.then(|| sandbox::from_now(ttl))));
         forks.push(async move {
-            let started = async { finish(caller, forked?, labels, change).await }.await;
+            let started = async { finish(caller, forked?, labels, change, None).await }.await;
             if started.is_err() && !repeatable {
                 creation::discard(caller, name).await;
             }
@@ -103,10 +103,16 @@ async fn fork_all(
     Ok(join_all(forks).await)
 }
 
-async fn start(caller: &Caller, sandbox: &v1::Sandbox) -> Result<v1::Sandbox, ApiError> {
+async fn start(
+    caller: &Caller,
+    sandbox: &v1::Sandbox,
+    queue_timeout: Option<prost_types::Duration>,
+) -> Result<v1::Sandbox, ApiError> {
     let request = v1::StartSandboxRequest {
-        request_id: format!("{}-start", sandbox.name),
+        // A start that was undone must not count as done when the request is repeated.
+        request_id: if queue_timeout.is_some() { String::new() } else { format!("{}-start", sandbox.name) },
         r#ref: Some(reference(sandbox)),
+        queue_timeout,
         ..Default::default()
     };
     Ok(caller.client.start(request).await?.sandbox.unwrap_or_default())
@@ -146,12 +152,13 @@ pub(super) async fn copy_with_rules(
     request: v1::ForkSandboxRequest,
     rules: &RuleSet,
 ) -> Result<v1::Sandbox, ApiError> {
+    let queue_timeout = request.queue_timeout;
     let stopped = copy(caller, v1::ForkSandboxRequest { stopped: true, ..request }).await?;
     if is_finished(&stopped) {
         return Ok(stopped);
     }
     network::replace(caller, &stopped.sandbox_id, rules).await?;
-    start(caller, &stopped).await
+    start(caller, &stopped, queue_timeout).await
 }
 
 /// A repeated request must not change a finished copy, which may be in use.
@@ -165,6 +172,7 @@ pub(super) async fn finish(
     forked: v1::Sandbox,
     mut labels: BTreeMap<String, String>,
     change: Change,
+    queue_timeout: Option<prost_types::Duration>,
 ) -> Result<v1::Sandbox, ApiError> {
     let id = forked.sandbox_id.clone();
     labels.extend([sandbox::started_now(), (LABELED_LABEL.to_owned(), id.clone())]);
@@ -175,6 +183,7 @@ pub(super) async fn finish(
         Change { labels: Some(labels.clone()), ..change.clone() }
     };
     let updated = sandbox::update(&caller.client, forked, plan).await?;
-    sandbox::until_running(&caller.client, updated).await?;
+    let placed = sandbox::until_placed(&caller.client, updated, queue_timeout).await?;
+    sandbox::until_running(&caller.client, placed).await?;
     caller.enter(&id).await
 }

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use axum::extract;
 use axum::http::StatusCode;
-use sandkeeper_client::Client;
 use sandkeeper_client::v1::{self, Phase};
+use sandkeeper_client::{Client, ClientError};
 use serde::Deserialize;
+use tokio_util::sync::CancellationToken;
 
 use super::creation::to_completion;
+use super::queue::Queue;
 use super::sandbox::{self, Change, Connection, RETAINED_LABEL, RETENTION_LABEL, State};
 use super::unsupported::OtherOptions;
 use crate::auth::Caller;
@@ -72,6 +74,7 @@ pub(super) struct ConnectRequest {
 pub(super) async fn connect(
     extract::State(gateway): extract::State<Gateway>,
     caller: Caller,
+    queue: Queue,
     Path(id): Path<String>,
     Json(request): Json<ConnectRequest>,
 ) -> Result<(StatusCode, Json<Connection>), ApiError> {
@@ -79,12 +82,12 @@ pub(super) async fn connect(
     let sandbox = sandbox::enter(&caller, &id).await?;
     let status =
         if State::of(&sandbox) == Some(State::Paused) { StatusCode::CREATED } else { StatusCode::OK };
-    let work = Box::pin(run(
-        caller.client.clone(),
-        sandbox,
-        sandbox::lifetime(request.timeout),
-        request.memory == Some(false),
-    ));
+    let (timeout, reboot) = (sandbox::lifetime(request.timeout), request.memory == Some(false));
+    let (client, disconnected) = (caller.client.clone(), queue.disconnected.clone());
+    let _connected = disconnected.clone().drop_guard();
+    let work = Box::pin(queue.run(client.clone(), move |queue_timeout| {
+        run(client.clone(), sandbox.clone(), timeout, reboot, queue_timeout, disconnected.clone())
+    }));
     let sandbox = to_completion(&gateway, work).await?;
     Ok((status, Json(Connection::to(&gateway, &caller, &sandbox))))
 }
@@ -93,13 +96,14 @@ pub(super) async fn connect(
 pub(super) async fn resume(
     gateway: extract::State<Gateway>,
     caller: Caller,
+    queue: Queue,
     Path(id): Path<String>,
     request: Json<ConnectRequest>,
 ) -> Result<(StatusCode, Json<Connection>), ApiError> {
     if State::of(&sandbox::enter(&caller, &id).await?) == Some(State::Running) {
         return Err(sandbox::conflict(format!("sandbox {id} is already running")));
     }
-    connect(gateway, caller, Path(id), request).await
+    connect(gateway, caller, queue, Path(id), request).await
 }
 
 /// Makes a sandbox run for at least `timeout`.
@@ -108,15 +112,19 @@ async fn run(
     sandbox: v1::Sandbox,
     timeout: Duration,
     reboot: bool,
+    queue_timeout: Option<prost_types::Duration>,
+    disconnected: CancellationToken,
 ) -> Result<v1::Sandbox, ApiError> {
     let r#ref = Some(by_id(&sandbox.sandbox_id));
+    let waits = queue_timeout.is_some_and(|timeout| timeout != prost_types::Duration::default());
+    let sandbox = if waits { read(&client, &sandbox.sandbox_id).await? } else { sandbox };
     let was_retained = is_retained(&sandbox);
     let starting = match sandbox.phase() {
         Phase::Suspended if reboot => {
             sandbox::require_disk(&sandbox, "reboot")?;
             if sandbox.suspension() == v1::Suspension::Saved {
                 client
-                    .start(v1::StartSandboxRequest { r#ref, cold: true, ..Default::default() })
+                    .start(v1::StartSandboxRequest { r#ref, cold: true, queue_timeout, ..Default::default() })
                     .await?
                     .sandbox
             } else {
@@ -124,20 +132,60 @@ async fn run(
             }
         }
         Phase::Suspended => {
-            client.resume(v1::ResumeSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
+            client
+                .resume(v1::ResumeSandboxRequest { r#ref, queue_timeout, ..Default::default() })
+                .await?
+                .sandbox
         }
         Phase::Stopping | Phase::Stopped => {
-            client.start(v1::StartSandboxRequest { r#ref, ..Default::default() }).await?.sandbox
+            client
+                .start(v1::StartSandboxRequest { r#ref, queue_timeout, ..Default::default() })
+                .await?
+                .sandbox
         }
         _ => Some(sandbox),
     };
+    let starting = starting.unwrap_or_default();
+    let id = starting.sandbox_id.clone();
+    let mut placed = Box::pin(sandbox::until_placed(&client, starting, queue_timeout));
+    let placed = tokio::select! {
+        biased;
+        placed = &mut placed => placed,
+        () = disconnected.cancelled(), if waits => {
+            if let Err(error) = withdraw(&client, &id).await {
+                tracing::debug!(id, %error, "cannot withdraw the resume of a client that has disconnected");
+            }
+            placed.await
+        }
+    };
+    let placed = match placed {
+        // The resume of another caller was undone, so this one has to queue by itself.
+        Err(error) if error.reason == sandbox::UNDONE && !waits => {
+            return Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, "NO_CAPACITY", error.message));
+        }
+        placed => placed?,
+    };
     // The expiry changes last, so that a sandbox that cannot start keeps its retention.
-    let running = sandbox::until_running(&client, starting.unwrap_or_default()).await?;
+    let running = sandbox::until_running(&client, placed).await?;
     let time = sandbox::from_now(timeout);
     sandbox::update(&client, running, |sandbox| {
         if was_retained || is_retained(sandbox) { expire_at(sandbox, time) } else { extend(sandbox, time) }
     })
     .await
+}
+
+async fn read(client: &Client, id: &str) -> Result<v1::Sandbox, ClientError> {
+    Ok(client.get(by_id(id), v1::ReadOptions::default()).await?.sandbox.unwrap_or_default())
+}
+
+/// Leaves a sandbox paused, if it still waits to be resumed.
+async fn withdraw(client: &Client, id: &str) -> Result<(), ClientError> {
+    let sandbox = read(client, id).await?;
+    if sandbox.phase() == Phase::Pending {
+        let (r#ref, expected_revision) = (Some(by_id(id)), sandbox.revision);
+        client.suspend(v1::SuspendSandboxRequest { r#ref, expected_revision, ..Default::default() }).await?;
+    }
+    Ok(())
 }
 
 #[derive(Deserialize)]

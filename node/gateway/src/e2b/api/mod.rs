@@ -10,6 +10,7 @@ mod logs;
 mod metrics;
 mod network;
 mod paging;
+mod queue;
 mod sandbox;
 mod secrets;
 mod snapshots;

@@ -41,6 +41,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(300);
 pub(super) const DEFAULT_RETENTION: Duration = Duration::from_hours(24);
 /// How long a request waits for a sandbox to start, which may include pulling its image.
 pub(super) const START_DEADLINE: Duration = Duration::from_mins(5);
+/// The reason with which the cluster ends a create whose queue timeout has passed.
+pub(super) const UNDONE: &str = "TERMINATED";
 /// The most attempts of an update that conflicts with concurrent changes.
 const UPDATE_ATTEMPTS: usize = 32;
 pub(super) const MIB: u64 = 1024 * 1024;
@@ -282,6 +284,34 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
     );
     // The SDKs take a 409 from a pause to mean that the sandbox is already paused.
     Err(ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message))
+}
+
+/// Waits until a sandbox that was requested with this queue timeout has an agent, or the request is undone.
+pub(super) async fn until_placed(
+    client: &Client,
+    sandbox: v1::Sandbox,
+    queue_timeout: Option<prost_types::Duration>,
+) -> Result<v1::Sandbox, ApiError> {
+    if queue_timeout.is_none() || sandbox.phase() != Phase::Pending {
+        return Ok(sandbox);
+    }
+    let phases =
+        [Phase::Allocated, Phase::Running, Phase::Lost, Phase::Failed, Phase::Stopped, Phase::Suspended];
+    let client = client.with_deadline(start_deadline(queue_timeout));
+    let reached = client
+        .wait(by_id(&sandbox.sandbox_id), phases.into_iter().chain([Phase::Gone]))
+        .await?
+        .sandbox
+        .unwrap_or_default();
+    if matches!(reached.phase(), Phase::Stopped | Phase::Suspended | Phase::Gone) {
+        return Err(ApiError::new(StatusCode::CONFLICT, UNDONE, reached.reason));
+    }
+    Ok(reached)
+}
+
+/// How long a request with this queue timeout waits for its sandbox to start.
+pub(super) fn start_deadline(queue_timeout: Option<prost_types::Duration>) -> Duration {
+    START_DEADLINE + queue_timeout.and_then(|timeout| Duration::try_from(timeout).ok()).unwrap_or_default()
 }
 
 /// Waits until a sandbox has started.

@@ -63,6 +63,10 @@ pub struct GatewayArgs {
     /// Memory for request bodies and collected command output. One namespace gets up to 7/16 of it [default: 160MiB]
     #[arg(long, env = "SANDKEEPER_MAX_BODY_MEMORY", value_name = "SIZE", value_parser = body_memory, hide_env_values = true)]
     pub(super) max_body_memory: Option<NonZeroU64>,
+    /// How long a create or resume through E2B's API waits for capacity and quota, at most 1h. Keep it below the SDKs'
+    /// request timeout of 60s. With 0s, it is rejected at once [default: 50s]
+    #[arg(long, env = "SANDKEEPER_E2B_QUEUE_TIMEOUT", value_name = "DURATION", value_parser = queue_timeout, hide_env_values = true)]
+    pub(super) e2b_queue_timeout: Option<Duration>,
     /// How long a stopping gateway goes on serving, so that streams, SSH sessions and waits can finish [default: 30s]
     #[arg(long, env = "SANDKEEPER_SHUTDOWN_TIMEOUT", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) shutdown_timeout: Option<Duration>,
@@ -121,6 +125,7 @@ impl GatewayArgs {
         file.value(&mut self.preview_connections, "preview_connections", connections);
         file.value(&mut self.max_requests, "max_requests", pool_size);
         file.value(&mut self.max_body_memory, "max_body_memory", body_memory);
+        file.value(&mut self.e2b_queue_timeout, "e2b_queue_timeout", queue_timeout);
         file.value(&mut self.shutdown_timeout, "shutdown_timeout", parse::duration);
         file.path(&mut self.https_cert_file, "https_cert_file");
         file.path(&mut self.https_key_file, "https_key_file");
@@ -139,6 +144,15 @@ impl GatewayArgs {
 pub(super) enum DnsListen {
     Off,
     At(SocketAddr),
+}
+
+fn queue_timeout(text: &str) -> Result<Duration, String> {
+    let timeout = parse::duration(text)?;
+    if timeout > Duration::from_hours(1) {
+        Err(format!("`{text}` is too long; use at most 1h"))
+    } else {
+        Ok(timeout)
+    }
 }
 
 fn dns_listen(text: &str) -> Result<DnsListen, String> {

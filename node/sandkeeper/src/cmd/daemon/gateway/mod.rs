@@ -63,6 +63,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
     config.preview_connections = args.preview_connections;
     config.max_requests = args.max_requests;
     config.max_body_memory = args.max_body_memory;
+    config.e2b_queue_timeout = args.e2b_queue_timeout;
     config.shutdown_timeout = args.shutdown_timeout.unwrap_or(DEFAULT_SHUTDOWN_TIMEOUT);
     config.judge0 = args.judge0.config(&origins)?;
     let ssh = args.ssh.config(&origins)?;
