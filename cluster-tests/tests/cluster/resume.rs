@@ -239,3 +239,36 @@ async fn a_suspended_client_still_gets_the_output_of_a_sandbox_that_is_gone() {
     let (code, output, errors) = logs.finish().await;
     assert_eq!((code, output.as_str()), (Some(0), "one\ntwo\n"), "{errors}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_log_streams_get_heartbeats_without_reads_of_the_log() {
+    const STREAMS: u64 = 50;
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, ..one_agent() }).await;
+    let go = cluster.folder().join("go");
+    let script = format!("until [ -e {} ]; do sleep 0.1; done; echo hi; sleep 600", go.display());
+    cluster.cli(&format!("create web --mode strong -- {script}")).await;
+    let request = v1::StreamLogsRequest { r#ref: Some(by_name("web")), follow: true, ..Default::default() };
+    let (mut sandboxes, mut streams) = (cluster.raw(0).sandboxes(), Vec::new());
+    for _ in 0..STREAMS {
+        streams.push(sandboxes.stream_logs(request.clone()).await.unwrap().into_inner());
+    }
+    let counters = format!("/proc/{}/io", cluster.agents[0].process.as_ref().unwrap().pid());
+    let mut reads_after_two_messages = async || {
+        for stream in &mut streams {
+            for _ in 0..2 {
+                assert!(timeout(LONG, stream.message()).await.unwrap().unwrap().unwrap().data.is_empty());
+            }
+        }
+        let counters = fs::read_to_string(&counters).unwrap();
+        counters.lines().find_map(|line| line.strip_prefix("syscr: ")).unwrap().parse::<u64>().unwrap()
+    };
+    let (before, after) = (reads_after_two_messages().await, reads_after_two_messages().await);
+    // The agent also reads a few counters of its host.
+    assert!(after - before < 10 * STREAMS, "{} reads", after - before);
+    fs::write(go, "").unwrap();
+    for stream in &mut streams {
+        timeout(LONG, async { while stream.message().await.unwrap().unwrap().data != b"hi\n" {} })
+            .await
+            .unwrap();
+    }
+}
