@@ -148,6 +148,7 @@ impl State {
             | EventKind::AgentReturned
             | EventKind::AgentCordoned
             | EventKind::AgentUncordoned
+            | EventKind::AgentPressureChanged(_)
             | EventKind::AgentRecoveryResumed
             | EventKind::AgentDraining { .. }
             | EventKind::AgentRemoved { .. } => self.apply_to_agent(header, &event.kind, time),
@@ -237,6 +238,7 @@ impl State {
                 reason: String::new(),
                 lost_since: None,
                 recovery_resumed: false,
+                pressure: None,
                 revision: 0,
                 allocated: Capacity::default(),
                 ports: imbl::OrdSet::new(),
@@ -259,6 +261,7 @@ impl State {
             EventKind::AgentLost => {
                 agent.status = AgentStatus::Lost;
                 agent.lost_since = Some(time);
+                agent.pressure = None;
             }
             EventKind::AgentReturned => agent.return_to_ready(),
             EventKind::AgentRecoveryResumed => {
@@ -269,6 +272,7 @@ impl State {
                 );
                 agent.recovery_resumed = true;
             }
+            EventKind::AgentPressureChanged(pressure) => agent.pressure = *pressure,
             EventKind::AgentCordoned => agent.cordoned = true,
             EventKind::AgentUncordoned => {
                 agent.cordoned = false;

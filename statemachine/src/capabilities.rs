@@ -128,6 +128,8 @@ impl Capabilities {
     pub const BUILDS: &str = "builds";
     /// The agent applies the options of a build, and logs in to registries with the caller's tokens.
     pub const BUILD_OPTIONS: &str = "build-options";
+    /// The agent limits the disk space of a build.
+    pub const BUILD_DISK: &str = "build-disk";
     /// The agent builds images for amd64.
     pub const BUILDS_AMD64: &str = "builds-amd64";
     /// The agent builds images for arm64.
@@ -240,6 +242,7 @@ impl Capabilities {
         let features = [
             (needs.always_pull.is_some() && shape.has_image, Self::ALWAYS_PULL),
             (needs.builder.is_some(), Self::BUILD_OPTIONS),
+            (needs.build_disk.is_some(), Self::BUILD_DISK),
             (needs.builder == Some(BuilderNeeds::Amd64), Self::BUILDS_AMD64),
             (needs.builder == Some(BuilderNeeds::Arm64), Self::BUILDS_ARM64),
             (needs.setuid, Self::SETUID),

@@ -19,11 +19,12 @@ use crate::ids::{
 };
 use crate::job::{JobInput, JobResult};
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
+use crate::pressure::Pressure;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::{
-    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE,
-    TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
+    TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
@@ -44,6 +45,7 @@ impl Request {
         let of_command = match &self.command {
             // Never forwarded, and recorded without the fields that the cluster's version lacks.
             Command::RegisterAgent(_) => 0,
+            Command::ReportPressure { .. } => PRESSURE_SINCE,
             Command::Volume(command) if command.came_with_repairs() => REPAIRS_SINCE,
             Command::Volume(command) if command.names_machine_volume() => BOXES_SINCE,
             Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
@@ -273,6 +275,15 @@ pub enum Command {
     Job(Box<JobCommand>),
     /// Change blobs, cluster images or builds.
     Catalog(Box<CatalogCommand>),
+    /// Record what an agent has nearly run out of.
+    ReportPressure {
+        /// The agent.
+        agent: AgentId,
+        /// The incarnation that reports it. Another one is not affected.
+        incarnation: Incarnation,
+        /// None: nothing.
+        pressure: Option<Pressure>,
+    },
 }
 
 impl Command {
@@ -320,6 +331,7 @@ impl Command {
             | Self::TerminateSandbox { .. }
             | Self::RegisterAgent(_)
             | Self::LoseAgent { .. }
+            | Self::ReportPressure { .. }
             | Self::CordonAgent { .. }
             | Self::UncordonAgent(_)
             | Self::RemoveAgent { .. }
@@ -430,7 +442,8 @@ pub struct CreateSandbox {
     #[serde(with = "tags::FromTemplate")]
     pub from_template: Option<Box<FromTemplate>>,
     /// How long to wait for capacity and quota, in nanoseconds. A sandbox that has to wait is
-    /// [provisional](crate::Status::is_provisional), and one that can never fit is rejected.
+    /// [provisional](crate::Status::is_provisional), and one that can never fit is rejected. With 0, it neither waits nor
+    /// overtakes work that waits for the quota.
     #[serde(with = "tags::QueueTimeout")]
     pub queue: Option<i64>,
     /// See [`crate::event::SandboxCreated`].
@@ -598,6 +611,9 @@ impl Command {
             Self::ForkSandbox { target, fork } => {
                 let fork = Box::new(Fork { queue: None, ..(**fork).clone() });
                 digest_of(&Self::ForkSandbox { target: target.clone(), fork })
+            }
+            Self::StartSandbox { target, mode: Some(StartMode::Resume), wait: false, .. } => {
+                digest_of(&Self::ResumeSandbox(target.clone()))
             }
             Self::StartSandbox { target, mode, wait, .. } => digest_of(&Self::StartSandbox {
                 target: target.clone(),

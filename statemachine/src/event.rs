@@ -20,12 +20,13 @@ use crate::job::JobEvent;
 use crate::named_template::{TemplateChange, TemplateEvent};
 use crate::network::Connection;
 use crate::options::ExpiryPolicy;
+use crate::pressure::Pressure;
 use crate::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
-    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, REPAIRS_SINCE, TEAMS_SINCE,
-    TEMPLATES_SINCE, VOLUMES_SINCE, WAITS_SINCE,
+    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
+    TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE, WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 use crate::wait::Wait;
@@ -284,6 +285,8 @@ pub enum EventKind {
     SandboxResuming,
     /// Something happened to blobs, cluster images or builds.
     Catalog(Box<CatalogEvent>),
+    /// An agent is short of these resources now. None: its pressure has ended.
+    AgentPressureChanged(Option<Pressure>),
     /// The terms on which the sandbox waits have changed.
     SandboxQueued {
         /// The new terms.
@@ -324,6 +327,7 @@ impl EventKind {
                 BOXES_SINCE
             }
             Self::AgentDraining { .. } => DRAINS_SINCE,
+            Self::AgentPressureChanged(_) => PRESSURE_SINCE,
             Self::SandboxStopping { .. }
             | Self::SandboxStopped
             | Self::SandboxStarted

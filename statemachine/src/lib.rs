@@ -32,6 +32,7 @@ mod named_template;
 mod network;
 mod options;
 mod placement;
+mod pressure;
 mod rejection;
 mod resources;
 mod runtime_class;
@@ -97,6 +98,7 @@ pub use named_template::{
 pub use network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
 pub use options::{BuilderNeeds, ExpiryPolicy, IdleAction, IdlePolicy, OptionNeeds, SandboxOptions};
 pub use placement::{Shortage, VolumeShortage};
+pub use pressure::Pressure;
 pub use rejection::Rejection;
 pub use resources::{Capacity, Resources};
 pub use runtime_class::RUNTIME_CLASS_LABEL;
@@ -117,8 +119,8 @@ pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
     BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
-    KEPT_SETTINGS_SINCE, REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
-    VOLUMES_SINCE,
+    KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE,
+    TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,

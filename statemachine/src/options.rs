@@ -29,6 +29,9 @@ pub struct SandboxOptions {
     /// Set if it runs a build that has options.
     #[serde(with = "tags::Builder")]
     pub builder: Option<BuilderNeeds>,
+    /// The most disk space of the build that it runs, from the quota of its namespace.
+    #[serde(with = "tags::BuildDisk")]
+    pub build_disk_bytes: Option<u64>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
@@ -101,6 +104,8 @@ pub struct OptionNeeds {
     pub(crate) always_pull: Option<()>,
     #[serde(with = "tags::Builder")]
     pub(crate) builder: Option<BuilderNeeds>,
+    #[serde(with = "tags::BuildDisk")]
+    pub(crate) build_disk: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -115,6 +120,7 @@ impl SandboxOptions {
         egress_options: None,
         always_pull: None,
         builder: None,
+        build_disk_bytes: None,
         egress: None,
         idle: None,
     };
@@ -129,6 +135,7 @@ impl SandboxOptions {
             egress_options: inherited.egress_options.clone(),
             always_pull: self.always_pull.or(inherited.always_pull),
             builder: self.builder,
+            build_disk_bytes: self.build_disk_bytes,
             egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
         };
@@ -206,6 +213,7 @@ impl SandboxOptions {
             egress_names,
             always_pull,
             builder,
+            build_disk: self.build_disk_bytes.map(drop),
             egress,
             idle,
         })

@@ -61,6 +61,9 @@ pub const TEAMS_SINCE: u32 = 16;
 /// The first version in which jobs have callbacks.
 pub(crate) const CALLBACKS_SINCE: u32 = 17;
 
+/// The first version that records the pressure on agents.
+pub const PRESSURE_SINCE: u32 = 17;
+
 /// The first version in which the request table is limited by its bytes.
 pub(crate) const REQUEST_BYTES_SINCE: u32 = 17;
 

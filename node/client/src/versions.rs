@@ -35,6 +35,8 @@ pub const QUEUE_TIMEOUTS: u64 = 17;
 pub const CALLBACKS: u64 = 17;
 /// Quotas that stop sandboxes instead of terminating them.
 pub const STOP_ON_EXPIRY: u64 = 17;
+/// Quotas that limit the disk space of builds.
+pub const BUILD_DISK: u64 = 17;
 /// The default egress policy.
 pub const DEFAULT_POLICY: u64 = 17;
 /// The rotation of the secrets key and of the interception authority.

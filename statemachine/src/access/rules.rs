@@ -34,6 +34,9 @@ pub struct SandboxRules {
     /// Set if the lifetimes stop a sandbox that has a home or a disk, instead of terminating it.
     #[serde(with = "tags::StopOnExpiry")]
     pub stop_on_expiry: Option<()>,
+    /// The most disk space that a build may use on its agent.
+    #[serde(with = "tags::BuildDisk")]
+    pub max_build_disk_bytes: Option<u64>,
     /// The runtime class of every sandbox.
     pub runtime_class: Option<SmolStr>,
 }
@@ -49,6 +52,9 @@ pub struct RulesChange {
     /// See [`SandboxRules::stop_on_expiry`].
     #[serde(with = "tags::StopOnExpiry")]
     pub stop_on_expiry: Option<bool>,
+    /// See [`SandboxRules::max_build_disk_bytes`].
+    #[serde(with = "tags::BuildDisk")]
+    pub max_build_disk_bytes: Option<Option<u64>>,
     /// See [`SandboxRules::runtime_class`].
     pub runtime_class: Option<Option<SmolStr>>,
 }
@@ -101,6 +107,7 @@ impl SandboxRules {
             defaults: self.defaults.zip(change.defaults, |old, new| new.unwrap_or(old)),
             max: self.max.zip(change.max, |old, new| new.unwrap_or(old)),
             stop_on_expiry: change.stop_on_expiry.map_or(self.stop_on_expiry, |stops| stops.then_some(())),
+            max_build_disk_bytes: change.max_build_disk_bytes.unwrap_or(self.max_build_disk_bytes),
             runtime_class: change.runtime_class.clone().unwrap_or(self.runtime_class),
         }
     }
@@ -114,6 +121,8 @@ impl fmt::Display for SandboxRules {
                 value.map_or(Ok(()), |value| write!(f, ", {kind} {name} {}", format(value)))?;
             }
         }
+        self.max_build_disk_bytes
+            .map_or(Ok(()), |max| write!(f, ", maximum build disk {}", format_size(max)))?;
         self.stop_on_expiry.map_or(Ok(()), |()| f.write_str(", stop on expiry"))?;
         self.runtime_class.as_ref().map_or(Ok(()), |class| write!(f, ", runtime class {class}"))
     }

@@ -1,4 +1,4 @@
-//! Agents: registration, loss, cordon, removal.
+//! Agents: registration, loss, pressure, cordon, removal.
 
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
@@ -7,6 +7,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{AgentId, Generation, Incarnation, SandboxId};
 use crate::limits::{MAX_AGENTS, MAX_BULK_BYTES, MAX_HOUSEKEEPING_EVENTS, MAX_REASON_BYTES, check_agent};
+use crate::pressure::Pressure;
 use crate::rejection::Rejection;
 use crate::state::{Agent, AgentStatus, Phase, Sandbox};
 
@@ -119,6 +120,26 @@ impl Draft {
             self.push_sandbox(cause, sandbox, EventKind::SandboxLost, format!("agent {id} is lost"));
         }
         live.len()
+    }
+
+    pub(super) fn hear_pressure(
+        &mut self,
+        cause: &mut Cause,
+        id: &AgentId,
+        incarnation: Incarnation,
+        pressure: Option<Pressure>,
+    ) -> Outcome {
+        let is_news = |agent: &Agent| {
+            agent.status == AgentStatus::Ready
+                && agent.spec.incarnation == incarnation
+                && agent.pressure != pressure
+        };
+        if self.state().agent(id).is_some_and(is_news) {
+            let reason =
+                pressure.map_or_else(|| "no longer under pressure".to_owned(), |short| short.to_string());
+            self.push_agent(cause, id, EventKind::AgentPressureChanged(pressure), reason);
+        }
+        Outcome::Done
     }
 
     fn held_now(&self, id: &AgentId) -> Vec<(Sandbox, Generation)> {

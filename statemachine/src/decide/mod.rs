@@ -262,6 +262,9 @@ impl Draft {
             Command::TerminateSandbox { target, grace } => self.terminate_sandbox(cause, target, *grace),
             Command::RegisterAgent(spec) => self.register_agent(cause, spec),
             Command::LoseAgent { agent, incarnation } => Ok(self.lose_agent(cause, agent, *incarnation)),
+            Command::ReportPressure { agent, incarnation, pressure } => {
+                Ok(self.hear_pressure(cause, agent, *incarnation, *pressure))
+            }
             Command::CordonAgent { agent, reason } => self.cordon_agent(cause, agent, reason),
             Command::DrainAgent { agent, reason, deadline, terminate } => {
                 self.drain_agent(cause, agent, reason, *deadline, *terminate)
@@ -405,6 +408,7 @@ fn is_callers(command: &Command) -> bool {
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)
         | Command::LoseAgent { .. }
+        | Command::ReportPressure { .. }
         | Command::RecoverSandbox { .. }
         | Command::Report(_)
         | Command::Housekeeping
@@ -464,6 +468,7 @@ fn freed_agents(events: &[Event]) -> BTreeSet<AgentId> {
         EventKind::AgentRegistered(_)
         | EventKind::AgentReturned
         | EventKind::AgentUncordoned
+        | EventKind::AgentPressureChanged(None)
         | EventKind::SandboxSaved { .. }
         | EventKind::AllocationReleased { .. } => true,
         EventKind::SandboxFailed { released, .. } | EventKind::SandboxRemoved { released } => {

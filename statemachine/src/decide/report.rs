@@ -10,8 +10,10 @@ use crate::event::EventKind;
 use crate::ids::{Generation, Revision, SandboxId};
 use crate::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS, MAX_REFUSALS};
 use crate::placement::{Preference, place};
+use crate::pressure::{EVICTED, NOT_RECREATED};
 use crate::spec::Mode;
 use crate::state::{AgentStatus, Phase, Sandbox};
+use crate::version::PRESSURE_SINCE;
 
 /// How early an agent may expire a sandbox by its own clock, in nanoseconds. Seconds per hour exceed the drift of any
 /// clock.
@@ -60,6 +62,11 @@ impl Draft {
                     self.push_sandbox(cause, &sandbox, EventKind::AllocationReleased { generation }, reason);
                     // Avoid this agent: the lease renewal did not reach it in time, and may fail to again.
                     self.place_again(cause, &sandbox, Some(&report.agent), context);
+                } else if reason.starts_with(EVICTED)
+                    && sandbox.status.wanted_lease().is_some()
+                    && self.state().cluster_version() >= PRESSURE_SINCE
+                {
+                    self.fail(cause, &sandbox, Some(generation), None, &format!("{reason}{NOT_RECREATED}"));
                 } else {
                     if exit_code.is_some() {
                         self.catch_up_running(cause, &sandbox);

@@ -124,6 +124,10 @@ pub(crate) type HeldCapacity = Tag<17, 82>;
 pub(crate) type AlwaysPull = Tag<17, 50>;
 /// [`crate::SandboxOptions::builder`].
 pub(crate) type Builder = Tag<17, 51>;
+/// [`crate::Agent::pressure`] and [`crate::Shortage::under_pressure`].
+pub(crate) type Pressure = Tag<17, 70>;
+/// [`crate::SandboxRules::max_build_disk_bytes`] and [`crate::SandboxOptions::build_disk_bytes`].
+pub(crate) type BuildDisk = Tag<17, 71>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

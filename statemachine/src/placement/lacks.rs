@@ -26,6 +26,7 @@ pub(crate) fn lacks(
         (None, true) => lacks.push(format!("it is cordoned ({})", agent.reason)),
         (None, false) => {}
     }
+    lacks.extend(agent.pressure.map(|pressure| format!("it is under pressure ({pressure})")));
     for (key, value) in shape.agent_selector.iter() {
         match agent.spec.labels.get(key) {
             Some(found) if found == value => {}

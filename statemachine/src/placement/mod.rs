@@ -36,8 +36,11 @@ pub struct Shortage {
     pub pool: String,
     /// Agents of the pool.
     pub agents: usize,
-    /// Lost or cordoned.
+    /// Lost, cordoned or under pressure.
     pub unavailable: usize,
+    /// How many of those are under pressure, if any.
+    #[serde(with = "tags::Pressure")]
+    pub under_pressure: Option<usize>,
     /// Without the labels of the selector.
     pub labels: usize,
     /// Lacking a capability: they run no images, require an image, or lack the runtime class.
@@ -89,8 +92,10 @@ impl fmt::Display for Shortage {
             return write!(f, "it needs the capability {name:?} in pool {:?}; {remedy}", self.pool);
         }
         let volumes = self.volumes.unwrap_or_default();
+        let under_pressure = self.under_pressure.unwrap_or(0);
         let parts = [
-            (self.unavailable, "lost or cordoned"),
+            (self.unavailable.saturating_sub(under_pressure), "lost or cordoned"),
+            (under_pressure, "under memory or disk pressure"),
             (self.labels, "without the requested labels"),
             (self.runtime, "whose runtime cannot run it (check the image and the runtime class)"),
             (self.small, "with insufficient total capacity"),
@@ -408,6 +413,7 @@ pub(crate) fn shortage_under(state: &State, shape: &Shape, constraints: Constrai
         Shortage { pool: shape.pool.to_string(), waiting: state.queue_length(shape), ..Shortage::default() };
     let pool = state.pool(&shape.pool);
     shortage.agents = pool.agents;
+    shortage.under_pressure = Some(pool.under_pressure).filter(|count| *count > 0);
     if shape.agent_selector.is_empty() {
         // Unavailable agents and those without a free slot are already counted. Only the others need a scan, and a full
         // fleet has none.

@@ -6,8 +6,9 @@ use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
 use crate::agent_spec::AgentSpec;
-use crate::encoding::digest_of;
+use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Revision, Timestamp};
+use crate::pressure::Pressure;
 use crate::resources::{Capacity, Resources};
 
 /// The liveness of an agent.
@@ -34,6 +35,9 @@ pub struct Agent {
     pub lost_since: Option<Timestamp>,
     /// It is LOST, and an operator has allowed recovery of its sandboxes even though many agents were lost with it.
     pub recovery_resumed: bool,
+    /// What it has nearly run out of.
+    #[serde(with = "tags::Pressure")]
+    pub pressure: Option<Pressure>,
     /// The revision of the last change to the fields above.
     pub revision: Revision,
     /// The sum of the unreleased allocations. Derived.
@@ -62,7 +66,7 @@ impl Agent {
 
     /// Whether it may get new sandboxes.
     pub fn schedulable(&self) -> bool {
-        self.status == AgentStatus::Ready && !self.cordoned
+        self.status == AgentStatus::Ready && !self.cordoned && self.pressure.is_none()
     }
 
     /// Whether it is READY and holds no allocation.
@@ -94,6 +98,7 @@ impl Agent {
 
     pub(crate) fn digest(&self) -> Digest {
         let loss = (self.lost_since, self.recovery_resumed);
-        digest_of(&("agent", &self.spec, self.status, self.cordoned, &self.reason, loss, self.revision))
+        let fixed = ("agent", &self.spec, self.status, self.cordoned, &self.reason, loss, self.revision);
+        self.pressure.map_or_else(|| digest_of(&fixed), |pressure| digest_of(&(fixed, pressure)))
     }
 }

@@ -390,6 +390,7 @@ impl State {
         pool.agents += 1;
         pool.empty += usize::from(agent.is_vacant());
         pool.unavailable += usize::from(!agent.schedulable());
+        pool.under_pressure += usize::from(agent.pressure.is_some());
         self.index_unsettled(&id, agent.is_unsettled());
         self.index_ready(&agent.spec.pool, &id, None, ready_load(&agent));
         self.agents.insert(id, agent);
@@ -408,6 +409,7 @@ impl State {
                 pool.agents -= 1;
                 pool.empty -= usize::from(old.is_vacant());
                 pool.unavailable -= usize::from(!old.schedulable());
+                pool.under_pressure -= usize::from(old.pressure.is_some());
                 if pool.agents == 0 {
                     self.pools.remove(&old.spec.pool);
                 }

@@ -172,8 +172,10 @@ pub struct State {
 pub(crate) struct Pool {
     /// Its agents.
     pub agents: usize,
-    /// Those that are lost or cordoned.
+    /// Those that are lost, cordoned or under pressure.
     pub unavailable: usize,
+    /// Those that are under pressure.
+    pub under_pressure: usize,
     /// Those that are READY and hold no allocation.
     pub empty: usize,
 }

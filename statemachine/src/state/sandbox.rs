@@ -11,6 +11,7 @@ use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
 use crate::network::{Connection, NetworkMode};
 use crate::options::{ExpiryPolicy, IdlePolicy};
+use crate::pressure::NOT_RECREATED;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
 use crate::text_map::Labels;
@@ -283,10 +284,11 @@ impl Status {
     }
 
     /// Whether the leader must recreate it. That excludes a workload that has succeeded, and a sandbox that waited too long
-    /// for capacity.
+    /// for capacity or was evicted.
     pub(crate) fn is_recoverable(&self) -> bool {
         let down = match self.phase {
             Phase::Lost => true,
+            Phase::Failed if self.reason.ends_with(NOT_RECREATED) => false,
             Phase::Failed => self.generation > 0 && self.exit_code != Some(0) && self.wait_until.is_none(),
             _ => false,
         };

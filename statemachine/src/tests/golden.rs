@@ -217,6 +217,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::SandboxSaved { .. } => 40,
         EventKind::SandboxResuming => 41,
         EventKind::Catalog(_) => 42,
+        EventKind::AgentPressureChanged(_) => 43,
         EventKind::SandboxQueued { .. } => 44,
     }
 }

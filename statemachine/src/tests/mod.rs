@@ -10,6 +10,7 @@ mod known_failures;
 mod limits;
 mod mass_loss;
 mod memory;
+mod pressure;
 mod properties;
 mod requests;
 mod scenarios;

@@ -41,6 +41,7 @@ static EGRESS: LazyLock<Family<Labels<2>, Counter>> = LazyLock::new(|| {
     }
     decisions
 });
+static EVICTIONS: LazyLock<Family<Labels<1>, Counter>> = LazyLock::new(Family::default);
 static SOURCES: Mutex<Vec<Weak<Source>>> = Mutex::new(Vec::new());
 static CREDENTIALS: Mutex<Option<Credentials>> = Mutex::new(None);
 
@@ -168,6 +169,11 @@ pub fn count_egress(protocol: v1::EgressProtocol, outcome: v1::EgressOutcome, co
     EGRESS.get_or_create(&[("outcome", outcome), ("protocol", protocol)]).inc_by(count);
 }
 
+/// Counts the sandboxes that were evicted for lack of `resource`.
+pub fn count_evictions(resource: &'static str, count: u64) {
+    EVICTIONS.get_or_create(&[("resource", resource)]).inc_by(count);
+}
+
 /// Makes scrapes report on this certificate.
 pub fn report_credentials(credentials: Credentials) {
     *CREDENTIALS.lock() = Some(credentials);
@@ -222,6 +228,11 @@ impl Monitored for Process {
             "agent_egress_decisions",
             "Decisions of the egress proxy, by outcome and protocol",
             EGRESS.clone(),
+        );
+        to.register(
+            "agent_evictions",
+            "Sandboxes and builds evicted under pressure, by resource",
+            EVICTIONS.clone(),
         );
         register_volumes(to, &sources);
         if let Ok(disk) = statvfs(&self.data_dir) {

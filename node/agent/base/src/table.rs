@@ -144,7 +144,7 @@ pub enum Phase {
     Running,
     /// It is being stopped. Its record will stay.
     Ending {
-        /// Why its start failed. `None`: it expired.
+        /// Why its start failed, or it is evicted. `None`: it expired.
         failure: Option<String>,
     },
     /// It is being removed.

@@ -61,6 +61,9 @@ pub trait Host: Sync {
         Ok(Vec::new())
     }
 
+    /// Reports a directory whose files count towards the disk space of this build, for as long as it exists.
+    fn charge(&self, _directory: &Path) {}
+
     /// Records that a part of the build is done, for a later run after an interruption. `part` is one line of text.
     fn record_done(&self, _part: &str) {}
 

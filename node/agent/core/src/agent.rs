@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ledger::Ledger;
 use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
 use sandkeeper_agent_base::table::{Phase, Sandbox, Table};
 use sandkeeper_agent_images::cluster_client::ClusterClient;
-use sandkeeper_agent_runtimes::config::AgentConfig;
+use sandkeeper_agent_runtimes::config::{AgentConfig, OnPressure};
 use sandkeeper_agent_runtimes::job::Jobs;
+use sandkeeper_agent_runtimes::pressure::Gauge;
 use sandkeeper_agent_runtimes::readiness::Marks;
 use sandkeeper_agent_runtimes::runtime::{Exited, Recovered, Runtime};
 use sandkeeper_async::try_blocking;
@@ -28,6 +30,7 @@ use crate::essential::supervise;
 use crate::execute::{Executor, Parts};
 use crate::mailbox::{self, Message};
 use crate::plan::{Action, Fence, Input, State, plan};
+use crate::pressure::Monitor;
 use crate::session::{self, AgentStatus, Sessions};
 use crate::wire;
 
@@ -79,7 +82,7 @@ pub async fn drive<R: Runtime>(
     if let Some(images) = runtime.images() {
         images.connect(cluster.clone());
     }
-    let jobs = Jobs::open(&config, cluster).await;
+    let jobs = Arc::new(Jobs::open(&config, cluster).await);
     let (sender, mailbox) = mpsc::channel(mailbox::CAPACITY);
     let sessions = Arc::new(Sessions::new(
         &config,
@@ -95,13 +98,13 @@ pub async fn drive<R: Runtime>(
         runtime: Arc::clone(&runtime),
         ledger,
         agent_status,
-        mailbox: sender,
+        mailbox: sender.clone(),
         token: token.clone(),
         host: config.host,
         grace: config.terminate_grace,
         max_tunnels: config.max_tunnels,
         marks,
-        jobs,
+        jobs: Arc::clone(&jobs),
     });
     executor.perform(probed).await?;
     for sandbox_id in runtime.frozen().await {
@@ -109,6 +112,19 @@ pub async fn drive<R: Runtime>(
         executor.perform(actions).await?;
     }
     let (mut session_manager, mut tasks) = (JoinSet::new(), JoinSet::new());
+    if config.on_pressure != OnPressure::Ignore {
+        for gauge in Gauge::all(&*runtime) {
+            let monitor = Monitor {
+                gauge,
+                evicts: config.on_pressure == OnPressure::Evict,
+                runtime: Arc::clone(&runtime),
+                jobs: Arc::clone(&jobs),
+                mailbox: sender.clone(),
+                pressure: sessions.pressure.clone(),
+            };
+            tasks.spawn(token.clone().run_until_cancelled_owned(monitor.run()).map(drop).boxed());
+        }
+    }
     session_manager.spawn(session::keep(sessions, token.clone()));
     tasks.spawn(sweep(Arc::clone(&runtime), token.clone()));
     if let Some(lease) = runtime.lease() {
@@ -279,6 +295,17 @@ impl<R: Runtime> Loop<R> {
                 Err(AgentError::SentAway { server, reason })
             }
             Message::Runtime(input) => self.plan(input, now).await,
+            Message::Residents(response) => {
+                // The monitor stops at shutdown.
+                let _ = response.send(self.executor.residents());
+                Ok(())
+            }
+            Message::Evict { sandbox, reason, discards, done } => {
+                let (sandbox_id, generation) = (sandbox.sandbox_id.clone(), sandbox.generation);
+                self.plan(Input::Evict { sandbox_id, generation, reason }, now).await?;
+                self.executor.evict(&sandbox, discards, done);
+                Ok(())
+            }
             Message::Server { session, message, received, heard } => {
                 self.handle_server_message(session, *message, received, heard).await
             }

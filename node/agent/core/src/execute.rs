@@ -6,6 +6,7 @@
 //! closed, and the next session begins with a full inventory.
 
 mod create;
+mod evict;
 mod job;
 mod meter;
 mod probe;
@@ -86,6 +87,8 @@ pub(crate) struct Executor<R> {
     saves: HashMap<String, CancellationToken>,
     /// Each sandbox's deliveries of a new expiry or lease that are in progress.
     deliveries: HashMap<String, TaskTracker>,
+    /// The deletions of each exited sandbox's files that are in progress.
+    discards: HashMap<String, TaskTracker>,
     tracked: HashMap<String, Tracked>,
     jobs: HashMap<String, Job>,
     job_host: Arc<Jobs>,
@@ -117,7 +120,7 @@ pub(crate) struct Parts<R> {
     pub(crate) grace: Duration,
     pub(crate) max_tunnels: usize,
     pub(crate) marks: Marks,
-    pub(crate) jobs: Jobs,
+    pub(crate) jobs: Arc<Jobs>,
 }
 
 impl<R: Runtime> Executor<R> {
@@ -145,9 +148,10 @@ impl<R: Runtime> Executor<R> {
             freezes: HashMap::new(),
             saves: HashMap::new(),
             deliveries: HashMap::new(),
+            discards: HashMap::new(),
             tracked: HashMap::new(),
             jobs: HashMap::new(),
-            job_host: Arc::new(parts.jobs),
+            job_host: parts.jobs,
             build_logs: HashMap::new(),
             histories,
             marks: parts.marks,
@@ -249,7 +253,13 @@ impl<R: Runtime> Executor<R> {
                     .is_none_or(|sandbox| sandbox.order.spec.readiness.is_some());
                 let marks = probed.then(|| self.marks.clone());
                 let save = self.saves.remove(&sandbox_id).filter(|returned| !returned.is_cancelled());
+                let discards = self.discards.remove(&sandbox_id);
                 self.spawn(async move {
+                    // The next generation has its files in the same place.
+                    if let Some(discards) = discards {
+                        discards.close();
+                        discards.wait().await;
+                    }
                     // A save must not outlive its generation. Stopping the sandbox cuts it short.
                     if let Some(returned) = save {
                         retry("stop a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;

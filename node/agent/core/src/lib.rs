@@ -17,6 +17,7 @@ pub mod essential;
 mod execute;
 mod mailbox;
 mod plan;
+mod pressure;
 mod session;
 mod volume_sync;
 mod wire;

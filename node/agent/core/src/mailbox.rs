@@ -1,11 +1,13 @@
 //! The event loop's mailbox. It orders all inputs that can change what the agent does.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
 use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
 use sandkeeper_proto::v1;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 use crate::plan::Input;
@@ -52,6 +54,26 @@ pub(crate) enum Message {
     },
     /// A runtime call has ended.
     Runtime(Input),
+    /// Asks for the sandboxes that an eviction may choose from.
+    Residents(oneshot::Sender<Vec<Resident>>),
+    /// Takes the next step of an eviction.
+    Evict {
+        /// The victim.
+        sandbox: Arc<SandboxSpec>,
+        /// Its status reason.
+        reason: String,
+        /// Its files outside volumes are deleted once it has exited.
+        discards: bool,
+        /// Gets whether the eviction is complete.
+        done: oneshot::Sender<bool>,
+    },
+}
+
+/// A sandbox of the agent's cluster that has processes or files on this host.
+#[derive(Debug)]
+pub(crate) struct Resident {
+    pub(crate) spec: Arc<SandboxSpec>,
+    pub(crate) has_exited: bool,
 }
 
 /// The agent's end of a session.

@@ -54,6 +54,8 @@ pub struct AgentConfig {
     pub terminate_grace: Duration,
     /// The most commands, forwarded connections and log streams at once. Each namespace gets a share.
     pub max_tunnels: usize,
+    /// What it does when memory, disk space or inodes are nearly exhausted.
+    pub on_pressure: OnPressure,
     /// The settings for volumes.
     pub volumes: VolumesConfig,
     /// The agent's certificate, and how it gets one.
@@ -79,11 +81,25 @@ impl AgentConfig {
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             terminate_grace: DEFAULT_TERMINATE_GRACE,
             max_tunnels: sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS,
+            on_pressure: OnPressure::default(),
             volumes: VolumesConfig::default(),
             tls: TlsConfig::default(),
             listen_http: None,
         }
     }
+}
+
+/// What an agent does when memory, disk space or inodes are nearly exhausted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OnPressure {
+    /// It reports the pressure, and fails the sandbox that is furthest beyond its reservation.
+    #[default]
+    Evict,
+    /// It reports the pressure, so it gets no new sandboxes.
+    Report,
+    /// It does not watch for pressure.
+    Ignore,
 }
 
 /// An agent's settings for volumes.

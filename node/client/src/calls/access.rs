@@ -5,7 +5,7 @@ use sandkeeper_proto::v1;
 use super::change;
 use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
-use crate::versions::{STOP_ON_EXPIRY, TEAMS};
+use crate::versions::{BUILD_DISK, STOP_ON_EXPIRY, TEAMS};
 
 /// A mutation without a request ID that has the same effect when it is repeated.
 pub(super) const IDEMPOTENT: Kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
@@ -109,6 +109,9 @@ impl Client {
     pub async fn set_quota(&self, request: v1::SetQuotaRequest) -> Result<v1::SetQuotaResponse, ClientError> {
         if request.rules.as_ref().is_some_and(|rules| rules.stop_on_expiry.is_some()) {
             self.require_version(STOP_ON_EXPIRY, "stop_on_expiry").await?;
+        }
+        if request.rules.as_ref().is_some_and(|rules| rules.max_build_disk_bytes.is_some()) {
+            self.require_version(BUILD_DISK, "max_build_disk_bytes").await?;
         }
         if request.rules.is_some() || request.default_quota || request.delete {
             self.require_version(TEAMS, "this change of a quota").await?;

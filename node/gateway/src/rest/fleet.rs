@@ -51,6 +51,8 @@ struct Agent {
     /// The agent gets no new sandboxes.
     cordoned: bool,
     draining: bool,
+    /// What the agent has nearly run out of: `memory`, `disk` or `inodes`. It gets no new sandboxes meanwhile.
+    pressure: Vec<String>,
     pool: String,
     runtime: String,
     version: String,
@@ -76,6 +78,7 @@ impl From<v1::Agent> for Agent {
             connected: wire.connected,
             cordoned: wire.cordoned,
             draining: wire.drain.is_some(),
+            pressure: wire.pressure,
             pool: wire.pool,
             runtime: wire.runtime,
             version: wire.version,

@@ -60,12 +60,14 @@ struct Quota {
     runtime_class: String,
     /// The lifetimes stop a sandbox that has a home or a disk, instead of terminating it.
     stop_on_expiry: bool,
+    /// The most disk space that a build may use on its agent.
+    max_build_disk_bytes: Option<u64>,
 }
 
 impl From<v1::Quota> for Quota {
     fn from(wire: v1::Quota) -> Self {
         let (used, limits) = (wire.used.unwrap_or_default(), wire.limits.unwrap_or_default());
-        let v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry } =
+        let v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry, max_build_disk_bytes } =
             wire.rules.unwrap_or_default();
         Self {
             inherited: wire.inherited,
@@ -77,6 +79,7 @@ impl From<v1::Quota> for Quota {
             max: max.into(),
             runtime_class,
             stop_on_expiry: stop_on_expiry.unwrap_or_default(),
+            max_build_disk_bytes,
         }
     }
 }

@@ -124,6 +124,7 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)
         | Command::LoseAgent { .. }
+        | Command::ReportPressure { .. }
         | Command::RecoverSandbox { .. }
         | Command::Report(_)
         | Command::Housekeeping

@@ -185,6 +185,9 @@ pub(super) fn check_rules(rules: &SandboxRules) -> Result<(), Rejection> {
             ));
         }
     }
+    if rules.max_build_disk_bytes.is_some_and(|max| max < 1 << 20) {
+        violations.push(Violation::new("rules.max_build_disk_bytes", "must be at least 1 MiB"));
+    }
     if rules.runtime_class.as_ref().is_some_and(|class| class.len() > MAX_LABEL_TEXT_BYTES) {
         violations.push(Violation::new(
             "rules.runtime_class",

@@ -81,6 +81,10 @@ impl Draft {
         create.spec.template_mut().build = Some(());
         let mut create = self.with_defaults(namespace, Cow::Owned(create)).into_owned();
         let (spec, quota) = (create.spec.template_mut(), self.state().quota(namespace).unwrap_or_default());
+        if let Some(max) = self.state().sandbox_rules(namespace).and_then(|rules| rules.max_build_disk_bytes)
+        {
+            spec.options.get_or_insert_default().build_disk_bytes = Some(max);
+        }
         for (amount, quota, default) in [
             (&mut spec.resources.cpu_millis, quota.cpu_millis, DEFAULT_CPU_MILLIS),
             (&mut spec.resources.memory_bytes, quota.memory_bytes, DEFAULT_MEMORY_BYTES),

@@ -77,6 +77,10 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     pub(crate) fn key(&self) -> &str {
         &self.record.key
     }
@@ -109,6 +113,10 @@ pub(crate) struct Scratch {
 }
 
 impl Scratch {
+    pub(crate) fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     pub(crate) fn files(&self) -> PathBuf {
         self.dir.join("fs")
     }

@@ -41,6 +41,7 @@ pub(super) fn acquire<'a>(
         if is_reset {
             host.record_done(&key);
         }
+        host.charge(loan.path.parent().unwrap_or(&loan.path));
         loans.insert(key, loan);
     }
     Ok(loans)

@@ -30,7 +30,7 @@ impl Downloads {
     /// The content of a URL, and its digest.
     pub(super) fn file(&mut self, url: &str, workspace: Workspace<'_>) -> io::Result<&(Scratch, String)> {
         if !self.files.contains_key(url) {
-            let (scratch, mut hash) = (workspace.cache.scratch()?, Digesting::new(io::sink()));
+            let (scratch, mut hash) = (workspace.scratch()?, Digesting::new(io::sink()));
             workspace.host.download(url, &scratch.blob())?;
             workspace.set_access(&scratch.blob(), Access::root(0o600))?;
             io::copy(&mut File::open(scratch.blob())?, &mut hash)?;

@@ -20,7 +20,7 @@ pub(super) fn convert(
     let entry = if let Some(entry) = cache.get(&key) {
         entry
     } else {
-        let (fetched, converted) = (cache.scratch()?, cache.scratch()?);
+        let (fetched, converted) = (workspace.scratch()?, workspace.scratch()?);
         if file.is_none() {
             host.fetch_blob(&layer.digest, &fetched.blob())?;
         }

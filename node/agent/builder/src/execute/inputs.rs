@@ -92,6 +92,7 @@ impl<'a> Inputs<'a> {
             }
             workspace.cache.put(key, scratch, Value::Nothing, false)?
         };
+        workspace.host.charge(entry.dir());
         self.contexts.borrow_mut().insert(digest.to_owned(), Arc::clone(&entry));
         Ok(entry)
     }
@@ -111,8 +112,7 @@ impl<'a> Inputs<'a> {
     /// Scratch space with a copy of a mount's source at [`Scratch::files`].
     pub(super) fn copy_of(&self, origin: &Origin, source: &str) -> io::Result<Scratch> {
         let (workspace, view) = (self.workspace, self.open(origin)?);
-        let (node, scratch, name) =
-            (view.mountable(source)?, workspace.cache.scratch()?, Path::new("source"));
+        let (node, scratch, name) = (view.mountable(source)?, workspace.scratch()?, Path::new("source"));
         fs::create_dir(scratch.work())?;
         workspace.transfer(&File::open(scratch.work())?, workspace.pack_options(), &|packer| {
             packer.add_tree(name, &node, &Filter::default())
@@ -152,7 +152,7 @@ impl<'a> Inputs<'a> {
         // Files from a context get another owner than the same files from an image.
         packer.add_marker(Path::new(if view.tree.is_context { "context" } else { "image" }))?;
         packer.finish()?;
-        workspace.cache.put(key, workspace.cache.scratch()?, Value::Digest(hash.digest()), false)?;
+        workspace.cache.put(key, workspace.scratch()?, Value::Digest(hash.digest()), false)?;
         Ok(hash.digest())
     }
 }

@@ -146,6 +146,7 @@ impl Builder<'_> {
         if let Some(result) =
             key.as_ref().ok().filter(|_| was_done || !is_forced).and_then(|key| cache.get(key))
         {
+            host.charge(result.dir());
             if !was_done {
                 log.push(BuildLogKind::CachedStep, step.line, title);
                 host.record_done(&part);
@@ -157,6 +158,7 @@ impl Builder<'_> {
         let layer = write_layer(&scratch.files(), &scratch.blob(), host)
             .map_err(|error| because("cannot write the layer", &error))?;
         let result = cache.put(key, scratch, layer.map_or(Value::Nothing, Value::Layer), is_forced)?;
+        host.charge(result.dir());
         host.record_done(&part);
         Ok(result)
     }

@@ -35,9 +35,14 @@ impl<'a> Workspace<'a> {
         PackOptions { host: Some(self.host), ..PackOptions::default() }
     }
 
+    /// Scratch space that counts towards this build.
+    pub(super) fn scratch(&self) -> io::Result<Scratch> {
+        self.cache.scratch().inspect(|scratch| self.host.charge(scratch.dir()))
+    }
+
     /// Scratch space with an empty directory at [`Scratch::files`].
     pub(super) fn new_directory(&self, access: Access) -> io::Result<Scratch> {
-        let scratch = self.cache.scratch()?;
+        let scratch = self.scratch()?;
         fs::create_dir(scratch.files())?;
         self.set_access(&scratch.files(), access)?;
         Ok(scratch)
@@ -45,7 +50,7 @@ impl<'a> Workspace<'a> {
 
     /// Scratch space with a file at [`Scratch::blob`].
     pub(super) fn new_file(&self, content: &[u8], access: Access) -> io::Result<Scratch> {
-        let scratch = self.cache.scratch()?;
+        let scratch = self.scratch()?;
         fs::write(scratch.blob(), content)?;
         self.set_access(&scratch.blob(), access)?;
         Ok(scratch)
@@ -152,7 +157,7 @@ impl<'a> Workspace<'a> {
     }
 
     pub(super) fn publish(&self, media_type: &str, content: &[u8]) -> io::Result<Descriptor> {
-        let scratch = self.cache.scratch()?;
+        let scratch = self.scratch()?;
         let mut file = Digesting::new(File::create_new(scratch.blob())?);
         file.write_all(content)?;
         let blob = file.descriptor(media_type);

@@ -9,7 +9,7 @@ use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1;
 use tokio::sync::watch;
-use tokio_util::sync::DropGuard;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Executor;
 
@@ -17,6 +17,7 @@ use super::Executor;
 #[derive(Debug)]
 pub(super) struct Job {
     result: PendingResult,
+    abandoned: CancellationToken,
     _cancel: DropGuard,
 }
 
@@ -51,6 +52,13 @@ impl<R: Runtime> Executor<R> {
         Some(self.build_logs.entry(sandbox_id.to_owned()).or_default().clone())
     }
 
+    /// Ends a sandbox's job or build without a result. The leader then fails it with the sandbox's reason.
+    pub(super) fn abandon_job(&self, sandbox_id: &str) {
+        if let Some(job) = self.jobs.get(sandbox_id) {
+            job.abandoned.cancel();
+        }
+    }
+
     fn once<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         sandbox_id: &str,
@@ -68,14 +76,17 @@ impl<R: Runtime> Executor<R> {
         let in_use = self.enter(sandbox_id);
         let (publish, result) = watch::channel(None);
         let stop = self.token.child_token();
+        let abandoned = stop.child_token();
         self.jobs.insert(
             sandbox_id.to_owned(),
-            Job { result: result.clone(), _cancel: stop.clone().drop_guard() },
+            Job { result: result.clone(), abandoned: abandoned.clone(), _cancel: stop.clone().drop_guard() },
         );
-        let work = run(runtime, spec, publish);
+        let work = run(runtime, spec, publish.clone());
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(work).await;
-            drop(in_use);
+            if abandoned.run_until_cancelled(work).await.is_none() {
+                stop.cancelled().await;
+            }
+            drop((publish, in_use));
         });
         Some(result)
     }

@@ -139,6 +139,15 @@ pub enum Input {
         /// Whether it is idle.
         idle: bool,
     },
+    /// The agent is under pressure, and this sandbox must end at once.
+    Evict {
+        /// The sandbox.
+        sandbox_id: String,
+        /// Its generation.
+        generation: u64,
+        /// For users.
+        reason: String,
+    },
     /// Time has passed.
     Tick,
 }
@@ -377,6 +386,9 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
             suspend::save_failed(state, sandbox_id, *generation, reason)
         }
         Input::Idle { sandbox_id, count, idle } => suspend::idle(state, sandbox_id, *count, *idle),
+        Input::Evict { sandbox_id, generation, reason } => {
+            runtime::evict(state, sandbox_id, *generation, reason)
+        }
         Input::Tick => runtime::tick(state, now),
     };
     egress::reconcile(suspend::reconcile(actions, now))

@@ -1,6 +1,7 @@
 //! Plans runtime results and timeouts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ended::Ended;
@@ -68,7 +69,7 @@ fn time_to_start(sandbox: &Sandbox) -> String {
         .map_or_else(|| "the start timeout".to_owned(), |timeout| format!("{timeout:?}"))
 }
 
-/// Stops a workload whose start has failed. Its record stays, so that users can read its log.
+/// Stops a workload that is evicted, or whose start has failed. Its record stays, so that users can read its log.
 fn fail(sandbox: &Sandbox, failure: String) -> Vec<Action> {
     let (sandbox_id, generation) = (sandbox.order.spec.sandbox_id.clone(), sandbox.generation);
     let ending = sandbox.in_phase(Phase::Ending { failure: Some(failure) });
@@ -77,6 +78,20 @@ fn fail(sandbox: &Sandbox, failure: String) -> Vec<Action> {
         Action::End { sandbox_id: sandbox_id.clone(), grace: sandbox.grace() },
         Action::Report { sandbox_id, generation },
     ]
+}
+
+pub(super) fn evict(state: &State, id: &str, generation: u64, reason: &str) -> Vec<Action> {
+    let found = state.table.get(id).filter(|sandbox| sandbox.order.spec.generation == generation);
+    let (Some(sandbox), grace) = (found, Some(Duration::ZERO)) else { return Vec::new() };
+    let hurried = Sandbox { grace, ..sandbox.clone() };
+    match sandbox.phase {
+        Phase::Probing | Phase::Running => fail(&hurried, reason.to_owned()),
+        // It keeps its reason, and loses the rest of its grace period.
+        Phase::Ending { .. } | Phase::Stopping { creating: false, .. } if sandbox.grace != grace => {
+            vec![Action::Put(Box::new(hurried)), Action::End { sandbox_id: id.to_owned(), grace }]
+        }
+        _ => Vec::new(),
+    }
 }
 
 pub(super) fn waits(state: &State, id: &str, generation: u64, waits_for: &str) -> Vec<Action> {

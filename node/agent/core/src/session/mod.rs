@@ -4,7 +4,7 @@ mod connections;
 mod directory;
 mod stream;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -68,6 +68,8 @@ pub(crate) struct Sessions {
     hello: v1::Hello,
     heartbeat_interval: Duration,
     agent_status: watch::Receiver<AgentStatus>,
+    /// The names of the resources that the agent is short of.
+    pub(crate) pressure: watch::Sender<BTreeSet<&'static str>>,
     mailbox: mpsc::Sender<Message>,
     connections: Arc<Connections>,
     directory: Directory,
@@ -127,6 +129,7 @@ impl Sessions {
             hello,
             heartbeat_interval: config.heartbeat_interval,
             agent_status,
+            pressure: watch::Sender::default(),
             mailbox,
             connections,
             directory,
@@ -284,7 +287,7 @@ mod tests {
     #[test]
     fn reconnect_delays_are_jittered() {
         let second = Duration::from_secs(1);
-        let pauses: std::collections::BTreeSet<_> =
+        let pauses: BTreeSet<_> =
             (0..1_000).map(|_| scattered(second).as_millis() / 100).collect();
         assert!(pauses.iter().eq((10..20).collect::<Vec<_>>().iter()), "{pauses:?}");
     }

@@ -181,6 +181,7 @@ impl SessionStream<'_> {
         pulse.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let opened = Instant::now();
         let (mut store_status, mut store_works) = (self.sessions.volume_status.clone(), None);
+        let mut pressure = self.sessions.pressure.subscribe();
         loop {
             tokio::select! {
                 () = close.cancelled() => {
@@ -202,6 +203,11 @@ impl SessionStream<'_> {
                 // Placement waits for this news, so it does not wait for the next tick.
                 Some(works) = store_change(store_status.as_mut(), store_works), if self.heartbeats > 0 => {
                     store_works = Some(works);
+                    if let Err(end) = self.heartbeat() {
+                        return end;
+                    }
+                }
+                Ok(()) = pressure.changed(), if self.heartbeats > 0 => {
                     if let Err(end) = self.heartbeat() {
                         return end;
                     }
@@ -256,6 +262,7 @@ impl SessionStream<'_> {
             images,
             volumes,
             tls_roots: self.tls_roots(),
+            pressure: self.sessions.pressure.borrow().iter().map(|name| (*name).to_owned()).collect(),
             egress_refusals,
             dropped_egress_refusals,
         };

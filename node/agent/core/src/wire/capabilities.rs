@@ -44,6 +44,8 @@ const CLUSTER_IMAGES: &str = "cluster-images";
 const BUILDS: &str = "builds";
 /// The agent applies the options of a build.
 const BUILD_OPTIONS: &str = "build-options";
+/// The agent limits the disk space of a build.
+const BUILD_DISK: &str = "build-disk";
 /// The agent builds images for this architecture.
 const BUILDS_AMD64: &str = "builds-amd64";
 const BUILDS_ARM64: &str = "builds-arm64";
@@ -86,7 +88,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
     features.extend(features.contains(&CLUSTER_IMAGES).then_some(ALWAYS_PULL));
     if matches!(runtime, RuntimeConfig::Oci(_)) {
-        features.extend([BUILDS, BUILD_OPTIONS]);
+        features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK]);
         features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }

@@ -85,6 +85,26 @@ struct Disk {
 }
 
 impl Images {
+    /// Deletes something that can be built or pulled again, the cheapest first. False: nothing is left.
+    pub async fn reclaim(&self) -> Result<bool, ImageError> {
+        let _alone = self.0.disk_space.looking.lock().await;
+        let Some(disk) = self.0.store.disk().await? else { return Ok(false) };
+        if let Some(cache) = self.0.root_images.get().cloned()
+            && blocking(move || cache.evict_one_from(&disk.path)).await
+        {
+            return Ok(true);
+        }
+        let Some(image) = self.0.unused(&Image::scratch().name, 0).await?.pop() else { return Ok(false) };
+        self.0.store.forget(&image).await?;
+        tracing::info!(image, "removed an unused image to free disk space");
+        Ok(true)
+    }
+
+    /// Deletes the cached steps that no build is using.
+    pub async fn empty_build_cache(&self) {
+        self.0.empty_build_cache().await;
+    }
+
     /// The snapshotter's directory, if that path exists for the agent.
     pub async fn snapshots_dir(&self) -> Result<Option<PathBuf>, ImageError> {
         Ok(self.0.store.disk().await?.map(|disk| disk.path))
@@ -92,6 +112,14 @@ impl Images {
 }
 
 impl Inner {
+    async fn empty_build_cache(&self) {
+        if let Some(cache) = self.build_cache.get().cloned()
+            && let Err(error) = blocking(move || cache.shrink(0)).await
+        {
+            tracing::warn!(%error, "cannot empty the build cache");
+        }
+    }
+
     /// Reserves space for an image with `fetched` bytes to download, removing unused images if necessary.
     ///
     /// # Errors
@@ -105,7 +133,7 @@ impl Inner {
         let _alone = self.disk_space.looking.lock().await;
         let needed = fetched.saturating_mul(SPACE_PER_BYTE);
         let (mut unused, mut only_needed) = (None, false);
-        let mut build_cache = self.build_cache.get().cloned();
+        let mut has_build_cache = self.build_cache.get().is_some();
         while let Some(Disk { path, free, total }) = self.store.disk().await? {
             let free = self.reserve.usable(free, total);
             let taken = self.disk_space.reserved.load(Ordering::Relaxed).saturating_add(needed);
@@ -128,10 +156,9 @@ impl Inner {
                 }
             }
             // The build cache stays unless emptying it could make the pull possible.
-            if let Some(cache) = build_cache.take_if(|_| (1..=total / BUILD_CACHE_SHARE).contains(&lacking)) {
-                if let Err(error) = blocking(move || cache.shrink(0)).await {
-                    tracing::warn!(%error, "cannot empty the build cache");
-                }
+            if has_build_cache && (1..=total / BUILD_CACHE_SHARE).contains(&lacking) {
+                has_build_cache = false;
+                self.empty_build_cache().await;
                 continue;
             }
             let unused = if let Some(unused) = &mut unused {

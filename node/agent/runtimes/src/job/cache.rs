@@ -126,7 +126,7 @@ impl Cache {
         self.shrink_to(self.space().map_or(0, |(free, total)| free.min(total / DISK_SHARE)));
     }
 
-    fn shrink_to(&self, mut bytes: u64) {
+    pub(super) fn shrink_to(&self, mut bytes: u64) {
         let mut entries = self.entries.lock();
         let is_unused = |entry: &Entry| Arc::strong_count(entry) == 1;
         let size = |entry: &Entry| entry.get().map_or(0, |(_, size)| *size).max(MIN_BYTES);

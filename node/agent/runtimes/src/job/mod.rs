@@ -68,6 +68,12 @@ impl Jobs {
         blocking(move || Self { cluster, cache: Cache::open(&dir, reserve).into() }).await
     }
 
+    /// Deletes the cached blobs that no job is using.
+    pub async fn empty_cache(&self) {
+        let cache = Arc::clone(&self.cache);
+        blocking(move || cache.shrink_to(0)).await;
+    }
+
     /// Runs a job unless it has run before, and publishes its result.
     pub async fn run<R: Runtime>(
         &self,

@@ -34,6 +34,7 @@ use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_images::images::{ContainerdFault, ImageError, Images};
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
 use tokio::net::TcpStream;
@@ -42,7 +43,7 @@ use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
 pub(crate) use self::liveness::Liveness;
 pub(crate) use self::shim_client::Guards;
 pub use self::shim_client::Swept;
-pub use self::stats::Counters;
+pub use self::stats::{Counters, Footprint};
 pub(crate) use self::stats::{Meter, Subject};
 use self::supervisor::Channel;
 pub use self::volumes::{SandboxVolumes, clean_up_volumes};
@@ -225,6 +226,31 @@ pub trait Runtime: Send + Sync + 'static {
     /// What leads to the counters of a running sandbox, for a job.
     fn subject(&self, _sandbox_id: &str) -> impl Future<Output = Result<Subject, ExecError>> + Send {
         async { Err(ExecError::NotSupported("this agent's runtime has no statistics".to_owned())) }
+    }
+
+    /// The control groups of its sandboxes. `None`: they use nothing of this host.
+    fn hierarchy(&self) -> Option<&Hierarchy> {
+        None
+    }
+
+    /// The memory of this host that a sandbox is entitled to.
+    fn reserved_memory(&self, sandbox: &SandboxSpec) -> u64 {
+        sandbox.memory_bytes
+    }
+
+    /// A directory on the disk where sandboxes have their files outside volumes. `None`: the agent cannot see it.
+    fn files_dir(&self) -> impl Future<Output = Option<PathBuf>> + Send {
+        async { Some(self.guards()?.data_dir.join("work")) }
+    }
+
+    /// Scans the files that a sandbox or its build has outside volumes.
+    fn footprint(&self, _sandbox_id: &str) -> impl Future<Output = Footprint> + Send {
+        async { Footprint::default() }
+    }
+
+    /// Deletes those files of an exited sandbox. Its record and log stay. `remove` is not called meanwhile.
+    fn discard_files(&self, _sandbox_id: &str) -> impl Future<Output = Result<(), RuntimeFault>> + Send {
+        async { Ok(()) }
     }
 
     /// Prepares a running sandbox for the compilers and cases of a job, which run as `user`.

@@ -11,7 +11,6 @@ use nix::unistd::Pid;
 use procfs::ProcessCGroup;
 use procfs::process::{MountInfo, Process};
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_supervisor::PAUSE;
 use serde::{Deserialize, Serialize};
 
 use super::delegation;
@@ -172,10 +171,10 @@ impl Hierarchy {
                             }
                             settings
                         }
-                        // The group measures the peak memory of a job.
-                        Controller::Memory if spec.command == [PAUSE] => Vec::new(),
+                        // The group measures the memory of a job, and of any sandbox under pressure.
+                        Controller::Memory => Vec::new(),
                         Controller::Freezer => vec![set(FREEZER_STATE, THAWED.to_owned())],
-                        Controller::Cpu | Controller::Memory | Controller::Cpuacct => return None,
+                        Controller::Cpu | Controller::Cpuacct => return None,
                     };
                     Some(Group { path: parent.join(&spec.sandbox_id), settings })
                 })
@@ -231,6 +230,20 @@ impl Hierarchy {
         let group =
             mount.zip(path).map(|(mount, path)| Group { path: mount.join(path), settings: Vec::new() });
         group.into_iter().collect()
+    }
+
+    /// The innermost memory group that contains all sandboxes. Without groups of their own, they are in the agent's.
+    pub fn enclosing_memory_group(&self) -> Option<PathBuf> {
+        if let Some(own) = self.memory_groups("").pop() {
+            return Some(own.path);
+        }
+        let groups = Process::myself().ok()?.cgroups().ok()?.0;
+        let v1 = groups.iter().find(|group| group.controllers.iter().any(|name| name == "memory"));
+        let group = v1.or_else(|| groups.iter().find(|group| group.hierarchy == 0))?;
+        let mount = mounts().ok()?.iter().find(|mount| {
+            if v1.is_some() { mount.super_options.contains_key("memory") } else { mount.fs_type == "cgroup2" }
+        })?;
+        Some(mount.mount_point.join(Path::new(&group.pathname).strip_prefix(&mount.root).ok()?))
     }
 
     /// Removes the agent's own groups if they are empty.
@@ -387,17 +400,19 @@ impl Group {
         ["memory.oom_control", "memory.events"].iter().filter_map(count).sum()
     }
 
-    /// Sends SIGKILL to every process in it and in its nested groups, and returns their number.
+    /// The processes in it and in its nested groups.
+    pub fn members(&self) -> io::Result<Vec<Pid>> {
+        Ok(tree(&self.path)?.iter().map(|path| processes(path)).collect::<io::Result<Vec<_>>>()?.concat())
+    }
+
+    /// Sends SIGKILL to its [`Self::members`], and returns their number.
     pub fn kill(&self) -> io::Result<usize> {
-        let mut found = 0;
-        for path in tree(&self.path)? {
-            for pid in processes(&path)? {
-                found += 1;
-                // It may have exited meanwhile.
-                let _ = kill(pid, Signal::SIGKILL);
-            }
+        let members = self.members()?;
+        for pid in &members {
+            // It may have exited meanwhile.
+            let _ = kill(*pid, Signal::SIGKILL);
         }
-        Ok(found)
+        Ok(members.len())
     }
 
     /// Removes it and its nested groups. A missing group is not an error. Fails while any has a process.
@@ -461,11 +476,11 @@ mod tests {
     }
 
     #[test]
-    fn version_1_has_a_group_for_each_controller_that_limits_something() {
+    fn version_1_has_a_group_for_each_controller_that_limits_or_measures() {
         let parents = CONTROLLERS.map(|(controller, name)| (controller, Path::new("/c").join(name)));
         let hierarchy = Hierarchy::V1(parents.to_vec());
         let paths = |spec| hierarchy.groups(&spec, 7).into_iter().map(|group| group.path).collect::<Vec<_>>();
-        assert_eq!(paths(spec(0, 0)), [Path::new("/c/pids/a")]);
+        assert_eq!(paths(spec(0, 0)), [Path::new("/c/memory/a"), Path::new("/c/pids/a")]);
         assert_eq!(
             paths(spec(1, 1)),
             [Path::new("/c/cpu/a"), Path::new("/c/memory/a"), Path::new("/c/pids/a")]

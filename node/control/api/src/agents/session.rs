@@ -219,7 +219,7 @@ fn hear(
                 gate.knowledge.set_store_report(&session.spec.agent_id, reporter(session), report);
             }
             if let Some(worker) = worker {
-                worker.beat(heartbeat.number);
+                worker.beat(heartbeat.number, &heartbeat.pressure);
             }
         }
         Some(agent_message::Body::Pong(pong)) => {

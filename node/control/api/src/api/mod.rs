@@ -387,6 +387,7 @@ fn kind_of(command: &Command) -> &'static str {
         Command::CreateCluster { .. }
         | Command::RegisterAgent(_)
         | Command::LoseAgent { .. }
+        | Command::ReportPressure { .. }
         | Command::RecoverSandbox { .. }
         | Command::Report(_)
         | Command::RestoreCluster { .. }

@@ -8,7 +8,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use sandkeeper_control_log::storage::log::LogStats;
 use sandkeeper_control_log::storage::space::DiskUsage;
-use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, State, Timestamp};
+use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, Pressure, State, Timestamp};
 
 use super::labels::{Number, Numbers, set};
 use crate::raft::node::{NodeStatus, Role};
@@ -32,6 +32,7 @@ pub(super) struct Scraped {
     sandboxes: Numbers,
     agents: Numbers,
     agents_cordoned: Number,
+    agents_under_pressure: Numbers,
     capacity_total: Numbers,
     capacity_allocated: Numbers,
     capacity_free: Numbers,
@@ -125,6 +126,11 @@ impl Scraped {
             "Cordoned agents, which receive no new sandboxes",
             self.agents_cordoned.clone(),
         );
+        to.register(
+            "agents_under_pressure",
+            "Agents that receive no new sandboxes because they are short of this resource",
+            self.agents_under_pressure.clone(),
+        );
         to.register("capacity", "Total capacity of all agents, by resource", self.capacity_total.clone());
         to.register("capacity_total", "Deprecated name of sandkeeper_capacity", self.capacity_total.clone());
         to.register("capacity_allocated", "Allocated capacity, by resource", self.capacity_allocated.clone());
@@ -215,6 +221,12 @@ impl Scraped {
         set(&self.agents, "status", "READY", state.agent_count() as u64 - lost);
         set(&self.agents, "status", "LOST", lost);
         self.agents_cordoned.set(state.agents().filter(|agent| agent.cordoned).count() as u64);
+        let short: Vec<_> =
+            state.agents().filter_map(|agent| agent.pressure).flat_map(Pressure::names).collect();
+        for &resource in Pressure::RESOURCES {
+            let agents = short.iter().filter(|name| **name == resource).count();
+            set(&self.agents_under_pressure, "resource", resource, agents as u64);
+        }
         let (capacity, disk) = (state.capacity(), state.disk_capacity());
         set_capacity(&self.capacity_total, capacity.total, disk.total);
         set_capacity(&self.capacity_allocated, capacity.allocated, disk.allocated);

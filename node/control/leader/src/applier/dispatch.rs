@@ -172,6 +172,7 @@ fn wake(event: &Event, replica: &Replica, sessions: &Sessions) {
                 event.kind,
                 EventKind::AgentCordoned
                     | EventKind::AgentUncordoned
+                    | EventKind::AgentPressureChanged(_)
                     | EventKind::AgentRecoveryResumed
                     | EventKind::AgentDraining { .. }
             )

@@ -5,6 +5,7 @@ mod create;
 mod egress;
 mod heartbeat;
 mod pending;
+mod pressure;
 mod progress;
 mod receiving;
 mod sending;
@@ -26,7 +27,8 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
-    Actor, AgentStatus, Capabilities, Command, ReportedState, Request, Sandbox, SandboxId, State, Term,
+    Actor, AgentStatus, Capabilities, Command, Pressure, ReportedState, Request, Sandbox, SandboxId, State,
+    Term,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -122,6 +124,10 @@ pub struct Worker {
     /// heartbeat was acknowledged yet, or they are reported idle too soon after a resume.
     undecided: BTreeSet<SandboxId>,
     registering: bool,
+    /// The pressure in the newest heartbeat.
+    pressure: Option<Pressure>,
+    /// A command that records the pressure is in flight.
+    reporting_pressure: bool,
     /// The newest heartbeat received in this session; 0 if none.
     heartbeat: u64,
     /// The newest that was acknowledged.
@@ -172,6 +178,8 @@ impl Worker {
             wants_report: BTreeSet::new(),
             undecided: BTreeSet::new(),
             registering: false,
+            pressure: None,
+            reporting_pressure: false,
             heartbeat: 0,
             acknowledged: 0,
             confirming: false,
@@ -255,6 +263,7 @@ impl Worker {
             return;
         }
         self.acknowledge(state);
+        self.report_pressure(state);
         self.reseal_authority(state);
         if self.asked.is_none() && self.lives() && self.has_turn() {
             self.asked = self.send(Body::InventoryRequest(v1::InventoryRequest {}));

@@ -44,6 +44,7 @@ export interface Agent {
     id: string;
     status: string;
     cordoned: boolean;
+    pressure: string[];
     draining: boolean;
     pool: string;
     runtime: string;

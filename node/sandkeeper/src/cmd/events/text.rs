@@ -199,6 +199,7 @@ fn about_the_rest(event: &v1::Event) -> String {
         EventType::AgentReturned => format!("{agent} returned"),
         EventType::AgentCordoned => format!("{agent} cordoned"),
         EventType::AgentUncordoned => format!("{agent} uncordoned"),
+        EventType::AgentPressureChanged => format!("pressure on {agent} changed"),
         EventType::AgentDraining => format!("{agent} draining"),
         EventType::AgentRemoved => format!("{agent} removed"),
         EventType::AgentRecoveryResumed => format!("recovery resumed for {agent}"),

@@ -7,7 +7,7 @@ use crate::{human, output};
 /// Begins the feature that names the kind of virtual machine that an agent runs.
 const MACHINE: &str = "machine=";
 
-/// READY or LOST, followed by the cordon, drain, recovery and store flags that apply.
+/// READY or LOST, followed by the cordon, drain, recovery, store and pressure flags that apply.
 fn status(agent: &v1::Agent) -> String {
     let status = agent.status().as_str_name().trim_start_matches("AGENT_STATUS_");
     let holds = agent.allocated.is_some_and(|allocated| allocated.slots > 0) || agent.pinned_volumes > 0;
@@ -19,7 +19,9 @@ fn status(agent: &v1::Agent) -> String {
     };
     let paused = if agent.recovery_paused { ",RECOVERY-PAUSED" } else { "" };
     let store = if agent.store_error.is_empty() { "" } else { ",NO-STORE" };
-    format!("{status}{cordoned}{paused}{store}")
+    let mut flags = vec![format!("{status}{cordoned}{paused}{store}")];
+    flags.extend(agent.pressure.iter().map(|resource| format!("{}-PRESSURE", resource.to_uppercase())));
+    flags.join(",")
 }
 
 /// A table of agents with their allocated and total capacity.

@@ -115,6 +115,9 @@ struct Limits {
     /// Largest disk
     #[arg(long, value_name = "SIZE", value_parser = rule(parse::size), help_heading = RULES)]
     max_disk: Option<Limit>,
+    /// Most disk space that a build may use on its agent
+    #[arg(long, value_name = "SIZE", value_parser = rule(parse::size), help_heading = RULES)]
+    max_build_disk: Option<Limit>,
     /// Longest lifetime, including all extensions
     #[arg(long, value_name = "DURATION", value_parser = rule(seconds), help_heading = RULES)]
     max_ttl: Option<Limit>,
@@ -256,13 +259,15 @@ fn request(limits: &Limits, namespace: String) -> v1::SetQuotaRequest {
         [limits.default_cpu, limits.default_memory, limits.default_disk, limits.default_ttl],
     );
     let max = amounts("max", [limits.max_cpu, limits.max_memory, limits.max_disk, limits.max_ttl]);
+    let max_build_disk_bytes = field("max_build_disk_bytes", limits.max_build_disk);
     let mut runtime_class = limits.runtime_class.clone().unwrap_or_default();
     if removes_rule(&runtime_class) {
         runtime_class.clear();
         unset.push("runtime_class".to_owned());
     }
     let stop_on_expiry = limits.on_expiry.map(|action| action == OnExpiry::Stop);
-    let rules = if_set(v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry });
+    let rules =
+        if_set(v1::SandboxRules { defaults, max, runtime_class, stop_on_expiry, max_build_disk_bytes });
     let default_quota = namespace.is_empty();
     v1::SetQuotaRequest { namespace, limits: Some(totals), unset, rules, default_quota, delete: false }
 }

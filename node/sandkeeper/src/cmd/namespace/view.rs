@@ -63,13 +63,15 @@ fn rules(quota: &v1::Quota) -> Option<[Vec<String>; 2]> {
     let rules = quota.rules.as_ref()?;
     let max = rules.max.unwrap_or_default();
     let action = if rules.stop_on_expiry() { " (stop)" } else { "" };
+    let builds =
+        rules.max_build_disk_bytes.map(|max| format!(" (builds {})", human::bytes(max))).unwrap_or_default();
     let row = |title: &str, amounts: v1::SandboxAmounts| {
         vec![
             name(quota),
             title.to_owned(),
             limit(amounts.cpu_millis.or(max.cpu_millis), human::cpu),
             limit(amounts.memory_bytes.or(max.memory_bytes), human::bytes),
-            limit(amounts.disk_bytes.or(max.disk_bytes), human::bytes),
+            limit(amounts.disk_bytes.or(max.disk_bytes), human::bytes) + builds.as_str(),
             limit(amounts.ttl_seconds.or(max.ttl_seconds), |ttl| human::duration(Duration::from_secs(ttl)))
                 + action,
             human::or_none(&rules.runtime_class),

@@ -22,7 +22,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::ended::Ended;
-use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use sandkeeper_agent_shim::shim::enter::Host;
@@ -36,7 +36,7 @@ pub(super) use self::remove::remove;
 pub(super) use self::virtual_machine::vm_record;
 use super::exec::ExecError;
 use super::shim_client::{self, Guarded, Guards, Start, Traces};
-use super::stats::{Scans, Subject};
+use super::stats::{Footprint, Scans, Subject};
 use super::waiting::Waiting;
 use super::{CreateError, Exited, Recovered, RuntimeFault, SandboxVolumes};
 use crate::config::{AgentConfig, RuntimeConfig};
@@ -130,6 +130,18 @@ impl Shims {
     /// The directory for a workload's files. It is removed with the sandbox.
     pub(super) fn work(&self, sandbox_id: &str) -> PathBuf {
         self.guards.data_dir.join("work").join(sandbox_id)
+    }
+
+    /// See [`super::Runtime::footprint`]. `directories`: those that the sandbox has elsewhere.
+    pub(super) async fn footprint(&self, sandbox_id: &str, mut directories: Vec<PathBuf>) -> Footprint {
+        directories.insert(0, self.work(sandbox_id));
+        blocking(move || Footprint::below(directories, Footprint::TIME_LIMIT)).await
+    }
+
+    /// See [`super::Runtime::discard_files`].
+    pub(super) async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        let work = self.work(sandbox_id);
+        Ok(blocking(move || files::remove(&work)).await?)
     }
 
     /// The agent's credentials, as absolute paths. A directory that contains the data directory cannot be hidden. Blocks.

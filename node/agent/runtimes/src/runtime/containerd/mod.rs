@@ -60,7 +60,7 @@ use super::shim_client::{self, Guarded, Guards, Swept, Traces};
 use super::stats::{Counters, Scans, Subject};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
+use super::{CreateError, Exited, Footprint, Recovered, Runtime, RuntimeFault, SandboxVolumes};
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::duplex::Duplex;
 
@@ -263,6 +263,22 @@ impl Runtime for ContainerdRuntime {
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
         stats::stats(&self.shared, sandbox).await
+    }
+
+    fn hierarchy(&self) -> Option<&Hierarchy> {
+        Some(&self.shared.hierarchy)
+    }
+
+    async fn files_dir(&self) -> Option<PathBuf> {
+        self.images()?.snapshots_dir().await.ok()?
+    }
+
+    async fn footprint(&self, sandbox_id: &str) -> Footprint {
+        stats::footprint(&self.shared, sandbox_id).await.unwrap_or_default()
+    }
+
+    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        remove::discard_files(&self.shared, sandbox_id).await
     }
 
     async fn counters(&self, sandbox_id: &str) -> Option<Counters> {

@@ -86,17 +86,27 @@ async fn must_stay(shared: &Shared, found: &Container) -> Result<bool, Container
 async fn clear_container(shared: &Shared, sandbox_id: &str) -> Result<(), RuntimeFault> {
     delete_task(shared, sandbox_id).await?;
     let container = DeleteContainerRequest { id: sandbox_id.to_owned() };
+    let mut containers = shared.client.containers();
+    let (container, snapshot) = tokio::join!(
+        call("remove a container", containers.delete(container)),
+        remove_snapshot(shared, sandbox_id)
+    );
+    absent_is_good(container)?;
+    snapshot
+}
+
+/// See [`crate::runtime::Runtime::discard_files`].
+pub(super) async fn discard_files(shared: &Shared, sandbox_id: &str) -> Result<(), RuntimeFault> {
+    delete_task(shared, sandbox_id).await?;
+    remove_snapshot(shared, sandbox_id).await
+}
+
+async fn remove_snapshot(shared: &Shared, sandbox_id: &str) -> Result<(), RuntimeFault> {
     let snapshot = RemoveSnapshotRequest {
         snapshotter: shared.config.images.snapshotter.clone(),
         key: sandbox_id.to_owned(),
     };
-    let (mut containers, mut snapshots) = (shared.client.containers(), shared.client.snapshots());
-    let (container, snapshot) = tokio::join!(
-        call("remove a container", containers.delete(container)),
-        call("remove a root file system", snapshots.remove(snapshot))
-    );
-    absent_is_good(container)?;
-    Ok(absent_is_good(snapshot)?)
+    Ok(absent_is_good(call("remove a root file system", shared.client.snapshots().remove(snapshot)).await)?)
 }
 
 /// Deletes the task of a container, and kills it if it still runs.

@@ -1,6 +1,6 @@
 //! The statistics of a container.
 
-use containerd_api::services::snapshots::v1::UsageRequest;
+use containerd_api::services::snapshots::v1::{MountsRequest, UsageRequest};
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::Shared;
 use crate::runtime::exec::ExecError;
-use crate::runtime::stats::{SCAN_LIMIT, Subject, measure, volumes};
+use crate::runtime::stats::{Footprint, SCAN_LIMIT, Subject, measure, volumes};
 
 pub(super) async fn subject(shared: &Shared, sandbox_id: &str) -> Result<Subject, ExecError> {
     let dir = shared.guards.dir(sandbox_id);
@@ -28,6 +28,20 @@ pub(super) async fn stats(shared: &Shared, sandbox: &SandboxSpec) -> Result<v1::
         layer.into_iter().chain(mounted).collect()
     };
     measure(sandbox, subject, disks).await
+}
+
+/// The files of the writable layer. The agent scans an overlay itself, because containerd reports no partial result.
+pub(super) async fn footprint(shared: &Shared, sandbox_id: &str) -> Option<Footprint> {
+    let request =
+        MountsRequest { snapshotter: shared.config.images.snapshotter.clone(), key: sandbox_id.to_owned() };
+    let mounts =
+        timeout(SCAN_LIMIT, shared.client.snapshots().mounts(request)).await.ok()?.ok()?.into_inner().mounts;
+    let Some(upper) = mounts.first()?.options.iter().find_map(|option| option.strip_prefix("upperdir="))
+    else {
+        return Some(Footprint { bytes: layer_bytes(shared, sandbox_id).await?, inodes: 0 });
+    };
+    let upper = vec![upper.into()];
+    Some(blocking(move || Footprint::below(upper, Footprint::TIME_LIMIT)).await)
 }
 
 /// The size of the writable layer. containerd stops its scan when the call is cancelled.

@@ -16,6 +16,7 @@ use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_images::images::Images;
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
@@ -27,7 +28,7 @@ use super::oci::{self, Containers};
 use super::shim_client::{self, Guards, Swept};
 use super::stats::{Counters, Subject};
 use super::supervisor::Channel;
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
+use super::{CreateError, Exited, Footprint, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
 use crate::duplex::Duplex;
 
@@ -110,6 +111,24 @@ impl Runtime for NativeRuntime {
 
     async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
         stats::stats(&self.shims, sandbox).await
+    }
+
+    fn hierarchy(&self) -> Option<&Hierarchy> {
+        Some(&self.shims.hierarchy)
+    }
+
+    fn reserved_disk(&self, sandbox_id: &str) -> Footprint {
+        self.containers.as_ref().and_then(|containers| containers.build_limit(sandbox_id)).unwrap_or_default()
+    }
+
+    async fn footprint(&self, sandbox_id: &str) -> Footprint {
+        let of_build =
+            self.containers.as_ref().and_then(|containers| containers.build_directories(sandbox_id));
+        self.shims.footprint(sandbox_id, of_build.unwrap_or_default()).await
+    }
+
+    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.shims.discard_files(sandbox_id).await
     }
 
     async fn counters(&self, sandbox_id: &str) -> Option<Counters> {

@@ -22,6 +22,7 @@ use std::sync::{Arc, OnceLock};
 
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
+use parking_lot::Mutex;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_agent_images::images::{Images, Slots};
@@ -52,6 +53,8 @@ pub(super) struct Containers {
     pub(super) images: Images,
     build_cache: Arc<sandkeeper_builder::Cache>,
     build_slots: Slots,
+    /// The running builds, by sandbox id.
+    build_disks: Mutex<BTreeMap<String, Arc<build::BuildDisk>>>,
     /// The OCI runtime of each class.
     programs: BTreeMap<String, OciProgram>,
     supervisors: Arc<Copies>,
@@ -98,6 +101,7 @@ impl Containers {
         Ok(Self {
             build_cache,
             build_slots: build::slots(),
+            build_disks: Mutex::default(),
             supervisors: Arc::new(Copies::new(&guards.data_dir, guards.program(), &guards.boot_id)),
             seccomp: seccomp::profile(config.allow_socketcall)
                 .expect("the profile is complete: a test builds it"),

@@ -26,6 +26,7 @@ use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, VolumeKind};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::images::{Images, RootImages};
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
 use sandkeeper_vm::client::{self, Client};
@@ -39,7 +40,9 @@ use super::container::RUNTIME_CLASS;
 use super::exec::ExecError;
 use super::shim_client::{self, Guards, Swept};
 use super::supervisor::{Channel, OomKills, cannot_reach};
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats};
+use super::{
+    CreateError, Exited, Footprint, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats,
+};
 use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
 use crate::duplex::Duplex;
 
@@ -236,6 +239,22 @@ impl Runtime for QemuRuntime {
         let measured = stats::measure(sandbox, subject, disks).await?;
         let memory_limit_bytes = Some(guest::host_memory_bytes(sandbox));
         Ok(SandboxStats { memory_limit_bytes, tasks: None, oom_kills: None, ..measured })
+    }
+
+    fn hierarchy(&self) -> Option<&Hierarchy> {
+        Some(&self.shims.hierarchy)
+    }
+
+    fn reserved_memory(&self, sandbox: &SandboxSpec) -> u64 {
+        guest::host_memory_bytes(sandbox)
+    }
+
+    async fn footprint(&self, sandbox_id: &str) -> Footprint {
+        self.shims.footprint(sandbox_id, Vec::new()).await
+    }
+
+    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.shims.discard_files(sandbox_id).await
     }
 
     async fn counters(&self, sandbox_id: &str) -> Option<stats::Counters> {

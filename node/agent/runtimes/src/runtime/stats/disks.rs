@@ -12,6 +12,7 @@ use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use tokio::time::timeout;
 
+use super::footprint::Footprint;
 use crate::runtime::volumes::SandboxVolumes;
 
 /// The longest scan of a directory tree, and the longest wait for another one.
@@ -60,27 +61,10 @@ impl Scans {
 /// The space below a directory, without other file systems and the targets of links. `None` if the directory is
 /// missing, or the scan exceeds [`SCAN_LIMIT`]. Blocks.
 pub(in crate::runtime) fn directory_bytes(top: PathBuf) -> Option<u64> {
-    let (began, device) = (Instant::now(), fs::symlink_metadata(&top).ok()?.dev());
-    let (mut bytes, mut pending) = (0, vec![top]);
-    while let Some(dir) = pending.pop() {
-        // The sandbox may remove files meanwhile.
-        for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            if began.elapsed() > SCAN_LIMIT {
-                return None;
-            }
-            match entry.metadata() {
-                Ok(found) if found.dev() != device => {}
-                Ok(found) if found.is_dir() => {
-                    bytes += found.blocks() * 512;
-                    pending.push(entry.path());
-                }
-                // Each hard link counts for its share.
-                Ok(found) => bytes += found.blocks() * 512 / found.nlink().max(1),
-                Err(_) => {}
-            }
-        }
-    }
-    Some(bytes)
+    let began = Instant::now();
+    fs::symlink_metadata(&top).ok()?;
+    let found = Footprint::below(vec![top], SCAN_LIMIT);
+    (began.elapsed() <= SCAN_LIMIT).then_some(found.bytes)
 }
 
 /// The usage of a sandbox's volumes, the disk first.

@@ -3,6 +3,7 @@
 mod cgroups;
 mod counters;
 mod disks;
+mod footprint;
 mod meter;
 mod processes;
 
@@ -11,6 +12,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec, marked_outside};
 use sandkeeper_async::blocking;
@@ -20,6 +23,7 @@ use serde::{Deserialize, Serialize};
 pub(super) use self::cgroups::Groups;
 pub use self::counters::Counters;
 pub(super) use self::disks::{SCAN_LIMIT, Scans, directory_bytes, volumes};
+pub use self::footprint::Footprint;
 pub use self::meter::{Meter, Used};
 use super::exec::ExecError;
 
@@ -38,6 +42,19 @@ pub struct Subject {
 }
 
 impl Subject {
+    /// The memory that the sandbox uses, also if no control group counts it.
+    pub(crate) async fn memory_bytes(self, sandbox_id: String) -> Option<u64> {
+        blocking(move || sample(&sandbox_id, self).ok()?.memory_bytes).await
+    }
+
+    /// Kills the sandbox's first process, which ends the sandbox. Unlike a new grace period, this needs no disk space.
+    pub fn kill(&self) {
+        if self.member > 1 {
+            // It may have exited.
+            let _ = kill(Pid::from_raw(self.member), Signal::SIGKILL);
+        }
+    }
+
     /// Adds what only the agent's own process can find out.
     pub(crate) async fn for_shim(self) -> Self {
         blocking(move || Self {

@@ -255,7 +255,11 @@ impl Api {
             })
         };
         let secrets = input.secrets.as_ref().map(open).transpose()?;
+        let max_disk = state
+            .sandbox(&build.sandbox)
+            .and_then(|sandbox| sandbox.spec.template.options().build_disk_bytes);
         Ok(v1::BuildTask {
+            max_disk_bytes: max_disk.unwrap_or(0),
             recipe: request.recipe,
             secrets,
             timeout_millis: input.timeout.unsigned_abs() / 1_000_000,

@@ -127,6 +127,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::AgentReturned => v1::EventType::AgentReturned,
         EventKind::AgentCordoned => v1::EventType::AgentCordoned,
         EventKind::AgentUncordoned => v1::EventType::AgentUncordoned,
+        EventKind::AgentPressureChanged(_) => v1::EventType::AgentPressureChanged,
         EventKind::AgentRemoved { .. } => v1::EventType::AgentRemoved,
         EventKind::AgentDraining { .. } => v1::EventType::AgentDraining,
         EventKind::AgentRecoveryResumed => v1::EventType::AgentRecoveryResumed,

@@ -167,6 +167,7 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
         agent_id: spec.agent_id.to_string(),
         status: status.into(),
         cordoned: agent.cordoned,
+        pressure: agent.pressure.iter().flat_map(|pressure| pressure.names()).map(str::to_owned).collect(),
         incarnation: Some(incarnation(spec.incarnation)),
         total: Some(capacity(spec.capacity, disk.total)),
         allocated: Some(capacity(agent.allocated, disk.allocated)),

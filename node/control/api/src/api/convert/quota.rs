@@ -36,10 +36,11 @@ pub(crate) fn change(wire: &v1::SetQuotaRequest) -> Result<(Option<Label>, Acces
         amounts.ttl_seconds = unset.change(&format!("{kind}.ttl_seconds"), ttl_seconds);
     }
     rules.stop_on_expiry = asked.stop_on_expiry;
+    rules.max_build_disk_bytes = unset.change("max_build_disk_bytes", asked.max_build_disk_bytes);
     let class = Some(asked.runtime_class).filter(|class| !class.is_empty());
     rules.runtime_class = unset.change("runtime_class", class.map(Into::into));
-    let known = "must contain only sandboxes, cpu_millis, memory_bytes and storage_bytes, runtime_class, and amounts such as \
-                 defaults.cpu_millis or max.ttl_seconds";
+    let known = "must contain only sandboxes, cpu_millis, memory_bytes and storage_bytes, runtime_class, \
+                 max_build_disk_bytes, and amounts such as defaults.cpu_millis or max.ttl_seconds";
     fields.require(unset.names.is_empty(), "unset", known);
     fields.require(!unset.conflicts, "unset", "must not name a limit that is also set");
     let keeps_rules = rules == RulesChange::default();
@@ -96,6 +97,7 @@ pub(crate) fn quota(state: &State, namespace: Option<&Label>) -> v1::Quota {
             defaults: Some(amounts(rules.defaults)),
             max: Some(amounts(rules.max)),
             stop_on_expiry: rules.stop_on_expiry.map(|()| true),
+            max_build_disk_bytes: rules.max_build_disk_bytes,
             runtime_class: rules.runtime_class.unwrap_or_default().into(),
         }),
         inherited,

@@ -3,13 +3,14 @@
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
-use sandkeeper_statemachine::State;
+use sandkeeper_statemachine::{Pressure, State};
 
 use super::{Finished, Worker};
 
 impl Worker {
     /// Records a heartbeat. [`Self::look_after`] acknowledges it.
-    pub fn beat(&mut self, number: u64) {
+    pub fn beat(&mut self, number: u64, pressure: &[String]) {
+        self.pressure = Pressure::of(pressure);
         self.heartbeat = self.heartbeat.max(number);
     }
 

@@ -30,6 +30,8 @@ pub(super) enum Finished {
     Proposed(Uuid, bool),
     /// The attempt to store the authority with a new key has ended.
     Resealed,
+    /// Whether the report of pressure was decided.
+    PressureReported(bool),
 }
 
 impl Worker {
@@ -58,6 +60,13 @@ impl Worker {
                     }
                 }
                 Finished::Resealed => self.resealing = false,
+                Finished::PressureReported(decided) => {
+                    self.reporting_pressure = false;
+                    // It may have changed meanwhile. After a failure, the next heartbeat tries again.
+                    if decided {
+                        self.look_after(replica);
+                    }
+                }
                 Finished::Turn(permit) => self.begin_turn(permit, replica),
                 Finished::Confirmed(number, by_quorum) => self.confirmed(number, by_quorum, replica),
                 Finished::Proposed(id, decided) => {

@@ -24,8 +24,8 @@ function agentTable(agents) {
     if (!agents) return empty("Loading…");
     if (agents.length === 0) return empty("No agents.");
     /** @param {Agent} agent */
-    const urgency = ({ status, draining, cordoned }) =>
-        status === "lost" ? 2 : Number(draining || cordoned);
+    const urgency = ({ status, draining, cordoned, pressure }) =>
+        status === "lost" ? 2 : Number(draining || cordoned || pressure.length > 0);
     const sorted = agents.toSorted((a, b) => urgency(b) - urgency(a));
     return [
         table(sorted.slice(0, SHOWN_AGENTS), ({ id }) => id, [
@@ -59,8 +59,9 @@ function agentTable(agents) {
 }
 
 /** @param {Agent} agent */
-function statusBadge({ status, lost_since, draining, cordoned }) {
+function statusBadge({ status, lost_since, draining, cordoned, pressure }) {
     if (status === "lost") return badge("bad", `Lost for ${age(lost_since)}`);
+    if (pressure.length > 0) return badge("warning", `Short of ${pressure.join(" and ")}`);
     if (draining) return badge("busy", "Draining");
     return cordoned ? badge("warning", "Cordoned") : badge("good", "Ready");
 }

@@ -9,7 +9,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 use sandkeeper_agent::QemuConfig;
-use sandkeeper_agent::config::{CpuLevel, Reserve};
+use sandkeeper_agent::config::{CpuLevel, OnPressure, Reserve};
 
 use crate::cmd::daemon::image::{self, RegistryArgs};
 use crate::cmd::daemon::join_token::JoinTokenArgs;
@@ -79,6 +79,10 @@ pub struct AgentArgs {
     /// Disk space that images and volume downloads leave to other programs, such as 20% or 50GiB [default: 0]
     #[arg(long, env = "SANDKEEPER_DISK_RESERVE", value_name = "SIZE", value_parser = reserve, hide_env_values = true)]
     pub(super) disk_reserve: Option<Reserve>,
+    /// What to do when memory, disk space or inodes are nearly exhausted: `report` it and get no new sandboxes, also
+    /// `evict` the sandbox that is furthest beyond its reservation, or `ignore` it [default: evict]
+    #[arg(long, env = "SANDKEEPER_ON_PRESSURE", value_name = "ACTION", value_parser = on_pressure, hide_env_values = true)]
+    pub(super) on_pressure: Option<OnPressure>,
     /// URL under which this agent reaches the cluster's volume store [default: the control nodes' --volume-store]
     #[arg(long, env = "SANDKEEPER_VOLUME_STORE", value_name = "URL", hide_env_values = true)]
     pub(super) volume_store: Option<String>,
@@ -284,6 +288,7 @@ impl AgentArgs {
         file.value(&mut self.memory, "memory", parse::size);
         file.value(&mut self.disk, "disk", parse::size);
         file.value(&mut self.disk_reserve, "disk_reserve", reserve);
+        file.value(&mut self.on_pressure, "on_pressure", on_pressure);
         file.text(&mut self.volume_store, "volume_store");
         file.value(&mut self.processes, "processes", parse::number);
         file.pairs(&mut self.labels, "labels", "label");
@@ -306,6 +311,15 @@ fn reserve(text: &str) -> Result<Reserve, String> {
     percent
         .map(Reserve::Percent)
         .ok_or_else(|| "expected a whole percentage below 100, such as 20%".to_owned())
+}
+
+fn on_pressure(text: &str) -> Result<OnPressure, String> {
+    match text {
+        "evict" => Ok(OnPressure::Evict),
+        "report" => Ok(OnPressure::Report),
+        "ignore" => Ok(OnPressure::Ignore),
+        _ => Err("expected evict, report or ignore".to_owned()),
+    }
 }
 
 fn ipv4_address(text: &str) -> Result<Ipv4Addr, String> {

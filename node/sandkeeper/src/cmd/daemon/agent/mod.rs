@@ -165,6 +165,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         port_range: args.port_range.unwrap_or(DEFAULT_PORT_RANGE),
         terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
         max_tunnels: args.max_tunnels.map_or(defaults.max_tunnels, usize::from),
+        on_pressure: args.on_pressure.unwrap_or_default(),
         listen_http: args.listen_http,
         ..defaults
     };

@@ -21,6 +21,7 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use super::disk::BuildDisk;
 use super::fetch::Fetch;
 use super::hints::Evidence;
 use super::journal::Journal;
@@ -44,6 +45,7 @@ const VARIABLE_BYTES: usize = 128 << 10;
 /// One agent process's attempt at a build.
 pub(super) struct Run<'a> {
     pub(super) journal: &'a Journal,
+    pub(super) disk: &'a BuildDisk,
     pub(super) cancelled: CancellationToken,
     pub(super) deadline: Instant,
 }
@@ -55,6 +57,7 @@ pub(super) struct BuildHost<'a> {
     task: &'a v1::BuildTask,
     log: &'a Log,
     journal: &'a Journal,
+    disk: &'a BuildDisk,
     runtime: Handle,
     cancelled: CancellationToken,
     deadline: Instant,
@@ -70,7 +73,7 @@ impl<'a> BuildHost<'a> {
         sandbox: &'a SandboxSpec,
         task: &'a v1::BuildTask,
         log: &'a Log,
-        Run { journal, cancelled, deadline }: Run<'a>,
+        Run { journal, disk, cancelled, deadline }: Run<'a>,
     ) -> Self {
         Self {
             containers,
@@ -79,6 +82,7 @@ impl<'a> BuildHost<'a> {
             task,
             log,
             journal,
+            disk,
             runtime: Handle::current(),
             cancelled,
             deadline,
@@ -152,6 +156,7 @@ impl<'a> BuildHost<'a> {
             output(bytes);
         })?;
         self.journal.set_busy(true);
+        self.disk.check_now()?;
         *self.hints.lock() = if code == 0 { Vec::new() } else { evidence.hints(step.has_network()) };
         Ok(code)
     }
@@ -162,7 +167,12 @@ impl Host for BuildHost<'_> {
         if self.cancelled.is_cancelled() || Instant::now() >= self.deadline {
             return Err(self.interruption());
         }
+        self.disk.check()?;
         self.store.check_space(bytes)
+    }
+
+    fn charge(&self, directory: &Path) {
+        self.disk.add(directory);
     }
 
     fn image(&self, name: &str) -> io::Result<BaseImage> {
@@ -240,6 +250,7 @@ impl Host for BuildHost<'_> {
     }
 
     fn check_image(&self, config: &[u8], layers: usize, lower: &[PathBuf]) -> io::Result<Vec<String>> {
+        self.disk.check_now()?;
         let config = parse_configuration(config, layers).map_err(io::Error::other)?;
         // These are no errors, because an image that is built on this one can correct them.
         let ids = if self.containers.ids == IdMap::Shifted { MAPPED_IDS } else { 1 << 31 };

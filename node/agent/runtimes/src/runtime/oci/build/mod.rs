@@ -6,6 +6,7 @@
 //! A step dies with its agent. The next agent runs the build again, and takes the finished steps from the cache. The
 //! [`journal`] and the log, which are in the sandbox's directory, connect the runs.
 
+mod disk;
 mod fetch;
 mod hints;
 mod host;
@@ -15,7 +16,7 @@ mod step;
 mod trust;
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,9 +31,11 @@ use sandkeeper_proto::{text, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
+pub(super) use self::disk::BuildDisk;
 use self::host::{BuildHost, Run};
 use self::journal::Journal;
 use super::Containers;
+use crate::runtime::stats::Footprint;
 
 /// The step cache and the files of running builds, in the agent's data directory.
 const DIRECTORY: &str = "builds";
@@ -108,12 +111,16 @@ impl Containers {
         // A stopping agent waits for this task, which removes the step and its secrets.
         self.shims.guards.spawn(blocking(move || {
             let _slot = slot;
-            let run = Run { journal: &journal, cancelled, deadline };
+            let group = containers.shims.hierarchy.memory_groups(&sandbox.sandbox_id).pop();
+            let disk = Arc::new(BuildDisk::new(task.max_disk_bytes, group));
+            containers.build_disks.lock().insert(sandbox.sandbox_id.clone(), Arc::clone(&disk));
+            let run = Run { journal: &journal, disk: &disk, cancelled, deadline };
             let host = BuildHost::new(&containers, store, &sandbox, &task, &log, run);
             journal.set_busy(true);
             let mut result =
                 sandkeeper_builder::build(&task, &sandbox.namespace, &host, &containers.build_cache, &log);
             journal.set_busy(false);
+            containers.build_disks.lock().remove(&sandbox.sandbox_id);
             if let Some(failure) = &mut result.failure {
                 let lines: Vec<_> =
                     [failure.message.trim_end().to_owned()].into_iter().chain(host.hints()).collect();
@@ -122,6 +129,16 @@ impl Containers {
             drop(sender.send(result));
         }));
         result.await.map_err(|_| "the builder panicked; see the agent's log".to_owned())
+    }
+
+    /// The directories of the build that runs in this sandbox.
+    pub(in crate::runtime) fn build_directories(&self, sandbox_id: &str) -> Option<Vec<PathBuf>> {
+        Some(self.build_disks.lock().get(sandbox_id)?.directories())
+    }
+
+    /// The disk limit of that build, which is 0 if it has none.
+    pub(in crate::runtime) fn build_limit(&self, sandbox_id: &str) -> Option<Footprint> {
+        Some(self.build_disks.lock().get(sandbox_id)?.limit())
     }
 
     /// Deletes void entries of the step cache, or all if the disk is short of space.

@@ -1,0 +1,119 @@
+//! How much memory, disk space and inodes the host has left for sandboxes. The cost does not depend on their number.
+
+use std::fs;
+use std::path::Path;
+
+/// The state of one resource.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Supply {
+    pub total: u64,
+    /// Includes what the kernel can reclaim.
+    pub available: u64,
+}
+
+/// The space and the inodes of a file system. One without a fixed number of inodes has a total of 0. Blocks.
+pub(crate) fn disk(path: &Path) -> Option<(Supply, Supply)> {
+    let found = rustix::fs::statvfs(path).ok()?;
+    let [total, available] =
+        [found.f_blocks, found.f_bavail].map(|blocks| blocks.saturating_mul(found.f_frsize));
+    Some((Supply { total, available }, Supply { total: found.f_files, available: found.f_favail }))
+}
+
+/// The memory of the host, and of each control group with a limit from `group` upwards. Usable swap counts as available.
+pub(crate) fn memory(group: Option<&Path>) -> Vec<Supply> {
+    memory_given(&read(Path::new("/proc"), "meminfo"), group)
+}
+
+fn memory_given(meminfo: &str, group: Option<&Path>) -> Vec<Supply> {
+    let [Some(host), Some(available), Some(swap)] =
+        ["MemTotal:", "MemAvailable:", "SwapFree:"].map(|key| Some(field(meminfo, key)? << 10))
+    else {
+        return Vec::new();
+    };
+    let of_group = |group: &Path| {
+        let total = number(group, &["memory.max", "memory.limit_in_bytes"]).filter(|limit| *limit < host)?;
+        let left = |limit, used| Some(number(group, &[limit])?.saturating_sub(number(group, &[used])?));
+        let mut available = total.saturating_sub(memory_held(group)?);
+        if swap > 0 {
+            // Version 1 limits the sum of memory and swap.
+            let v1 = left("memory.memsw.limit_in_bytes", "memory.memsw.usage_in_bytes")
+                .zip(left("memory.limit_in_bytes", "memory.usage_in_bytes"))
+                .map(|(both, memory)| both.saturating_sub(memory));
+            available += left("memory.swap.max", "memory.swap.current").or(v1).unwrap_or(swap).min(swap);
+        }
+        Some(Supply { total, available })
+    };
+    let groups = group.into_iter().flat_map(Path::ancestors).filter_map(of_group);
+    groups.chain([Supply { total: host, available: available + swap }]).collect()
+}
+
+/// The memory of a control group that the kernel cannot drop: that of processes and of files in a tmpfs.
+fn memory_held(group: &Path) -> Option<u64> {
+    let stat = read(group, "memory.stat");
+    let sum = |keys: &[&str]| keys.iter().map(|key| field(&stat, key)).sum::<Option<u64>>();
+    sum(&["total_rss", "total_shmem"]).or_else(|| {
+        let caches = sum(&["active_file", "inactive_file", "slab_reclaimable"])?;
+        Some(number(group, &["memory.current"])?.saturating_sub(caches))
+    })
+}
+
+/// That memory, and what the group has in swap.
+pub(crate) fn memory_and_swap(group: &Path) -> Option<u64> {
+    let swap =
+        number(group, &["memory.swap.current"]).or_else(|| field(&read(group, "memory.stat"), "total_swap"));
+    Some(memory_held(group)? + swap.unwrap_or(0))
+}
+
+/// How many processes of this host the kernel has killed for lack of memory.
+pub(crate) fn oom_kills() -> u64 {
+    field(&read(Path::new("/proc"), "vmstat"), "oom_kill").unwrap_or(0)
+}
+
+fn read(dir: &Path, file: &str) -> String {
+    fs::read_to_string(dir.join(file)).unwrap_or_default()
+}
+
+/// The content of the first of `files` that has a number.
+pub(crate) fn number(dir: &Path, files: &[&str]) -> Option<u64> {
+    files.iter().find_map(|file| read(dir, file).trim().parse().ok())
+}
+
+fn field(text: &str, key: &str) -> Option<u64> {
+    text.lines()
+        .find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')?.split_whitespace().next()?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_enclosing_limit_counts_in_both_versions_with_caches_and_swap_as_available() {
+        let v1 = [
+            ("memory.limit_in_bytes", "1000"),
+            ("memory.usage_in_bytes", "990"),
+            ("memory.stat", "total_rss_huge 1\ntotal_rss 500\ntotal_shmem 100\n"),
+            ("memory.memsw.limit_in_bytes", "1050"),
+            ("memory.memsw.usage_in_bytes", "1010"),
+        ];
+        let v2 = [
+            ("memory.max", "1000"),
+            ("memory.current", "990"),
+            ("memory.stat", "inactive_file 200\nactive_file 100\nslab_reclaimable 90\n"),
+            ("memory.swap.max", "50"),
+            ("memory.swap.current", "20"),
+        ];
+        for files in [v1, v2] {
+            let dir = tempfile::tempdir().unwrap();
+            for (name, content) in files {
+                fs::write(dir.path().join(name), content).unwrap();
+            }
+            let available = |swap: u64| {
+                let meminfo = format!("MemTotal:  8 kB\nMemAvailable:  2 kB\nSwapFree:  {swap} kB\n");
+                let all = memory_given(&meminfo, Some(&dir.path().join("agent")));
+                all.iter().map(|supply| supply.available).collect::<Vec<_>>()
+            };
+            assert_eq!((available(0), available(1)), (vec![400, 2048], vec![430, 3072]));
+        }
+    }
+}
