@@ -38,8 +38,11 @@ pub struct Config {
     pub user: Option<User>,
     /// RLIMIT_DATA of the workload and of each command, in bytes.
     pub data_limit: Option<u64>,
-    /// The workload's `oom_score_adj`. It should be above the supervisor's and well below 1000, which tasks get.
+    /// The workload's `oom_score_adj`. It should be between the supervisor's and that of tasks.
     pub workload_oom_score_adj: Option<i32>,
+    /// The `oom_score_adj` of tasks. If `None`, it is the highest, so the kernel kills them before the workload.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub task_oom_score_adj: Option<i32>,
     /// Control group files with a line `oom_kill COUNT` for this sandbox. The first that has one is used to tell whether
     /// a process was killed for lack of memory.
     pub oom_counters: Vec<PathBuf>,
@@ -53,6 +56,10 @@ pub struct Config {
 }
 
 impl Config {
+    pub(crate) fn task_oom_score(&self) -> i32 {
+        self.task_oom_score_adj.unwrap_or(1_000)
+    }
+
     /// Applies [`Self::envs_file`].
     pub(crate) fn refreshed(mut self) -> Self {
         if let Some(text) = self.envs_file.as_deref().map(read_regular).filter(|text| !text.is_empty()) {

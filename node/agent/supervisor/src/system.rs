@@ -14,8 +14,6 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 use rustix::process::WaitStatus;
 
-/// The `oom_score_adj` of tasks. The kernel kills them before the workload, whose death would end the sandbox.
-pub(crate) const TASK_OOM_SCORE_ADJ: i32 = 1000;
 /// How long to wait before retrying a call that failed for lack of resources.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(20);
 

@@ -287,8 +287,7 @@ mod tests {
     #[test]
     fn reconnect_delays_are_jittered() {
         let second = Duration::from_secs(1);
-        let pauses: BTreeSet<_> =
-            (0..1_000).map(|_| scattered(second).as_millis() / 100).collect();
+        let pauses: BTreeSet<_> = (0..1_000).map(|_| scattered(second).as_millis() / 100).collect();
         assert!(pauses.iter().eq((10..20).collect::<Vec<_>>().iter()), "{pauses:?}");
     }
 }

@@ -9,6 +9,7 @@ mod images;
 mod liveness;
 pub mod native;
 pub mod oci;
+mod oom_score;
 pub mod qemu;
 mod shim_client;
 pub mod simulated;
@@ -236,6 +237,11 @@ pub trait Runtime: Send + Sync + 'static {
     /// The memory of this host that a sandbox is entitled to.
     fn reserved_memory(&self, sandbox: &SandboxSpec) -> u64 {
         sandbox.memory_bytes
+    }
+
+    /// The disk space that a sandbox is entitled to outside volumes: the limit of its build.
+    fn reserved_disk(&self, _sandbox_id: &str) -> Footprint {
+        Footprint::default()
     }
 
     /// A directory on the disk where sandboxes have their files outside volumes. `None`: the agent cannot see it.

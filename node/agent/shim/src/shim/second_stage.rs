@@ -81,6 +81,10 @@ fn start(
     if spec.argv == [PAUSE] {
         return pause(status);
     }
+    if memory_bytes == 0 && spec.runtime() == "process" {
+        // The kernel must kill it before any sandbox that has a limit, as every virtual machine does.
+        let _ = std::fs::write("/proc/self/oom_score_adj", "1000");
+    }
     let mut workload = Command::new(&program);
     workload
         .args(&spec.argv[1..])

@@ -115,7 +115,7 @@ impl<'a> Command<'a> {
             user: user.as_ref(),
             data_limit: config.data_limit,
             job: task.job_setup.as_deref(),
-            oom_score_adj: Some(system::TASK_OOM_SCORE_ADJ),
+            oom_score_adj: Some(config.task_oom_score()),
             stdio: streams.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
             close_inherited: false,

@@ -34,15 +34,15 @@ impl Job {
         match self {
             Self::Command(start) => monitor::run(start, stream, config),
             Self::Replay { process, output, output_bytes, offset } => {
-                system::set_oom_score_adj(system::TASK_OOM_SCORE_ADJ);
+                system::set_oom_score_adj(config.task_oom_score());
                 monitor::replay(process, output.as_ref(), output_bytes, offset, stream);
             }
             Self::Watcher(new) => {
-                system::set_oom_score_adj(system::TASK_OOM_SCORE_ADJ);
+                system::set_oom_score_adj(config.task_oom_score());
                 files::serve_watcher(Connection::new(stream), new, config);
             }
             Self::Files(task) => {
-                system::set_oom_score_adj(system::TASK_OOM_SCORE_ADJ);
+                system::set_oom_score_adj(config.task_oom_score());
                 let mut connection = Connection::new(stream);
                 if let Err(failure) = files::serve(&mut connection, task, config) {
                     let _ = connection.send_message(&failure.into());

@@ -91,6 +91,8 @@ pub(in crate::runtime) struct Parts<'a> {
     pub(in crate::runtime) processes: u64,
     /// Whether this host can limit swap. Otherwise swap does not count towards the memory limit.
     pub(in crate::runtime) limits_swap: bool,
+    /// The workload's `oom_score_adj`.
+    pub(in crate::runtime) oom_score: i32,
     /// `None`: its runtime gets a compiled filter, or passes no system call to the host's kernel.
     pub(in crate::runtime) seccomp: Option<&'a LinuxSeccomp>,
 }
@@ -182,7 +184,7 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
             limit(PosixRlimitType::RlimitSigpending, sandkeeper_agent_shim::shim::timers_of_sandboxes())
                 .build()?,
         ])
-        .oom_score_adj(oom_score())
+        .oom_score_adj(parts.oom_score)
         .no_new_privileges(!sandbox.allow_setuid)
         .build()
 }
@@ -195,14 +197,6 @@ fn may_list_raw_sockets(parts: &Parts<'_>) -> bool {
         NetworkMode::Bridge => parts.is_filtered || !parts.sandbox.allow_setuid,
         NetworkMode::Host => false,
     }
-}
-
-/// A container would inherit containerd's score, often -999, and be killed last. A process cannot go below a positive
-/// score that it started with, though.
-fn oom_score() -> i32 {
-    let own =
-        std::fs::read_to_string("/proc/self/oom_score_adj").ok().and_then(|text| text.trim().parse().ok());
-    own.unwrap_or(0).max(0)
 }
 
 /// Only root keeps capabilities across exec. No user can gain one outside the bounding set.
@@ -276,6 +270,7 @@ mod tests {
             open_files: 7,
             processes: 9,
             limits_swap: true,
+            oom_score: 200,
             seccomp: None,
         };
         oci_spec(&parts).map(|spec| serde_json::to_value(spec).unwrap())
@@ -325,7 +320,7 @@ mod tests {
         assert_eq!(spec["linux"]["resources"]["devices"][0]["allow"], false);
         assert_eq!(spec["root"]["readonly"], true);
         assert_eq!(spec["process"]["noNewPrivileges"], true);
-        assert!(spec["process"]["oomScoreAdj"].as_i64().unwrap() >= 0);
+        assert_eq!(spec["process"]["oomScoreAdj"], 200);
         assert_eq!(spec["process"]["cwd"], "/srv");
         let variables: Vec<&str> =
             spec["process"]["env"].as_array().unwrap().iter().map(|one| one.as_str().unwrap()).collect();

@@ -40,6 +40,7 @@ use crate::runtime::container::spec::{Parts, oci_spec};
 use crate::runtime::container::supervisor::start::StartReport;
 use crate::runtime::container::user::User;
 use crate::runtime::images::{CREATE, StartError, image_volumes, user_name};
+use crate::runtime::oom_score;
 use crate::runtime::shim_client::{self, Start};
 
 /// The type URL of an OCI runtime spec.
@@ -408,6 +409,7 @@ fn container(
         open_files: shared.config.open_files,
         processes: shared.config.processes,
         limits_swap: shared.hierarchy.limits_swap(),
+        oom_score: oom_score::of_workload(sandbox, &shared.hierarchy),
         seccomp: Some(&shared.seccomp),
     })?;
     let spec =

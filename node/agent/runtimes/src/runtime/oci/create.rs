@@ -32,6 +32,7 @@ use crate::runtime::container::supervisor::start::StartReport;
 use crate::runtime::container::user::User;
 use crate::runtime::container::{architecture, class_of, init_layer, supervisor};
 use crate::runtime::images::{StartError, image_volumes, start_error, stop_signal};
+use crate::runtime::oom_score;
 use crate::runtime::shim_client::{self, create_empty_dir};
 
 /// How long a new container has the CPU before the next one's network is prepared.
@@ -144,6 +145,7 @@ impl Containers {
         };
         let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
         let (copy, own_network) = (&container.supervisor, sandbox.network != NetworkMode::Host);
+        let workload_score = config["process"]["oomScoreAdj"].clone();
         container.reports_start = supervisor::spec::add(
             &mut config,
             copy,
@@ -151,6 +153,10 @@ impl Containers {
             sandbox.no_init,
             own_network,
         );
+        if container.program.flavor == Flavor::Runsc {
+            // The host's kernel sees only gVisor, which gets the score of the first process.
+            config["process"]["oomScoreAdj"] = workload_score;
+        }
         let path = dir.oci_config();
         blocking(move || fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))).await?;
 
@@ -245,6 +251,7 @@ impl Containers {
             open_files: self.config.open_files,
             processes: self.config.processes,
             limits_swap: self.shims.hierarchy.limits_swap(),
+            oom_score: oom_score::of_workload(sandbox, &self.shims.hierarchy),
             seccomp: (compiled_seccomp.is_none() && flavor != Flavor::Runsc).then_some(&self.seccomp),
         })?;
         let mut spec = serde_json::to_value(spec)

@@ -65,7 +65,7 @@ impl Runner {
         let sandbox = open_process(setup.sandbox.pid).map_err(StageError::of("the sandbox has exited"))?;
         sandkeeper_supervisor::block_signals().map_err(StageError::of("cannot block signals"))?;
         // The kernel must kill a run before the sandbox's supervisor. With the privilege, this also sets the minimum.
-        let _ = fs::write("/proc/self/oom_score_adj", "1000");
+        let _ = fs::write("/proc/self/oom_score_adj", setup.oom_score.unwrap_or(1_000).to_string());
         enter(&setup)?;
         if let Fork::Parent(pid) = fork().map_err(StageError::of("cannot start the runner"))? {
             wait_for(pid);

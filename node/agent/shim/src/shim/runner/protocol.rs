@@ -41,6 +41,9 @@ pub struct Setup {
     pub processes: u64,
     /// The sandbox's CPU limit, or 0.
     pub cpu_millis: u64,
+    /// The `oom_score_adj` of runs. `None`: the highest.
+    #[serde(default)]
+    pub oom_score: Option<i32>,
     pub seccomp: LinuxSeccomp,
 }
 

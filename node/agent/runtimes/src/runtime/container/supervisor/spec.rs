@@ -1,4 +1,4 @@
-//! Adds the supervisor to a container's OCI spec. This module does no I/O.
+//! Adds the supervisor to a container's OCI spec.
 
 use std::path::Path;
 
@@ -9,10 +9,8 @@ use serde_json::{Value, json};
 use super::program::{MOUNT, command};
 use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::user::User as ImageUser;
-use crate::runtime::images;
+use crate::runtime::{images, oom_score};
 
-/// How far the workload's `oom_score_adj` is above the supervisor's, whose death would end the sandbox.
-const WORKLOAD_OOM_SCORE: i64 = 200;
 /// The container's own counters of out-of-memory kills, in either version of control groups.
 const OOM_COUNTERS: [&str; 2] = ["/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control"];
 
@@ -80,8 +78,10 @@ fn supervise(process: &mut Value, own_network: bool) {
         groups: user["additionalGids"].as_array().into_iter().flatten().map(id).collect(),
         home: config.envs.get("HOME").cloned().unwrap_or_default(),
     });
-    let score = process["oomScoreAdj"].as_i64().unwrap_or(0) + WORKLOAD_OOM_SCORE;
-    config.workload_oom_score_adj = Some(score.min(1000) as i32);
+    let score = process["oomScoreAdj"].as_i64().unwrap_or(0) as i32;
+    config.workload_oom_score_adj = Some(score);
+    config.task_oom_score_adj = Some(oom_score::of_tasks(score));
+    process["oomScoreAdj"] = json!(*oom_score::SUPERVISOR);
     // The supervisor's allocator reserves more than a small limit, so the limit applies only to what it starts.
     if let Some(limits) = process["rlimits"].as_array_mut() {
         config.data_limit = limits

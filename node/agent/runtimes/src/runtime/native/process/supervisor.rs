@@ -19,6 +19,7 @@ use sandkeeper_supervisor::Config;
 
 use super::Shims;
 use crate::runtime::exec::{ExecError, start_supervisor};
+use crate::runtime::oom_score;
 use crate::runtime::supervisor::{self, Channel, OomKills, cannot_reach, oom_counters};
 
 /// The socket, in the sandbox's directory. Only the agent's user can enter that.
@@ -69,6 +70,8 @@ fn start(shims: &Shims, spec: &ShimSpec, shim: ShimProcess, listener: UnixListen
     config.oom_counters = oom_counters(&spec.groups);
     config.protected_envs = [ID_VARIABLE, GENERATION_VARIABLE].map(str::to_owned).to_vec();
     config.data_limit = spec.data;
+    config.task_oom_score_adj =
+        Some(oom_score::of_tasks(oom_score::of_workload(&spec.sandbox, &shims.hierarchy)));
     let order = Order {
         host: spec.namespaces.then_some(host),
         groups: spec.groups.clone(),

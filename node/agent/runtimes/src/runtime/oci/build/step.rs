@@ -36,13 +36,12 @@ use crate::runtime::CreateError;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program;
 use crate::runtime::oci::Containers;
+use crate::runtime::oom_score;
 
 /// How often a running step's disk space, timeout and cancellation are checked.
 const CHECK_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 20_000_000 };
 /// How long a step's processes may take to die.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
-/// The kernel kills a step before the idle container, whose death would end the sandbox.
-const OOM_SCORE: i32 = 1_000;
 /// The size of a tmpfs mount, unless the Dockerfile sets one.
 const TMPFS_BYTES: u64 = 1 << 30;
 /// A step has the image's own file here, and may change it.
@@ -156,7 +155,9 @@ impl<'a> Step<'a> {
         let config = self.containers.config_json(&self.shim.sandbox, &inputs, &container, &self.shim.groups);
         let mut config =
             self.runtime.block_on(config).map_err(|error| io::Error::other(CreateError::from(error)))?;
-        config["process"]["oomScoreAdj"] = json!(OOM_SCORE);
+        // The kernel kills a step before the idle container, whose death would end the sandbox.
+        let score = &mut config["process"]["oomScoreAdj"];
+        *score = json!(oom_score::of_tasks(score.as_i64().unwrap_or(0) as i32));
         config["process"]["user"]["umask"] = json!(0o022);
         if let Some(all) = config["mounts"].as_array_mut() {
             all.retain(|mount| mount["destination"] != HOSTNAME);

@@ -35,6 +35,7 @@ use crate::config::DEFAULT_CLASS;
 use crate::runtime::CreateError;
 use crate::runtime::container::init_layer;
 use crate::runtime::container::user::User;
+use crate::runtime::oom_score;
 use crate::runtime::shim_client::{ForkClient, nothing};
 
 /// The working directory of runs if that of their sandbox is the root.
@@ -126,6 +127,10 @@ impl Containers {
             open_files: self.config.open_files,
             processes: self.config.processes,
             cpu_millis: spec.sandbox.cpu_millis,
+            oom_score: Some(oom_score::of_tasks(oom_score::of_workload(
+                &spec.sandbox,
+                &self.shims.hierarchy,
+            ))),
             seccomp: self.seccomp.clone(),
         };
         let mut bound = init_layer::binds(dir.path(), &spec.sandbox, true);

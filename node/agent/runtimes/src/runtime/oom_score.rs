@@ -1,0 +1,62 @@
+//! The order in which the kernel's OOM killer takes the processes of sandboxes.
+//!
+//! The kernel adds a process's `oom_score_adj` to its share of the memory in thousandths, and kills the highest sum.
+//! Without a memory limit, the workload and tasks get 1000. With one, tasks get less than 1000 minus the limit's share, so
+//! their sum stays below 1000. Within such a sandbox, tasks rank above the workload, and that above the supervisor. The
+//! distances shrink as the limit approaches the whole memory, so the size of a process then decides.
+
+use std::sync::LazyLock;
+
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
+
+use crate::supply;
+
+const MAX: i32 = 1_000;
+/// Tasks are this many times as far above the supervisor as the workload is.
+const TASK_FACTOR: i32 = 5;
+
+/// A container would inherit containerd's score, often -999, and be killed last. A process cannot go below a positive
+/// score that it started with, though.
+pub(super) static SUPERVISOR: LazyLock<i32> = LazyLock::new(|| {
+    let own =
+        std::fs::read_to_string("/proc/self/oom_score_adj").ok().and_then(|text| text.trim().parse().ok());
+    own.unwrap_or(0_i32).max(0)
+});
+
+pub(super) fn of_workload(sandbox: &SandboxSpec, hierarchy: &Hierarchy) -> i32 {
+    if sandbox.memory_bytes == 0 {
+        return MAX;
+    }
+    let supplies = supply::memory(hierarchy.enclosing_memory_group().as_deref());
+    with_limit(sandbox.memory_bytes, supplies.iter().map(|one| one.total).min().unwrap_or(u64::MAX))
+}
+
+fn with_limit(limit: u64, total: u64) -> i32 {
+    let share = limit.saturating_mul(1_000).div_ceil(total.max(1)).min(1_000) as i32;
+    (*SUPERVISOR + ((MAX - 1 - share - *SUPERVISOR) / TASK_FACTOR).max(1)).min(MAX)
+}
+
+/// The score of commands, build steps and cases beside a workload with this score.
+pub(super) fn of_tasks(workload: i32) -> i32 {
+    match workload - *SUPERVISOR {
+        // Release 0.2.0 or earlier has started the container.
+        ..=0 => MAX,
+        above => (*SUPERVISOR + above * TASK_FACTOR).min(MAX),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_within_a_limit_ranks_below_any_without_one() {
+        assert_eq!(of_tasks(MAX), MAX);
+        for share in 1..MAX - TASK_FACTOR - *SUPERVISOR {
+            let workload = with_limit(share as u64, 1_000);
+            assert!(*SUPERVISOR < workload && workload < of_tasks(workload));
+            assert!(of_tasks(workload) + share < MAX, "{share}");
+        }
+    }
+}
