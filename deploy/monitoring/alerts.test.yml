@@ -370,6 +370,23 @@ tests:
               summary: Most agents were lost at once, so their sandboxes are not being recreated.
               runbook: docs/operate/runbooks.md#sandkeeperrecoverypaused
 
+  - name: SandkeeperAgentUnderPressure
+    interval: 1m
+    input_series:
+      - series: sandkeeper_raft_has_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_agents_under_pressure{instance="node-1", resource="disk"}
+        values: 0x10 1x25
+    alert_rule_test:
+      - {alertname: SandkeeperAgentUnderPressure, eval_time: 15m, exp_alerts: []}
+      - alertname: SandkeeperAgentUnderPressure
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: warning, resource: disk}
+            exp_annotations:
+              summary: Agents are short of disk, and get no new sandboxes.
+              runbook: docs/operate/runbooks.md#sandkeeperagentunderpressure
+
   - name: SandkeeperAgentDown
     interval: 1m
     input_series:

@@ -189,6 +189,15 @@ groups:
           summary: Most agents were lost at once, so their sandboxes are not being recreated.
           runbook: docs/operate/runbooks.md#sandkeeperrecoverypaused
 
+      - alert: SandkeeperAgentUnderPressure
+        expr: |
+          max by (cluster, resource) (sandkeeper_agents_under_pressure and on (job, instance) sandkeeper_raft_has_leader == 1) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Agents are short of {{ $labels.resource }}, and get no new sandboxes.
+          runbook: docs/operate/runbooks.md#sandkeeperagentunderpressure
+
       - alert: SandkeeperAgentDown
         expr: up{job="sandkeeper-agent"} == 0
         for: 5m

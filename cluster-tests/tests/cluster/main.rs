@@ -35,6 +35,7 @@ mod multiplex;
 mod networks;
 mod oci;
 mod ports;
+mod pressure;
 mod python;
 mod recovery;
 mod registries;
