@@ -18,6 +18,8 @@ mod template;
 mod version;
 mod volume;
 
+use std::time::UNIX_EPOCH;
+
 pub use build::BuildFollower;
 pub(crate) use job::job_feature;
 use uuid::Uuid;
@@ -25,9 +27,18 @@ use uuid::Uuid;
 /// Generates a request ID if the caller set none. It is generated before the first attempt, so all attempts share it.
 fn with_request_id(request_id: &mut String) -> String {
     if request_id.is_empty() {
-        *request_id = Uuid::new_v4().to_string();
+        *request_id = ordered_uuid().to_string();
     }
     request_id.clone()
+}
+
+/// A UUID of version 7, which starts with the time. Such IDs enter the cluster's request table at one end and expire at
+/// the other, so that its copies share the rest.
+fn ordered_uuid() -> Uuid {
+    let millis = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    // Both versions have their fixed bits in the same places.
+    let [_, _, _, _, _, _, random @ ..] = Uuid::new_v4().into_bytes();
+    uuid::Builder::from_unix_timestamp_millis(millis, &random).into_uuid()
 }
 
 /// Calls a mutation with a request ID, which makes it safe to retry.
