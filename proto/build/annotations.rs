@@ -26,9 +26,12 @@ pub(crate) fn rpcs(pool: &DescriptorPool) -> Result<String, Box<dyn Error>> {
                  may_be_multiplexed: {may_be_multiplexed}, rule: {rule} }},"
             )?;
             if is_unary {
+                let read = method.input().get_field_by_name("read");
+                let read =
+                    read.map_or("", |_| "fn read_options(&self) -> Option<v1::ReadOptions> { self.read }");
                 writeln!(
                     unary,
-                    "impl Unary for v1::{} {{ const PATH: &'static str = {path:?}; type Response = v1::{}; }}",
+                    "impl Unary for v1::{} {{ const PATH: &'static str = {path:?}; type Response = v1::{}; {read} }}",
                     method.input().name(),
                     method.output().name()
                 )?;

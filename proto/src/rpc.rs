@@ -95,6 +95,11 @@ pub trait Unary: Message {
     const PATH: &'static str;
     /// Its response.
     type Response: Message + Default;
+
+    /// How fresh the response must be, if this is a read that says so.
+    fn read_options(&self) -> Option<v1::ReadOptions> {
+        None
+    }
 }
 
 include!(concat!(env!("OUT_DIR"), "/rpcs.rs"));

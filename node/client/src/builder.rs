@@ -97,7 +97,7 @@ impl ClientBuilder {
     /// Sets whether concurrent writes share a stream, to the leader if it is among the servers. The default is true.
     ///
     /// Each write keeps its own credentials, deadline and request ID. A lone write is a plain call, and so are all writes
-    /// to a server that refuses the stream. Reads stay on their server, so a local read needs `min_revision` to see a write.
+    /// to a server that refuses the stream. Local reads follow the writes to their server.
     pub fn multiplex_writes(mut self, multiplex: bool) -> Self {
         self.multiplex_writes = multiplex;
         self

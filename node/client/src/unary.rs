@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 use prost::Message;
 use sandkeeper_proto::Verbatim;
 use sandkeeper_proto::rpc::Unary;
+use sandkeeper_proto::v1::Consistency;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{GrpcMethod, Request, Response, Status};
 
@@ -18,16 +19,29 @@ use crate::stubs::MAX_RESPONSE_BYTES;
 /// The address of the server that responded, and its response.
 type Encoded<'a> = BoxFuture<'a, Result<(&'a str, Bytes), ClientError>>;
 
+/// Where the first attempt of a call goes.
+#[derive(Clone, Copy)]
+enum Route<'a> {
+    Plain,
+    /// To the server that takes this client's writes, so that the client sees them.
+    LocalRead,
+    /// Through a session, if one is open.
+    Write(&'a Write<'a>),
+}
+
 impl Client {
     /// Makes a call with the retries of `attempts.rs`.
     pub(crate) async fn unary<R: Unary>(&self, kind: Kind, request: &R) -> Result<R::Response, ClientError> {
-        decode(self.encoded(kind, R::PATH, request.encode_to_vec().into(), None).await?)
+        let is_local = request.read_options().is_some_and(|read| read.consistency() == Consistency::Local);
+        let route = if is_local { Route::LocalRead } else { Route::Plain };
+        decode(self.encoded(kind, R::PATH, request.encode_to_vec().into(), route).await?)
     }
 
     /// Like [`Self::unary`], for a request with an ID. Its first attempt may be multiplexed.
     pub(crate) async fn mutate<R: Unary>(&self, kind: Kind, request: &R) -> Result<R::Response, ClientError> {
         let write = self.multiplexer.as_ref().and_then(|multiplexer| multiplexer.begin(&self.metadata));
-        let response = self.encoded(kind, R::PATH, request.encode_to_vec().into(), write.as_ref()).await?;
+        let route = write.as_ref().map_or(Route::Plain, Route::Write);
+        let response = self.encoded(kind, R::PATH, request.encode_to_vec().into(), route).await?;
         if let Some(write) = &write {
             write.succeeded();
         }
@@ -48,13 +62,16 @@ impl Client {
         kind: Kind,
         path: &'static str,
         request: Bytes,
-        write: Option<&'a Write<'a>>,
+        route: Route<'a>,
     ) -> Encoded<'a> {
         Box::pin(async move {
             let mut attempts = Attempts::new(self);
             let budget = attempts.budget(kind.span).min(LONGEST_TIMEOUT);
             let prefers_leader = self.selection == Selection::Sticky;
-            if let Some(write) = write
+            if prefers_leader && let (Route::LocalRead, Some(multiplexer)) = (route, &self.multiplexer) {
+                attempts.server = multiplexer.server(attempts.server);
+            }
+            if let Route::Write(write) = route
                 && let Some((server, outcome)) =
                     write.attempt(attempts.server, prefers_leader, path, request.clone(), budget).await
             {

@@ -72,6 +72,15 @@ async fn sessions_follow_a_leader_that_is_frozen_killed_or_stopped() {
         let client = cluster.client_of(&[others[0], others[1], leader]).with_deadline(LONG);
         wait_multiplexed_to(&cluster, &client, leader).await;
         assert_eq!(client.status().await.unwrap().header.unwrap().node, cluster.nodes[others[0]].name);
+        if fault == "stopped" {
+            let local = v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 };
+            let read = client.capacity(local).await.unwrap();
+            assert_eq!(
+                read.header.unwrap().node,
+                cluster.nodes[leader].name,
+                "a local read follows the writes"
+            );
+        }
 
         // The writes are queued before the fault. One that took effect twice would find its name taken.
         let mut writes = Box::pin(burst(&client, v1::Mode::Strong));

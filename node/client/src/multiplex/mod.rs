@@ -58,6 +58,11 @@ impl Multiplexer {
         self.succeeded.load(Ordering::Relaxed)
     }
 
+    /// The server that concurrent writes go to, if they prefer the leader.
+    pub(crate) fn server(&self, usual_server: usize) -> usize {
+        self.sessions.choose(usual_server, true).map_or(usual_server, |(server, _)| server)
+    }
+
     /// Returns `None` if this caller must make plain calls.
     pub(crate) fn begin<'a>(&'a self, caller: &'a Metadata) -> Option<Write<'a>> {
         caller.may_multiplex().then(|| {
