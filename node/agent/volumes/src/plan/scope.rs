@@ -14,6 +14,8 @@ use super::state::{LocalCopy, MAX_SCOPED, Scope, State};
 const REVIEWS_PER_CHECKPOINT: u32 = 10;
 const SHORTEST_REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 const LONGEST_REVIEW_INTERVAL: Duration = Duration::from_secs(5);
+/// The postponed volumes that one pass looks at. The checkpoints of all volumes can be due at once.
+const POSTPONED_PER_PASS: usize = 16;
 
 impl State {
     pub(crate) fn is_review(&self) -> bool {
@@ -26,12 +28,15 @@ impl State {
         let is_due = now >= self.reviewed + interval.clamp(SHORTEST_REVIEW_INTERVAL, LONGEST_REVIEW_INTERVAL);
         if is_due || self.is_review() || self.copies.is_empty() {
             (self.scope, self.reviewed) = (Scope::All, now);
+            self.postponed.clear();
         }
     }
 
     /// Drops the volumes that need nothing from the scope. Call this after `start_steps`, once the inventory is updated.
     pub(crate) fn narrow_scope(&mut self) {
         let Some(mut ids) = self.unsettled.take() else { return };
+        let count = self.postponed.len().min(POSTPONED_PER_PASS);
+        ids.extend(self.postponed.drain(..count));
         ids.extend(self.waiters.values().map(|waiter| waiter.volume_id.clone()));
         ids.extend(self.running.values().filter_map(|running| running.step.volume_id().cloned()));
         self.scope =

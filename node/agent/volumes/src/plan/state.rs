@@ -1,6 +1,6 @@
 //! What the manager knows: the plan, the local copies, and the work in progress.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -246,8 +246,10 @@ pub(crate) struct State {
     pub(super) copy_ids: BTreeMap<String, BTreeSet<Uuid>>,
     /// The volumes that the next pass looks at.
     pub(super) scope: Scope,
-    /// The volumes for which the last pass wanted a step.
+    /// The volumes for which the last pass wanted a step, other than a periodic one.
     pub(super) unsettled: Option<BTreeSet<String>>,
+    /// The volumes whose periodic checkpoint waits for its turn. Each review rebuilds it.
+    pub(super) postponed: VecDeque<String>,
     /// The last pass wanted an eviction.
     pub(super) is_evicting: bool,
     pub(super) reviewed: Instant,
@@ -287,6 +289,7 @@ impl State {
             copy_ids: BTreeMap::new(),
             scope: Scope::All,
             unsettled: None,
+            postponed: VecDeque::new(),
             is_evicting: false,
             reviewed: now,
             is_open: images.is_some(),

@@ -72,6 +72,14 @@ fn namespace(step: &Step) -> Option<&str> {
     }
 }
 
+fn is_periodic(step: &Step) -> bool {
+    match step {
+        Step::Capture(capture) => capture.purpose.is_periodic(),
+        Step::Upload(upload) => upload.purpose.is_periodic(),
+        _ => false,
+    }
+}
+
 impl State {
     /// Starts every step that can run now. The caller executes them and passes each result to `finish`.
     pub(crate) fn start_steps(&mut self, now: Instant) -> Vec<Running> {
@@ -85,7 +93,8 @@ impl State {
         }
         let mut wanted = self.wanted_steps(now);
         wanted.extend(self.evictions());
-        self.unsettled = Some(wanted.iter().filter_map(Step::volume_id).cloned().collect());
+        let urgent = wanted.iter().filter(|step| !is_periodic(step));
+        self.unsettled = Some(urgent.filter_map(Step::volume_id).cloned().collect());
         self.forget_failures(&wanted, now);
         // A repair or verification that has failed is not due for a long time, and must not keep the directory open.
         wanted.retain(|step| !matches!(step, Step::Repair(_) | Step::Verify(_)) || self.is_due(step, now));
@@ -114,6 +123,8 @@ impl State {
         for step in wanted {
             if self.can_start(&step, now) {
                 started.extend(self.start(step, now));
+            } else if is_periodic(&step) && !self.running.contains_key(&step.lane()) {
+                self.postponed.extend(step.volume_id().cloned());
             }
         }
         started

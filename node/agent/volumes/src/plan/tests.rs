@@ -211,6 +211,23 @@ fn the_life_of_a_volume_involves_no_other() {
 }
 
 #[test]
+fn periodic_checkpoints_that_are_due_together_take_turns() {
+    let assignments: Vec<_> = (0..100).map(|id| assignment(&id.to_string())).collect();
+    let mut bench = Bench::new(&assignments.iter().map(record).collect::<Vec<_>>(), true);
+    bench.reported = Some((bench.state.inventory(), Scope::EMPTY));
+    bench.change(|plan| plan.assignments = assignments);
+    bench.now += INTERVAL;
+    for _ in 0..1_000 {
+        bench.run();
+        assert!(bench.state.scoped_copies().len() <= 32);
+        if !bench.transfers.is_empty() {
+            bench.uploaded("next");
+        }
+    }
+    assert_eq!(bench.offers().len(), 100);
+}
+
+#[test]
 fn no_plan_is_not_an_empty_plan() {
     let mut bench = Bench::new(&[record(&assignment("a"))], true);
     bench.state.images.insert("unreferenced".to_owned(), Vec::new());
