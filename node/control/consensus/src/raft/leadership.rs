@@ -35,29 +35,41 @@ pub(super) fn with_known_leader<T>(
     metrics.membership_config.get_node(&leader).map(|member| take(leader, member))
 }
 
-/// Waits until the leader that this node knows of is no longer `known`. Never returns once Raft has stopped.
-pub(super) async fn other_leader_than(raft: &Raft<TypeConfig, StateMachine>, known: Option<NodeId>) {
-    let mut server = raft.server_metrics();
-    while with_known_leader(raft, |id, _| id) == known {
-        if server.changed().await.is_err() {
-            std::future::pending::<()>().await;
-        }
-    }
-}
+/// Wakes the tasks that wait for another leader: every forwarded command and write session. They do not watch openraft's
+/// server metrics, because on a follower those change with each message from the leader.
+#[derive(Clone, Default)]
+pub(super) struct LeaderChanges(watch::Sender<()>);
 
-/// Waits for a leader of a later term than `known`. Returns its term, and whether it is this node.
-pub(super) async fn leader_after(raft: &Raft<TypeConfig, StateMachine>, known: Option<u64>) -> (u64, bool) {
-    let mut server = raft.server_metrics();
-    loop {
-        let (term, is_this_node) = {
-            let now = server.borrow_and_update();
-            now.current_leader.map_or((0, false), |leader| (now.vote.leader_id.term, leader == now.id))
-        };
-        if Some(term) > known {
-            return (term, is_this_node);
-        }
-        if server.changed().await.is_err() {
-            return std::future::pending().await;
+impl LeaderChanges {
+    /// Waits until the leader that this node knows of is no longer `known`. Never returns once Raft has stopped.
+    pub(super) async fn other_than(&self, raft: &Raft<TypeConfig, StateMachine>, known: Option<NodeId>) {
+        self.until(|| (with_known_leader(raft, |id, _| id) != known).then_some(())).await;
+    }
+
+    /// Waits for a leader of a later term than `known`. Returns its term, and whether it is this node.
+    pub(super) async fn after(
+        &self,
+        raft: &Raft<TypeConfig, StateMachine>,
+        known: Option<u64>,
+    ) -> (u64, bool) {
+        let server = raft.server_metrics();
+        self.until(|| {
+            let now = server.borrow_watched();
+            let (term, is_this_node) =
+                now.current_leader.map_or((0, false), |leader| (now.vote.leader_id.term, leader == now.id));
+            (Some(term) > known).then_some((term, is_this_node))
+        })
+        .await
+    }
+
+    async fn until<T>(&self, find: impl Fn() -> Option<T>) -> T {
+        let mut changes = self.0.subscribe();
+        loop {
+            if let Some(found) = find() {
+                return found;
+            }
+            // The sender lives as long as `self`.
+            let _ = changes.changed().await;
         }
     }
 }
@@ -69,18 +81,24 @@ pub(super) fn metrics(raft: &Raft<TypeConfig, StateMachine>) -> RaftMetrics<Type
 
 /// Publishes in `leadership` the term in which this node leads. A term is published once one of its entries is applied
 /// here, so the state contains everything that earlier leaders acknowledged. It is cleared when leadership is lost.
-/// Returns when Raft stops, or at `cancel`.
+/// Also reports to `changes`. Returns when Raft stops, or at `cancel`.
 pub(super) async fn follow(
     raft: Raft<TypeConfig, StateMachine>,
     replica: Replica,
     leadership: watch::Sender<Option<LeaderTerm>>,
+    changes: LeaderChanges,
     cancel: CancellationToken,
 ) {
     let mut server = raft.server_metrics();
     let mut views = replica.subscribe();
+    let mut reported = None;
     loop {
         let leads_in = {
             let now = server.borrow_and_update();
+            let leader = (now.current_leader, now.vote, *now.membership_config.log_id());
+            if reported.replace(leader) != Some(leader) {
+                changes.0.send_replace(());
+            }
             let leads = now.state == ServerState::Leader
                 && now.vote.committed
                 && now.vote.leader_id.voted_for == now.id;

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::history::{OtherNodes, Progress, RetentionTask};
-use super::leadership::{self, LeaderTerm, metrics};
+use super::leadership::{self, LeaderChanges, LeaderTerm, metrics};
 use super::local_node::LocalNode;
 use super::network::PeerNetwork;
 use super::peers::Peers;
@@ -130,6 +130,7 @@ pub(super) struct Inner {
     pub(super) space: DiskSpace,
     security: NodeSecurity,
     leadership: watch::Receiver<Option<LeaderTerm>>,
+    leader_changes: LeaderChanges,
     standing: watch::Sender<standing::Standing>,
     copy_check: copy_check::Verdict,
     /// Whether a node without a cluster has asked who this one is, which shows that its `--join` leads here.
@@ -183,7 +184,9 @@ impl RaftNode {
             .map_err(|fatal| StartError::Raft(fatal.to_string()))?;
 
         let (cancel, tasks) = (CancellationToken::new(), TaskTracker::new());
-        let reads = ReadIndexes::start(&raft, &peers, replica.clone(), &tasks, &cancel);
+        let leader_changes = LeaderChanges::default();
+        let reads =
+            ReadIndexes::start(&raft, &peers, leader_changes.clone(), replica.clone(), &tasks, &cancel);
         let (leads, leadership) = watch::channel(None);
         let inner = Inner {
             local,
@@ -205,6 +208,7 @@ impl RaftNode {
             space,
             security,
             leadership,
+            leader_changes,
             transfer_target: transfer_target::TransferTarget::new(config.election),
             standing: watch::Sender::default(),
             copy_check: watch::Sender::default(),
@@ -221,7 +225,8 @@ impl RaftNode {
     fn start_tasks(&self, leads: watch::Sender<Option<LeaderTerm>>, config: &Config, identity: NodeIdentity) {
         let Inner { raft, replica, cancel, tasks, local, snapshots, space, .. } = &*self.inner;
         let fatal = &local.fatal;
-        let follow = leadership::follow(raft.clone(), replica.clone(), leads, cancel.clone());
+        let changes = self.inner.leader_changes.clone();
+        let follow = leadership::follow(raft.clone(), replica.clone(), leads, changes, cancel.clone());
         let (stopped, reported, cancelled) = (raft.clone(), fatal.clone(), cancel.clone());
         tasks.spawn(fatal.essential("the leadership watch", async move {
             follow.await;
@@ -359,13 +364,13 @@ impl RaftNode {
 
     /// Returns when the known leader differs from `known`. Never returns once Raft has stopped.
     pub async fn other_leader_than(&self, known: Option<NodeId>) {
-        leadership::other_leader_than(&self.inner.raft, known).await;
+        self.inner.leader_changes.other_than(&self.inner.raft, known).await;
     }
 
     /// Waits for a leader of a later term than `known`. Returns its term, and whether it is this node. For `None` it
     /// returns at once, with term 0 if no leader is known.
     pub async fn leader_after(&self, known: Option<u64>) -> (u64, bool) {
-        leadership::leader_after(&self.inner.raft, known).await
+        self.inner.leader_changes.after(&self.inner.raft, known).await
     }
 
     /// The term in which this node leads. It is set once an entry of that term is applied, so the state contains

@@ -18,7 +18,7 @@ use tokio_util::task::TaskTracker;
 
 use super::codec;
 use super::fatal::FatalFault;
-use super::leadership::{known_leader, other_leader_than};
+use super::leadership::{LeaderChanges, known_leader};
 use super::peers::{Peers, reason};
 use super::state_machine::StateMachine;
 use crate::replica::{Replica, View, WaitError};
@@ -123,6 +123,7 @@ impl ReadIndexes {
     pub(super) fn start(
         raft: &Raft<TypeConfig, StateMachine>,
         peers: &Arc<Peers>,
+        changes: LeaderChanges,
         replica: Replica,
         tasks: &TaskTracker,
         cancel: &CancellationToken,
@@ -140,7 +141,7 @@ impl ReadIndexes {
         });
         let (raft, peers, as_leader) = (raft.clone(), Arc::clone(peers), own.clone());
         let any = Rounds::start(tasks, &fatal, cancel.clone(), move || {
-            any_round(raft.clone(), Arc::clone(&peers), as_leader.clone())
+            any_round(raft.clone(), Arc::clone(&peers), as_leader.clone(), changes.clone())
         });
         Self { own, any, gathered, replica }
     }
@@ -197,7 +198,12 @@ async fn own_round(raft: Raft<TypeConfig, StateMachine>) -> Found {
     }
 }
 
-async fn any_round(raft: Raft<TypeConfig, StateMachine>, peers: Arc<Peers>, own: Rounds) -> Found {
+async fn any_round(
+    raft: Raft<TypeConfig, StateMachine>,
+    peers: Arc<Peers>,
+    own: Rounds,
+    changes: LeaderChanges,
+) -> Found {
     let Some((leader, member)) = known_leader(&raft) else {
         return Err(ReadError::NoLeader("no leader is known".to_owned()));
     };
@@ -210,7 +216,7 @@ async fn any_round(raft: Raft<TypeConfig, StateMachine>, peers: Arc<Peers>, own:
     let answer = tokio::select! {
         answer = timeout(ROUND_TIMEOUT, client.read_index(ReadIndexRequest {})) => answer,
         // A frozen leader closes no connection. All later reads wait for this round.
-        () = other_leader_than(&raft, Some(leader)) => return Err(failed("lost leadership".to_owned())),
+        () = changes.other_than(&raft, Some(leader)) => return Err(failed("lost leadership".to_owned())),
     };
     let answer = answer.map_err(|_| timed_out())?.map_err(|status| failed(reason(&status)))?;
     codec::decode(&answer.into_inner().log_id).map_err(|error| failed(error.to_string()))

@@ -250,3 +250,27 @@ async fn a_restarted_follower_does_not_help_to_depose_its_leader() {
     let request = VoteRequest::new(Vote::new(99, candidate), Some(LogId::new(98.into(), 99)));
     assert!(!restarted.node.inner.raft.pre_vote(request).await.unwrap().vote_granted);
 }
+
+/// Every forwarded command and every write session has such a wait.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn appends_do_not_wake_a_wait_for_another_leader() {
+    // No election may end the wait.
+    let (_sites, nodes) = cluster(3, |config| config.election = Duration::from_secs(3)).await;
+    let follower = nodes[(leader(&nodes).await + 1) % 3].node.clone();
+    follower.other_leader_than(None).await;
+    let (polled, polls) = std::sync::mpsc::channel();
+    let waiting = tokio::spawn(async move {
+        let mut wait = std::pin::pin!(follower.other_leader_than(follower.leader_id()));
+        std::future::poll_fn(|context| {
+            let _ = polled.send(());
+            wait.as_mut().poll(context)
+        })
+        .await;
+    });
+    for _ in 0..30 {
+        write(&nodes, 1).await;
+    }
+    // The follower may still have been storing its vote and the membership.
+    let polls = polls.try_iter().count();
+    assert!((1..10).contains(&polls) && !waiting.is_finished(), "{polls} polls");
+}
