@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use clap::ValueEnum;
+use futures::future::BoxFuture;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt, stream};
 use sandkeeper_client::{ClientError, v1};
@@ -59,16 +60,27 @@ impl Work {
     /// # Errors
     /// If the measurement fails. Failed requests are part of the result.
     pub async fn run(self, target: &Target, load: Load, batch: u16) -> Result<Found, LoadError> {
-        let target = target.clone();
-        match self {
-            Self::Create => creates(target, load).await,
-            Self::Batch => batches(target, load, batch).await,
-            Self::Stream => streams(&target, load).await,
-            Self::Cycle => cycles(target, load).await,
-            Self::Get => reads(target, load, v1::Consistency::Linearizable).await,
-            Self::GetLocal => reads(target, load, v1::Consistency::Local).await,
-            Self::Watch => watches(target, load).await,
-        }
+        self.run_boxed(target.clone(), load, batch).await
+    }
+
+    /// An `async fn` would be compiled in the command line's crate, which is optimized for size.
+    fn run_boxed(
+        self,
+        target: Target,
+        load: Load,
+        batch: u16,
+    ) -> BoxFuture<'static, Result<Found, LoadError>> {
+        Box::pin(async move {
+            match self {
+                Self::Create => creates(target, load).await,
+                Self::Batch => batches(target, load, batch).await,
+                Self::Stream => streams(&target, load).await,
+                Self::Cycle => cycles(target, load).await,
+                Self::Get => reads(target, load, v1::Consistency::Linearizable).await,
+                Self::GetLocal => reads(target, load, v1::Consistency::Local).await,
+                Self::Watch => watches(target, load).await,
+            }
+        })
     }
 }
 

@@ -36,9 +36,7 @@ fn with_request_id(request_id: &mut String) -> String {
 /// the other, so that its copies share the rest.
 fn ordered_uuid() -> Uuid {
     let millis = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    // Both versions have their fixed bits in the same places.
-    let [_, _, _, _, _, _, random @ ..] = Uuid::new_v4().into_bytes();
-    uuid::Builder::from_unix_timestamp_millis(millis, &random).into_uuid()
+    uuid::Builder::from_unix_timestamp_millis(millis, &rand::random()).into_uuid()
 }
 
 /// Calls a mutation with a request ID, which makes it safe to retry.

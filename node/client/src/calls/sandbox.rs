@@ -1,5 +1,6 @@
 //! `SandboxService`.
 
+use futures::future::BoxFuture;
 use sandkeeper_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -27,10 +28,20 @@ impl Client {
         &self,
         request: v1::CreateSandboxRequest,
     ) -> Result<v1::CreateSandboxResponse, ClientError> {
-        self.check_spec(Some(&request)).await?;
-        let waits = request.mode() == v1::Mode::Strong || !request.template.is_empty();
-        let kind = if waits { Kind::LONG } else { Kind::SHORT };
-        change!(self, kind, request)
+        self.create_boxed(request).await
+    }
+
+    /// An `async fn` is compiled in the crate that calls it, which may be optimized for size. This is compiled here.
+    fn create_boxed(
+        &self,
+        request: v1::CreateSandboxRequest,
+    ) -> BoxFuture<'_, Result<v1::CreateSandboxResponse, ClientError>> {
+        Box::pin(async move {
+            self.check_spec(Some(&request)).await?;
+            let waits = request.mode() == v1::Mode::Strong || !request.template.is_empty();
+            let kind = if waits { Kind::LONG } else { Kind::SHORT };
+            change!(self, kind, request)
+        })
     }
 
     /// Creates all of the sandboxes or none. To create many independently, use [`Client::create_stream`].
