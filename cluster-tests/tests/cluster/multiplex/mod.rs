@@ -114,7 +114,7 @@ async fn only_concurrent_writes_open_a_session_and_a_refusal_leaves_plain_calls(
     assert_eq!(metric(&cluster, 0, "write_sessions").await, 0);
     wait_multiplexed_to(&cluster, &client, 0).await;
 
-    // The first client holds the user's only stream.
+    // The first client holds the user's only session.
     let second = cluster.client_with_token(&token);
     eventually("the second session is refused", || async {
         burst(&second, v1::Mode::Fast).await;

@@ -65,6 +65,8 @@ pub(super) struct Allowance {
     releases: Lane,
     others: Lane,
     streams: Slots,
+    /// Counted apart from the streams, because a client opens them on its own.
+    write_sessions: Slots,
     pub(super) delayed_rejections: Slots,
     metrics: Arc<Metrics>,
 }
@@ -78,6 +80,7 @@ impl Allowance {
             releases: lane(limits.request_rate),
             others: lane(limits.request_rate),
             streams: Slots::new(limits.streams as usize),
+            write_sessions: Slots::new(limits.streams as usize),
             delayed_rejections: Slots::new(MAX_DELAYED_REJECTIONS),
             metrics,
         }
@@ -99,6 +102,13 @@ impl Allowance {
             Limit::Batch => lane.rate.take(0).map_err(Exceeded::CreateRate),
             _ => lane.rate.take(1).map_err(Exceeded::RequestRate),
         }?;
+        Ok(permit)
+    }
+
+    /// Like [`Self::admit`], for a session of multiplexed writes.
+    pub(super) fn admit_write_session(&self) -> Result<OwnedSemaphorePermit, Exceeded> {
+        let permit = self.write_sessions.take().ok_or(Exceeded::Streams)?;
+        self.others.rate.take(1).map_err(Exceeded::RequestRate)?;
         Ok(permit)
     }
 
@@ -128,7 +138,9 @@ impl Allowance {
     /// Whether a new allowance would be the same.
     pub(super) fn is_unused(&self) -> bool {
         let lanes = [&self.creates, &self.releases, &self.others];
-        self.streams.are_free() && lanes.iter().all(|lane| lane.rate.is_full() && lane.calls.are_free())
+        self.streams.are_free()
+            && self.write_sessions.are_free()
+            && lanes.iter().all(|lane| lane.rate.is_full() && lane.calls.are_free())
     }
 }
 

@@ -112,6 +112,9 @@ impl Limits {
         let own = match trusted {
             // The connection may be evicted at any time, which would cut a stream without a message.
             Err(full) if limit == Limit::Stream => Err(self.reject_connection(full.to_string())),
+            _ if path.starts_with("/sandkeeper.v1.MultiplexService/") => {
+                allowance.admit_write_session().map_err(|exceeded| allowance.reject(exceeded))
+            }
             _ => allowance.admit(limit).map_err(|exceeded| allowance.reject(exceeded)),
         };
         let permit = own.and_then(|own| Ok((own, self.take_share(&claim, limit)?))).map_err(|status| {

@@ -83,6 +83,17 @@ async fn a_call_counts_until_its_response_ends() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn write_sessions_leave_a_user_all_streams() {
+    let (limits, user, mut open) = (limits(), client(Role::User, "a"), Vec::new());
+    for method in ["MultiplexWrites", "WatchEvents"] {
+        for _ in 0..2 {
+            open.push(call(&limits, &user, method).await.unwrap());
+        }
+        assert_eq!(call(&limits, &user, method).await.unwrap_err(), "TOO_MANY_STREAMS");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn batches_and_streams_count_by_sandbox() {
     let rate = CreateRate(limits().0.table.allowance(&principal(Role::User, "a")));
     rate.take(11).unwrap();
