@@ -21,7 +21,7 @@ pub fn runtime_builder() -> Builder {
     builder
 }
 
-/// The number of worker threads for each of a control node's two runtimes: one per CPU in total. More threads would mostly wake
+/// The number of worker threads for each of a control node's two runtimes: about one per CPU in total. More would mostly wake
 /// each other, which is expensive on a virtual machine.
 pub fn worker_threads() -> usize {
     available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2))
@@ -40,7 +40,9 @@ impl ApiRuntime {
     /// # Errors
     /// If threads cannot be started.
     pub(crate) fn start() -> io::Result<Self> {
-        let runtime = runtime_builder().worker_threads(worker_threads()).thread_name("front").build()?;
+        // The leader serves all multiplexed writes and drives all agents. With one thread, a second CPU would often idle.
+        let threads = available_parallelism().map_or(1, |cpus| worker_threads().max(2).min(cpus.get()));
+        let runtime = runtime_builder().worker_threads(threads).thread_name("front").build()?;
         let handle = runtime.handle().clone();
         Ok(Self { runtime: Some(runtime), handle })
     }

@@ -10,9 +10,9 @@ use tokio::time::Instant;
 
 use super::Queued;
 
-/// A client with more to send is back within this time. No process starts as quickly, so the report about a single sandbox never
-/// waits.
+/// A client with more to send is back within this time, or on slow machines within the time of a commit.
 const DELAY: Duration = Duration::from_millis(2);
+const LONGEST_DELAY: Duration = Duration::from_millis(8);
 
 /// This many reports get an entry of their own.
 const MOST: usize = 64;
@@ -26,9 +26,9 @@ pub(super) struct BatchingDelay {
 
 impl BatchingDelay {
     /// Notes that responses were sent. This does not extend the delay of reports that already wait.
-    pub(super) fn answered(&mut self, now: Instant) {
+    pub(super) fn answered(&mut self, now: Instant, commit_time: Duration) {
         if self.reports.is_empty() {
-            self.until = Some(now + DELAY);
+            self.until = Some(now + commit_time.clamp(DELAY, LONGEST_DELAY));
         }
     }
 
@@ -80,7 +80,7 @@ mod tests {
     async fn an_urgent_report_flushes_delayed_reports() {
         for (id, state) in [(SandboxId::Strong(Uuid::nil()), RUNS), (FAST, ReportedState::Absent)] {
             let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
-            batching_delay.answered(now);
+            batching_delay.answered(now, Duration::ZERO);
             assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
             let all = batching_delay.with(report(id, state).await, now).unwrap();
             assert!(all.iter().map(|queued| can_wait(&queued.request.command)).eq([true, false]));
@@ -89,15 +89,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_delay_follows_slow_commits_up_to_a_limit() {
+        for (commit_time, delay) in [(2 * DELAY, 2 * DELAY), (Duration::from_secs(1), LONGEST_DELAY)] {
+            let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
+            batching_delay.answered(now, commit_time);
+            assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
+            assert_eq!(batching_delay.due(), Some(now + delay));
+        }
+    }
+
+    #[tokio::test]
     async fn a_bounded_number_of_reports_is_delayed_after_a_response() {
         let (mut batching_delay, now) = (BatchingDelay::default(), Instant::now());
         assert!(batching_delay.with(report(FAST, RUNS).await, now).is_some());
-        batching_delay.answered(now);
+        batching_delay.answered(now, Duration::ZERO);
         assert!(batching_delay.with(report(FAST, RUNS).await, now + DELAY).is_some());
         for _ in 1..MOST {
             assert!(batching_delay.with(report(FAST, RUNS).await, now).is_none());
         }
-        batching_delay.answered(now + DELAY / 2);
+        batching_delay.answered(now + DELAY / 2, Duration::ZERO);
         assert_eq!(batching_delay.due(), Some(now + DELAY));
         assert_eq!(batching_delay.with(report(FAST, RUNS).await, now).unwrap().len(), MOST);
     }

@@ -1,8 +1,8 @@
 //! The decider: the one task, on the leader, that turns commands into entries.
 //!
 //! It runs for one term, and starts once an entry of that term has been applied here. It uses group commit: it takes a
-//! bounded batch of queued commands (see also [`batching_delay`]), decides them in order on a working copy of the
-//! state, and proposes one entry. While that commits, it decides the next batch. Responses depend only on applied
+//! bounded batch of queued commands (see [`gathering`] and [`batching_delay`]), decides them in order on a working copy
+//! of the state, and proposes one entry. While that commits, it decides the next batch. Responses depend only on applied
 //! entries:
 //!
 //! - A command that produced events is answered once its entry is applied.
@@ -15,6 +15,7 @@
 
 mod batch;
 mod batching_delay;
+mod gathering;
 mod images;
 mod knowledge;
 mod queue;
@@ -210,8 +211,9 @@ impl Decider {
                     if good && let Some((commit, decision)) = batch.commit_time.zip(batch.decision_time) {
                         queue.timed(commit, decision);
                     }
+                    let commit_time = batch.commit_time.unwrap_or_default();
                     batch.answer(fate);
-                    self.batching_delay.answered(Instant::now());
+                    self.batching_delay.answered(Instant::now(), commit_time);
                     if !good {
                         return Err(Undecided("an entry was skipped or its outcome is unknown".into()));
                     }

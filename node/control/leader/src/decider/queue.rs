@@ -13,9 +13,11 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use sandkeeper_statemachine::{Actor, Label, Request, Role, Term};
 use sandkeeper_telemetry::trace::{Span, TraceContext};
+use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
+use super::gathering::{ENOUGH, Gathering, RECHECK, is_saturated};
 use super::shares::{SHARE_COMMANDS, Share, Shares};
 use super::turns::Turns;
 use super::weight::{weight_of, work_of};
@@ -85,6 +87,8 @@ pub struct QueueSender {
 pub struct CommandQueue {
     waiting: Arc<Mutex<Waiting>>,
     woken: mpsc::Receiver<()>,
+    /// The runtime that submits most commands.
+    api_runtime: Option<RuntimeMetrics>,
 }
 
 #[derive(Debug, Default)]
@@ -92,8 +96,17 @@ struct Waiting {
     priority: VecDeque<Queued>,
     tenants: Turns<Queued>,
     bytes: usize,
+    work: u64,
+    gathering: Gathering,
     /// How many commands the decider waits for, so that it is woken only once.
     wanted: Option<usize>,
+}
+
+/// What the decider waits for.
+enum Wait {
+    Commands,
+    /// Commands, or the end of the [gathering](super::gathering).
+    Gathering,
 }
 
 impl Waiting {
@@ -101,17 +114,28 @@ impl Waiting {
         self.priority.len() + self.tenants.len()
     }
 
-    /// See [`CommandQueue::take`]. `None` if the decider must wait.
-    fn take(&mut self, in_flight: usize, most: usize, most_bytes: usize) -> Option<Vec<Queued>> {
+    /// See [`CommandQueue::take`].
+    fn take(
+        &mut self,
+        in_flight: usize,
+        most: usize,
+        most_bytes: usize,
+        is_saturated: bool,
+    ) -> Result<Vec<Queued>, Wait> {
         self.wanted = None;
-        let limit = self.tenants.contention(Instant::now());
+        let now = Instant::now();
+        let limit = self.tenants.contention(now);
         if limit.is_some() && in_flight > 0 {
-            return None;
+            return Err(Wait::Commands);
         }
-        let least = in_flight.clamp(1, MAX_QUEUED_COMMANDS);
+        let least = in_flight.clamp(1, ENOUGH as usize);
         if self.len() < least {
             self.wanted = Some(least);
-            return None;
+            return Err(Wait::Commands);
+        }
+        if limit.is_none() && self.gathering.waits(self.work, is_saturated, now) {
+            self.wanted = Some(ENOUGH as usize);
+            return Err(Wait::Gathering);
         }
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while taken.len() < most
@@ -119,17 +143,19 @@ impl Waiting {
             && let Some(next) = self.priority.pop_front().or_else(|| self.tenants.pop(limit))
         {
             bytes += next.bytes;
+            self.work -= next.work;
             taken.push(next);
         }
         self.bytes -= bytes;
-        Some(taken)
+        self.gathering.taken(taken.len());
+        Ok(taken)
     }
 }
 
 /// A new queue.
 pub fn queue() -> (QueueSender, CommandQueue) {
     let (wake, woken) = mpsc::channel(1);
-    let queue = CommandQueue { waiting: Arc::default(), woken };
+    let queue = CommandQueue { waiting: Arc::default(), woken, api_runtime: None };
     (QueueSender { waiting: Arc::clone(&queue.waiting), shares: Shares::new(SHARE_COMMANDS), wake }, queue)
 }
 
@@ -188,6 +214,7 @@ impl QueueSender {
             return Err(Full);
         }
         waiting.bytes += bytes;
+        waiting.work += work;
         match tenant {
             Some(tenant) => waiting.tenants.push(tenant, queued, work, is_new_work, Instant::now()),
             None => waiting.priority.push_back(queued),
@@ -213,10 +240,17 @@ impl QueueSender {
 }
 
 impl CommandQueue {
+    /// Lets commands gather into larger entries while the threads of `runtime` are saturated.
+    #[must_use]
+    pub fn fed_by(mut self, runtime: &Handle) -> Self {
+        self.api_runtime = Some(runtime.metrics());
+        self
+    }
+
     /// Waits for the commands of the next entry, and takes them up to the limits. None: all senders are gone.
     ///
     /// An entry costs each node about the same regardless of size, so an additional one must carry as many commands as
-    /// are `in_flight`. The caller starts a new wait when that number changes.
+    /// are `in_flight`, up to [`ENOUGH`]. The caller starts a new wait when that number changes.
     pub(super) async fn take(
         &mut self,
         in_flight: usize,
@@ -226,10 +260,13 @@ impl CommandQueue {
         // The queue may never be empty.
         tokio::task::coop::consume_budget().await;
         loop {
-            if let Some(taken) = self.waiting.lock().take(in_flight, most, most_bytes) {
-                return Some(taken);
+            let is_saturated = self.api_runtime.as_ref().is_some_and(is_saturated);
+            let taken = self.waiting.lock().take(in_flight, most, most_bytes, is_saturated);
+            match taken {
+                Ok(taken) => return Some(taken),
+                Err(Wait::Commands) => self.woken.recv().await?,
+                Err(Wait::Gathering) => timeout(RECHECK, self.woken.recv()).await.unwrap_or(Some(()))?,
             }
-            self.woken.recv().await?;
         }
     }
 
@@ -339,6 +376,21 @@ mod tests {
         assert_eq!(take(&mut queue, 2), []);
         assert_eq!(take(&mut queue, 0), [quiet]);
         assert_eq!(take(&mut queue, 0), [batch]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn commands_gather_for_a_bounded_time_unless_a_quiet_namespace_waits() {
+        // The test's own thread is working whenever the queue checks it.
+        let (sender, queue) = queue();
+        let (mut queue, create) = (queue.fed_by(&Handle::current()), create_in("a", client()));
+        for (pushed, taken) in [(1, 1), (200, 200), (255, 0), (1, 256), (3, 0)] {
+            push(&sender, &create, pushed);
+            assert_eq!(take(&mut queue, 0).len(), taken);
+        }
+        assert_eq!(queue.take(0, 100, MAX_QUEUED_BYTES).await.unwrap().len(), 3);
+        let quiet = create_in("b", client());
+        push(&sender, &quiet, 1);
+        assert_eq!(take(&mut queue, 0), [quiet]);
     }
 
     #[tokio::test]
