@@ -12,7 +12,8 @@ pub const MAX_JOB_INPUT_BYTES: usize = 512 * 1024;
 pub const MAX_JOB_FILES: usize = 64;
 /// The highest limit for a job's stdout, and for its stderr, with which both fit into one entry.
 pub const MAX_JOB_OUTPUT_BYTES: u32 = 256 * 1024;
-/// The most bytes of all jobs, as [`crate::Job::bytes`] counts them. Every control node holds them in memory.
+/// The most bytes of all jobs, as [`crate::Job::bytes`] counts them. Every control node holds them in memory. From cluster
+/// version 17, the fixed part of a finished job does not count, because the number of jobs is limited too.
 pub const MAX_JOB_BYTES: u64 = 1 << 30;
 /// The same limit for a job with [`crate::JobOptions`], whose result may be a blob. Agents and gateways hold it in memory.
 const MAX_BLOB_OUTPUT_BYTES: u32 = 16 << 20;
@@ -20,6 +21,9 @@ const MAX_BLOB_OUTPUT_BYTES: u32 = 16 << 20;
 const MAX_JOB_BLOBS: usize = 2_048;
 /// The size of one of them, and of all. An agent keeps them on its disk while the job runs.
 pub(crate) const MAX_JOB_BLOB_BYTES: (u64, u64) = (1 << 30, 8 << 30);
+/// The most jobs, whose records take about 3.6 GiB. A cluster runs up to 1,280 jobs at once, and this holds an hour of
+/// their results if each takes a second.
+pub(crate) const MAX_JOBS: u64 = 5_000_000;
 const MAX_TAG_BYTES: usize = 63;
 const MAX_URL_BYTES: usize = 2_048;
 const MIN_TIME_LIMIT: i64 = 1_000_000;

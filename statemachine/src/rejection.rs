@@ -10,6 +10,7 @@ use uuid::Uuid;
 use crate::access::SshKeyId;
 use crate::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
 use crate::image_name::BlobDigest;
+use crate::job_limits::MAX_JOBS;
 use crate::limits::{
     MAX_AGENTS, MAX_KEPT_BYTES, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES, STREAM_WINDOW, Violation,
 };
@@ -226,9 +227,10 @@ pub enum Rejection {
     /// There is no such job.
     #[error("there is no job {0}; a finished job is deleted after its retention")]
     JobNotFound(String),
-    /// The jobs have reached their memory limit.
+    /// The jobs have reached the limit of their bytes or of their number.
     #[error(
-        "the cluster's jobs have reached their limit of 1 GiB; wait for some to finish, or delete results"
+        "the cluster's jobs have reached their limit of 1 GiB or of {MAX_JOBS} jobs; wait for some to finish, delete \
+         results, or submit jobs with a shorter retention"
     )]
     TooManyJobs,
     /// There is no such SSH key.

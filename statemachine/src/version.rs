@@ -67,6 +67,9 @@ pub const PRESSURE_SINCE: u32 = 17;
 /// The first version in which the request table is limited by its bytes.
 pub(crate) const REQUEST_BYTES_SINCE: u32 = 17;
 
+/// The first version in which the records of finished jobs are limited by their number.
+pub(crate) const JOB_COUNT_SINCE: u32 = 17;
+
 /// The first version that has a default egress policy.
 pub(crate) const DEFAULT_POLICY_SINCE: u32 = 17;
 

@@ -9,7 +9,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::{Label, SandboxId, SandboxName, Timestamp};
 use crate::job::{JobEvent, JobInput, JobNeeds, JobResult, RunMemory, Verdict};
-use crate::job_limits::{MAX_JOB_BLOB_BYTES, MAX_JOB_BYTES, check_job};
+use crate::job_limits::{MAX_JOB_BLOB_BYTES, MAX_JOB_BYTES, MAX_JOBS, check_job};
 use crate::limits::{MAX_BULK_BYTES, MAX_DURATION_NANOS};
 use crate::rejection::Rejection;
 use crate::shared_spec::SharedSpec;
@@ -130,14 +130,26 @@ impl Draft {
             );
             return Err(Rejection::invalid("task", rule));
         }
-        let namespace = &create.spec.name.namespace;
-        let (all, own) = self.state().job_bytes(namespace);
-        if all > MAX_JOB_BYTES {
+        self.check_job_table(&create.spec.name.namespace, MAX_JOBS, MAX_JOB_BYTES)?;
+        Ok(outcome)
+    }
+
+    /// Fails if the jobs exceed one of these limits, or the caller's share of it.
+    pub(crate) fn check_job_table(
+        &self,
+        namespace: &Label,
+        max_jobs: u64,
+        max_bytes: u64,
+    ) -> Result<(), Rejection> {
+        let state = self.state();
+        let (count, (all, own)) = (state.jobs().len() as u64, state.charged_job_bytes(namespace));
+        if count > max_jobs || all > max_bytes {
             return Err(Rejection::TooManyJobs);
         }
         let what = "bytes of jobs, where an unfinished job reserves twice its output limit";
-        self.check_share(what, all, MAX_JOB_BYTES, |_| own)?;
-        Ok(outcome)
+        self.check_share(what, all, max_bytes, |_| own)?;
+        let what = "jobs, where a finished job counts until its retention ends";
+        self.check_share(what, count, max_jobs, |_| state.job_count(namespace))
     }
 
     fn finish_job(&mut self, cause: &mut Cause, id: &SandboxId, result: &JobResult) -> Outcome {

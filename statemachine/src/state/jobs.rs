@@ -14,6 +14,7 @@ use crate::ids::{Digest, Label, SandboxId, SandboxName, Timestamp};
 use crate::image_name::BlobDigest;
 use crate::job::{JobCallback, JobInput, JobNote, JobResult};
 use crate::limits::MAX_REASON_BYTES;
+use crate::version::JOB_COUNT_SINCE;
 
 /// What a job takes beside its input or output, including the text of an error.
 const RECORD_BYTES: usize = MAX_REASON_BYTES + 512;
@@ -203,6 +204,14 @@ impl State {
     /// The bytes of all jobs, and of those of one namespace.
     pub(crate) fn job_bytes(&self, namespace: &Label) -> (u64, u64) {
         (self.jobs.bytes, self.jobs.namespace_bytes.get(namespace))
+    }
+
+    /// The part of [`Self::job_bytes`] that counts towards [`crate::MAX_JOB_BYTES`].
+    pub(crate) fn charged_job_bytes(&self, namespace: &Label) -> (u64, u64) {
+        let (all, own) = self.job_bytes(namespace);
+        let record = if self.cluster_version() < JOB_COUNT_SINCE { 0 } else { FINISHED_BYTES as u64 };
+        let own_finished = self.job_count(namespace) - self.jobs.unfinished.get(namespace);
+        (all - record * self.jobs.ends.len() as u64, own - record * own_finished)
     }
 
     /// The finished jobs whose retention is over at `now`, oldest first.

@@ -12,7 +12,7 @@ use super::error::Error;
 use super::{archive, callbacks, status, submissions};
 use crate::extract::Path;
 
-/// The cluster limits the bytes of jobs, not their number. This many small submissions fit into a namespace's share.
+/// The queue is limited by the bytes of its jobs. This many small submissions fit into a namespace's share.
 const NOMINAL_QUEUE_SIZE: u32 = 3500;
 
 pub(super) async fn languages(call: Call) -> Json<Value> {

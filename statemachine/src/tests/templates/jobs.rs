@@ -252,6 +252,46 @@ fn a_lone_namespace_gets_its_share_of_the_memory_of_jobs_and_results_count_less(
     assert_eq!(job.bytes(), 768);
 }
 
+/// A cluster with seven finished jobs, each with four bytes of output.
+fn with_results(cluster_version: u32) -> World {
+    let mut world = World::of_version(cluster_version);
+    world.must(job_agent("a1", 8));
+    for index in 0..7 {
+        let id = world.submitted(create("job"), &index.to_string());
+        world.settle();
+        world.must(finish(&id, "done"));
+    }
+    world
+}
+
+#[test]
+fn finished_jobs_are_limited_by_their_number_and_their_output() {
+    for (version, bytes) in [(16, 7 * (768 + 4)), (17, 7 * 4)] {
+        let world = with_results(version);
+        let draft = Draft::new(world.state, world.now);
+        let check = |jobs, bytes| draft.check_job_table(&label("default"), jobs, bytes);
+        assert_eq!(check(7, bytes), Ok(()));
+        assert_eq!(check(6, bytes), Err(Rejection::TooManyJobs));
+        assert_eq!(check(7, bytes - 1), Err(Rejection::TooManyJobs));
+    }
+    assert!(Rejection::TooManyJobs.to_string().contains("1 GiB or of 5000000 jobs"));
+}
+
+#[test]
+fn a_namespace_gets_a_share_of_both_limits_of_jobs() {
+    let mut world = with_results(CLUSTER_VERSION);
+    let [owner, neighbour] = ["default", "other"].map(|namespace| world.user(namespace));
+    let mut draft = Draft::new(world.state, world.now);
+    draft.principal = Some(owner.into());
+    assert_eq!(draft.check_job_table(&label("default"), 16, 64), Ok(()));
+    for (jobs, bytes, limit) in [(14, 64, "limit of 14 jobs"), (16, 56, "limit of 56 bytes")] {
+        let error = draft.check_job_table(&label("default"), jobs, bytes).unwrap_err().to_string();
+        assert!(error.contains(limit), "{error}");
+    }
+    draft.principal = Some(neighbour.into());
+    assert_eq!(draft.check_job_table(&label("other"), 14, 56), Ok(()));
+}
+
 fn with_callback(url_bytes: usize) -> Command {
     let callback = Some(JobCallback::new("u".repeat(url_bytes)).into());
     let mut sandbox = create("job");
