@@ -100,6 +100,21 @@ fn what_can_never_fit_is_rejected_and_the_queue_is_bounded() {
 }
 
 #[test]
+fn a_job_larger_than_every_agent_is_demand_until_a_larger_agent_joins() {
+    let mut world = judge(16);
+    let (large, small) = (job(&mut world, 8_001), job(&mut world, 100));
+    assert_eq!((waits(&world, &large), waits(&world, &small)), (true, false));
+    assert!(world.state.sandbox(&large).unwrap().status.reason.contains("insufficient total capacity"));
+    assert_eq!(world.state.pool_demands().next().unwrap().1.waiting.memory_bytes, 8_001);
+
+    let mut larger = AgentSpec::clone(&world.state.agent(&agent_id("a1")).unwrap().spec);
+    (larger.agent_id, larger.capacity.memory_bytes) = (agent_id("a2"), 16_000);
+    world.must(Command::RegisterAgent(Box::new(larger)));
+    world.settle();
+    assert_eq!(world.state.sandbox(&large).unwrap().status.phase, Phase::Running);
+}
+
+#[test]
 fn a_large_job_blocks_smaller_ones_while_it_waits_for_jobs() {
     let mut world = limited(300);
     world.must(make(sized(create("a/box"), 100)));
