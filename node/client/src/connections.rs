@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use sandkeeper_transport::tls::Dialer;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::{Channel, Endpoint};
 
 /// A silent host is abandoned after this time, so that the next server is tried well within the default deadline.
@@ -23,6 +24,10 @@ const STREAM_FRAME_BYTES: u32 = 512 * 1024;
 /// How many dedicated connections are kept after their streams have ended.
 const SPARE_CONNECTIONS: usize = 8;
 
+/// How many log streams get a heartbeat every second, and so notice a frozen server early. The heartbeats of further
+/// streams back off while they are idle.
+pub(crate) const STEADY_HEARTBEATS: usize = 4;
+
 /// A control node and the connections to it.
 #[derive(Clone, Debug)]
 pub(crate) struct Server {
@@ -38,6 +43,7 @@ pub(crate) struct Connections {
     /// Never empty.
     shared: Arc<Mutex<Vec<Shared>>>,
     spare: Arc<Mutex<Vec<Channel>>>,
+    steady_heartbeats: Arc<Semaphore>,
 }
 
 /// A dedicated connection that can serve another stream later, which saves the handshakes.
@@ -69,11 +75,22 @@ impl Connections {
     /// A pool that connects on first use.
     pub(crate) fn new(endpoint: Endpoint, dialer: Dialer) -> Self {
         let first = (dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT), Arc::new(()));
-        Self { endpoint, dialer, shared: Arc::new(Mutex::new(vec![first])), spare: Arc::default() }
+        Self {
+            endpoint,
+            dialer,
+            shared: Arc::new(Mutex::new(vec![first])),
+            spare: Arc::default(),
+            steady_heartbeats: Arc::new(Semaphore::new(STEADY_HEARTBEATS)),
+        }
     }
 
     pub(crate) fn dialer(&self) -> &Dialer {
         &self.dialer
+    }
+
+    /// One of the [`STEADY_HEARTBEATS`], if any is free.
+    pub(crate) fn steady_heartbeat(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.steady_heartbeats).try_acquire_owned().ok()
     }
 
     /// A shared connection with a slot for one more call.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sandkeeper_proto::v1::{StreamLogsRequest, StreamLogsResponse};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Status, Streaming};
 
@@ -12,7 +13,7 @@ use crate::client::{Client, LONGEST_TIMEOUT, Retry, Span};
 use crate::error::ClientError;
 use crate::failure::{AGENT_NOT_CONNECTED, Failure, THROTTLED, UPGRADE_REQUIRED, upgrade_required};
 
-/// The first and the longest interval between the heartbeats of an idle stream with positions. Each is twice the last.
+/// The first and the longest interval between the heartbeats of an idle stream that backs off. Each is twice the last.
 const FIRST_HEARTBEAT: Duration = Duration::from_secs(1);
 const LAST_HEARTBEAT: Duration = Duration::from_secs(8);
 /// When a heartbeat is this late, the stream moves to another server.
@@ -49,6 +50,8 @@ struct Open {
     first: Option<StreamLogsResponse>,
     /// The time until the next heartbeat. Zero before the first message.
     heartbeat: Duration,
+    /// `None`: its heartbeats back off.
+    steady: Option<OwnedSemaphorePermit>,
 }
 
 impl LogStream {
@@ -172,7 +175,8 @@ impl LogStream {
     }
 
     async fn call(&self, server: usize) -> Result<Open, Status> {
-        let mut request = StreamLogsRequest { heartbeat_backoff: true, ..self.request.clone() };
+        let steady = self.client.server(server).connections.steady_heartbeat();
+        let mut request = StreamLogsRequest { heartbeat_backoff: steady.is_none(), ..self.request.clone() };
         // `since` is an age, so it grows while the call is retried. An invalid one is left for the server to reject.
         if let Some(Ok(since)) = request.since.map(Duration::try_from) {
             request.since = since.saturating_add(self.began.elapsed()).try_into().ok();
@@ -180,11 +184,11 @@ impl LogStream {
         let channel = self.client.metadata.attach(self.client.server(server).connections.dedicated());
         let mut stream = crate::stubs::sandbox(channel).stream_logs(request).await?.into_inner();
         if self.request.position.is_empty() {
-            return Ok(Open { server, stream, first: None, heartbeat: Duration::ZERO });
+            return Ok(Open { server, stream, first: None, heartbeat: Duration::ZERO, steady });
         }
         match stream.message().await? {
             Some(first) if !first.position.is_empty() => {
-                Ok(Open { server, stream, first: Some(first), heartbeat: FIRST_HEARTBEAT })
+                Ok(Open { server, stream, first: Some(first), heartbeat: FIRST_HEARTBEAT, steady })
             }
             _ => Err(upgrade_required("cannot resume the log: the control node or the agent is too old")),
         }
@@ -201,12 +205,20 @@ impl Open {
         let received =
             if has_heartbeats { timeout(self.heartbeat + LATE, next).await.ok()? } else { next.await };
         self.heartbeat = match &received {
-            Ok(Some(message)) if message.data.is_empty() => {
+            Ok(Some(message)) if message.data.is_empty() && self.steady.is_none() => {
                 (2 * self.heartbeat).clamp(FIRST_HEARTBEAT, LAST_HEARTBEAT)
             }
             _ => FIRST_HEARTBEAT,
         };
         Some(received)
+    }
+}
+
+#[cfg(test)]
+impl LogStream {
+    /// The silence after which the open stream moves to another server.
+    pub(crate) fn silence_limit(&self) -> Option<Duration> {
+        self.open.as_ref().map(|open| open.heartbeat + LATE)
     }
 }
 

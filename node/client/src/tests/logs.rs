@@ -4,6 +4,7 @@ use sandkeeper_proto::v1::{StreamLogsRequest, StreamLogsResponse};
 use tonic::Status;
 
 use super::fake::Fake;
+use crate::connections::STEADY_HEARTBEATS;
 use crate::{Client, LogStream};
 
 fn chunk(data: &str, position: &str) -> StreamLogsResponse {
@@ -62,4 +63,28 @@ async fn a_gap_is_counted_and_a_refusal_ends_the_stream() {
     assert_eq!((logs.next().await.unwrap().unwrap(), logs.gaps()), (b"one".to_vec(), 0));
     assert_eq!((logs.next().await.unwrap().unwrap(), logs.gaps()), (Vec::new(), 1));
     assert_eq!(logs.next().await.unwrap_err().code(), Some(tonic::Code::NotFound));
+}
+
+#[tokio::test]
+async fn heartbeats_back_off_only_beyond_the_first_streams() {
+    let fake = Fake::start().await;
+    let client = Client::builder().servers([&fake.address]).build().unwrap();
+    let open_idle = async |backs_off: bool, seconds: u64| {
+        // The gap makes `next` return while the stream is idle.
+        let mut heartbeats = vec![Ok(chunk("", "1")); 4];
+        heartbeats.push(Ok(StreamLogsResponse { gap: true, ..chunk("", "2") }));
+        fake.script().logs.push_back(heartbeats);
+        let mut logs = client.logs(StreamLogsRequest::default()).await.unwrap();
+        logs.next().await.unwrap();
+        assert_eq!(fake.script().log_requests.pop().unwrap().heartbeat_backoff, backs_off);
+        assert_eq!(logs.silence_limit().unwrap().as_secs(), seconds);
+        logs
+    };
+    let mut streams = Vec::new();
+    for _ in 0..STEADY_HEARTBEATS {
+        streams.push(open_idle(false, 4).await);
+    }
+    open_idle(true, 11).await;
+    drop(streams);
+    open_idle(false, 4).await;
 }
