@@ -2,8 +2,10 @@
 //!
 //! The kernel adds a process's `oom_score_adj` to its share of the memory in thousandths, and kills the highest sum.
 //! Without a memory limit, the workload and tasks get 1000. With one, tasks get less than 1000 minus the limit's share, so
-//! their sum stays below 1000. Within such a sandbox, tasks rank above the workload, and that above the supervisor. The
-//! distances shrink as the limit approaches the whole memory, so the size of a process then decides.
+//! their sum stays below 1000.
+//!
+//! When a sandbox reaches its own limit, the kernel counts shares of that limit. Tasks must then rank far above the
+//! workload, and that above the supervisor. This takes most of the range, so a limit counts only up to [`MAX_SHARE`].
 
 use std::sync::LazyLock;
 
@@ -13,8 +15,10 @@ use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use crate::supply;
 
 const MAX: i32 = 1_000;
-/// Tasks are this many times as far above the supervisor as the workload is.
-const TASK_FACTOR: i32 = 5;
+/// How far tasks are above the workload, if the supervisor's score is 0.
+const TASK_DISTANCE: i32 = 800;
+/// A task with a larger share of the host's memory can rank above a small process without a limit.
+const MAX_SHARE: i32 = 150;
 
 /// A container would inherit containerd's score, often -999, and be killed last. A process cannot go below a positive
 /// score that it started with, though.
@@ -34,7 +38,7 @@ pub(super) fn of_workload(sandbox: &SandboxSpec, hierarchy: &Hierarchy) -> i32 {
 
 fn with_limit(limit: u64, total: u64) -> i32 {
     let share = limit.saturating_mul(1_000).div_ceil(total.max(1)).min(1_000) as i32;
-    (*SUPERVISOR + ((MAX - 1 - share - *SUPERVISOR) / TASK_FACTOR).max(1)).min(MAX)
+    (*SUPERVISOR + MAX - 1 - TASK_DISTANCE - share.min(MAX_SHARE)).min(MAX)
 }
 
 /// The score of commands, build steps and cases beside a workload with this score.
@@ -42,7 +46,7 @@ pub(super) fn of_tasks(workload: i32) -> i32 {
     match workload - *SUPERVISOR {
         // Release 0.2.0 or earlier has started the container.
         ..=0 => MAX,
-        above => (*SUPERVISOR + above * TASK_FACTOR).min(MAX),
+        above => (above + TASK_DISTANCE).clamp(workload.min(MAX), MAX),
     }
 }
 
@@ -53,10 +57,17 @@ mod tests {
     #[test]
     fn a_process_within_a_limit_ranks_below_any_without_one() {
         assert_eq!(of_tasks(MAX), MAX);
-        for share in 1..MAX - TASK_FACTOR - *SUPERVISOR {
-            let workload = with_limit(share as u64, 1_000);
-            assert!(*SUPERVISOR < workload && workload < of_tasks(workload));
-            assert!(of_tasks(workload) + share < MAX, "{share}");
+        for share in 1..=MAX {
+            assert!(of_tasks(with_limit(share as u64, 1_000)) + share.min(MAX_SHARE) < MAX, "{share}");
+        }
+    }
+
+    #[test]
+    fn tasks_rank_far_above_the_workload_under_any_limit() {
+        for limit in [1, 100, 500, 999, 1_000, 2_000] {
+            let workload = with_limit(limit, 1_000);
+            assert!(workload - *SUPERVISOR > 40, "{limit}");
+            assert!(of_tasks(workload) - workload >= 800 - *SUPERVISOR, "{limit}");
         }
     }
 }
