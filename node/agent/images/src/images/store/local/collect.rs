@@ -11,6 +11,7 @@ use std::time::SystemTime;
 use sandkeeper_agent_base::files;
 use uuid::Uuid;
 
+use super::names::Named;
 use super::{BLOBS, LAYERS, PARTIAL, Store, TMP, found, is_at};
 use crate::images::KEPT_FOR;
 
@@ -24,6 +25,21 @@ impl Store {
             file.unlock()?;
         }
         self.collect()
+    }
+
+    /// Backdates what a name references. A pull that was killed after it wrote the name has not ended its lease.
+    pub(super) fn backdate(&self, named: &Named) -> io::Result<()> {
+        let mut entries: Vec<_> = named.blobs.iter().map(|digest| self.path(BLOBS, digest)).collect();
+        for layer in self.list(LAYERS)? {
+            if named.layers.iter().any(|top| self.path(LAYERS, top) == layer.with_extension("")) {
+                entries.extend(self.below(&layer)?);
+                entries.push(layer);
+            }
+        }
+        for path in entries {
+            found(File::open(path).and_then(|entry| entry.set_modified(SystemTime::UNIX_EPOCH)))?;
+        }
+        Ok(())
     }
 
     /// The names of the images whose top layer a container or a pull has locked.

@@ -86,7 +86,13 @@ impl Store {
     }
 
     pub(in crate::images) fn forget(&self, name: &str) -> io::Result<bool> {
-        let existed = found(fs::remove_file(self.name_path(name)))?.is_some();
+        let path = self.name_path(name);
+        // A damaged name can be removed too.
+        let record = read_record::<Named>(&path).ok().flatten();
+        let existed = found(fs::remove_file(path))?.is_some();
+        if let Some(record) = record {
+            self.backdate(&record)?;
+        }
         self.collect()?;
         Ok(existed)
     }
@@ -117,5 +123,35 @@ impl Store {
         }
         let keys = |digests: BTreeSet<String>| digests.iter().map(|digest| self.scope.key(digest)).collect();
         Ok((keys(blobs), keys(layers)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_agent_base::userns::IdMap;
+    use sandkeeper_volumes::Reserve;
+
+    use super::*;
+    use crate::images::store::local::{BLOBS, LAYERS};
+
+    #[test]
+    fn removing_an_image_frees_it_although_its_lease_never_ended() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::new(&dir.path().join("images"), IdMap::Identity, Reserve::default());
+        store.create().unwrap();
+        // The second blob and layer belong to an interrupted pull.
+        for key in ["sha256:a", "sha256:b"] {
+            fs::write(store.path(BLOBS, key), "").unwrap();
+            fs::create_dir(store.path(LAYERS, key)).unwrap();
+        }
+        let record = serde_json::json!({
+            "version": 1, "name": "app", "media_type": "", "digest": "sha256:a", "size": 0, "evictable": true,
+            "updated": 0, "blobs": ["sha256:a"], "layers": ["sha256:a"],
+        });
+        fs::write(store.name_path("app"), record.to_string()).unwrap();
+        assert!(store.forget("app").unwrap());
+        for kind in [BLOBS, LAYERS] {
+            assert_eq!(store.list(kind).unwrap(), [store.path(kind, "sha256:b")]);
+        }
     }
 }
