@@ -114,6 +114,8 @@ fn stall(connections: &[Raw], count: usize, path: &'static str, body: &Bytes) ->
         let mut transport = connection.transport();
         let frames = stream::iter([Ok::<_, Status>(Frame::data(body.clone()))]).chain(stream::pending());
         let request = http::Request::post(path).header("content-type", "application/grpc");
+        // On a busy machine, the default deadline would end a call before its body has arrived.
+        let request = request.header("grpc-timeout", "10M");
         let request = request.body(Body::new(StreamBody::new(frames))).unwrap();
         async move {
             poll_fn(|cx| Service::<http::Request<Body>>::poll_ready(&mut transport, cx)).await.unwrap();
