@@ -14,6 +14,7 @@ def create(_):
 
 
 def test_each_create_gets_its_own_sandbox():
+    Path(os.environ["OWNERS"]).touch()  # Starts the timeout for the creates.
     with ThreadPoolExecutor(20) as pool:
         ids = list(pool.map(create, range(20)))
     assert len(set(ids)) == 20

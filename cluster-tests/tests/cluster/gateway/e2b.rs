@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use cluster_tests::{Cluster, ClusterOptions, eventually};
+use cluster_tests::{Cluster, ClusterOptions, LONG, eventually, eventually_for};
 use sandkeeper_client::v1;
 use serde_json::{Value, json};
 
@@ -51,8 +51,14 @@ async fn twenty_identical_creates_make_twenty_sandboxes_while_the_leader_is_kill
     let (gate, owners) = (cluster.folder().join("gate"), cluster.folder().join("owners"));
     create_gated_template(&cluster, &gate).await;
     let scripts = Scripts::new(&cluster, &gateways).env("GATE", &gate).env("OWNERS", &owners);
+    // The script needs no plugin, and pytest would compile each from its source.
+    let scripts = scripts.env("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1");
 
     let kill = async {
+        eventually_for(5 * LONG, "the script has started", || {
+            std::future::ready(std::fs::read(&owners).map_err(|error| error.to_string()))
+        })
+        .await;
         let in_flight = until_count(&cluster, 20).await;
         assert!(in_flight.iter().all(|sandbox| sandbox.phase() == v1::Phase::Allocated), "{in_flight:?}");
         let leader = cluster.wait_leader().await;
