@@ -21,6 +21,7 @@ mod scenarios_of_many;
 mod script;
 mod streams;
 mod templates;
+mod version_17;
 mod volumes;
 pub(crate) mod world;
 

@@ -1,0 +1,65 @@
+//! The bytes of cluster version 17 that its golden file lacks. Never change them.
+
+use std::fmt::Debug;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::golden::hex;
+use super::world::*;
+use crate::wait::{Need, Undo};
+use crate::*;
+
+/// Checks the end of a value's encoding. The bytes behind a tagged field fix its position.
+#[track_caller]
+fn assert_tail<T: Debug + PartialEq + Serialize + DeserializeOwned>(value: &T, tail: &str) {
+    let bytes = encoding::encode(value);
+    assert!(hex(&bytes).ends_with(&tail.replace(' ', "")), "{} does not end with {tail}", hex(&bytes));
+    assert_eq!(&decode::<T>(&bytes).unwrap(), value);
+}
+
+#[test]
+fn the_event_of_a_wait_keeps_its_bytes() {
+    let need =
+        Need { is_new: true, resources: Resources { cpu_millis: 2, memory_bytes: 3 }, storage_bytes: 5 };
+    for (quota, undo, until, bytes) in [
+        (Some(need), Some(Undo::Remove), Some(Timestamp(4)), "2c 0101020305 0100 0108"),
+        (None, Some(Undo::Stop), None, "2c 00 0101 00"),
+        (None, Some(Undo::Idle), None, "2c 00 0102 00"),
+        (None, None, None, "2c 00 00 00"),
+    ] {
+        assert_tail(&EventKind::SandboxQueued { wait: Wait { quota, undo }, until }, bytes);
+    }
+}
+
+#[test]
+fn records_with_a_wait_or_pressure_keep_their_bytes() {
+    let mut world = World::new();
+    world.must(Command::RegisterAgent(Box::new(agent("a1", 1))));
+    let mut record = Agent::clone(world.state.agent(&agent_id("a1")).unwrap());
+    (record.pressure, record.revision) = (Pressure::of(&["memory", "disk"]), 9);
+    assert_tail(&record, "ff114603 09 000000 00 00");
+
+    world.must(Command::CreateSandbox(Box::new(create("web"))));
+    let mut status = Status::clone(&world.state.sandbox_named(&name("web")).unwrap().status);
+    (status.wait, status.revision) = (Wait { quota: None, undo: Some(Undo::Idle) }.stored(), 9);
+    assert_tail(&status, "ff1151000102 09");
+}
+
+#[test]
+fn the_disk_limit_of_builds_keeps_its_bytes() {
+    let limit = Some(7);
+    assert_tail(&SandboxOptions { build_disk_bytes: limit, ..SandboxOptions::default() }, "ff114707 00 00");
+    assert_tail(&SandboxRules { max_build_disk_bytes: limit, ..SandboxRules::default() }, "ff114707 00");
+    assert_tail(
+        &RulesChange { max_build_disk_bytes: Some(limit), ..RulesChange::default() },
+        "ff11470107 00",
+    );
+}
+
+#[test]
+fn a_queue_timeout_and_a_shortage_keep_their_bytes() {
+    assert_tail(&CreateSandbox { queue: Some(4), ..create("web") }, "ff115008 00 00 00 3c 00");
+    let shortage = Shortage { under_pressure: Some(2), held: Some(()), ..Shortage::default() };
+    assert_tail(&shortage, "ff114602 00000000 ff1152 0000000000");
+}
