@@ -61,7 +61,7 @@ impl From<InvalidAddress> for Status {
 /// This node's connections, one per peer address. Each is opened on first use and reconnects automatically.
 pub struct Peers {
     local: Arc<LocalNode>,
-    /// Raft's runtime, which drives all connections, so that client load cannot delay them.
+    /// Raft's runtime, which drives its connections, so that client load cannot delay them.
     runtime: Handle,
     dialer: Dialer,
     channels: Mutex<HashMap<String, Channel>>,
@@ -128,7 +128,7 @@ impl Peers {
         if let Some(channel) = channels.get(address) {
             return Ok(channel.clone());
         }
-        let channel = self.dial(address)?;
+        let channel = self.dial(address, &self.runtime)?;
         if channels.len() >= MAX_CHANNELS {
             channels.clear();
         }
@@ -176,12 +176,25 @@ impl Peers {
     /// # Errors
     /// If the address is malformed.
     pub fn separate_client(&self, address: &str, to: NodeId) -> Result<PeerClient, InvalidAddress> {
-        Ok(self.introduce(self.dial(&self.current_address(to, address))?, Some(to)))
+        self.client_on(&self.runtime, address, to)
+    }
+
+    /// Like [`Self::separate_client`], with a connection that `runtime` drives.
+    ///
+    /// # Errors
+    /// If the address is malformed.
+    pub fn client_on(
+        &self,
+        runtime: &Handle,
+        address: &str,
+        to: NodeId,
+    ) -> Result<PeerClient, InvalidAddress> {
+        Ok(self.introduce(self.dial(&self.current_address(to, address), runtime)?, Some(to)))
     }
 
     /// A client of whichever node `address` leads to now, over a new connection.
     pub(super) fn fresh_client(&self, address: &str) -> Result<PeerClient, InvalidAddress> {
-        Ok(self.introduce(self.dial(address)?, None))
+        Ok(self.introduce(self.dial(address, &self.runtime)?, None))
     }
 
     fn introduce(&self, channel: Channel, to: Option<NodeId>) -> PeerClient {
@@ -191,12 +204,12 @@ impl Peers {
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    fn dial(&self, address: &str) -> Result<Channel, InvalidAddress> {
+    fn dial(&self, address: &str, runtime: &Handle) -> Result<Channel, InvalidAddress> {
         let endpoint = endpoint(address, KEEPALIVE)
             .map_err(|source| InvalidAddress { address: address.to_owned(), source })?
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
-        let _runtime = self.runtime.enter();
+        let _runtime = runtime.enter();
         Ok(self.dialer.connect_lazy_direct(endpoint, CONNECT_TIMEOUT))
     }
 }

@@ -12,6 +12,7 @@ use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_proto::internal::{ForwardRequest, ForwardResponse};
 use sandkeeper_statemachine::Request;
 use sandkeeper_telemetry::trace::{Span, SpanKind};
+use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -126,7 +127,10 @@ impl Link {
 type Stream = (mpsc::Sender<ForwardRequest>, Streaming<ForwardResponse>);
 
 async fn open(peers: &Peers, leader: NodeId, member: &Member) -> Result<Stream, String> {
-    let mut client = peers.client(&member.peer_address, Some(leader)).map_err(|error| error.to_string())?;
+    // On Raft's connection, each command and each response would pass through another thread.
+    let mut client = peers
+        .client_on(&Handle::current(), &member.peer_address, leader)
+        .map_err(|error| error.to_string())?;
     let (outbound, requests) = mpsc::channel(256);
     let opened = timeout(OPENING, client.forward(ReceiverStream::new(requests))).await;
     let answers = opened
