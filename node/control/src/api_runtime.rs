@@ -3,6 +3,9 @@
 //! A task keeps its thread until it yields. Clients and agents create thousands of tasks, and some are long (a page of a list,
 //! an inventory of 4,096 sandboxes). A Raft heartbeat queued behind them would be late, and a healthy leader would be voted out.
 //! On its own threads, Raft competes with them only for CPU time, which the kernel shares fairly.
+//!
+//! Multiplexed writes have a second such runtime. The leader serves them all, and they would otherwise compete with its agents
+//! for half of the CPUs.
 
 use std::io;
 use std::thread::available_parallelism;
@@ -21,13 +24,13 @@ pub fn runtime_builder() -> Builder {
     builder
 }
 
-/// The number of worker threads for each of a control node's two runtimes: about one per CPU in total. More would mostly wake
+/// The number of worker threads for each of a control node's runtimes: one for every two CPUs. More threads would mostly wake
 /// each other, which is expensive on a virtual machine.
 pub fn worker_threads() -> usize {
     available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2))
 }
 
-/// The runtime for all work that clients and agents cause. Dropping it cancels the remaining tasks without waiting.
+/// A runtime for work that clients and agents cause. Dropping it cancels the remaining tasks without waiting.
 pub(crate) struct ApiRuntime {
     /// `None` only during the drop.
     runtime: Option<Runtime>,
@@ -39,10 +42,8 @@ impl ApiRuntime {
     ///
     /// # Errors
     /// If threads cannot be started.
-    pub(crate) fn start() -> io::Result<Self> {
-        // The leader serves all multiplexed writes and drives all agents. With one thread, a second CPU would often idle.
-        let threads = available_parallelism().map_or(1, |cpus| worker_threads().max(2).min(cpus.get()));
-        let runtime = runtime_builder().worker_threads(threads).thread_name("front").build()?;
+    pub(crate) fn start(name: &str) -> io::Result<Self> {
+        let runtime = runtime_builder().worker_threads(worker_threads()).thread_name(name).build()?;
         let handle = runtime.handle().clone();
         Ok(Self { runtime: Some(runtime), handle })
     }

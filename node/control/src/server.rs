@@ -192,7 +192,8 @@ async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), Serv
     if allowed < LEAST_FILES {
         return Err(ServerError::OpenFiles { allowed });
     }
-    let api_runtime = ApiRuntime::start().map_err(ServerError::Threads)?;
+    let api_runtime = ApiRuntime::start("front").map_err(ServerError::Threads)?;
+    let writes_runtime = ApiRuntime::start("writes").map_err(ServerError::Threads)?;
     // Bind first, so that two nodes on one machine detect the conflict before touching the disk.
     let listeners = Listeners::bind(&config, &api_runtime).await?;
     advertise_bound_port(&mut config.advertise_api, &listeners.api);
@@ -212,7 +213,7 @@ async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), Serv
     info!(name = %config.name, node_id = raft.local().node_id, data_dir = %config.data_dir.display(), "started");
     drop(starting);
 
-    let parts = Parts::start(&config, &raft, listeners, log_stats, secrets, &api_runtime);
+    let parts = Parts::start(&config, &raft, listeners, log_stats, secrets, [&api_runtime, &writes_runtime]);
     let ended = parts.watch(&config, &raft, &cancel).await;
     info!("this node is shutting down");
     let stopped = parts.stop(&raft).await;
@@ -233,22 +234,23 @@ struct Parts {
 }
 
 impl Parts {
-    /// Raft, its peers and the decider run on the calling runtime. Everything else runs on `threads`.
+    /// Raft, its peers and the decider run on the calling runtime. Multiplexed writes run on the second of `runtimes`, and
+    /// everything else on the first.
     fn start(
         config: &Config,
         raft: &RaftNode,
         listeners: Listeners,
         log: LogStore,
         secrets: Secrets,
-        threads: &ApiRuntime,
+        runtimes: [&ApiRuntime; 2],
     ) -> Self {
-        let threads = threads.handle();
+        let [threads, writes] = runtimes.map(ApiRuntime::handle);
         let (stop_api, stop_core, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         let (mut servers, fatal) = (JoinSet::new(), &raft.local().fatal);
         let metrics = Arc::new(Metrics::new());
         let (queue, queued) = decider::queue();
-        let queued = queued.fed_by(threads);
+        let queued = queued.fed_by(threads).fed_by(writes);
         let commands = Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone());
         let (knowledge, clocks) = (LeaderKnowledge::new(config.placement), Clocks::default());
         let sessions = Sessions::new(config.max_tunnels);
@@ -378,7 +380,7 @@ impl Parts {
         let peers = peers.with_pages(Arc::new(api::PeerPages { api: api.clone(), threads: threads.clone() }));
         let peers = peers.serve(listeners.peer, stop_core.clone());
         servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });
-        let served = api::serve(listeners.api, api, gate, stop_api.clone());
+        let served = api::serve_with_runtime(listeners.api, api, gate, writes.clone(), stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving clients failed: {error}")) };
         servers.spawn_on(served, threads);
         let pages = http::Pages {

@@ -71,7 +71,7 @@ use sandkeeper_telemetry::trace::Span;
 use sandkeeper_transport::shares::Pool;
 use scope::Scope;
 pub use serve::health::{PUBLIC_SERVICES, public_descriptors};
-pub use serve::{MAX_STREAMS, serve};
+pub use serve::{MAX_STREAMS, serve, serve_with_runtime};
 use tokio::sync::Semaphore;
 use tokio::sync::watch::Sender;
 use tokio::time::{Instant, interval, timeout};

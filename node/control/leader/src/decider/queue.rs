@@ -87,8 +87,8 @@ pub struct QueueSender {
 pub struct CommandQueue {
     waiting: Arc<Mutex<Waiting>>,
     woken: mpsc::Receiver<()>,
-    /// The runtime that submits most commands.
-    api_runtime: Option<RuntimeMetrics>,
+    /// The runtimes that submit most commands.
+    feeders: Vec<RuntimeMetrics>,
 }
 
 #[derive(Debug, Default)]
@@ -155,7 +155,7 @@ impl Waiting {
 /// A new queue.
 pub fn queue() -> (QueueSender, CommandQueue) {
     let (wake, woken) = mpsc::channel(1);
-    let queue = CommandQueue { waiting: Arc::default(), woken, api_runtime: None };
+    let queue = CommandQueue { waiting: Arc::default(), woken, feeders: Vec::new() };
     (QueueSender { waiting: Arc::clone(&queue.waiting), shares: Shares::new(SHARE_COMMANDS), wake }, queue)
 }
 
@@ -243,7 +243,7 @@ impl CommandQueue {
     /// Lets commands gather into larger entries while the threads of `runtime` are saturated.
     #[must_use]
     pub fn fed_by(mut self, runtime: &Handle) -> Self {
-        self.api_runtime = Some(runtime.metrics());
+        self.feeders.push(runtime.metrics());
         self
     }
 
@@ -260,7 +260,7 @@ impl CommandQueue {
         // The queue may never be empty.
         tokio::task::coop::consume_budget().await;
         loop {
-            let is_saturated = self.api_runtime.as_ref().is_some_and(is_saturated);
+            let is_saturated = self.feeders.iter().any(is_saturated);
             let taken = self.waiting.lock().take(in_flight, most, most_bytes, is_saturated);
             match taken {
                 Ok(taken) => return Some(taken),

@@ -17,7 +17,9 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::multiplex_service_server::MultiplexService;
 use sandkeeper_transport::ConnectionInfo;
 use sandkeeper_transport::shares::{Permit, Pool};
+use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinError, JoinSet, yield_now};
+use tokio_util::task::AbortOnDropHandle;
 use tonic::body::Body;
 use tonic::{Code, Request, Response, Status, Streaming};
 
@@ -37,12 +39,14 @@ pub(super) struct Multiplex {
     api: Api,
     services: Services,
     sessions: Pool,
+    /// Runs the sessions and their writes.
+    runtime: Handle,
 }
 
 impl Multiplex {
-    pub(super) fn new(api: Api, services: Services) -> Self {
+    pub(super) fn new(api: Api, services: Services, runtime: Handle) -> Self {
         let sessions = Pool::new(MAX_SESSIONS, "write sessions of this node", "make plain calls");
-        Self { api, services, sessions }
+        Self { api, services, sessions, runtime }
     }
 }
 
@@ -73,8 +77,12 @@ impl MultiplexService for Multiplex {
             announced_term: None,
             _permit: permit,
         };
-        let responses = futures::stream::try_unfold(session, |mut session| async move {
-            session.next().await.map(|response| response.map(|response| (response, session)))
+        let runtime = self.runtime.clone();
+        let responses = futures::stream::try_unfold(Box::new(session), move |mut session| {
+            let next = AbortOnDropHandle::new(runtime.spawn(async move {
+                session.next().await.map(|response| response.map(|response| (response, session)))
+            }));
+            async move { next.await.unwrap_or_else(|_| Err(fault("the task of a write session failed"))) }
         });
         Ok(Response::new(responses.boxed()))
     }

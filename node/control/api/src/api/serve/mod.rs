@@ -37,6 +37,7 @@ use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_telemetry::trace::grpc::ServerLayer;
 use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
 use tokio::net::TcpListener;
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -78,6 +79,20 @@ pub async fn serve<A: AgentService>(
     listener: TcpListener,
     api: Api,
     agents: A,
+    stop: CancellationToken,
+) -> io::Result<()> {
+    serve_with_runtime(listener, api, agents, Handle::current(), stop).await
+}
+
+/// Like [`serve`], and runs multiplexed writes on `writes_runtime`.
+///
+/// # Errors
+/// As [`serve`].
+pub async fn serve_with_runtime<A: AgentService>(
+    listener: TcpListener,
+    api: Api,
+    agents: A,
+    writes_runtime: Handle,
     stop: CancellationToken,
 ) -> io::Result<()> {
     let (reporter, health) = tonic_health::server::health_reporter();
@@ -131,7 +146,8 @@ pub async fn serve<A: AgentService>(
         .add_service(BlobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClusterServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES));
-    let multiplex = Multiplex::new(api, Services::new(layers.service(routes.clone().prepare())));
+    let multiplex =
+        Multiplex::new(api, Services::new(layers.service(routes.clone().prepare())), writes_runtime);
     let server = grpc_server(LIMITS, KEEPALIVE)
         .layer(MapRequestLayer::new(move |request| ingress.request(request)))
         .layer(MapResponseLayer::new(oversized::translate_response))
