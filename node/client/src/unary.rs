@@ -82,9 +82,9 @@ impl Client {
                     Err(failure) => attempts.failed(failure, kind.retry).await?,
                 }
             }
-            let (server, response) = self
-                .keep_calling(attempts, kind, request, |transport, request| send(transport, path, request))
-                .await?;
+            // Boxed, because it is large and a multiplexed write does not need it.
+            let send = |transport, request| send(transport, path, request);
+            let (server, response) = Box::pin(self.keep_calling(attempts, kind, request, send)).await?;
             Ok((self.server(server).address.as_str(), response))
         })
     }

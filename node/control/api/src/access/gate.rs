@@ -86,7 +86,7 @@ impl Gate {
         };
         let caller = match caller {
             Some(caller) => caller,
-            None if self.confirm(CONFIRM_TIMEOUT).await => self.check(presented, rule)?,
+            None if Box::pin(self.confirm(CONFIRM_TIMEOUT)).await => self.check(presented, rule)?,
             None => return Err(self.0.raft.outside().map_or(Denial::Stale, Denial::Outside)),
         };
         Ok(caller)

@@ -27,8 +27,8 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
-    Actor, AgentStatus, Capabilities, Command, Pressure, ReportedState, Request, Sandbox, SandboxId, State,
-    Term,
+    Actor, AgentSpec, AgentStatus, Capabilities, Command, Pressure, ReportedState, Request, Sandbox,
+    SandboxId, State, Term,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -124,6 +124,8 @@ pub struct Worker {
     /// heartbeat was acknowledged yet, or they are reported idle too soon after a resume.
     undecided: BTreeSet<SandboxId>,
     registering: bool,
+    /// A cluster version and a recorded spec that are known to match the session, so they need no comparison.
+    registered: Option<(u32, Arc<AgentSpec>)>,
     /// The pressure in the newest heartbeat.
     pressure: Option<Pressure>,
     /// A command that records the pressure is in flight.
@@ -178,6 +180,7 @@ impl Worker {
             wants_report: BTreeSet::new(),
             undecided: BTreeSet::new(),
             registering: false,
+            registered: None,
             pressure: None,
             reporting_pressure: false,
             heartbeat: 0,
@@ -262,6 +265,8 @@ impl Worker {
             }
             return;
         }
+        let record = state.agent(&self.session.spec.agent_id);
+        self.registered = record.map(|record| (state.cluster_version(), Arc::clone(&record.spec)));
         self.acknowledge(state);
         self.report_pressure(state);
         self.reseal_authority(state);
@@ -277,10 +282,12 @@ impl Worker {
 
     /// Whether the state has the agent as it is now. After a cluster upgrade it may lack fields, and is registered again.
     fn is_registered(&self, state: &State) -> bool {
-        let spec = self.session.spec.as_recorded(state.cluster_version());
-        state
-            .agent(&spec.agent_id)
-            .is_some_and(|record| *record.spec == *spec && record.status == AgentStatus::Ready)
+        let Some(record) = state.agent(&self.session.spec.agent_id) else { return false };
+        let version = state.cluster_version();
+        let is_known =
+            matches!(&self.registered, Some((at, spec)) if *at == version && Arc::ptr_eq(spec, &record.spec));
+        record.status == AgentStatus::Ready
+            && (is_known || *record.spec == *self.session.spec.as_recorded(version))
     }
 
     /// Reconciles the marked items.

@@ -185,7 +185,7 @@ impl Commands {
     }
 
     async fn attempt(&self, request: &Arc<Request>, deadline: Instant) -> Forwarded {
-        let Inner { queue, raft, link, .. } = &*self.inner;
+        let Inner { queue, raft, .. } = &*self.inner;
         // A node that was just elected holds the command until its decider starts.
         if raft.leader_id() == Some(raft.local().node_id) {
             let queued = queue.push(Arc::clone(request), deadline, None);
@@ -194,6 +194,12 @@ impl Commands {
                 Err(full) => Forwarded::from(Err(full)),
             };
         }
+        // Boxed, because every caller's future would otherwise contain it.
+        Box::pin(self.forward(request, deadline)).await
+    }
+
+    async fn forward(&self, request: &Arc<Request>, deadline: Instant) -> Forwarded {
+        let Inner { raft, link, .. } = &*self.inner;
         // Wait for a leader without polling: thousands of commands would slow down the election.
         tokio::select! {
             biased;

@@ -87,7 +87,7 @@ impl Api {
         let replica = self.parts().raft.replica();
         if replica.look(|view| convert::lacks_agent(sandbox, &view.state)) {
             // If the wait fails, respond with what is known.
-            let _ = replica.reach_revision(sandbox.status.revision, deadline).await;
+            let _ = Box::pin(replica.reach_revision(sandbox.status.revision, deadline)).await;
         }
         replica.look(|view| convert::sandbox(sandbox, &view.state))
     }
@@ -134,7 +134,7 @@ impl Api {
         let began = Instant::now();
         let written = match (waits_for, self.submit(Arc::clone(request), deadline).await?) {
             (Some(key), Outcome::Sandbox { sandbox, revision, duplicate }) => {
-                let (running, at) = self.until_it_runs(&sandbox, revision, &key, deadline).await?;
+                let (running, at) = Box::pin(self.until_it_runs(&sandbox, revision, &key, deadline)).await?;
                 if sandbox.spec.template.is_claimed()
                     && self.parts().raft.replica().look(|view| view.state.is_claim_with_egress(&sandbox))
                 {
