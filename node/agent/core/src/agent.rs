@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::OptionFuture;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ledger::Ledger;
 use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
@@ -21,7 +22,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_telemetry::trace::Span;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::control_nodes::ControlNodes;
@@ -244,6 +245,7 @@ impl<R: Runtime> Loop<R> {
         let mut messages = Vec::with_capacity(BATCH);
         loop {
             let sleep = self.time_to_deadline();
+            let reports_due = OptionFuture::from(self.executor.reports_due.map(sleep_until));
             tokio::select! {
                 () = token.cancelled() => return Ok(()),
                 _ = self.mailbox.recv_many(&mut messages, BATCH) => {
@@ -257,6 +259,7 @@ impl<R: Runtime> Loop<R> {
                 }
                 Some(exited) = self.exited.recv() => self.handle_exit(exited).await?,
                 () = self.executor.volumes_changed() => {}
+                Some(()) = reports_due => {}
                 () = tokio::time::sleep(sleep.unwrap_or_default()), if sleep.is_some() => {
                     self.plan(Input::Tick, BootTime::now()).await?;
                 }

@@ -29,6 +29,7 @@ use sandkeeper_async::Backoff;
 use sandkeeper_proto::v1;
 use sandkeeper_transport::shares::Pool;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -45,6 +46,8 @@ use crate::wire;
 
 /// How long runtime calls may continue during shutdown.
 const LATE_CALLS: Duration = Duration::from_secs(4);
+/// How long the report that a start has begun may wait. A start that finishes sooner needs one report instead of two.
+const REPORT_DELAY: Duration = Duration::from_millis(50);
 /// The initial and maximum backoff after a failed runtime call.
 const FIRST_PAUSE: Duration = Duration::from_millis(200);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
@@ -75,6 +78,8 @@ pub(crate) struct Executor<R> {
     links: BTreeMap<u64, Link>,
     /// Generations with changes not yet reported to the leader.
     unreported: BTreeSet<(String, u64)>,
+    /// When those must be reported, if they are delayed.
+    pub(crate) reports_due: Option<Instant>,
     /// For log readers: cancelled when the sandbox's output ends.
     endings: HashMap<String, CancellationToken>,
     /// Cancels each sandbox's readiness probe.
@@ -142,6 +147,7 @@ impl<R: Runtime> Executor<R> {
             ledger: Arc::new(Mutex::new(parts.ledger)),
             links: BTreeMap::new(),
             unreported: BTreeSet::new(),
+            reports_due: None,
             endings: HashMap::new(),
             probes: HashMap::new(),
             repeated_probes: HashMap::new(),
@@ -316,6 +322,7 @@ impl<R: Runtime> Executor<R> {
                 );
                 // A refusal names the last processed command. Report the effects of earlier commands first, or the
                 // leader would treat unreported sandboxes as absent.
+                self.reports_due = Some(Instant::now());
                 self.flush();
                 self.send(refusal.session, vec![wire::refusal(&refusal)]);
             }
@@ -349,17 +356,35 @@ impl<R: Runtime> Executor<R> {
             changed
         });
         self.meter.publish(&self.state);
+        let leader = self.state.fence.leader();
+        let inventory = leader.and_then(|(session, _)| self.volumes.as_mut()?.report(session));
+        if inventory.is_none() && self.delays_reports() {
+            return;
+        }
+        self.reports_due = None;
         let news = std::mem::take(&mut self.unreported);
         // Without a leader, no report is needed: the next one asks for the inventory.
-        let Some((session, processed)) = self.state.fence.leader() else { return };
+        let Some((session, processed)) = leader else { return };
         let reports = news
             .iter()
             .map(|(id, generation)| wire::report(&self.state, id, *generation, &self.host))
             .collect();
         self.send(session, wire::reports(self.state.fence.term, processed, reports));
-        if let Some(inventory) = self.volumes.as_mut().and_then(|volumes| volumes.report(session)) {
-            self.send(session, vec![inventory]);
+        self.send(session, inventory.into_iter().collect());
+    }
+
+    /// All reports wait or none, because each message covers every command that was processed before it.
+    fn delays_reports(&mut self) -> bool {
+        let is_starting = |(id, generation): &(String, u64)| {
+            self.state.table.get(id).is_some_and(|sandbox| {
+                sandbox.generation == *generation && matches!(sandbox.phase, Phase::Creating { .. })
+            })
+        };
+        if self.unreported.is_empty() || !self.unreported.iter().all(is_starting) {
+            return false;
         }
+        let now = Instant::now();
+        now < *self.reports_due.get_or_insert(now + REPORT_DELAY)
     }
 
     fn apply_volume_plan(&mut self, source: PlanSource, plan: v1::VolumePlan) {

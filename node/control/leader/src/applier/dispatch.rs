@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use sandkeeper_control_consensus::history::History;
 use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
 use sandkeeper_control_consensus::raft::LeaderTerm;
@@ -12,10 +13,11 @@ use sandkeeper_statemachine::{
     AccessEvent, AgentId, EgressEvent, Event, EventKind, SandboxId, SnapshotEvent, VolumeEvent, VolumeId,
 };
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use super::pacing::{LARGE_ENTRY, Pacing};
 use crate::sessions::{DirtyVolumes, Sessions};
 use crate::waiters::Waiters;
 
@@ -43,10 +45,17 @@ pub struct Wakes {
 /// the state.
 pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: CancellationToken) {
     let mut at = replica.revision();
+    let mut pacing = Pacing::default();
     loop {
+        for (agent, id) in pacing.take_due(Instant::now()) {
+            if let Some(session) = wakes.sessions.get(&agent) {
+                session.dirty.mark(&id);
+            }
+        }
         let newer = history.wait_newer(at, Instant::now() + IDLE);
         tokio::select! {
             () = stop.cancelled() => return,
+            Some(()) = OptionFuture::from(pacing.due().map(sleep_until)) => continue,
             result = newer => match result {
                 Ok(()) => {}
                 Err(WaitError::Timeout { .. }) => continue,
@@ -62,7 +71,9 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                         wakes.metrics.sandbox_ends.get_or_create(&OneLabel { name: "how", value: how }).inc();
                     });
                     if leads {
-                        events.iter().for_each(|event| wake(event, &replica, &wakes.sessions));
+                        let urgent =
+                            events.iter().filter(|event| events.len() < LARGE_ENTRY || !pacing.defers(event));
+                        urgent.for_each(|event| wake(event, &replica, &wakes.sessions));
                     }
                     for (id, _) in events.iter().filter_map(|event| event.header.subject.sandbox.as_ref()) {
                         wakes.waiters.wake(id);

@@ -10,6 +10,7 @@
 pub mod dispatch;
 mod egress_plan;
 pub mod losses;
+mod pacing;
 mod pause;
 mod reconcile;
 mod recovery;
