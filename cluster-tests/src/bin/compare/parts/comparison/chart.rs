@@ -13,7 +13,7 @@ const PANEL_WIDTH: usize = 430;
 /// The height of a panel's title and of the gap below its bars.
 const PANEL_FRAME: usize = 62;
 const LINE_HEIGHT: usize = 24;
-const LABEL_WIDTH: usize = 158;
+const LABEL_WIDTH: usize = 170;
 const LONGEST_BAR: f64 = 195.0;
 
 /// The image has a background of its own, so it is readable on light and dark pages.
