@@ -11,7 +11,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 30] = [
+const FILES: [&str; 31] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
@@ -36,6 +36,7 @@ const FILES: [&str; 30] = [
     "sandkeeper/v1/secret.proto",
     "sandkeeper/v1/agent_volume.proto",
     "sandkeeper/v1/agent.proto",
+    "sandkeeper/v1/store_relay.proto",
     "sandkeeper/v1/cluster.proto",
     "sandkeeper/v1/access.proto",
     "sandkeeper/v1/namespace.proto",
@@ -97,6 +98,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         .bytes(".sandkeeper.v1.ForwardPortResponse")
         .bytes(".sandkeeper.v1.UploadBlobRequest")
         .bytes(".sandkeeper.v1.DownloadBlobResponse")
+        .bytes(".sandkeeper.v1.ReadObjectResponse")
+        .bytes(".sandkeeper.v1.CreateObjectRequest")
         .bytes(".sandkeeper.v1.MultiplexedWrite")
         .bytes(".sandkeeper.v1.MultiplexedResult")
         .btree_map(".sandkeeper")
