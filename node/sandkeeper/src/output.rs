@@ -19,11 +19,11 @@ use crate::json::Shown;
 use crate::{logging, redact};
 
 /// Progress is reported for work that takes longer than this.
-const PROGRESS_AFTER: Duration = Duration::from_secs(2);
+pub const PROGRESS_AFTER: Duration = Duration::from_secs(2);
 /// The refresh interval of spinners and bars.
-const BAR_EVERY: Duration = Duration::from_millis(120);
+pub const BAR_EVERY: Duration = Duration::from_millis(120);
 /// The interval between progress lines when standard error is not a terminal.
-const PROGRESS_EVERY: Duration = Duration::from_secs(30);
+pub const PROGRESS_EVERY: Duration = Duration::from_secs(30);
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]

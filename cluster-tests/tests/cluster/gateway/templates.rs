@@ -2,6 +2,7 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
+use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::{Cluster, ClusterOptions, Process, command_of, eventually, eventually_for};
@@ -116,6 +117,11 @@ fn base_is_installed_from_a_mirror() {
         let offline = with_credentials(&install).args(&flags).arg("--build-network=none").output().unwrap();
         let names_the_cause = String::from_utf8_lossy(&offline.stderr).contains("give sandboxes egress");
         assert!(!offline.status.success() && names_the_cause, "{offline:?}");
+        let error = String::from_utf8_lossy(&offline.stderr);
+        let (_, logs) = error.rsplit_once("`sandkeeper ").unwrap();
+        assert!(cluster.cli(logs.split('`').next().unwrap()).await.contains("] USER 0:0"));
+        let unreachable = cluster.try_cli("template install base --base-image 127.0.0.1:1/debian:13").await;
+        unreachable.failed_saying(&["cannot reach 127.0.0.1:1", "--base-image"]);
 
         cluster.cli(&format!("template create base --image {BASE} --env KEPT=yes -- exit 1")).await;
         run(with_credentials(&install).args(&flags));
@@ -125,7 +131,7 @@ fn base_is_installed_from_a_mirror() {
 
 #[test]
 #[ignore = "needs root, crun and debootstrap"]
-fn dev_installs_base_at_its_start() {
+fn dev_installs_base_once_and_keeps_it_warm() {
     let work = tempfile::tempdir().unwrap();
     let archive = debian_archive(work.path());
     alone(move || async move {
@@ -134,21 +140,56 @@ fn dev_installs_base_at_its_start() {
         let mut cluster =
             Cluster::prepare(ClusterOptions { nodes: 1, agents: 0, ..Default::default() }).await;
         fs::set_permissions(cluster.folder(), Permissions::from_mode(0o711)).unwrap();
-        let mut dev = command_of(cluster.binary());
-        dev.args(["dev", "--nodes=1", "--agents=1", "--runtime=oci", "--install=base"]).args(flags);
-        dev.args(World::agent_flags()).arg(format!("--base-port={}", ports.socket(0).port()));
-        dev.arg("--base-image").arg(archive).arg("--data-dir").arg(cluster.folder().join("dev"));
-        let log = cluster.folder().join("dev.log");
-        let mut dev = Process::start(dev, &log);
-        eventually_for(Duration::from_mins(6), "`dev` is ready", || {
-            let printed = fs::read_to_string(&log).unwrap();
-            assert!(!dev.has_ended(), "{printed}");
-            std::future::ready(if printed.contains("Ready in") { Ok(()) } else { Err(printed) })
-        })
-        .await;
-        cluster.nodes[0].api = ports.socket(0).to_string();
-        cluster.nodes[0].process = Some(dev);
-        assert_eq!(cluster.cli("run --template base -- id -un; hello").await.trim(), "user\nhello from apt");
-        assert_eq!(cluster.nodes[0].process.take().unwrap().terminate(), Some(0));
+        let (binary, folder) = (cluster.binary().to_owned(), cluster.folder().to_owned());
+        let dev = |base_image: &str| {
+            let mut dev = command_of(&binary);
+            dev.args(["dev", "--nodes=1", "--agents=1", "--runtime=oci", "--install=base", "--warm-min=1"]);
+            dev.args(&flags)
+                .args(World::agent_flags())
+                .arg(format!("--base-port={}", ports.socket(0).port()));
+            dev.args(["--base-image", base_image, "--data-dir"]).arg(folder.join("dev"));
+            dev
+        };
+        let (archive, unreachable) = (archive.to_str().unwrap(), "127.0.0.1:1/debian:13");
+        let build_log = folder.join("dev/logs/build-base.log");
+        let fails_saying = |command: &mut Command, parts: &[&str]| {
+            let output = command.output().unwrap();
+            let error = String::from_utf8_lossy(&output.stderr);
+            assert!(
+                output.status.code() == Some(1) && parts.iter().all(|part| error.contains(part)),
+                "{error}"
+            );
+        };
+        fails_saying(&mut dev(unreachable), &["cannot reach 127.0.0.1:1", "--base-image"]);
+        fails_saying(
+            dev(archive).arg("--build-network=none"),
+            &["give sandboxes egress", "logs/build-base.log"],
+        );
+        assert!(fs::read_to_string(&build_log).unwrap().contains("give sandboxes egress"));
+
+        // The second start would fail if it built anything.
+        for (base_image, log) in [(archive, "first.log"), (unreachable, "second.log")] {
+            let log = folder.join(log);
+            let mut process = Process::start(dev(base_image), &log);
+            let printed = eventually_for(Duration::from_mins(6), "`dev` is ready", || {
+                let printed = fs::read_to_string(&log).unwrap();
+                assert!(!process.has_ended(), "{printed}");
+                std::future::ready(if printed.contains("Ready in") { Ok(printed) } else { Err(printed) })
+            })
+            .await;
+            let whole = fs::read_to_string(&build_log).unwrap();
+            assert!(
+                whole.contains("\n  Setting up hello") && !printed.contains("\n  Setting up"),
+                "{printed}"
+            );
+            cluster.nodes[0].api = ports.socket(0).to_string();
+            cluster.nodes[0].process = Some(process);
+            assert!(cluster.cli("template list").await.contains("WARM"), "{printed}");
+            assert_eq!(
+                cluster.cli("run --template base -- id -un; hello").await.trim(),
+                "user\nhello from apt"
+            );
+            assert_eq!(cluster.nodes[0].process.take().unwrap().terminate(), Some(0));
+        }
     });
 }

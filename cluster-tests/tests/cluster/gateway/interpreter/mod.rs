@@ -95,7 +95,7 @@ fn an_ordinary_user_gets_a_chart_from_dev() {
         // The user may be unable to reach the target directory.
         fs::copy(packages.base_image(), folder.join("debian.tar")).unwrap();
         let egress = World::agent_flags();
-        let mut flags = vec!["--install", TEMPLATE, "--base-image", "../debian.tar"];
+        let mut flags = vec!["--install", TEMPLATE, "--warm-min=1", "--base-image", "../debian.tar"];
         flags.extend(egress.iter().chain(&mirror).map(String::as_str));
         let banner = dev.start(&flags).await;
         assert!(!banner.contains("template install"), "{banner}");
@@ -110,6 +110,8 @@ fn an_ordinary_user_gets_a_chart_from_dev() {
             Command::new(std::env::var_os("SANDKEEPER_TEST_PYTHON").unwrap_or_else(|| "python3".into()));
         run(python.args(["-c", example]).envs(variables).current_dir(&folder));
         assert!(fs::read(folder.join("chart.png")).unwrap().starts_with(b"\x89PNG"));
+        let template = dev.cluster.cli(&format!("template get {TEMPLATE}")).await;
+        assert!(template.contains("1 warm, 0 cold"), "{template}");
         dev.end().await;
     });
 }

@@ -10,6 +10,7 @@ use super::build::session;
 use super::view;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::note;
 
 #[derive(Debug, Subcommand)]
 pub enum BuildsCommand {
@@ -82,7 +83,7 @@ pub async fn run(command: BuildsCommand, context: &Context) -> Result<(), CliErr
             let target = build.resolve(context).await?;
             let print = |entry: &v1::BuildLogEntry| output.item(entry, view::log_line);
             if follow {
-                return session::follow(client, target, print).await.map(drop);
+                return session::follow(client, target, print, |message| note(message)).await.map(drop);
             }
             let mut request = v1::ReadBuildLogRequest { r#ref: Some(target), ..Default::default() };
             loop {

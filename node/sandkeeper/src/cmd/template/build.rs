@@ -7,6 +7,7 @@ use sandkeeper_client::{Client, ClientError, Code, v1};
 
 use crate::cmd::image::build::flags::BuildFlags;
 use crate::cmd::image::build::recipe::RecipeArgs;
+use crate::cmd::image::build::report::{Detail, Report};
 use crate::cmd::image::build::session;
 use crate::context::Context;
 use crate::error::CliError;
@@ -46,7 +47,7 @@ pub async fn run(
     context: &Context,
 ) -> Result<v1::GetTemplateResponse, CliError> {
     request.templates = vec![name.clone()];
-    Box::pin(session::run_until_interrupted(&context.client, request, false)).await?;
+    Box::pin(session::run_until_interrupted(&context.client, request, &Report::new(Detail::Log))).await?;
     let target = v1::TemplateRef { namespace: context.namespace(), name };
     Ok(context.client.get_template(target, v1::ReadOptions::default()).await?)
 }

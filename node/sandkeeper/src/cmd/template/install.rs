@@ -1,24 +1,36 @@
 //! Builds the built-in templates, for `template install` and `dev --install`.
 
-use std::time::Duration;
+use std::path::PathBuf;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser};
-use sandkeeper_client::{Client, ClientError, v1};
+use sandkeeper_client::text::escape;
+use sandkeeper_client::{Client, v1};
 use sandkeeper_gateway::builtin;
 
 use super::build::find;
+use crate::cmd::blocking::blocking;
 use crate::cmd::image::build::flags::BuildFlags;
-use crate::cmd::image::build::session;
+use crate::cmd::image::build::report::{Detail, Report};
+use crate::cmd::image::build::session::{self, Failure};
 use crate::cmd::image::import::import;
 use crate::error::CliError;
-use crate::output::note;
 
 /// The name of an image that `--base-image` imports.
 const IMPORTED_BASE: &str = "template-base";
-/// How long the first sandbox of a new template may take to start.
-const FIRST_START: Duration = Duration::from_mins(5);
+/// How many lines of the log an error quotes.
+const TAIL_LINES: usize = 20;
+const BASE_IMAGE_ADVICE: &str = "To use another registry, pass --base-image REGISTRY/debian:13-slim. Without a \
+    registry, pass an archive from `docker save`: --base-image ./debian.tar.";
+
+/// The command that installs a template.
+pub enum Caller {
+    /// A signal cancels the build. The log can be read from the cluster afterwards.
+    TemplateInstall,
+    /// A signal or a failure stops the whole cluster, so the log is written to a file.
+    Dev { log_file: PathBuf },
+}
 
 /// A parser for the name of a built-in template.
 pub fn names() -> PossibleValuesParser {
@@ -34,6 +46,9 @@ pub struct InstallFlags {
     /// Debian-based image to build on. A path that starts with / or . is an archive, which is imported as template-base
     #[arg(long, value_name = "IMAGE", value_parser = NonEmptyStringValueParser::new())]
     base_image: Option<String>,
+    /// What to show of the build: auto for the current step, or plain for the whole log [default: auto]
+    #[arg(long, value_name = "MODE", value_parser = ["auto", "plain"])]
+    progress: Option<String>,
     #[command(flatten)]
     flags: BuildFlags,
 }
@@ -66,48 +81,58 @@ impl InstallFlags {
         Ok(request)
     }
 
-    /// Installs those of the templates that the default namespace lacks.
-    pub async fn install_missing(&self, names: &[String], client: &Client) -> Result<(), CliError> {
-        for name in names {
-            if let Some(template) = find(client, "default", name).await? {
-                if template.spec.is_none_or(|spec| spec.image.is_empty()) {
-                    return Err(CliError::Usage(format!(
-                        "cannot install {name}: the cluster has a template of that name without an image, whose \
-                         sandboxes are not isolated; use another --data-dir, or start without --install and run \
-                         `sandkeeper template install {name}`"
-                    )));
-                }
-                note(format!(
-                    "Template {name} is already installed. `sandkeeper template install {name}` rebuilds it."
-                ));
-            } else {
-                note(format!("Installing template {name}."));
-                session::run(client, self.prepare(name, client, "default").await?).await?;
-                note(format!("Starting template {name} once, so that its image is unpacked."));
-                if let Err(error) = Box::pin(start_once(client, name)).await {
-                    note(format!("warning: cannot start a sandbox of template {name}: {error}"));
-                }
+    /// Runs a request from [`Self::prepare`]. A failure has the end of the log, and says where the rest is.
+    pub async fn build(
+        &self,
+        client: &Client,
+        request: Box<v1::StartBuildRequest>,
+        caller: Caller,
+    ) -> Result<(), CliError> {
+        let v1::BuildRef { namespace, build_id } = request.r#ref.clone().unwrap_or_default();
+        let from_line = from_line(&request);
+        let is_plain = self.progress.as_deref() == Some("plain");
+        let report = Report::new(if is_plain { Detail::Log } else { Detail::Progress });
+        let built = match caller {
+            Caller::TemplateInstall => {
+                Box::pin(session::run_until_interrupted(client, request, &report)).await
             }
+            Caller::Dev { .. } => Box::pin(session::run(client, request, &report)).await,
+        };
+        let log = report.into_log();
+        let whole_log = match caller {
+            Caller::TemplateInstall => {
+                format!("`sandkeeper image builds logs {build_id} -n {namespace}` prints the whole log.")
+            }
+            Caller::Dev { log_file } => save(&log, log_file).await?,
+        };
+        let Err(CliError::Failed(error)) = built else { return built.map(drop) };
+        let failure = error.downcast::<Failure>()?;
+        let mut lines = vec![failure.to_string()];
+        if Some(failure.0.line as usize) == from_line {
+            lines.push(BASE_IMAGE_ADVICE.to_owned());
+        } else if !is_plain && !log.is_empty() && failure.0.exit_code.is_none() {
+            // The message of a failed command already ends with its output.
+            lines.push("The log ends with:".to_owned());
+            lines.extend_from_slice(&log[log.len().saturating_sub(TAIL_LINES)..]);
         }
-        Ok(())
+        lines.push(whole_log);
+        Err(anyhow!(lines.join("\n")).into())
     }
 }
 
-/// Starts a sandbox and terminates it. A user's first create could otherwise outlast the timeout of E2B's SDKs.
-async fn start_once(client: &Client, template: &str) -> Result<(), ClientError> {
-    let request = v1::CreateSandboxRequest {
-        namespace: "default".to_owned(),
-        name: format!("{template}-first-start"),
-        template: template.to_owned(),
-        expiry: FIRST_START.try_into().ok().map(v1::create_sandbox_request::Expiry::Ttl),
-        ..Default::default()
-    };
-    let sandbox_id =
-        client.with_deadline(FIRST_START).create(request).await?.sandbox.unwrap_or_default().sandbox_id;
-    let terminate = v1::TerminateSandboxRequest {
-        r#ref: Some(v1::SandboxRef { sandbox_id, ..Default::default() }),
-        termination_grace: Duration::ZERO.try_into().ok(),
-        ..Default::default()
-    };
-    client.terminate(terminate).await.map(drop)
+/// The line at which a build fails if it cannot get its base image.
+fn from_line(request: &v1::StartBuildRequest) -> Option<usize> {
+    Some(request.recipe.as_ref()?.dockerfile.lines().position(|line| line.starts_with("FROM "))? + 1)
+}
+
+/// Writes a log to a file, and returns a sentence about the result. A full disk must not hide the build's own error.
+async fn save(log: &[String], path: PathBuf) -> Result<String, CliError> {
+    let text = format!("{}\n", escape(&log.join("\n")));
+    blocking(move || {
+        anyhow::Ok(match std::fs::write(&path, text) {
+            Ok(()) => format!("The whole log is in {}", path.display()),
+            Err(error) => format!("Cannot write the whole log to {}: {error}", path.display()),
+        })
+    })
+    .await
 }

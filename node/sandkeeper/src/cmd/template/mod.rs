@@ -1,6 +1,6 @@
 //! `sandkeeper template`.
 
-mod build;
+pub mod build;
 pub mod install;
 mod update;
 mod view;
@@ -180,7 +180,9 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
         TemplateCommand::Install { name, warm_min, flags } => {
             let mut request = flags.prepare(&name, client, &context.namespace()).await?;
             request.warm_min = warm_min;
-            let built = build::run(name, request, context).await?;
+            Box::pin(flags.build(client, request, install::Caller::TemplateInstall)).await?;
+            let target = v1::TemplateRef { namespace: context.namespace(), name };
+            let built = client.get_template(target, v1::ReadOptions::default()).await?;
             output.response(&built, |built| row(&built.template))
         }
         TemplateCommand::List { all_namespaces, shared } => {

@@ -11,6 +11,7 @@ mod ports;
 mod processes;
 mod ready;
 mod security;
+mod templates;
 mod transcript;
 mod volumes;
 mod warm_pools;
@@ -58,7 +59,7 @@ use crate::parse::Confidential;
 #[derive(Args, Clone, Debug)]
 #[command(
     after_help = "Examples:\n  sandkeeper dev\n  sandkeeper dev --data-dir ./cluster --base-port 8600\n  \
-    sandkeeper dev --network-nat --install base\n  sandkeeper dev --runtime oci --runtime-class gvisor=runsc\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
+    sandkeeper dev --data-dir ~/.sandkeeper --network-nat --install base --warm-min 1\n  sandkeeper dev --runtime oci --runtime-class gvisor=runsc\n  sandkeeper dev --runtime qemu\n  sandkeeper dev --secure\n  \
     sandkeeper dev --ssh-template box --ssh-open-signup\n  sandkeeper dev --demo"
 )]
 pub struct DevArgs {
@@ -114,6 +115,10 @@ pub struct DevArgs {
     /// Build these built-in templates at start, unless they exist; comma-separated. Downloads need --network-nat
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = install::names(), conflicts_with = "demo")]
     install: Vec<String>,
+    /// With --install: number of warm instances to keep of each template. `dev` waits for the first [default: 0, or
+    /// unchanged]
+    #[arg(long, value_name = "N", requires = "install", conflicts_with = "demo", value_parser = clap::value_parser!(u32).range(..=1000))]
+    warm_min: Option<u32>,
     /// Run a scripted demo that checks each step, then exit
     #[arg(long)]
     demo: bool,
@@ -159,6 +164,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         secure,
         https: false,
         install: Vec::new(),
+        warm_min: None,
         install_flags: Box::default(),
         demo: false,
         log_level: "warn".to_owned(),
@@ -293,7 +299,7 @@ async fn session(args: &DevArgs, cluster: &mut Cluster, transcript: &mut Transcr
     note(cluster.layout().announcement());
     let took = cluster.start().await? + cluster.start_gateway().await?;
     let installing = Instant::now();
-    Box::pin(args.install_flags.install_missing(&args.install, &cluster.client)).await?;
+    Box::pin(templates::install(args, &cluster.client, &cluster.layout().logs())).await?;
     let banner = cluster.welcome(took + installing.elapsed(), !args.install.is_empty()).await?;
     Pipe::Stdout.write(format!("{banner}\n")).await?;
     loop {

@@ -5,6 +5,7 @@ pub mod flags;
 mod git;
 mod options;
 pub mod recipe;
+pub mod report;
 mod secrets;
 pub mod session;
 mod source;
@@ -18,6 +19,7 @@ use sandkeeper_client::v1;
 use self::docker::DockerFlags;
 use self::flags::BuildFlags;
 use self::recipe::RecipeArgs;
+use self::report::{Detail, Report};
 use super::view;
 use crate::cmd::blocking::blocking;
 use crate::context::Context;
@@ -79,7 +81,8 @@ pub async fn run(args: BuildArgs, context: &Context) -> Result<(), CliError> {
             .response(&started, |started| started.build.clone().unwrap_or_default().build_id);
     }
     let quiet = args.quiet || matches!(args.progress.as_deref(), Some("quiet" | "none"));
-    let built = session::run_until_interrupted(&context.client, request, quiet).await?;
+    let report = Report::new(if quiet { Detail::Quiet } else { Detail::Log });
+    let built = session::run_until_interrupted(&context.client, request, &report).await?;
     let v1::Build { images, digest, .. } = built.build.clone().unwrap_or_default();
     let id = format!("{}@{digest}", images.first().map_or("", String::as_str));
     let metadata = serde_json::json!({"containerimage.digest": digest, "image.name": images.join(",")});

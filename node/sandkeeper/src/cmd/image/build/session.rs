@@ -1,13 +1,28 @@
 //! Starts a build, follows its log, and cancels it.
 
+use std::fmt;
+
 use anyhow::anyhow;
 use sandkeeper_client::v1::{self, BuildStatus};
 use sandkeeper_client::{Client, ClientError};
 
+use super::report::{Detail, Report};
 use crate::cmd::image::view;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
 use crate::output::note;
+
+/// The error of a build that has run and failed.
+#[derive(Debug)]
+pub struct Failure(pub v1::BuildFailure);
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the build failed: {}", view::without_styles(&self.0.message))
+    }
+}
+
+impl std::error::Error for Failure {}
 
 /// Starts a build. Registry logins were not asked for, so they are dropped if the cluster cannot use them.
 pub async fn start(
@@ -41,30 +56,32 @@ pub async fn start(
     }
 }
 
-/// Runs a build, with its log on standard error. Fails if the build does.
+/// Runs a build. Fails if the build does.
 pub async fn run(
     client: &Client,
     request: Box<v1::StartBuildRequest>,
+    report: &Report,
 ) -> Result<v1::GetBuildResponse, CliError> {
     let target = request.r#ref.clone().unwrap_or_default();
     start(client, request).await?;
-    show(client, target, false).await
+    show(client, target, report).await
 }
 
-/// Like [`run`], and cancels the build on Ctrl-C or SIGTERM. `quiet`: only the warnings of the log are printed.
+/// Like [`run`], and cancels the build on Ctrl-C or SIGTERM.
 pub async fn run_until_interrupted(
     client: &Client,
     request: Box<v1::StartBuildRequest>,
-    quiet: bool,
+    report: &Report,
 ) -> Result<v1::GetBuildResponse, CliError> {
     let target = request.r#ref.clone().unwrap_or_default();
     let mut interrupt = Interrupt::listen()?;
     // A signal waits for this call, so that the cancellation cannot overtake it.
     start(client, request).await?;
     let signal = tokio::select! {
-        built = show(client, target.clone(), quiet) => return built,
+        built = show(client, target.clone(), report) => return built,
         signal = interrupt.received() => signal,
     };
+    report.clear();
     let build = interrupt.unless(cancel(client, target)).await?.build.unwrap_or_default();
     let outcome =
         if build.status() == BuildStatus::Succeeded { "had already succeeded" } else { "was cancelled" };
@@ -78,18 +95,24 @@ pub async fn cancel(client: &Client, target: v1::BuildRef) -> Result<v1::GetBuil
     client.get_build(target, v1::ReadOptions::default()).await
 }
 
-async fn show(client: &Client, target: v1::BuildRef, quiet: bool) -> Result<v1::GetBuildResponse, CliError> {
+async fn show(
+    client: &Client,
+    target: v1::BuildRef,
+    report: &Report,
+) -> Result<v1::GetBuildResponse, CliError> {
     let v1::BuildRef { namespace, build_id } = target.clone();
-    if !quiet {
+    if report.detail() != Detail::Quiet {
         note(format!("Started build {build_id}."));
     }
     let print = |entry: &v1::BuildLogEntry| {
-        if !quiet || entry.kind() == v1::BuildLogKind::Warning {
-            note(view::log_line(entry));
-        }
+        report.push(entry);
         Ok(())
     };
-    let built = Box::pin(follow(client, target, print)).await;
+    let built = tokio::select! {
+        built = Box::pin(follow(client, target, print, |message| report.note(message))) => built,
+        never = report.refresh() => match never {},
+    };
+    report.clear();
     if matches!(built, Err(CliError::Client(_))) {
         note(format!(
             "The build may still be running. Follow it with `sandkeeper image builds logs -f {build_id} -n {namespace}`."
@@ -98,11 +121,12 @@ async fn show(client: &Client, target: v1::BuildRef, quiet: bool) -> Result<v1::
     built
 }
 
-/// Prints a build's log until it has finished. Fails if the build does.
+/// Prints a build's log until it has finished, and passes the reasons why it waits to `waiting`. Fails if the build does.
 pub async fn follow(
     client: &Client,
     target: v1::BuildRef,
     print: impl Fn(&v1::BuildLogEntry) -> Result<(), CliError>,
+    waiting: impl Fn(&str),
 ) -> Result<v1::GetBuildResponse, CliError> {
     let (mut log, mut header, mut build) = (client.follow_build(target), None, v1::Build::default());
     while let Some(part) = log.next().await? {
@@ -110,16 +134,12 @@ pub async fn follow(
         let before = std::mem::replace(&mut build, part.build.unwrap_or_default());
         if build.status() == BuildStatus::Waiting && !build.reason.is_empty() && build.reason != before.reason
         {
-            note(format!("The build is waiting: {}", build.reason));
+            waiting(&format!("The build is waiting: {}", build.reason));
         }
         header = part.header;
     }
     if build.status() != BuildStatus::Succeeded {
-        return Err(anyhow!(
-            "the build failed: {}",
-            view::without_styles(&build.failure.unwrap_or_default().message)
-        )
-        .into());
+        return Err(anyhow::Error::new(Failure(build.failure.unwrap_or_default())).into());
     }
     Ok(v1::GetBuildResponse { header, build: Some(build) })
 }
