@@ -12,15 +12,21 @@ image:
 # text or json.
 logFormat: text
 
-# A Secret whose keys become environment variables of control nodes and agents, such as AWS_ACCESS_KEY_ID. It is for
-# the setting volume_store. Agents must not be able to read backups, so put credentials for those in server.env.
+# Like server.storeCredentialsSecret, but agents get it too, and use the volume store directly. Each agent can then
+# reach every volume. These credentials must not reach the backups.
 storeCredentialsSecret: ""
+
+# Renders templates/restore.yaml. It is only for `helm template`; see "Restore" in docs/operate/kubernetes.md.
+restore: false
 
 server:
   # Read "Scale the control nodes" in docs/operate/kubernetes.md before you change this in a running cluster.
   replicas: 3
   # Default: RELEASE-server-tls.
   tlsSecret: ""
+  # A Secret with the variables for volume_store and backup_store, such as AWS_ACCESS_KEY_ID. Only control nodes get it.
+  # They relay the data of volumes for the agents, unless those have the top-level storeCredentialsSecret.
+  storeCredentialsSecret: ""
   # For example: {volume_store: "s3://sandkeeper/production", history: {retain_bytes: 2GiB}}
   settings: {}
   # These cannot be changed after the installation.

@@ -133,3 +133,14 @@ securityContext:
   readOnlyRootFilesystem: true
   capabilities: { drop: [ALL] }
 {{- end }}
+
+{{/* The spec of a control node's volume claim. */}}
+{{- define "sandkeeper.claim" -}}
+accessModes: [ReadWriteOnce]
+{{- with .Values.server.storage.className }}
+storageClassName: {{ quote . }}
+{{- end }}
+resources:
+  requests:
+    storage: {{ .Values.server.storage.size }}
+{{- end }}

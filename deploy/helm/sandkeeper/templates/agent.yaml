@@ -12,6 +12,9 @@
 {{- $runtime = "containerd" }}
 {{- end }}
 {{- $settings := dict "data_dir" $data "runtime" (eq $runtime "containerd" | ternary "containerd" "oci") "containerd_address" $values.containerd.socket }}
+{{- if and .Values.server.storeCredentialsSecret (not .Values.storeCredentialsSecret) }}
+{{- $_ := set $settings "store_access" "relay" }}
+{{- end }}
 {{- if $values.joinTokenSecret }}
 {{- $_ := set $settings "join_token_file" "/etc/sandkeeper/secret/token" }}
 {{- else }}

@@ -131,7 +131,7 @@ spec:
       containers:
         - name: server
           {{- include "sandkeeper.container" $this | nindent 10 }}
-          {{- with .Values.storeCredentialsSecret }}
+          {{- with $values.storeCredentialsSecret | default .Values.storeCredentialsSecret }}
           envFrom:
             - secretRef: { name: {{ quote . }} }
           {{- end }}
@@ -171,10 +171,4 @@ spec:
       metadata:
         name: data
       spec:
-        accessModes: [ReadWriteOnce]
-        {{- with $values.storage.className }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources:
-          requests:
-            storage: {{ $values.storage.size }}
+        {{- include "sandkeeper.claim" . | nindent 8 }}
