@@ -3,7 +3,6 @@ image: { tag: other, pullPolicy: Always, pullSecrets: [registry] }
 logFormat: json
 storeCredentialsSecret: store
 server:
-  replicas: 5
   antiAffinity: preferred
   serviceType: NodePort
   serviceAnnotations: { example.com/note: "yes" }
@@ -15,10 +14,9 @@ server:
   priorityClassName: high
   serviceAccountName: store
 agent:
-  joinTokenSecret: sandkeeper-join
   updateStrategy: OnDelete
   monitoringPort: 0
-  env: [{ name: SANDKEEPER_POOL, value: joined }]
+  env: [{ name: SANDKEEPER_LOG_LEVEL, value: info }]
   settings: { userns: false, plain_http: ["registry.internal:5000"], labels: { example.com/zone: a } }
 gateway:
   httpsSecret: https

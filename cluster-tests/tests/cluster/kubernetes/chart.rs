@@ -47,7 +47,7 @@ async fn agents_avoid_the_kubelets_eviction_by_default() {
 #[tokio::test]
 #[ignore = "needs helm"]
 async fn the_chart_takes_all_options_and_names_bad_values() {
-    let linted = helm("lint --strict -f cluster-tests/tests/cluster/kubernetes/all-options.yaml").await;
+    let linted = helm("lint --strict -f cluster-tests/kubernetes/all-options.yaml").await;
     assert_eq!(linted.code, Some(0), "{linted:#?}");
     for (values, error) in [
         ("server.replicas=2", "replicas"),
@@ -58,5 +58,23 @@ async fn the_chart_takes_all_options_and_names_bad_values() {
     ] {
         let rendered = helm(&format!("template --set {values} sandkeeper")).await;
         assert!(rendered.code == Some(1) && rendered.stderr.contains(error), "{values}: {rendered:#?}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs helm"]
+async fn agents_use_the_relay_if_only_control_nodes_have_credentials() {
+    for (values, relay, credentials) in [
+        ("server.storeCredentialsSecret=own", true, false),
+        ("server.storeCredentialsSecret=own,agent.settings.store_access=direct", false, false),
+        ("server.storeCredentialsSecret=own,storeCredentialsSecret=shared", false, true),
+        // Values for release 0.2.0, with keys and with the machine's identity.
+        ("storeCredentialsSecret=shared", false, true),
+        ("server.settings.volume_store=s3://bucket", false, false),
+    ] {
+        let agent = helm(&format!("template -s templates/agent.yaml --set {values} sandkeeper")).await;
+        assert_eq!(agent.code, Some(0), "{}", agent.stderr);
+        assert_eq!(agent.stdout.contains("store_access = \"relay\""), relay, "{values}");
+        assert_eq!(agent.stdout.contains("secretRef"), credentials, "{values}");
     }
 }

@@ -1,9 +1,7 @@
 //! The Helm chart, the kustomize base, and the commands in `docs/operate/kubernetes.md`.
 
-mod api_server;
 mod chart;
 mod installation;
-mod pod;
 
 use std::path::Path;
 
