@@ -1,4 +1,7 @@
 # One image for control nodes, agents and gateways: run `docker build -f deploy/Dockerfile -t sandkeeper .` in the repository root.
+# deploy/image builds this file without Docker, and supplies /out of the stage `build` itself.
+
+ARG DEBIAN=docker.io/library/debian:bookworm-slim
 
 FROM rust:1.95-slim-bookworm AS build
 # The base image provides Rust and the C compiler that some dependencies need.
@@ -10,9 +13,10 @@ ARG SANDKEEPER_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     cargo build --profile dist --locked --package sandkeeper \
-    && cp target/dist/sandkeeper /usr/local/bin/sandkeeper
+    && install -D -t /out/bin target/dist/sandkeeper \
+    && install -D -m 0644 -t /out/doc LICENSE
 
-FROM debian:bookworm-slim
+FROM $DEBIAN AS packages
 # curl is for health checks. procps provides ps for sandboxes and operators. Agents need e2fsprogs and xfsprogs for
 # volumes, crun for containers, git for builds, nftables for egress, and tini on Kubernetes.
 RUN apt-get update \
@@ -21,8 +25,10 @@ RUN apt-get update \
     && groupadd --gid 10001 sandkeeper \
     && useradd --uid 10001 --gid sandkeeper --no-create-home --home-dir /data --shell /usr/sbin/nologin sandkeeper \
     && install -d -o sandkeeper -g sandkeeper -m 0700 /data
-COPY --from=build /usr/local/bin/sandkeeper /usr/local/bin/sandkeeper
-COPY LICENSE /usr/share/doc/sandkeeper/LICENSE
+
+FROM packages
+COPY --from=build /out/bin /usr/local/bin
+COPY --from=build /out/doc /usr/share/doc/sandkeeper
 # A control node needs no privilege. An agent must run as root to create namespaces and cgroups (see compose.yaml).
 USER sandkeeper
 VOLUME /data
