@@ -18,7 +18,7 @@ fn is_name(text: &str, dots: bool) -> bool {
 }
 
 /// Rejects settings that cannot work.
-pub(crate) fn check(config: &AgentConfig) -> Result<(), AgentError> {
+pub fn check(config: &AgentConfig) -> Result<(), AgentError> {
     let bad = |what: String| Err(AgentError::Config(what));
     if !is_name(&config.agent_id, true) {
         return bad(format!(

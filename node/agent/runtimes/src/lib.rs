@@ -14,6 +14,7 @@
 pub mod config;
 mod duplex;
 pub mod history;
+pub mod host;
 pub mod job;
 pub mod network;
 pub mod pressure;

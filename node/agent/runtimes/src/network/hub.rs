@@ -206,8 +206,8 @@ fn set(path: &str, wanted: &str) -> io::Result<()> {
 const OTHER_SUBNETS: [&str; 3] = ["10.200.0.0/22", "172.30.0.0/22", "192.168.220.0/22"];
 
 /// A message for users if the subnet overlaps a route of the host, which rules it out for egress.
-pub(super) fn collision(subnet: Ipv4Net, uplink: &str) -> io::Result<Option<String>> {
-    let routes = links::routes_except(uplink)?;
+pub(super) fn collision(subnet: Ipv4Net, is_own: impl Fn(&str) -> bool) -> io::Result<Option<String>> {
+    let routes = links::routes_except(is_own)?;
     let taken = |subnet: Ipv4Net| {
         routes.iter().find(move |(route, _)| {
             // Wider routes act as default routes. VPNs install two halves of one.

@@ -122,8 +122,8 @@ pub(super) fn route_back(
     })
 }
 
-/// The routes of this thread's network with their interface names, except those through `interface`.
-pub(super) fn routes_except(interface: &str) -> io::Result<Vec<(Ipv4Net, String)>> {
+/// The routes of this thread's network with their interface names, except those through excluded interfaces.
+pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Vec<(Ipv4Net, String)>> {
     talk(async |kernel| {
         let mut names = BTreeMap::new();
         let mut links = Box::pin(kernel.link().get().execute());
@@ -146,7 +146,7 @@ pub(super) fn routes_except(interface: &str) -> io::Result<Vec<(Ipv4Net, String)
                     _ => {}
                 }
             }
-            if by != interface
+            if !is_excluded(by)
                 && let Ok(network) = Ipv4Net::new(destination, route.header.destination_prefix_length)
             {
                 found.push((network, by.to_owned()));

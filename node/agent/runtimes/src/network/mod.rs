@@ -18,6 +18,7 @@ mod builds;
 mod connections;
 mod dial;
 mod egress;
+pub(crate) mod firewall;
 mod forwarder;
 mod host_forwarding;
 mod hub;
@@ -496,6 +497,21 @@ impl Networks {
     }
 }
 
+/// Checks whether an agent of this user could give its sandboxes egress. The error says what to do. Blocks.
+pub fn check_egress(config: &NetworkConfig) -> io::Result<()> {
+    if nix::unistd::geteuid().is_root() {
+        nat::check()?;
+        if let Some(collision) = hub::collision(config.subnet, plan::is_uplink)? {
+            return Err(io::Error::other(collision));
+        }
+    } else {
+        pasta::check()?;
+        files::find_program("nft")
+            .ok_or_else(|| io::Error::other("nft is not installed; install nftables"))?;
+    }
+    if config.dns.is_empty() { nat::name_servers().map(drop) } else { Ok(()) }
+}
+
 /// Checks that this host supports egress, and writes the sandboxes' resolv.conf.
 async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> Result<Nat, NetworkFault> {
     let (uplink, subnet) = (uplink.to_owned(), config.subnet);
@@ -508,7 +524,7 @@ async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> R
             netns::create_unnamed()?;
         }
         nat::check()?;
-        if let Some(collision) = hub::collision(subnet, &uplink)? {
+        if let Some(collision) = hub::collision(subnet, |name| name == uplink)? {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, collision));
         }
         let dns = if dns.is_empty() { nat::name_servers()? } else { dns };

@@ -11,6 +11,8 @@ use sandkeeper_agent_base::files::find_program;
 use sandkeeper_agent_base::userns::is_rootless;
 use sandkeeper_egress::{PRIVATE_NETWORKS, UpstreamProxy};
 
+use super::firewall::{Blockage, Firewall};
+
 /// What sandboxes with egress may reach: the internet, and only these private addresses.
 #[derive(Clone, Debug)]
 pub(super) struct Nat {
@@ -113,12 +115,10 @@ impl Nat {
                 }}"
             ),
         )?;
-        if others_drop() {
-            tracing::warn!(
-                "sandboxes have no egress, because the host's firewall drops forwarded packets \
-                 (Docker configures this). To allow egress: iptables -I FORWARD -i {uplink} -j \
-                 ACCEPT; iptables -I FORWARD -o {uplink} -j ACCEPT"
-            );
+        for Blockage { by, command } in
+            Firewall::read().iter().flat_map(|rules| rules.blocking_egress(subnet))
+        {
+            tracing::warn!("sandboxes have no egress, because {by} drops forwarded packets; run `{command}`");
         }
         Ok(())
     }
@@ -205,13 +205,6 @@ pub(super) fn list(items: &[impl ToString]) -> String {
 /// The name of the agent's table in the machine's network.
 fn table(uplink: &str) -> String {
     format!("sandkeeper_{uplink}")
-}
-
-/// Whether the iptables table drops packets by default. An accept in our table does not override that.
-fn others_drop() -> bool {
-    let listed = Command::new("nft").args(["list", "chain", "ip", "filter", "FORWARD"]).output();
-    // If there is no such chain, it drops nothing.
-    listed.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).contains("policy drop"))
 }
 
 /// Replaces a table as a whole.

@@ -34,7 +34,7 @@ pub(super) fn start(hub: &Path) -> io::Result<()> {
         return Ok(());
     }
     stop(hub)?;
-    if !links::routes_except(UPLINK)?.iter().any(|(route, _)| route.prefix_len() == 0) {
+    if !links::routes_except(|name| name == UPLINK)?.iter().any(|(route, _)| route.prefix_len() == 0) {
         tracing::warn!("sandboxes have no egress until this host has a default route");
         return Ok(());
     }

@@ -1,0 +1,38 @@
+//! The agent's checks of its host, for callers that start no agent. Everything here blocks.
+
+use std::path::Path;
+
+pub use crate::network::check_egress;
+pub use crate::network::firewall::{Blockage, Firewall};
+use crate::pressure::Resource;
+use crate::supply;
+
+/// Checks whether this process could serve volumes. The error says what is missing.
+pub fn check_volumes() -> Result<(), String> {
+    sandkeeper_volumes::supported().map_err(|error| error.to_string())
+}
+
+/// What is left of a resource.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Remaining {
+    /// The number of bytes or inodes.
+    pub available: u64,
+    /// Whether an agent would take no new sandboxes.
+    pub is_short: bool,
+}
+
+fn remaining(resource: Resource, supply: supply::Supply) -> Remaining {
+    Remaining { available: supply.available, is_short: resource.is_short(supply) }
+}
+
+/// The space and the inodes of the file system at `path`.
+pub fn disk(path: &Path) -> Option<(Remaining, Remaining)> {
+    let (space, inodes) = supply::disk(path)?;
+    Some((remaining(Resource::Disk, space), remaining(Resource::Inodes, inodes)))
+}
+
+/// The host's memory.
+pub fn memory() -> Option<Remaining> {
+    supply::memory(None).pop().map(|supply| remaining(Resource::Memory, supply))
+}
