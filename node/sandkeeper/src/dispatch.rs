@@ -91,6 +91,13 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         }
         Command::Bench(args) => threaded()?.block_on(bench::run(args, globals)),
         Command::Inspect(args) => threaded()?.block_on(inspect::run(&args, &globals)),
+        Command::Doctor(args) => {
+            let runtime = threaded()?;
+            let ended = runtime.block_on(Box::pin(crate::cmd::doctor::run(args, globals)));
+            // Do not wait for a check that has timed out.
+            runtime.shutdown_background();
+            ended
+        }
         Command::Tls(args) => threaded()?.block_on(tls::run(args, globals)),
         command => run_client_command(globals, command),
     }
@@ -182,6 +189,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             | Command::Agent(_)
             | Command::Gateway(_)
             | Command::Dev(_)
+            | Command::Doctor(_)
             | Command::Inspect(_)
             | Command::Tls(_)
             | Command::Bench(_) => unreachable!("dispatched before"),

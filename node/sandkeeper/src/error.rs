@@ -81,7 +81,7 @@ impl CliError {
 }
 
 /// Advice on how to fix the error.
-fn advice(error: &ClientError) -> Option<&'static str> {
+pub fn advice(error: &ClientError) -> Option<&'static str> {
     match error {
         ClientError::Unreachable(_) => Some(
             "Set --servers HOST:PORT,… or SANDKEEPER_SERVERS to running control nodes, or start a local cluster \

@@ -5,7 +5,7 @@ use std::fmt::Write;
 use clap::Command;
 
 const GROUPS: [(&str, &[&str]); 11] = [
-    ("Common commands", &["dev", "run", "create", "list", "get", "logs", "exec", "terminate"]),
+    ("Common commands", &["dev", "run", "create", "list", "get", "logs", "exec", "terminate", "doctor"]),
     (
         "Sandbox lifecycle",
         &["update", "stop", "start", "suspend", "resume", "reset", "fork", "wait", "explain"],

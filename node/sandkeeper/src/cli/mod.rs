@@ -172,6 +172,7 @@ pub enum Command {
     Namespace(cmd::namespace::list::NamespaceArgs),
     Usage(cmd::namespace::usage::UsageArgs),
     Tls(cmd::access::tls::TlsArgs),
+    Doctor(cmd::doctor::DoctorArgs),
     Inspect(cmd::inspect::InspectArgs),
     Bench(cmd::bench::BenchArgs),
     Completion(cmd::completion::CompletionArgs),

@@ -7,6 +7,7 @@ pub mod cluster;
 pub mod completion;
 pub mod daemon;
 mod destination;
+pub mod doctor;
 mod durations;
 pub mod egress;
 pub mod events;

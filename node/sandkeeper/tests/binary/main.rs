@@ -2,6 +2,7 @@
 
 mod commands;
 mod dev;
+mod doctor;
 mod egress;
 mod logging;
 mod released_api;

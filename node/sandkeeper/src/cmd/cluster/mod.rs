@@ -3,10 +3,10 @@
 pub mod backup;
 pub mod comparison;
 mod confirm;
-mod health;
+pub(super) mod health;
 mod recover;
-mod security;
-mod status;
+pub(super) mod security;
+pub(super) mod status;
 mod verify;
 
 use std::path::PathBuf;

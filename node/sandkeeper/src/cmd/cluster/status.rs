@@ -58,7 +58,7 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
 }
 
 /// Each node's clock skew, as measured by the leader.
-fn skews(answers: &[Status]) -> BTreeMap<&str, f64> {
+pub fn skews(answers: &[Status]) -> BTreeMap<&str, f64> {
     let statuses = answers.iter().filter_map(|answer| answer.result.as_ref().ok());
     // A deposed leader may not have noticed yet, so trust the highest term.
     let newest = statuses.filter(|status| status.state == "leader").max_by_key(|status| status.term);
@@ -117,7 +117,7 @@ fn status_rows(answers: &[Status]) -> String {
 }
 
 /// A note about an unfinished upgrade.
-fn pending_upgrade(answers: &[Status]) -> Option<String> {
+pub fn pending_upgrade(answers: &[Status]) -> Option<String> {
     let statuses = || answers.iter().filter_map(|answer| Some((&answer.name, answer.result.as_ref().ok()?)));
     let current =
         statuses().map(|(_, status)| status.cluster_version).max().filter(|version| *version > 0)?;
@@ -140,7 +140,7 @@ fn pending_upgrade(answers: &[Status]) -> Option<String> {
 }
 
 /// A note about a restore that is unconfirmed, or that still needs the old cluster's objects.
-fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
+pub fn restore_note(status: &v1::GetStatusResponse) -> Option<String> {
     let restored = status.restored.as_ref()?;
     if restored.confirmed {
         let checkpoints = (restored.inherited_checkpoints > 0).then(|| {

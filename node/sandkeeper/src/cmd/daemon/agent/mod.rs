@@ -233,3 +233,10 @@ fn checked_host(text: &str, data_dir: &Path, origins: &Origins) -> Result<String
 fn is_pipe(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.file_type().is_fifo())
 }
+
+/// Checks the settings without starting an agent. Blocks.
+pub fn check_settings(args: AgentArgs, globals: &Globals) -> Result<AgentConfig, CliError> {
+    let (config, _) = resolve(args, globals)?;
+    sandkeeper_agent::check_config(&config).map_err(Error::new)?;
+    Ok(config)
+}

@@ -310,3 +310,13 @@ async fn authenticate(client: &Client) -> Result<v1::WhoAmIResponse, CliError> {
         sleep(ATTEMPT_PAUSE).await;
     }
 }
+
+/// Checks the settings without starting a gateway. Returns its address and its HTTPS certificate file. Blocks.
+pub fn check_settings(
+    mut args: GatewayArgs,
+    globals: &mut Globals,
+) -> Result<(SocketAddr, Option<PathBuf>), CliError> {
+    read_again(args.clone(), globals.clone())?;
+    read_settings(&mut args, globals)?;
+    Ok((args.listen.unwrap_or(DEFAULT_LISTEN), args.https_cert_file))
+}

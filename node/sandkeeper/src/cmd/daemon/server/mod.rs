@@ -152,3 +152,8 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, AuditArgs, Loaded),
 fn store_url(text: &str) -> Result<StoreUrl, CliError> {
     text.parse().map_err(|error| CliError::Usage(format!("volume_store: {error}")))
 }
+
+/// Checks the settings without starting a node. Blocks.
+pub fn check_settings(args: ServerArgs) -> Result<Config, CliError> {
+    Ok(resolve(args)?.0)
+}

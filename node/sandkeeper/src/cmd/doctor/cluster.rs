@@ -1,0 +1,202 @@
+//! The cluster's control nodes, as `cluster status` sees them, and its agents.
+
+use std::path::Path;
+
+use sandkeeper_client::{ClientError, Code, v1};
+use sandkeeper_pki::files::{CA, CERTIFICATE, KEY};
+
+use super::finding::{Finding, QUORUM, Status, reason};
+use super::probe::Prober;
+use super::services::Installation;
+use crate::cmd::cluster::health::Health;
+use crate::cmd::cluster::{security, status};
+use crate::cmd::nodes::Survey;
+use crate::cmd::nodes::problem::{Kind, Problem};
+use crate::context::{Context, Globals};
+use crate::error::{CliError, advice};
+use crate::human;
+
+/// Where `setup` leaves the admin's certificate.
+const ADMIN_DIR: &str = "/etc/sandkeeper/admin";
+/// The threshold of the alert on clock skew.
+const MAX_SKEW_SECONDS: f64 = 1.0;
+/// A finding names at most this many agents.
+const NAMED_AGENTS: usize = 5;
+
+/// `is_required`: the user has asked for the cluster, so its absence is an error. Fails only for invalid options.
+pub async fn check(
+    mut globals: Globals,
+    installation: &Installation,
+    is_required: bool,
+    prober: Prober,
+) -> Result<Vec<Finding>, CliError> {
+    let skipped = |message: &str, remedy: &str| {
+        vec![Finding::new("access", if is_required { Status::Error } else { Status::Note }, message, remedy)]
+    };
+    // This machine's credentials go only to this machine's cluster.
+    if globals.servers.is_empty() && installation.exists {
+        globals.servers = installation.services.iter().flat_map(|service| service.servers.clone()).collect();
+        globals.servers.sort();
+        globals.servers.dedup();
+        let is_open = installation.services.first().is_some_and(|service| !service.uses_tls);
+        if !is_open && !globals.credentials.authenticates() {
+            let file = |name: &str| Path::new(ADMIN_DIR).join(name);
+            let key = file(KEY);
+            if globals.servers.is_empty() || prober.run(move || Ok(key.exists())).await != Ok(true) {
+                let remedy = "Run `sandkeeper doctor cluster` with an admin's credentials.";
+                return Ok(skipped("the cluster was not checked, because no credentials are set", remedy));
+            }
+            globals.credentials.ca_file = Some(file(CA));
+            globals.credentials.cert_file = Some(file(CERTIFICATE));
+            globals.credentials.key_file = Some(file(KEY));
+        }
+    }
+    let is_optional = !is_required && !installation.exists && globals.servers.is_empty();
+    let context = Context::new(globals)?;
+    if is_optional && prober.connect(&context.globals().servers().concat()).await.is_err() {
+        let remedy = "Start one with `sandkeeper dev`, or set --servers or SANDKEEPER_SERVERS.";
+        return Ok(skipped("no cluster is set, and none runs on the default port", remedy));
+    }
+    let health = match Survey::take(&context).await {
+        Ok(survey) if survey.is_reduced() => Health::check_reduced(survey).await,
+        Ok(survey) => Health::check(survey).await,
+        Err(error) => return Ok(vec![no_response(&error)]),
+    };
+    let mut findings = nodes(&health, human::now_nanos());
+    if health.has_quorum {
+        let listed = context.client.list_agents(context.read()).await;
+        findings.extend(agents(listed.map(|listed| listed.agents)));
+    }
+    Ok(findings)
+}
+
+fn no_response(error: &CliError) -> Finding {
+    const CHECK: &str = "Check --servers, and run `sudo sandkeeper doctor host` on the control nodes.";
+    match error {
+        CliError::Client(error @ ClientError::Refused(_)) => {
+            Finding::new("access", Status::Error, error.to_string(), advice(error).unwrap_or(CHECK))
+        }
+        CliError::Client(error) => Finding::new(QUORUM, Status::Error, error.to_string(), CHECK),
+        error => Finding::new(QUORUM, Status::Error, reason(error), CHECK),
+    }
+}
+
+fn nodes(health: &Health, now: i64) -> Vec<Finding> {
+    let responses: Vec<_> = health.nodes.iter().flat_map(|node| &node.result).collect();
+    let mut findings = Vec::new();
+    if health.has_quorum {
+        let all = human::count(health.nodes.len(), "control node");
+        findings.push(Finding::ok(
+            QUORUM,
+            format!("the cluster has a leader; {} of {all} responded", responses.len()),
+        ));
+    }
+    findings.extend(health.problems.iter().chain(&security::warnings(&health.nodes, now)).map(of_problem));
+    let leader = responses.iter().find(|node| node.state == "leader");
+    if leader
+        .is_some_and(|node| node.members.iter().filter(|it| it.role() == v1::MemberRole::Voter).count() == 2)
+    {
+        let message = "the cluster has two voters, so it stops if either fails";
+        findings.push(Finding::new("nodes", Status::Warning, message, "Add a third control node."));
+    }
+    for (name, skew) in status::skews(&health.nodes) {
+        if skew.abs() > MAX_SKEW_SECONDS {
+            let message = format!("the clock of {name} is off by {}", human::skew(skew));
+            findings.push(Finding::new(
+                "clock",
+                Status::Warning,
+                message,
+                "Run `timedatectl set-ntp true` there.",
+            ));
+        }
+    }
+    if let Some(note) = status::pending_upgrade(&health.nodes) {
+        findings.push(Finding::new("upgrade", Status::Warning, "an upgrade is unfinished", note));
+    }
+    if let Some(note) = responses.first().copied().and_then(status::restore_note) {
+        findings.push(Finding::new("restore", Status::Warning, "a restore is unfinished", note.trim()));
+    }
+    findings
+}
+
+fn of_problem(problem: &Problem) -> Finding {
+    let (check, status) = match problem.kind {
+        Kind::NoQuorum | Kind::NoCluster => (QUORUM, Status::Error),
+        Kind::Unreachable | Kind::NotReady | Kind::Diverged => ("nodes", Status::Error),
+        Kind::WrongNode | Kind::InvalidAddress | Kind::Inconclusive => ("nodes", Status::Warning),
+        Kind::DiskLow => ("disk", Status::Error),
+        Kind::CertificateExpiring => ("certificate", Status::Warning),
+        Kind::Exposed | Kind::SecretsKeysDiffer | Kind::AgentsWithoutCertificate => {
+            ("security", Status::Warning)
+        }
+    };
+    let fallback = match problem.kind {
+        Kind::WrongNode => "Remove the address from --servers.",
+        Kind::NoQuorum | Kind::NoCluster => {
+            "Start the missing control nodes, and open their peer ports to each other."
+        }
+        _ => "Run `sudo sandkeeper doctor host` on that machine.",
+    };
+    // A message of several sentences ends with its remedy.
+    let (message, remedy) = problem.message.rsplit_once(". ").unwrap_or((problem.message.as_str(), fallback));
+    Finding::new(check, status, message, remedy)
+}
+
+fn agents(listed: Result<Vec<v1::Agent>, ClientError>) -> Vec<Finding> {
+    let agents = match listed {
+        Ok(agents) => agents,
+        Err(error) => {
+            let (status, remedy) = match error.code() {
+                Some(Code::PermissionDenied) => (Status::Note, "Ask an admin to run `sandkeeper doctor`."),
+                _ => (Status::Error, "Try again with a longer --deadline."),
+            };
+            return vec![Finding::new("agents", status, format!("not checked: {error}"), remedy)];
+        }
+    };
+    let is_lost = |agent: &v1::Agent| agent.status() == v1::AgentStatus::Lost;
+    let usable = agents.iter().filter(|it| !is_lost(it) && !it.cordoned && it.pressure.is_empty()).count();
+    let mut findings = vec![if usable == 0 {
+        Finding::new(
+            "agents",
+            Status::Error,
+            "no agent takes new sandboxes",
+            "Start an agent, or repair one.",
+        )
+    } else {
+        Finding::ok(
+            "agents",
+            format!("{usable} of {} can take new sandboxes", human::count(agents.len(), "agent")),
+        )
+    }];
+    // `detail` returns what follows the name of an affected agent.
+    let mut add = |status: Status,
+                   what: &str,
+                   remedy: &str,
+                   detail: &dyn Fn(&v1::Agent) -> Option<String>| {
+        let mut affected =
+            agents.iter().filter_map(|agent| Some(format!("{}{}", agent.agent_id, detail(agent)?)));
+        let mut names: Vec<_> = affected.by_ref().take(NAMED_AGENTS).collect();
+        if let more @ 1.. = affected.count() {
+            names.push(format!("and {more} more"));
+        }
+        if !names.is_empty() {
+            findings.push(Finding::new("agents", status, format!("{what}: {}", names.join(", ")), remedy));
+        }
+    };
+    let remedy =
+        "Run `sudo sandkeeper doctor host` there, or `sandkeeper agents remove NAME` if the machine is gone.";
+    add(Status::Error, "lost", remedy, &|it| is_lost(it).then(String::new));
+    let remedy = "Repair the network, or run `sandkeeper agents recover NAME` if the machine is gone.";
+    add(Status::Error, "recovery is paused", remedy, &|it| it.recovery_paused.then(String::new));
+    let remedy = "Check that the store is up, and its URL and credentials.";
+    add(Status::Error, "cannot use the volume store", remedy, &|it| in_brackets(&it.store_error));
+    let remedy = "Free that resource on the machine, or stop some of its sandboxes.";
+    add(Status::Warning, "under pressure", remedy, &|it| in_brackets(&it.pressure.join(", ")));
+    let remedy = "After the maintenance, run `sandkeeper agents uncordon NAME`.";
+    add(Status::Note, "cordoned", remedy, &|it| it.cordoned.then(String::new));
+    findings
+}
+
+fn in_brackets(detail: &str) -> Option<String> {
+    (!detail.is_empty()).then(|| format!(" ({detail})"))
+}

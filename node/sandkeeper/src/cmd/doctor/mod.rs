@@ -1,0 +1,82 @@
+//! `sandkeeper doctor`. Each of `services`, `host` and `cluster` gathers facts within a timeout, and then turns them into
+//! findings with pure functions.
+
+mod cluster;
+mod finding;
+mod host;
+mod probe;
+mod services;
+
+use std::path::PathBuf;
+
+use clap::{Args, ValueEnum};
+use sandkeeper_client::DEFAULT_DEADLINE;
+
+use self::finding::Report;
+use self::probe::Prober;
+use self::services::Installation;
+use crate::context::Globals;
+use crate::error::CliError;
+use crate::output::{self, Output};
+
+/// Check this machine and the cluster, and show how to fix each problem
+///
+/// On this machine, it checks containers, control groups, user namespaces, volumes, egress, the firewall, limits, disks
+/// and the clock, and the settings and certificates of installed services. In the cluster, it checks the quorum, the
+/// control nodes and the agents. It repairs nothing. --deadline limits each check.
+///
+/// Run it as the user who runs `sandkeeper dev`, or as root on a machine with services.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:\n  sandkeeper doctor\n  \
+    sudo sandkeeper doctor host --strict\n  \
+    sandkeeper doctor cluster --servers node-1:7600\n  \
+    sandkeeper doctor -o json | jq '.findings[] | select(.status != \"ok\")'\n\n\
+    Exit codes: 0 no errors, 1 errors, 2 usage error, 3 cluster unreachable or without a quorum.")]
+pub struct DoctorArgs {
+    /// What to check [default: both]
+    #[arg(value_enum)]
+    scope: Option<Scope>,
+    /// Check the services whose server.toml, agent.toml or gateway.toml is in this directory [default: the services
+    /// that systemd runs or has enabled]
+    #[arg(long, value_name = "DIR")]
+    config_dir: Option<PathBuf>,
+    /// Also exit with 1 if there are warnings
+    #[arg(long)]
+    strict: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Scope {
+    Host,
+    Cluster,
+}
+
+/// Runs the checks and prints the findings.
+pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
+    let prober = Prober(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
+    let installation = Installation::find(args.config_dir, prober).await?;
+    let of_host = async {
+        if args.scope == Some(Scope::Cluster) {
+            return Vec::new();
+        }
+        let is_client = args.scope.is_none() && !globals.servers.is_empty();
+        let (services, host) =
+            tokio::join!(installation.check(prober), host::check(&installation, is_client, prober));
+        [services, host].concat()
+    };
+    let of_cluster = async {
+        match args.scope {
+            Some(Scope::Host) => Ok(Vec::new()),
+            scope => Box::pin(cluster::check(globals.clone(), &installation, scope.is_some(), prober)).await,
+        }
+    };
+    let (host, cluster) =
+        output::with_progress("Checking", async { tokio::join!(of_host, of_cluster) }).await;
+    let report = Report::new([host, cluster?].concat());
+    let format = Output::new(globals.output);
+    let printed = if format.is_table() { output::text(&report.text()) } else { format.value(&report) };
+    match report.exit_code(args.strict) {
+        0 => printed,
+        code => Err(CliError::Exit(code)),
+    }
+}
