@@ -28,6 +28,9 @@ impl ControlNodes {
         let mut tasks = JoinSet::new();
         let (directory, look_up) = Directory::new(config.servers.clone(), token.child_token());
         tasks.spawn(look_up);
+        if config.remember_servers {
+            tasks.spawn(directory.clone().remember(config.data_dir.join("servers"), config.servers.clone()));
+        }
         let mut credentials = None;
         if let Some(dir) = config.tls.dir.clone() {
             let enrolment = Enrolment::agent(dir, first_id(config), config.tls.join_token.clone());

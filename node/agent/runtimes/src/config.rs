@@ -54,6 +54,8 @@ pub struct AgentConfig {
     pub terminate_grace: Duration,
     /// The most commands, forwarded connections and log streams at once. Each namespace gets a share.
     pub max_tunnels: usize,
+    /// Whether the control nodes that the cluster advertises are kept for the next start.
+    pub remember_servers: bool,
     /// What it does when memory, disk space or inodes are nearly exhausted.
     pub on_pressure: OnPressure,
     /// The settings for volumes.
@@ -81,6 +83,7 @@ impl AgentConfig {
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             terminate_grace: DEFAULT_TERMINATE_GRACE,
             max_tunnels: sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS,
+            remember_servers: false,
             on_pressure: OnPressure::default(),
             volumes: VolumesConfig::default(),
             tls: TlsConfig::default(),

@@ -4,12 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use sandkeeper_agent_base::files::{Durability, replace};
+use sandkeeper_async::blocking;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -91,6 +94,31 @@ impl Directory {
                 known.insert(OVER, servers);
             }
         });
+    }
+
+    /// Adds the control nodes that an earlier run with the same `servers` saved at `path`, and saves each change. Never
+    /// returns. The file has `servers` in its first line, and then one address a line.
+    pub(crate) async fn remember(self, path: PathBuf, servers: Vec<String>) {
+        let header = servers.join(",") + "\n";
+        let mut saved = tokio::fs::read_to_string(&path).await.unwrap_or_default();
+        if let Some(lines) = saved.strip_prefix(header.as_str()) {
+            self.learn(OVER, &lines.lines().map(str::to_owned).collect::<Vec<_>>());
+        }
+        let mut changes = self.learned.subscribe();
+        changes.mark_changed();
+        while changes.changed().await.is_ok() {
+            let names: BTreeSet<String> = changes.borrow_and_update().values().flatten().cloned().collect();
+            let text = names.iter().fold(header.clone(), |text, name| text + name.as_str() + "\n");
+            if names.is_empty() || text == saved {
+                continue;
+            }
+            let path = path.clone();
+            match blocking(move || replace(&path, text.as_bytes(), Durability::Durable).map(|()| text)).await
+            {
+                Ok(text) => saved = text,
+                Err(error) => tracing::warn!(%error, "cannot save the addresses of the control nodes"),
+            }
+        }
     }
 
     /// Triggers an immediate lookup.

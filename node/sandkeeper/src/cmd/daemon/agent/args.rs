@@ -148,6 +148,18 @@ pub struct AgentArgs {
     /// [default: 8192]
     #[arg(long, env = "SANDKEEPER_MAX_TUNNELS", value_name = "N", hide_env_values = true)]
     pub(super) max_tunnels: Option<std::num::NonZeroUsize>,
+    /// Save the addresses of all control nodes, and use them at the next start unless --servers has changed
+    #[arg(
+        long,
+        env = "SANDKEEPER_REMEMBER_SERVERS",
+        value_name = "BOOL",
+        value_parser = BoolishValueParser::new(),
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_env_values = true
+    )]
+    pub(super) remember_servers: Option<bool>,
     /// Path of the containerd socket. A qemu agent without its own image store keeps its images there too
     /// [default: /run/containerd/containerd.sock]
     #[arg(
@@ -301,6 +313,7 @@ impl AgentArgs {
         file.list(&mut self.network_allow, "network_allow", subnet);
         file.value(&mut self.network_proxy, "network_proxy", parse::proxy);
         file.value(&mut self.terminate_grace, "terminate_grace", parse::duration);
+        file.boolean(&mut self.remember_servers, "remember_servers");
         file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
     }
 }

@@ -164,6 +164,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         network,
         port_range: args.port_range.unwrap_or(DEFAULT_PORT_RANGE),
         terminate_grace: args.terminate_grace.unwrap_or(DEFAULT_TERMINATE_GRACE),
+        remember_servers: args.remember_servers.unwrap_or_default(),
         max_tunnels: args.max_tunnels.map_or(defaults.max_tunnels, usize::from),
         on_pressure: args.on_pressure.unwrap_or_default(),
         listen_http: args.listen_http,
