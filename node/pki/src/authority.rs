@@ -189,6 +189,18 @@ impl Authority {
         Ok(Issued { certificate: self.sign(&profile.params()?, &key)?, key: key.serialize_pem() })
     }
 
+    /// Generates a key and a certificate that only serves HTTPS for the profile's hosts. It authenticates no client, and
+    /// its identity keeps Sandkeeper's clients from taking its holder for a control node on the same host.
+    pub fn issue_for_https(&self, profile: &Profile) -> Result<Issued, Error> {
+        let mut params = Profile { hosts: Vec::new(), ..profile.clone() }.params()?;
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        for host in &profile.hosts {
+            params.subject_alt_names.push(host_name(host)?);
+        }
+        let key = generate_key()?;
+        Ok(Issued { certificate: self.sign(&params, &key)?, key: key.serialize_pem() })
+    }
+
     /// Issues a certificate for the public key in a PKCS #10 request, and returns it with its intermediates. Everything
     /// else in the request is ignored.
     pub fn sign_request(&self, request: &str, profile: &Profile) -> Result<String, Error> {

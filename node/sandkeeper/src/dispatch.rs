@@ -9,7 +9,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
 use crate::cmd::access::{ssh_key, tls, token, whoami};
-use crate::cmd::daemon::{agent, dev, gateway, server};
+use crate::cmd::daemon::{agent, dev, gateway, server, setup};
 use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
 use crate::cmd::namespace::{self, quota, usage};
@@ -78,6 +78,13 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         Command::Gateway(args) => {
             let runtime = threaded()?;
             let ended = runtime.block_on(gateway::run(args, globals));
+            // Do not wait for blocking tasks, such as a stalled DNS lookup.
+            runtime.shutdown_background();
+            ended
+        }
+        Command::Setup(args) => {
+            let runtime = threaded()?;
+            let ended = runtime.block_on(setup::run(args));
             // Do not wait for blocking tasks, such as a stalled DNS lookup.
             runtime.shutdown_background();
             ended
@@ -185,6 +192,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
             Command::Usage(args) => usage::run(&args, &context).await,
             Command::Completion(_)
             | Command::Man(_)
+            | Command::Setup(_)
             | Command::Server(_)
             | Command::Agent(_)
             | Command::Gateway(_)

@@ -17,7 +17,7 @@ const GROUPS: [(&str, &[&str]); 11] = [
     ("Access", &["whoami", "token", "ssh-key", "tls"]),
     ("Namespaces", &["namespace", "quota", "usage"]),
     ("Cluster operations", &["cluster", "agents", "capacity", "inspect", "bench"]),
-    ("Servers", &["server", "agent", "gateway", "mcp"]),
+    ("Servers", &["setup", "server", "agent", "gateway", "mcp"]),
     ("Shell", &["completion", "man"]),
 ];
 

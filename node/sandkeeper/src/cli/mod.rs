@@ -28,8 +28,9 @@ pub struct Cli {
 
 /// Global options that a subcommand ignores, and hides from its help. One that ignores `deadline` is not a client, and
 /// also ignores the client's credentials, except for `gateway`.
-const IGNORED_GLOBALS: [(&str, &[&str]); 8] = [
+const IGNORED_GLOBALS: [(&str, &[&str]); 9] = [
     ("dev", &["servers", "namespace", "output", "consistency", "deadline"]),
+    ("setup", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("server", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("agent", &["namespace", "output", "consistency", "deadline"]),
     ("gateway", &["namespace", "output", "consistency", "deadline"]),
@@ -115,6 +116,7 @@ pub fn hint(error: &clap::Error, line: &[String]) -> Option<String> {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     Dev(cmd::daemon::dev::DevArgs),
+    Setup(cmd::daemon::setup::SetupArgs),
     Server(cmd::daemon::server::ServerArgs),
     Agent(cmd::daemon::agent::AgentArgs),
     Gateway(cmd::daemon::gateway::GatewayArgs),

@@ -15,8 +15,8 @@ use super::https;
 use super::launcher::{Program, quoted};
 use super::layout::Layout;
 use super::ports::is_free;
-use super::security::kept_token;
 use crate::cmd::daemon::gateway::OPEN_SIGNUP_WARNING;
+use crate::cmd::daemon::kept_token::kept_token;
 use crate::error::CliError;
 use crate::output::note;
 

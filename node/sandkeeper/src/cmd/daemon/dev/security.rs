@@ -4,10 +4,11 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::Error;
-use sandkeeper_client::{Client, ClientBuilder, Code, v1};
+use sandkeeper_client::{Client, ClientBuilder, v1};
 use sandkeeper_pki::{Authority, Identity, Kind, Profile, files, generate_secrets_key};
 
 use super::launcher::quoted;
+use crate::cmd::daemon::kept_token::kept_token;
 use crate::error::CliError;
 
 /// The cluster name in the certificates.
@@ -138,34 +139,6 @@ impl SecurityFiles {
         }
         lines
     }
-}
-
-/// The token that an earlier run wrote to `file` if it still works, so that other shells keep working. Otherwise a new one.
-pub async fn kept_token(
-    admin: &Client,
-    dir: &Path,
-    file: &str,
-    request: v1::CreateTokenRequest,
-) -> Result<String, CliError> {
-    if let Some(kept) = files::read_optional(dir, file).map_err(Error::new)?
-        && let Ok(client) = admin.with_token(&kept)
-    {
-        match client.who_am_i().await {
-            Ok(_) => return Ok(kept),
-            Err(error) if error.code() == Some(Code::Unauthenticated) => {}
-            Err(error) => return Err(error.into()),
-        }
-    }
-    match admin
-        .revoke_token(v1::RevokeTokenRequest { name: request.name.clone(), ..Default::default() })
-        .await
-    {
-        Err(error) if error.code() != Some(Code::NotFound) => return Err(error.into()),
-        _ => {}
-    }
-    let token = admin.create_token(request).await?.token;
-    files::write(dir, file, &token).map_err(Error::new)?;
-    Ok(token)
 }
 
 /// Fills a TLS directory. Control nodes get the CA's key, so that they can serve joins and renewals.

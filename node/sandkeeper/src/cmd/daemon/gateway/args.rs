@@ -171,7 +171,7 @@ fn body_memory(text: &str) -> Result<NonZeroU64, String> {
 }
 
 /// Parses `NAME` or `NAME:PORT`, and returns it in lower case and without a final dot.
-fn domain(text: &str) -> Result<String, String> {
+pub fn domain(text: &str) -> Result<String, String> {
     let text = text.trim().to_ascii_lowercase();
     let (name, port) = text.split_once(':').map_or((&*text, None), |(name, port)| (name, Some(port)));
     let name = name.strip_suffix('.').unwrap_or(name);

@@ -19,7 +19,7 @@ use sandkeeper_transport::tls::HttpsCertificate;
 use tokio::time::sleep;
 
 use self::args::DnsListen;
-pub use self::args::GatewayArgs;
+pub use self::args::{GatewayArgs, domain};
 pub use self::judge0::Judge0Args;
 pub use self::ssh::SshArgs;
 use super::reload::{Loaded, Reload};

@@ -1,0 +1,74 @@
+//! Finds what would make the services fail, before anything is changed.
+
+use std::env;
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use sandkeeper_store::Store;
+
+use super::choices::Choices;
+use super::facts::Facts;
+use super::layout::{PACKAGED_PROGRAM, STORE_ENV, Service};
+use super::plan::Plan;
+use super::systemd;
+
+/// The `PATH` of a service.
+const SERVICE_PATH: [&str; 6] =
+    ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
+
+/// Why setup cannot run here at all.
+pub fn unsupported() -> Option<&'static str> {
+    if !systemd::is_running() {
+        return Some(
+            "systemd does not run on this machine; use `sandkeeper dev` for a local cluster, or start \
+             `sandkeeper server` and `sandkeeper agent` with your own service manager",
+        );
+    }
+    (!nix::unistd::geteuid().is_root())
+        .then_some("setup needs root; run it in a root shell, such as that of `sudo -s`")
+}
+
+/// Missing programs and taken ports, each with its remedy.
+pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<String> {
+    let mut problems = Vec::new();
+    if facts.has_package && env::current_exe().is_ok_and(|program| program != Path::new(PACKAGED_PROGRAM)) {
+        problems.push(format!(
+            "the package is installed, but this is another copy; run {PACKAGED_PROGRAM} setup"
+        ));
+    }
+    if !facts.has_data && choices.role.services().contains(&Service::AGENT) {
+        let has = |program: &str| SERVICE_PATH.iter().any(|dir| Path::new(dir).join(program).exists());
+        if !has("crun") && !has("runc") {
+            problems.push("the agent needs crun or runc; install the package crun".to_owned());
+        }
+        if !has("nft") {
+            problems.push("the agent needs nft; install the package nftables".to_owned());
+        }
+    }
+    for (service, key, address) in &plan.listeners {
+        if !systemd::is_active(service).await
+            && let Err(error) = sandkeeper_transport::bind(*address).await
+            && error.kind() == std::io::ErrorKind::AddrInUse
+        {
+            let (port, name) = (address.port(), service.name);
+            let or = if key == "listen" { ", or set --gateway-port" } else { "" };
+            problems.push(format!(
+                "port {port} is in use, and {name} needs it; stop the program that `ss -ltnp` shows there{or}"
+            ));
+        }
+    }
+    problems
+}
+
+/// Writes to each bucket with the credentials that the control node will have.
+pub async fn buckets(choices: &Choices, plan: &Plan) -> Result<()> {
+    for url in choices.stores().iter().filter(|url| url.as_directory().is_none()) {
+        let check = async { Store::open_with(url, plan.store_variables.clone()).await?.check().await };
+        check.await.with_context(|| {
+            format!(
+                "cannot use the store (check its URL, and the credentials in the environment or {STORE_ENV})"
+            )
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! The calls that setup makes as this machine's admin.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use sandkeeper_client::{Client, v1};
+use sandkeeper_pki::files;
+use sandkeeper_store::Store;
+use tokio::time::sleep;
+use uuid::Uuid;
+
+use super::choices::Choices;
+use super::layout::ADMIN;
+use super::plan::Plan;
+use super::systemd::{DEADLINE, POLL_INTERVAL};
+use crate::cmd::durations::proto_duration;
+use crate::error::CliError;
+
+const CALL_DEADLINE: Duration = Duration::from_secs(30);
+/// How long a new leader may take to mark its store.
+const MARKER_DEADLINE: Duration = Duration::from_secs(15);
+const TOKEN_LIFETIME: Duration = Duration::from_hours(1);
+
+pub fn admin(servers: Vec<String>) -> Result<Client, CliError> {
+    let dir = Path::new(ADMIN);
+    let builder = Client::builder().servers(servers).deadline(CALL_DEADLINE).ca_file(dir.join(files::CA));
+    Ok(builder.certificate_files(dir.join(files::CERTIFICATE), dir.join(files::KEY)).build()?)
+}
+
+/// The API and peer addresses of the members. Waits until the member `voter` votes.
+pub async fn members(admin: &Client, voter: Option<&str>) -> Result<Vec<(String, String)>> {
+    let began = Instant::now();
+    loop {
+        let members = admin.list_members(v1::ReadOptions::default()).await?.members;
+        if voter.is_none_or(|name| {
+            members.iter().any(|found| found.name == name && found.role() == v1::MemberRole::Voter)
+        }) {
+            return Ok(members.into_iter().map(|member| (member.api_address, member.peer_address)).collect());
+        }
+        ensure!(
+            began.elapsed() < DEADLINE,
+            "this control node is still catching up; repeat this command later"
+        );
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Fails with `advice` unless the leader has written its marker to the volume store that this machine reaches.
+pub async fn require_store(admin: &Client, choices: &Choices, plan: &Plan, advice: &str) -> Result<()> {
+    let url = choices.stores().into_iter().next().context("there is no volume store; set --volume-store")?;
+    let cluster: Uuid = admin.status().await?.cluster_id.parse()?;
+    let store = match url.as_directory() {
+        Some(_) => Store::open_existing(&url).await?,
+        None => Store::open_with(&url, plan.store_variables.clone()).await?,
+    };
+    let began = Instant::now();
+    while began.elapsed() < MARKER_DEADLINE {
+        if matches!(store.is_marked(cluster, &url.to_string()).await, Ok(true)) {
+            return Ok(());
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    bail!("the cluster does not use the store at {url}; {advice}")
+}
+
+pub async fn join_token(admin: &Client, role: v1::Role, uses: usize) -> Result<String, CliError> {
+    let request = v1::CreateTokenRequest {
+        name: format!("join-{}", &Uuid::new_v4().simple().to_string()[..8]),
+        role: role.into(),
+        ttl: Some(proto_duration("the token's lifetime", TOKEN_LIFETIME)?),
+        max_uses: uses as u32,
+        ..Default::default()
+    };
+    Ok(admin.create_token(request).await?.token)
+}

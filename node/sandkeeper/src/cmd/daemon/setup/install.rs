@@ -1,0 +1,112 @@
+//! Writes the program, the planned files and the stores' directories.
+
+use std::fs::{self, DirBuilder, Permissions};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::path::Path;
+
+use anyhow::{Context as _, Result};
+use nix::sys::stat::{Mode, umask};
+use nix::unistd::User;
+use sandkeeper_store::StoreUrl;
+use tempfile::NamedTempFile;
+
+use super::choices::Choices;
+use super::facts::Facts;
+use super::layout::{CLIENT_ENV, LOCAL_PROGRAM, RECORD, RUN, STATE, STORE_ENV};
+use super::plan::{Action, File, Plan};
+use super::systemd;
+use crate::output::note;
+
+/// Excludes other runs until the file is dropped.
+pub fn lock() -> Result<fs::File> {
+    // The services' users must be able to enter the directories that this process creates.
+    umask(Mode::from_bits_truncate(0o022));
+    let dir = DirBuilder::new().recursive(true).mode(0o700).create(RUN).and_then(|()| fs::File::open(RUN));
+    let dir = dir.with_context(|| format!("cannot create {RUN}"))?;
+    dir.try_lock().ok().context("another `sandkeeper setup` is running; wait for it")?;
+    Ok(dir)
+}
+
+/// Replaces a file atomically and durably.
+pub fn write(path: &Path, contents: &[u8], mode: u32, group: Option<u32>) -> Result<()> {
+    let dir = path.parent().unwrap_or(path);
+    let replace = || {
+        fs::create_dir_all(dir)?;
+        let mut file = NamedTempFile::new_in(dir)?;
+        file.write_all(contents)?;
+        set_access(file.path(), mode, group)?;
+        file.as_file().sync_all()?;
+        file.persist(path)?;
+        fs::File::open(dir)?.sync_all()
+    };
+    replace().with_context(|| format!("cannot write {}", path.display()))
+}
+
+pub fn set_access(path: &Path, mode: u32, group: Option<u32>) -> std::io::Result<()> {
+    chown(path, None, group)?;
+    fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+pub fn user(name: &str) -> Result<User> {
+    User::from_name(name)?.with_context(|| format!("the user {name} is missing"))
+}
+
+/// Saves the choices for later runs.
+pub fn record(choices: &Choices) -> Result<()> {
+    fs::create_dir_all(STATE).with_context(|| format!("cannot create {STATE}"))?;
+    write(Path::new(RECORD), &serde_json::to_vec_pretty(choices)?, 0o644, None)
+}
+
+/// Writes a file if the plan says so.
+pub fn file(file: &File) -> Result<()> {
+    if file.action != Action::Write {
+        return Ok(());
+    }
+    let is_secret = [STORE_ENV, CLIENT_ENV].contains(&file.path.as_str());
+    write(Path::new(&file.path), file.text.as_bytes(), if is_secret { 0o600 } else { 0o644 }, None)
+}
+
+/// Installs all that the services need, except for their credentials.
+pub async fn services(choices: &Choices, facts: &Facts, plan: &Plan) -> Result<()> {
+    if !facts.has_package {
+        program(choices)?;
+    }
+    for planned in &plan.files {
+        match planned.action {
+            Action::Write => {
+                note(format!("Writing {}", planned.path));
+                planned.reader.into_iter().try_for_each(systemd::require_restart)?;
+                file(planned)?;
+            }
+            Action::KeepEdited => note(format!("Keeping {}, which has been edited", planned.path)),
+            Action::Unchanged => {}
+        }
+    }
+    systemd::load().await?;
+    for dir in choices.stores().iter().filter_map(StoreUrl::as_directory) {
+        store_directory(dir).with_context(|| format!("cannot prepare the store {}", dir.display()))?;
+    }
+    Ok(())
+}
+
+fn program(choices: &Choices) -> Result<()> {
+    let (program, path) =
+        (fs::read("/proc/self/exe").context("cannot read this program")?, Path::new(LOCAL_PROGRAM));
+    if fs::read(path).is_ok_and(|installed| installed == program) {
+        return Ok(set_access(path, 0o755, None)?);
+    }
+    note(format!("Copying this program to {LOCAL_PROGRAM}"));
+    choices.role.services().iter().copied().try_for_each(systemd::require_restart)?;
+    write(path, &program, 0o755, None)
+}
+
+/// Gives a new or empty directory to the control node.
+fn store_directory(dir: &Path) -> Result<()> {
+    fs::create_dir_all(dir)?;
+    if fs::read_dir(dir)?.flatten().all(|entry| entry.file_name() == "lost+found") {
+        chown(dir, Some(user("sandkeeper")?.uid.as_raw()), None)?;
+        set_access(dir, 0o700, None)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,76 @@
+//! The services of a machine, and where their files are.
+
+/// Settings and credentials.
+pub const CONFIG: &str = "/etc/sandkeeper";
+/// The choices of earlier runs.
+pub const RECORD: &str = "/etc/sandkeeper/setup.json";
+pub const STORE_ENV: &str = "/etc/sandkeeper/store.env";
+pub const CLIENT_ENV: &str = "/etc/sandkeeper/client.env";
+/// The CA directory, on the first machine.
+pub const PKI: &str = "/etc/sandkeeper/pki";
+/// The admin's certificate, and the key for E2B's SDKs.
+pub const ADMIN: &str = "/etc/sandkeeper/admin";
+pub const GATEWAY: &str = "/etc/sandkeeper/gateway";
+
+pub const STATE: &str = "/var/lib/sandkeeper";
+pub const NODE_DATA: &str = "/var/lib/sandkeeper/server";
+pub const NODE_TLS: &str = "/var/lib/sandkeeper/tls";
+pub const AGENT_DATA: &str = "/var/lib/sandkeeper/agent";
+pub const AGENT_TLS: &str = "/var/lib/sandkeeper/agent/tls";
+pub const LOCAL_STORE: &str = "/var/lib/sandkeeper/store";
+/// The lock, and a file for each service that waits for a restart.
+pub const RUN: &str = "/run/sandkeeper-setup";
+
+pub const PACKAGED_PROGRAM: &str = "/usr/bin/sandkeeper";
+/// Where the program is copied without the package. The units cannot see home directories.
+pub const LOCAL_PROGRAM: &str = "/usr/local/bin/sandkeeper";
+
+pub const API_PORT: u16 = 7600;
+pub const PEER_PORT: u16 = 7601;
+pub const HTTPS_PORT: u16 = 443;
+
+/// A file of the Debian package. The crate's `deploy/` links to them, so that `cargo package` includes them.
+macro_rules! packaged {
+    ($name:literal) => {
+        include_str!(concat!("../../../../deploy/", $name))
+    };
+}
+
+pub const USERS: &str = packaged!("sysusers.conf");
+pub const SHUTDOWN_UNIT: &str = packaged!("sandkeeper-shutdown.service");
+
+/// A systemd service.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Service {
+    pub name: &'static str,
+    pub unit: &'static str,
+    /// The path of its settings, and what the package installs there.
+    pub settings: &'static str,
+    pub example: &'static str,
+    /// The setting with the address of `/readyz`.
+    pub health_key: &'static str,
+}
+
+impl Service {
+    pub const SERVER: &'static Self = &Self {
+        name: "sandkeeper-server",
+        unit: packaged!("sandkeeper-server.service"),
+        settings: "/etc/sandkeeper/server.toml",
+        example: packaged!("server.toml"),
+        health_key: "listen_http",
+    };
+    pub const AGENT: &'static Self = &Self {
+        name: "sandkeeper-agent",
+        unit: packaged!("sandkeeper-agent.service"),
+        settings: "/etc/sandkeeper/agent.toml",
+        example: packaged!("agent.toml"),
+        health_key: "listen_http",
+    };
+    pub const GATEWAY: &'static Self = &Self {
+        name: "sandkeeper-gateway",
+        unit: packaged!("sandkeeper-gateway.service"),
+        settings: "/etc/sandkeeper/gateway.toml",
+        example: packaged!("gateway.toml"),
+        health_key: "listen_metrics",
+    };
+}

@@ -1,0 +1,200 @@
+//! Decides which files to write. Pure.
+//!
+//! The first line of a generated file has a checksum of the rest. Setup replaces a file only if that still matches, or
+//! if the file is an example as the package installed it.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result, ensure};
+use sandkeeper_pki::fingerprint;
+use sandkeeper_store::StoreUrl;
+use toml::Table;
+
+use super::choices::{Choices, Role};
+use super::facts::{Facts, Files};
+use super::layout::{LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, SHUTDOWN_UNIT, STORE_ENV, Service, USERS};
+use super::settings;
+
+const UNITS: &str = "/etc/systemd/system";
+
+/// What happens to a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    Write,
+    Unchanged,
+    KeepEdited,
+}
+
+/// A generated file.
+pub struct File {
+    pub path: String,
+    /// The contents after this run.
+    pub text: String,
+    pub action: Action,
+    /// The service that must restart if the file changes.
+    pub reader: Option<&'static Service>,
+}
+
+impl File {
+    pub fn new(path: &str, body: &str, reader: Option<&'static Service>, files: Files) -> Result<Self> {
+        let is_untouched = |old: &str| {
+            old.split_once('\n').is_some_and(|(_, body)| with_checksum(body) == old)
+                || reader.is_some_and(|service| service.example == old)
+        };
+        let new = with_checksum(body);
+        let (action, text) = match files(path)? {
+            Some(old) if old == new => (Action::Unchanged, old),
+            Some(old) if !is_untouched(&old) => (Action::KeepEdited, old),
+            _ => (Action::Write, new),
+        };
+        Ok(Self { path: path.to_owned(), text, action, reader })
+    }
+}
+
+fn with_checksum(body: &str) -> String {
+    let checksum = &fingerprint(body.as_bytes())[..16];
+    format!(
+        "# Written by `sandkeeper setup`, which keeps this file once you edit it. Checksum: {checksum}\n{body}"
+    )
+}
+
+/// The files of a machine, and what follows from them.
+#[derive(Default)]
+pub struct Plan {
+    pub files: Vec<File>,
+    /// The listen addresses, each with its service and its setting.
+    pub listeners: Vec<(&'static Service, String, SocketAddr)>,
+    /// The variables that the control node gets for its stores.
+    pub store_variables: Vec<(String, String)>,
+}
+
+impl Plan {
+    pub fn new(choices: &Choices, earlier: Option<&Choices>, facts: &Facts, files: Files) -> Result<Self> {
+        let mut plan = Self::default();
+        for &service in choices.role.services() {
+            let earlier = earlier.map(|earlier| settings::of(service, earlier, facts));
+            plan.add_settings(service, &settings::of(service, choices, facts), earlier.as_ref(), files)?;
+        }
+        if choices.role != Role::Worker {
+            plan.add_stores(&choices.stores(), facts, files)?;
+        }
+        if !facts.has_package {
+            plan.add_units(choices.role, files)?;
+        }
+        Ok(plan)
+    }
+
+    /// Where a service serves `/readyz`.
+    pub fn health(&self, service: &Service) -> Option<SocketAddr> {
+        let found =
+            self.listeners.iter().find(|(owner, key, _)| *owner == service && key == service.health_key);
+        found.map(|(_, _, address)| *address)
+    }
+
+    fn add_settings(
+        &mut self,
+        service: &'static Service,
+        wanted: &Table,
+        earlier: Option<&Table>,
+        files: Files,
+    ) -> Result<()> {
+        let path = service.settings;
+        let file = File::new(path, &wanted.to_string(), Some(service), files)?;
+        // The error's own text would quote the line, which may have a password.
+        let actual = file
+            .text
+            .parse::<Table>()
+            .ok()
+            .with_context(|| format!("{path} is not valid TOML; correct it"))?;
+        for (key, value) in wanted.iter().filter(|(key, value)| actual.get(*key) != Some(*value)) {
+            let earlier = earlier.with_context(|| {
+                format!("{path} has been edited; move it away, and repeat your changes after the setup")
+            })?;
+            ensure!(
+                earlier.get(key) == Some(value),
+                "{path} has been edited, so setup does not change it; set `{key} = {value}` there, and restart {}",
+                service.name
+            );
+        }
+        let listeners = actual.iter().filter(|(key, _)| key.contains("listen"));
+        self.listeners.extend(listeners.filter_map(|(key, value)| {
+            Some((service, key.replace('-', "_"), value.as_str()?.parse::<SocketAddr>().ok()?))
+        }));
+        self.files.push(file);
+        Ok(())
+    }
+
+    fn add_stores(&mut self, stores: &[StoreUrl], facts: &Facts, files: Files) -> Result<()> {
+        // The leader uses the local store until it has accepted another.
+        let mut unit = format!("[Service]\nReadWritePaths=-{LOCAL_STORE}\n");
+        for dir in
+            stores.iter().filter_map(StoreUrl::as_directory).filter(|dir| !dir.starts_with(LOCAL_STORE))
+        {
+            let dir = dir.to_string_lossy();
+            ensure!(
+                !dir.contains(['"', '\\', '%', '\n']),
+                "a systemd unit cannot name {dir}; use another directory"
+            );
+            writeln!(unit, "[Unit]\nRequiresMountsFor=\"{dir}\"\n[Service]\nReadWritePaths=\"{dir}\"")?;
+        }
+        let path = format!("{UNITS}/sandkeeper-server.service.d/stores.conf");
+        self.files.push(File::new(&path, &unit, Some(Service::SERVER), files)?);
+        if stores.iter().all(|store| store.as_directory().is_some()) {
+            return Ok(());
+        }
+        let mut wanted = variables(&files(STORE_ENV)?.unwrap_or_default());
+        if facts.store_variables.contains_key("AWS_ACCESS_KEY_ID") {
+            wanted.remove("AWS_SESSION_TOKEN");
+        }
+        for (name, value) in &facts.store_variables {
+            ensure!(
+                !value.contains(['\'', '\n']),
+                "{name} has a quote or a line break, which {STORE_ENV} cannot hold"
+            );
+            wanted.insert(name.clone(), value.clone());
+        }
+        let mut body = String::new();
+        for (name, value) in wanted {
+            writeln!(body, "{name}='{value}'")?;
+        }
+        let file = File::new(STORE_ENV, &body, Some(Service::SERVER), files)?;
+        self.store_variables = variables(&file.text).into_iter().collect();
+        self.files.push(file);
+        Ok(())
+    }
+
+    fn add_units(&mut self, role: Role, files: Files) -> Result<()> {
+        self.files.push(File::new("/etc/sysusers.d/sandkeeper.conf", USERS, None, files)?);
+        for &service in role.services() {
+            let unit = service.unit.replace(PACKAGED_PROGRAM, LOCAL_PROGRAM);
+            self.files.push(File::new(
+                &format!("{UNITS}/{}.service", service.name),
+                &unit,
+                Some(service),
+                files,
+            )?);
+            if service == Service::AGENT {
+                self.files.push(File::new(
+                    &format!("{UNITS}/sandkeeper-shutdown.service"),
+                    SHUTDOWN_UNIT,
+                    None,
+                    files,
+                )?);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The assignments in an environment file.
+fn variables(text: &str) -> BTreeMap<String, String> {
+    let lines = text.lines().map(str::trim).filter(|line| !line.starts_with(['#', ';']));
+    let assignment = |(name, value): (&str, &str)| {
+        let value = value.trim();
+        let bare = ['\'', '"'].into_iter().find_map(|quote| value.strip_prefix(quote)?.strip_suffix(quote));
+        (name.trim().to_owned(), bare.unwrap_or(value).to_owned())
+    };
+    lines.filter_map(|line| line.split_once('=')).map(assignment).collect()
+}

@@ -1,0 +1,136 @@
+//! Tests of the planning. `cluster-tests/setup/run` tests the rest under systemd.
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use clap::Parser;
+
+use super::args::SetupArgs;
+use super::choices::Choices;
+use super::facts::Facts;
+use super::layout::{RECORD, STORE_ENV, Service};
+use super::plan::{Action, Plan};
+use super::report;
+
+const WORKER: &str = "--join a:7600 --role agent --join-token skj_x";
+
+#[derive(Parser)]
+struct Line {
+    #[command(flatten)]
+    args: SetupArgs,
+}
+
+struct Machine {
+    facts: Facts,
+    files: BTreeMap<String, String>,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let facts = Facts {
+            host_name: "One.example.com".to_owned(),
+            address: Some("10.0.0.1".to_owned()),
+            cpu_millis: 4000,
+            memory_bytes: 10 << 30,
+            ..Facts::default()
+        };
+        Self { facts, files: BTreeMap::new() }
+    }
+
+    fn plan(&self, flags: &str) -> Result<(Choices, Plan)> {
+        let args = Line::try_parse_from(format!("setup {flags}").split_whitespace())?.args;
+        let files = |path: &str| anyhow::Ok(self.files.get(path).cloned());
+        let earlier = Choices::earlier(&self.facts, &files)?;
+        let choices = Choices::resolve(&args, &self.facts, earlier.as_ref())?;
+        let plan = Plan::new(&choices, earlier.as_ref(), &self.facts, &files)?;
+        Ok((choices, plan))
+    }
+
+    /// Returns the paths that it has written.
+    fn set_up(&mut self, flags: &str) -> Vec<String> {
+        let (choices, mut plan) = self.plan(flags).unwrap();
+        plan.files.retain(|file| file.action == Action::Write);
+        self.facts.has_data = true;
+        self.put(RECORD, &serde_json::to_string(&choices).unwrap());
+        self.files.extend(plan.files.iter().map(|file| (file.path.clone(), file.text.clone())));
+        plan.files.into_iter().map(|file| file.path).collect()
+    }
+
+    fn put(&mut self, path: &str, text: &str) {
+        self.files.insert(path.to_owned(), text.to_owned());
+    }
+
+    fn refuses(&self, flags: &str, reason: &str) {
+        let error = self.plan(flags).err().expect(flags).to_string();
+        assert!(error.contains(reason), "{flags}: {error}");
+    }
+}
+
+#[test]
+fn a_repeat_writes_only_what_its_flags_change() {
+    let mut machine = Machine::new();
+    machine.set_up("--gateway-port 8443");
+    assert!(machine.set_up("").is_empty());
+    assert_eq!(machine.set_up("--domain a.example"), [Service::GATEWAY.settings]);
+    assert!(machine.files[Service::GATEWAY.settings].contains("domain = \"a.example:8443\""));
+    for flags in [WORKER, "--name two", "--host 10.0.0.2", "--no-agent"] {
+        machine.refuses(flags, "already one at 10.0.0.1");
+    }
+}
+
+#[test]
+fn a_worker_with_the_package_gets_only_its_settings() {
+    let mut machine = Machine::new();
+    machine.facts.has_package = true;
+    machine.facts.store_variables.insert("AWS_SECRET_ACCESS_KEY".to_owned(), "hidden".to_owned());
+    machine.put(Service::AGENT.settings, &Service::AGENT.example.replace("worker-1", "mine"));
+    machine.refuses(WORKER, "move it away");
+    machine.put(Service::AGENT.settings, Service::AGENT.example);
+    assert_eq!(machine.set_up(WORKER), [Service::AGENT.settings]);
+    for line in ["store_access = \"relay\"", "cpu = \"3600m\"", "memory = \"9216MiB\""] {
+        assert!(machine.files[Service::AGENT.settings].contains(line), "{line}");
+    }
+}
+
+#[test]
+fn an_edited_file_is_kept_and_obeyed() {
+    let mut machine = Machine::new();
+    machine.set_up("");
+    let edited = machine.files[Service::GATEWAY.settings].replace(":7607", ":9000");
+    machine.put(Service::GATEWAY.settings, &edited);
+    assert!(machine.set_up("").is_empty());
+    assert_eq!(machine.plan("").unwrap().1.health(Service::GATEWAY).unwrap().port(), 9000);
+    machine.refuses("--domain a.example", "set `domain = \"a.example\"` there");
+    machine.put(Service::GATEWAY.settings, &format!("{edited}domain = 'a.example'\n"));
+    assert!(machine.set_up("--domain a.example").is_empty());
+}
+
+#[test]
+fn credentials_are_kept_and_never_printed() {
+    let mut machine = Machine::new();
+    let secret = ("AWS_SECRET_ACCESS_KEY".to_owned(), "hidden $\"".to_owned());
+    machine.facts.store_variables.extend([secret.clone()]);
+    let (choices, plan) = machine.plan("--volume-store s3://bucket").unwrap();
+    let text = report::dry_run(&choices, &machine.facts, &plan);
+    assert!(text.contains(STORE_ENV) && !text.contains("hidden"), "{text}");
+    machine.set_up("--volume-store s3://bucket");
+    machine.facts.store_variables.clear();
+    assert_eq!(machine.plan("").unwrap().1.store_variables, [secret]);
+}
+
+#[test]
+fn bad_input_names_its_remedy() {
+    let mut machine = Machine::new();
+    machine.refuses("--join a:7600 --role agent", "needs a token");
+    machine.refuses("--join-token skj_x", "needs --join");
+    machine.refuses("--join a:7600 --role node --join-token skj_x", "a store that all of them can reach");
+    machine.refuses(&format!("{WORKER} --volume-store s3://bucket"), "a worker needs none");
+    machine.refuses("--volume-store /root/store", "cannot see /root");
+    machine.refuses("--host 0.0.0.0", "wildcard");
+    machine.facts.address = None;
+    machine.refuses("", "set --host");
+    machine.facts.host_name = "localhost".to_owned();
+    machine.refuses("", "set --name");
+    machine.facts.has_data = true;
+    machine.refuses("", "manual installation");
+}
