@@ -107,6 +107,7 @@ fn it_finds_the_cluster_in_the_settings_and_follows_its_failures() {
     drop(server);
     doctor(dir, "--config-dir .")
         .has("error connection", "refused")
+        .has("warning settings", "volume_store")
         .has("error quorum", "--servers")
         .exits(3);
 }

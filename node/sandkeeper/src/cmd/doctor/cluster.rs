@@ -10,14 +10,13 @@ use super::probe::Prober;
 use super::services::Installation;
 use crate::cmd::cluster::health::Health;
 use crate::cmd::cluster::{security, status};
+use crate::cmd::daemon::setup::layout::ADMIN;
 use crate::cmd::nodes::Survey;
 use crate::cmd::nodes::problem::{Kind, Problem};
 use crate::context::{Context, Globals};
 use crate::error::{CliError, advice};
 use crate::human;
 
-/// Where `setup` leaves the admin's certificate.
-const ADMIN_DIR: &str = "/etc/sandkeeper/admin";
 /// The threshold of the alert on clock skew.
 const MAX_SKEW_SECONDS: f64 = 1.0;
 /// A finding names at most this many agents.
@@ -40,9 +39,8 @@ pub async fn check(
         globals.servers.dedup();
         let is_open = installation.services.first().is_some_and(|service| !service.uses_tls);
         if !is_open && !globals.credentials.authenticates() {
-            let file = |name: &str| Path::new(ADMIN_DIR).join(name);
-            let key = file(KEY);
-            if globals.servers.is_empty() || prober.run(move || Ok(key.exists())).await != Ok(true) {
+            let file = |name: &str| Path::new(ADMIN).join(name);
+            if globals.servers.is_empty() || !installation.has_admin {
                 let remedy = "Run `sandkeeper doctor cluster` with an admin's credentials.";
                 return Ok(skipped("the cluster was not checked, because no credentials are set", remedy));
             }
@@ -188,7 +186,7 @@ fn agents(listed: Result<Vec<v1::Agent>, ClientError>) -> Vec<Finding> {
     add(Status::Error, "lost", remedy, &|it| is_lost(it).then(String::new));
     let remedy = "Repair the network, or run `sandkeeper agents recover NAME` if the machine is gone.";
     add(Status::Error, "recovery is paused", remedy, &|it| it.recovery_paused.then(String::new));
-    let remedy = "Check that the store is up, and its URL and credentials.";
+    let remedy = "Check the store, and its URL and credentials: on the control nodes if they relay, or else on the agent.";
     add(Status::Error, "cannot use the volume store", remedy, &|it| in_brackets(&it.store_error));
     let remedy = "Free that resource on the machine, or stop some of its sandboxes.";
     add(Status::Warning, "under pressure", remedy, &|it| in_brackets(&it.pressure.join(", ")));

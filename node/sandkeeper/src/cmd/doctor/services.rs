@@ -16,6 +16,7 @@ use sandkeeper_pki::files::CERTIFICATE;
 
 use super::finding::{Finding, Status, reason};
 use super::probe::{Probed, Prober};
+use crate::cmd::daemon::setup::layout::ADMIN;
 use crate::cmd::daemon::{agent, gateway, server};
 use crate::context::Globals;
 use crate::error::CliError;
@@ -24,7 +25,7 @@ use crate::human;
 const ROLES: [&str; 3] = ["server", "agent", "gateway"];
 const PROPERTIES: &str = "--property=ActiveState,SubState,UnitFileState,ExecStart,LimitNOFILE";
 /// A certificate gets a warning when its renewal is overdue, and it expires within this time.
-const EXPIRY_WARNING: Duration = Duration::from_hours(7 * 24);
+const EXPIRY_WARNING: Duration = Duration::from_hours(30 * 24);
 
 /// What runs on this machine.
 #[derive(Default)]
@@ -35,6 +36,8 @@ pub struct Installation {
     pub services: Vec<Service>,
     /// The lowest limit on open files among the units.
     pub open_files: Option<u64>,
+    /// Whether `setup` has left an admin's certificate for the units' cluster.
+    pub has_admin: bool,
     findings: Vec<Finding>,
 }
 
@@ -48,6 +51,7 @@ pub struct Service {
     pub uses_tls: bool,
     pub agent: Option<AgentConfig>,
     certificate: Option<PathBuf>,
+    lacks_store: bool,
 }
 
 /// The output of `systemctl show`.
@@ -116,6 +120,8 @@ impl Installation {
             ));
             files.clear();
         }
+        let has_admin = prober.run(|| Ok(Path::new(ADMIN).join(CERTIFICATE).exists())).await;
+        self.has_admin = !files.is_empty() && has_admin == Ok(true);
         files
     }
 
@@ -125,7 +131,13 @@ impl Installation {
 
     pub async fn check(&self, prober: Prober) -> Vec<Finding> {
         let mut findings = self.findings.clone();
-        for path in self.services.iter().filter_map(|service| service.certificate.clone()) {
+        if self.services.iter().any(|service| service.lacks_store) {
+            let message = "the control node names no volume store, which image builds and checkpoints need";
+            let remedy = "Set volume_store on every control node.";
+            findings.push(Finding::new("settings", Status::Warning, message, remedy));
+        }
+        let admin = self.has_admin.then(|| Path::new(ADMIN).join(CERTIFICATE));
+        for path in self.services.iter().filter_map(|service| service.certificate.clone()).chain(admin) {
             let name = path.display().to_string();
             let read = move || {
                 let pem = fs::read_to_string(path).map_err(|error| error.to_string())?;
@@ -135,7 +147,9 @@ impl Installation {
         }
         let servers: BTreeSet<_> = self.services.iter().flat_map(|service| &service.servers).collect();
         let results = join_all(servers.iter().map(|server| prober.connect(server))).await;
-        let status = if results.iter().any(Result::is_ok) { Status::Warning } else { Status::Error };
+        let knows_others = self.agent().is_some_and(|agent| agent.remember_servers);
+        let status =
+            if knows_others || results.iter().any(Result::is_ok) { Status::Warning } else { Status::Error };
         findings.extend(servers.iter().zip(results).map(|(server, result)| match result {
             Ok(()) => Finding::ok("connection", format!("{server} accepts connections")),
             Err(error) => Finding::new(
@@ -173,6 +187,7 @@ impl Service {
                     servers: vec![config.advertise_api],
                     uses_tls: config.tls_dir.is_some(),
                     agent: None,
+                    lacks_store: config.volume_store.is_none(),
                     certificate: config.tls_dir.map(|dir| dir.join(CERTIFICATE)),
                 }
             }
@@ -186,6 +201,7 @@ impl Service {
                     uses_tls: config.tls.dir.is_some(),
                     certificate: config.tls.dir.as_ref().map(|dir| dir.join(CERTIFICATE)),
                     agent: Some(config),
+                    lacks_store: false,
                 }
             }
             _ => {
@@ -242,7 +258,7 @@ impl Unit {
 }
 
 fn certificate(name: &str, info: Probed<CertificateInfo>, now: SystemTime) -> Finding {
-    const RENEW: &str = "Replace it. A control node or an agent can also get one with a new join token.";
+    const RENEW: &str = "Replace it, or repeat `sandkeeper setup` if that issued it. A node or an agent may need a new join token.";
     let (status, what, remedy) = match info {
         Err(error) => (Status::Error, format!("is unusable: {error}"), RENEW),
         Ok(info) if info.not_before > now => {

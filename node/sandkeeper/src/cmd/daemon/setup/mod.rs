@@ -13,7 +13,7 @@ mod cluster;
 mod credentials;
 mod facts;
 mod install;
-mod layout;
+pub mod layout;
 mod plan;
 mod report;
 mod settings;
