@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use crate::buffers::{Buffer, Pool};
 use crate::directory;
 use crate::error::{Error, blocking, cause};
+use crate::relay::{Relay, Scope};
 use crate::store_url::StoreUrl;
 
 /// The deadline of a request is this, plus the time that its data takes at [`MIN_BYTES_PER_SECOND`].
@@ -38,16 +39,35 @@ const PART_BYTES: u64 = 8 << 20;
 #[derive(Clone)]
 pub(crate) struct Backend {
     pub url: Arc<StoreUrl>,
-    pub client: Arc<dyn ObjectStore>,
+    pub route: Route,
     pub buffers: Pool,
 }
 
+/// How requests reach the store.
+#[derive(Clone)]
+pub(crate) enum Route {
+    Direct(Arc<dyn ObjectStore>),
+    Relayed(Arc<dyn Relay>, Arc<Scope>),
+}
+
 impl Backend {
+    fn client(&self) -> Result<&Arc<dyn ObjectStore>, Error> {
+        match &self.route {
+            Route::Direct(client) => Ok(client),
+            Route::Relayed(..) => {
+                Err(Error::Denied("this operation needs direct access to the store".to_owned()))
+            }
+        }
+    }
+
     pub async fn put(&self, name: &str, bytes: impl AsRef<[u8]> + Send + 'static) -> Result<(), Error> {
         let bytes = Bytes::from_owner(bytes);
+        if let Route::Relayed(relay, scope) = &self.route {
+            return relay.create(scope, name, bytes).await;
+        }
         self.require_root().await?;
         let (path, length) = (Path::from(name), bytes.len() as u64);
-        let written = self.within_deadline(length, self.client.put(&path, bytes.into())).await?;
+        let written = self.within_deadline(length, self.client()?.put(&path, bytes.into())).await?;
         written.map(drop).map_err(|error| self.failed("write", name, &error))
     }
 
@@ -62,7 +82,8 @@ impl Backend {
         self.require_root().await?;
         let failed = |error| self.failed("write", name, &error);
         let path = Path::from(name);
-        let mut upload = self.within_deadline(0, self.client.put_multipart(&path)).await?.map_err(failed)?;
+        let mut upload =
+            self.within_deadline(0, self.client()?.put_multipart(&path)).await?.map_err(failed)?;
         let sent = async {
             for offset in (0..length).step_by(PART_BYTES as usize) {
                 let part = read_part(&mut file, PART_BYTES.min(length - offset)).await.map_err(local)?;
@@ -81,7 +102,7 @@ impl Backend {
     /// Downloads an object into `file`, which is open at `target`.
     pub async fn get_file(&self, name: &str, file: &mut File, target: &std::path::Path) -> Result<(), Error> {
         let local = |error| Error::image(target, error);
-        let mut chunks = self.read(name, 0, self.client.get(&Path::from(name))).await?.into_stream();
+        let mut chunks = self.read(name, 0, self.client()?.get(&Path::from(name))).await?.into_stream();
         while let Some(chunk) = self.read(name, 0, chunks.try_next()).await? {
             file.write_all(&chunk).await.map_err(local)?;
         }
@@ -90,11 +111,23 @@ impl Backend {
 
     /// Reads an object that must not be larger than `limit`.
     pub async fn get(&self, name: &str, limit: usize) -> Result<Bytes, Error> {
-        let response = self.read(name, 0, self.client.get(&Path::from(name))).await?;
-        let size = response.meta.size;
-        if size > limit as u64 {
-            return Err(Error::damaged(name, format!("it has {size} bytes, but the limit is {limit}")));
+        let bounded = |size: u64| {
+            if size > limit as u64 {
+                return Err(Error::damaged(name, format!("it has {size} bytes, but the limit is {limit}")));
+            }
+            Ok(size)
+        };
+        if let Route::Relayed(relay, scope) = &self.route {
+            let size =
+                bounded(self.size(name).await?.ok_or_else(|| Error::Missing { object: name.to_owned() })?)?;
+            let mut bytes = Vec::with_capacity(size as usize);
+            if size > 0 {
+                relay.read(scope, name, 0..size, &mut bytes).await?;
+            }
+            return Ok(bytes.into());
         }
+        let response = self.read(name, 0, self.client()?.get(&Path::from(name))).await?;
+        let size = bounded(response.meta.size)?;
         self.read(name, size, response.bytes()).await
     }
 
@@ -105,18 +138,22 @@ impl Backend {
 
     pub async fn get_range_into(
         &self,
-        buffer: Buffer,
+        mut buffer: Buffer,
         name: &str,
         range: Range<u64>,
     ) -> Result<Buffer, Error> {
+        if let Route::Relayed(relay, scope) = &self.route {
+            relay.read(scope, name, range, &mut buffer.bytes).await?;
+            return Ok(buffer);
+        }
         let (path, length) = (Path::from(name), range.end - range.start);
         let truncated = || Error::damaged(name, "it is truncated");
-        match self.read(name, length, self.fill(buffer, &path, range.clone())).await {
+        match self.read(name, length, Self::fill(self.client()?, buffer, &path, range.clone())).await {
             Ok(buffer) if buffer.bytes.len() as u64 == length => Ok(buffer),
             Ok(_) => Err(truncated()),
             // A range that starts beyond the end fails like any other request.
             Err(error @ Error::Unavailable { .. }) => {
-                match timeout(DIAGNOSIS_DEADLINE, self.client.head(&path)).await {
+                match timeout(DIAGNOSIS_DEADLINE, self.client()?.head(&path)).await {
                     Ok(Ok(object)) if object.size < range.end => Err(truncated()),
                     _ => Err(error),
                 }
@@ -131,7 +168,10 @@ impl Backend {
 
     /// `None` if the object does not exist.
     pub async fn size(&self, name: &str) -> Result<Option<u64>, Error> {
-        match self.read(name, 0, self.client.head(&Path::from(name))).await {
+        if let Route::Relayed(relay, scope) = &self.route {
+            return Ok(relay.sizes(scope, vec![name.to_owned()]).await?.remove(name));
+        }
+        match self.read(name, 0, self.client()?.head(&Path::from(name))).await {
             Ok(object) => Ok(Some(object.size)),
             Err(Error::Missing { .. }) => Ok(None),
             Err(error) => Err(error),
@@ -145,7 +185,7 @@ impl Backend {
 
     pub async fn list_metadata(&self, prefix: &str, mut visit: impl FnMut(ObjectMeta)) -> Result<(), Error> {
         self.require_root().await?;
-        let mut objects = self.client.list(Some(&Path::from(prefix)));
+        let mut objects = self.client()?.list(Some(&Path::from(prefix)));
         while let Some(object) = self.within_deadline(0, objects.next()).await? {
             visit(object.map_err(|error| self.failed("list", prefix, &error))?);
         }
@@ -156,7 +196,7 @@ impl Backend {
     pub async fn directories(&self, prefix: &str) -> Result<Vec<String>, Error> {
         self.require_root().await?;
         let path = Path::from(prefix);
-        let listed = self.within_deadline(0, self.client.list_with_delimiter(Some(&path))).await?;
+        let listed = self.within_deadline(0, self.client()?.list_with_delimiter(Some(&path))).await?;
         let listed = listed.map_err(|error| self.failed("list", prefix, &error))?;
         Ok(listed.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
@@ -165,7 +205,7 @@ impl Backend {
     pub async fn delete(&self, names: Vec<String>) -> Result<(), Error> {
         for batch in names.chunks(DELETE_BATCH) {
             let paths: Vec<_> = batch.iter().map(|name| Ok(Path::from(name.as_str()))).collect();
-            let mut results = self.client.delete_stream(stream::iter(paths).boxed());
+            let mut results = self.client()?.delete_stream(stream::iter(paths).boxed());
             while let Some(result) = self.within_deadline(0, results.next()).await? {
                 match result {
                     Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
@@ -196,10 +236,15 @@ impl Backend {
         }
     }
 
-    async fn fill(&self, mut buffer: Buffer, path: &Path, range: Range<u64>) -> object_store::Result<Buffer> {
+    async fn fill(
+        client: &Arc<dyn ObjectStore>,
+        mut buffer: Buffer,
+        path: &Path,
+        range: Range<u64>,
+    ) -> object_store::Result<Buffer> {
         let options = GetOptions::new().with_range(Some(range.clone()));
         let length = range.end - range.start;
-        match self.client.get_opts(path, options).await?.payload {
+        match client.get_opts(path, options).await?.payload {
             GetResultPayload::File(mut file, _) => {
                 let read = try_blocking(move || {
                     file.seek(SeekFrom::Start(range.start))?;

@@ -16,7 +16,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::fs::File;
 use uuid::Uuid;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Route};
 use crate::buffers::Pool;
 use crate::error::{Error, blocking};
 use crate::store::process_environment;
@@ -112,7 +112,9 @@ impl BackupStore {
     pub async fn open(url: &StoreUrl) -> Result<Self, BackupStoreError> {
         let shared = Arc::new(url.clone());
         let opened = blocking(move || match connect::client(&shared.location, &process_environment()) {
-            Ok(client) => Ok(Self { backend: Backend { url: shared, client, buffers: Pool::new() } }),
+            Ok(client) => Ok(Self {
+                backend: Backend { url: shared, route: Route::Direct(client), buffers: Pool::new() },
+            }),
             Err(error) => Err(Error::Invalid(error.to_string())),
         });
         opened.await.map_err(|error| BackupStoreError::new(url, error))

@@ -61,6 +61,7 @@ impl AsRef<[u8]> for Buffer {
 impl Drop for Buffer {
     fn drop(&mut self) {
         self.bytes.clear();
+        self.bytes.shrink_to(self.pool.capacity);
         let mut idle = self.pool.idle.lock();
         if idle.len() < IDLE {
             idle.push(std::mem::take(&mut self.bytes));

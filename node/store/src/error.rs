@@ -49,6 +49,9 @@ pub enum Error {
     /// The async runtime is shutting down.
     #[error("the process is shutting down")]
     Shutdown,
+    /// An agent has no right to an object.
+    #[error("{0}")]
+    Denied(String),
 }
 
 impl Error {

@@ -8,6 +8,8 @@
 //! This crate does not know which checkpoints are in use. The caller records them, and names them to
 //! [`Store::collect`].
 //!
+//! An agent without credentials uses [`Store::relayed`], whose requests a control node serves with a [`RelayServer`].
+//!
 //! The store also holds blobs ([`BlobRef`]). [`BackupStore`] keeps backups of the cluster state in the same kinds of store.
 
 mod adopt;
@@ -31,6 +33,8 @@ mod marker;
 mod names;
 mod packer;
 mod progress;
+mod relay;
+mod relay_server;
 mod republish;
 mod search;
 mod store;
@@ -50,6 +54,8 @@ pub use label::Label;
 pub use manifest::MAX_IMAGE_BYTES;
 pub use names::is_stored_by;
 pub use progress::Progress;
+pub use relay::{Checked, Relay, Scope};
+pub use relay_server::{RelayServer, Rights};
 pub use search::Found;
 pub use store::Store;
 pub use store_url::{InvalidUrl, StoreUrl};

@@ -7,12 +7,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Route};
 use crate::buffers::{BLOB_PART_BYTES, Pool};
 use crate::checkpoint::{Checkpoint, CheckpointRef};
 use crate::error::{Error, blocking};
 use crate::manifest::Manifest;
-use crate::names::ObjectId;
+use crate::names::{ObjectId, volumes_prefix};
+use crate::relay::{Checked, Relay, Scope};
 use crate::store_url::StoreUrl;
 use crate::{connect, directory, envelope};
 
@@ -56,13 +57,47 @@ impl Store {
     async fn connect(url: &StoreUrl, environment: Vec<(String, String)>) -> Result<Self, Error> {
         let url = Arc::new(url.clone());
         blocking(move || match connect::client(&url.location, &environment) {
-            Ok(client) => Ok(Self {
-                backend: Backend { url, client, buffers: Pool::new() },
-                blob_buffers: Pool::unlimited(BLOB_PART_BYTES + blake3::OUT_LEN),
-            }),
+            Ok(client) => Ok(Self::new(url, Route::Direct(client))),
             Err(error) => Err(Error::Invalid(format!("cannot open the volume store {url}: {error}"))),
         })
         .await
+    }
+
+    fn new(url: Arc<StoreUrl>, route: Route) -> Self {
+        Self {
+            backend: Backend { url, route, buffers: Pool::new() },
+            blob_buffers: Pool::unlimited(BLOB_PART_BYTES + blake3::OUT_LEN),
+        }
+    }
+
+    /// A client that reaches the cluster's store through `relay`, and looks for no credentials. It can upload, download
+    /// and verify checkpoints; see [`Self::scoped`].
+    pub fn relayed(url: &StoreUrl, relay: Arc<dyn Relay>) -> Self {
+        let scope = Scope { store_url: url.to_string(), checkpoint: None };
+        Self::new(Arc::new(url.clone()), Route::Relayed(relay, Arc::new(scope)))
+    }
+
+    /// Names the checkpoint that a relayed client reads, or that is the parent of its upload. Other clients ignore it.
+    pub fn scoped(mut self, checkpoint: Option<&CheckpointRef>) -> Self {
+        if let Route::Relayed(_, scope) = &mut self.backend.route {
+            Arc::make_mut(scope).checkpoint = checkpoint.cloned();
+        }
+        self
+    }
+
+    /// Has a control node check the cluster's marker and the [scope](Self::scoped). `None` if this client is not relayed.
+    pub async fn check_remotely(&self) -> Result<Option<Checked>, Error> {
+        match &self.backend.route {
+            Route::Direct(_) => Ok(None),
+            Route::Relayed(relay, scope) => relay.check(scope).await.map(Some),
+        }
+    }
+
+    /// Whether a volume, copy, repair or blob with this id has objects.
+    pub async fn has_owner(&self, cluster: Uuid, owner: Uuid) -> Result<bool, Error> {
+        let mut found = false;
+        self.backend.list(&format!("{}/{owner}", volumes_prefix(cluster)), |_, _| found = true).await?;
+        Ok(found)
     }
 
     /// The URL that the store was opened with.

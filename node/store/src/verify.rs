@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 use futures::{StreamExt, TryStreamExt, stream};
 use uuid::Uuid;
 
+use crate::backend::Route;
 use crate::buffers::Buffer;
 use crate::checkpoint::CheckpointRef;
 use crate::download::unpack;
@@ -12,6 +13,7 @@ use crate::error::{Error, blocking};
 use crate::manifest::{Block, Geometry, Manifest, Pack};
 use crate::names::{ObjectId, volumes_prefix};
 use crate::progress::Progress;
+use crate::relay::MAX_NAMES;
 use crate::store::{Store, locate};
 
 /// The most requests for sizes at a time.
@@ -70,6 +72,7 @@ impl Verifier {
     /// Fails with the first object of the checkpoint that is missing or damaged; see [`Error::is_damage`].
     pub async fn check(&mut self, checkpoint: &CheckpointRef) -> Result<(), Error> {
         if !self.whole.contains(&checkpoint.name) {
+            self.store = self.store.clone().scoped(Some(checkpoint));
             let manifest = self.store.read_manifest(checkpoint).await?;
             self.check_manifest(locate(checkpoint)?.0, &manifest).await?;
             self.whole.insert(checkpoint.name.clone());
@@ -106,24 +109,8 @@ impl Verifier {
     /// Asks for the sizes that are not known. A pack that an earlier listing lacks may have been written since.
     async fn look_up(&mut self, cluster: Uuid, packs: &[Pack]) -> Result<(), Error> {
         let unknown = packs.iter().map(|pack| pack.id).filter(|id| !self.sizes.contains_key(&(cluster, *id)));
-        let mut unknown: Vec<_> = unknown.collect();
-        unknown.sort_unstable();
-        let groups: Vec<_> = unknown.chunk_by(|a, b| a.label() == b.label()).map(<[_]>::to_vec).collect();
-        let backend = &self.store.backend;
-        let look_up = |group: Vec<ObjectId>| async move {
-            let mut sizes = Vec::new();
-            if group.len() >= LIST_FROM {
-                let add = |name: &str, size| sizes.extend(ObjectId::parse(name).map(|key| (key, size)));
-                backend.list(&group[0].directory(cluster), add).await?;
-            } else {
-                for id in group {
-                    sizes.extend(backend.size(&id.name(cluster)).await?.map(|size| ((cluster, id), size)));
-                }
-            }
-            Ok::<_, Error>(sizes)
-        };
-        let found =
-            stream::iter(groups).map(look_up).buffer_unordered(CONCURRENT_LOOKUPS).try_concat().await?;
+        let unknown: Vec<_> = unknown.collect();
+        let found = self.store.sizes(cluster, unknown).await?;
         self.sizes.extend(found);
         Ok(())
     }
@@ -181,7 +168,7 @@ impl Store {
 
     /// Fails unless `new` is complete and has the data of `old`. The data is not compared if `old` has no manifest.
     pub async fn require_replacement(&self, old: &CheckpointRef, new: &CheckpointRef) -> Result<(), Error> {
-        let replacement = self.read_manifest(new).await?;
+        let mut replacement = self.read_manifest(new).await?;
         Verifier::new(self).check_manifest(locate(new)?.0, &replacement).await?;
         let original = match self.read_manifest(old).await {
             Err(error) if error.is_damage() => return Ok(()),
@@ -191,9 +178,54 @@ impl Store {
         if original.geometry == replacement.geometry
             && original.blocks.iter().map(data).eq(replacement.blocks.iter().map(data))
         {
-            return Ok(());
+            // A manifest can list the right hash for wrong bytes, so the blocks that have moved are read.
+            let place =
+                |packs: &[Pack], block: &Block| (packs[block.pack as usize].id, block.offset, block.length);
+            replacement.blocks.retain(|block| {
+                original.block(block.index).map(|old| place(&original.packs, old))
+                    != Some(place(&replacement.packs, block))
+            });
+            let mut verifier = Verifier::new(self).reading(|_| true, &Progress::default());
+            return verifier.check_manifest(locate(new)?.0, &replacement).await;
         }
         Err(Error::Invalid(format!("{} does not have the data of {}", new.name, old.name)))
+    }
+
+    /// The sizes of those objects that exist, and possibly of others beside them.
+    pub(crate) async fn sizes(
+        &self,
+        cluster: Uuid,
+        mut ids: Vec<ObjectId>,
+    ) -> Result<BTreeMap<Key, u64>, Error> {
+        ids.sort_unstable();
+        if let Route::Relayed(relay, scope) = &self.backend.route {
+            let mut sizes = BTreeMap::new();
+            for batch in ids.chunks(MAX_NAMES) {
+                let names: Vec<_> = batch.iter().map(|id| id.name(cluster)).collect();
+                let found = relay.sizes(scope, names).await?;
+                sizes.extend(
+                    found.into_iter().filter_map(|(name, size)| Some((ObjectId::parse(&name)?, size))),
+                );
+            }
+            return Ok(sizes);
+        }
+        let groups: Vec<_> = ids.chunk_by(|a, b| a.label() == b.label()).map(<[_]>::to_vec).collect();
+        let backend = &self.backend;
+        let look_up = |group: Vec<ObjectId>| async move {
+            let mut sizes = Vec::new();
+            if group.len() >= LIST_FROM {
+                let add = |name: &str, size| sizes.extend(ObjectId::parse(name).map(|key| (key, size)));
+                backend.list(&group[0].directory(cluster), add).await?;
+            } else {
+                for id in group {
+                    sizes.extend(backend.size(&id.name(cluster)).await?.map(|size| ((cluster, id), size)));
+                }
+            }
+            Ok::<_, Error>(sizes)
+        };
+        let found =
+            stream::iter(groups).map(look_up).buffer_unordered(CONCURRENT_LOOKUPS).try_concat().await?;
+        Ok(found.into_iter().collect())
     }
 
     /// Reads a whole pack, and verifies these of its blocks.

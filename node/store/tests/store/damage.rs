@@ -193,6 +193,10 @@ pub async fn a_replacement_must_have_the_same_data(mut f: Fixture) {
         Err(Error::Invalid(_))
     ));
     for pack in f.objects(".pack").await.keys() {
+        corrupt(&f, pack).await;
+    }
+    assert!(f.store.require_replacement(&old.reference, &same.reference).await.unwrap_err().is_damage());
+    for pack in f.objects(".pack").await.keys() {
         f.delete(pack).await;
     }
     assert!(f.store.require_replacement(&old.reference, &same.reference).await.unwrap_err().is_damage());
