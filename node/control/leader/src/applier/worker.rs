@@ -11,6 +11,7 @@ mod receiving;
 mod sending;
 mod turn;
 mod unknown;
+mod volume_checks;
 mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};

@@ -4,7 +4,6 @@
 //! also depend on other volumes and on snapshots, so a *review* of the whole plan follows within a few seconds.
 
 use std::collections::{BTreeSet, HashMap};
-use std::error::Error;
 use std::time::Duration;
 
 use sandkeeper_control_consensus::replica::Replica;
@@ -13,17 +12,16 @@ use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
     Actor, Command, Request, Revision, Sandbox, State, VOLUMES_SINCE, VolumeCommand, VolumeId,
 };
-use sandkeeper_store::{CheckpointRef, Store};
+use sandkeeper_store::Error;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 use uuid::Uuid;
 
-use super::Worker;
 use super::pending::Finished;
 use super::sending::{MAX_RETRY, REPORT_DEADLINE, RETRY};
+use super::{Worker, volume_checks};
 use crate::applier::volumes::{Inventory, Plan, all_volumes, plan, proposals};
 use crate::sessions::{CopySubscription, DirtyVolumes};
-use crate::wire::stored;
 
 /// The most volume commands of one agent that are in flight to the decider.
 const MAX_PROPOSALS: usize = 64;
@@ -125,27 +123,6 @@ impl VolumeSync {
         self.next_retry =
             self.proposed.values().filter_map(|proposal| proposal.repeat_at).chain(resend).min();
     }
-}
-
-/// For a repair with a replacement: the store's URL, the damaged checkpoint and the replacement.
-fn replacement_to_check(
-    state: &State,
-    command: &VolumeCommand,
-) -> Option<(String, CheckpointRef, CheckpointRef)> {
-    let VolumeCommand::FinishRepair { checkpoint, repair, replacement: Some(new) } = command else {
-        return None;
-    };
-    let old = state.awaiting_repair(checkpoint, *repair)?.checkpoint;
-    Some((state.volume_store().unwrap_or_default().to_owned(), stored(old), stored(new)))
-}
-
-/// Any agent may offer a repair, so none may change a checkpoint's data with it.
-async fn check_replacement(
-    url: &str,
-    old: &CheckpointRef,
-    new: &CheckpointRef,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
-    Ok(Store::open_existing(&url.parse()?).await?.require_replacement(old, new).await?)
 }
 
 impl Worker {
@@ -254,16 +231,16 @@ impl Worker {
                 VolumeCommand::StartSalvage { .. } => Actor::Leader,
                 _ => Actor::Agent(agent.clone()),
             };
-            let replacement = replacement_to_check(state, &command);
-            let request = Request { actor, id: None, command: Command::Volume(Box::new(command)) };
+            let checked_in = volume_checks::is_due(state, &command).then(|| Box::new(state.clone()));
             let (commands, term) = (self.commands.clone(), self.term);
             self.begin_task(async move {
-                if let Some((url, old, new)) = replacement
-                    && let Err(error) = Box::pin(check_replacement(&url, &old, &new)).await
+                if let Some(state) = checked_in
+                    && let Err(error) = Box::pin(volume_checks::check(&state, &command)).await
                 {
-                    warn!(checkpoint = old.name, %error, "cannot accept an agent's repair of a checkpoint");
-                    return Finished::Proposed(id, true);
+                    warn!(?actor, %id, %error, "cannot accept an agent's report about a volume");
+                    return Finished::Proposed(id, !matches!(error, Error::Unavailable { .. }));
                 }
+                let request = Request { actor, id: None, command: Command::Volume(Box::new(command)) };
                 let now = Instant::now();
                 let decided = commands.submit_in_term(term, request, now + REPORT_DEADLINE).await;
                 if let Err(error) = &decided {
