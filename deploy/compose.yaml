@@ -78,6 +78,7 @@ x-agent-env: &agent-env
   <<: *tls-env
   SANDKEEPER_DATA_DIR: /data
   SANDKEEPER_SERVERS: node-1:7600,node-2:7600,node-3:7600
+  SANDKEEPER_STORE_ACCESS: relay
   SANDKEEPER_SLOTS: "4"
   SANDKEEPER_CPU: "1"
   SANDKEEPER_MEMORY: 1GiB

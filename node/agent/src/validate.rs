@@ -1,7 +1,7 @@
 //! Checks an agent's configuration before anything is written to its data directory.
 
 use sandkeeper_agent_core::error::AgentError;
-use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig, is_shim};
+use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig, StoreAccess, is_shim};
 use sandkeeper_agent_runtimes::network::unusable_subnet;
 use sandkeeper_store::StoreUrl;
 
@@ -51,6 +51,9 @@ pub fn check(config: &AgentConfig) -> Result<(), AgentError> {
     }
     if config.heartbeat_interval.is_zero() {
         return bad("the heartbeat interval must not be zero".to_owned());
+    }
+    if config.volumes.store_access == StoreAccess::Relay && config.volumes.store_url.is_some() {
+        return bad("--volume-store needs --store-access direct; remove it to use the relay".to_owned());
     }
     if let Some(Err(error)) = config.volumes.store_url.as_deref().map(str::parse::<StoreUrl>) {
         return bad(format!("--volume-store: {error}"));

@@ -11,7 +11,7 @@ use sandkeeper_agent_base::ledger::Ledger;
 use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
 use sandkeeper_agent_base::table::{Phase, Sandbox, Table};
 use sandkeeper_agent_images::cluster_client::ClusterClient;
-use sandkeeper_agent_runtimes::config::{AgentConfig, OnPressure};
+use sandkeeper_agent_runtimes::config::{AgentConfig, OnPressure, StoreAccess};
 use sandkeeper_agent_runtimes::job::Jobs;
 use sandkeeper_agent_runtimes::pressure::Gauge;
 use sandkeeper_agent_runtimes::readiness::Marks;
@@ -33,6 +33,7 @@ use crate::mailbox::{self, Message};
 use crate::plan::{Action, Fence, Input, State, plan};
 use crate::pressure::Monitor;
 use crate::session::{self, AgentStatus, Sessions};
+use crate::store_relay::StoreRelay;
 use crate::wire;
 
 /// The most messages that the loop handles before it reports to the leader.
@@ -82,6 +83,9 @@ pub async fn drive<R: Runtime>(
     let cluster = ClusterClient::new(control_nodes.directory.subscribe(), control_nodes.connections.dialer());
     if let Some(images) = runtime.images() {
         images.connect(cluster.clone());
+    }
+    if let (StoreAccess::Relay, Some(volumes)) = (config.volumes.store_access, runtime.volumes().manager()) {
+        volumes.relay_through(Arc::new(StoreRelay::new(config.agent_id.clone(), cluster.clone())));
     }
     let jobs = Arc::new(Jobs::open(&config, cluster).await);
     let (sender, mailbox) = mpsc::channel(mailbox::CAPACITY);

@@ -19,5 +19,6 @@ mod mailbox;
 mod plan;
 mod pressure;
 mod session;
+mod store_relay;
 mod volume_sync;
 mod wire;

@@ -120,7 +120,7 @@ impl ClusterClient {
         let (mut backoff, mut failed_for) = (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), Duration::ZERO);
         loop {
             let (turn, began) = (self.turn.load(Ordering::Relaxed), Instant::now());
-            let status = match attempt(self.connect(turn)?).await {
+            let status = match attempt(self.connect(turn, KEEPALIVE)?).await {
                 Err(status) if is_transient(&status) => status,
                 result => return result,
             };
@@ -135,11 +135,16 @@ impl ClusterClient {
         }
     }
 
-    fn connect(&self, turn: usize) -> Result<Channel, Status> {
+    pub fn node_count(&self) -> usize {
+        self.addresses.borrow().len()
+    }
+
+    /// A new connection. Consecutive turns select different nodes.
+    pub fn connect(&self, turn: usize, keepalive: Keepalive) -> Result<Channel, Status> {
         let addresses = self.addresses.borrow();
         let address = turn.checked_rem(addresses.len()).and_then(|index| addresses.iter().nth(index));
         let address = address.ok_or_else(|| Status::unavailable("no control node is known"))?;
-        let endpoint = sandkeeper_transport::endpoint(&address.to_string(), KEEPALIVE)
+        let endpoint = sandkeeper_transport::endpoint(&address.to_string(), keepalive)
             .map_err(|error| Status::unavailable(error.to_string()))?
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(WINDOW);

@@ -115,6 +115,19 @@ pub struct VolumesConfig {
     pub disk_reserve: Reserve,
     /// The URL under which this agent reaches the cluster's volume store. `None`: the URL that the leader sends.
     pub store_url: Option<String>,
+    /// How this agent reaches that store.
+    pub store_access: StoreAccess,
+}
+
+/// How an agent reaches the volume store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum StoreAccess {
+    /// With credentials or a mount of its own.
+    #[default]
+    Direct,
+    /// Through the control nodes, which confine it to its own volumes.
+    Relay,
 }
 
 /// An agent's settings for TLS.

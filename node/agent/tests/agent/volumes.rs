@@ -1,6 +1,7 @@
 //! The volume protocol between a simulated agent and control nodes that the test plays.
 
 use sandkeeper_agent::AgentError;
+use sandkeeper_agent::config::StoreAccess;
 use sandkeeper_proto::v1::agent_message::Body as Up;
 use sandkeeper_proto::v1::server_message::Body as Down;
 use sandkeeper_proto::v1::{self, RefusalKind, SandboxState};
@@ -143,4 +144,31 @@ async fn an_invalid_store_url_stops_the_agent_at_once() {
         matches!(&result, Err(AgentError::Config(reason)) if reason.starts_with("--volume-store")),
         "{result:?}"
     );
+}
+
+#[tokio::test]
+async fn the_relay_needs_a_node_that_serves_it_and_no_url_of_the_agent() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::start("a").await;
+    let mut config = simulated(dir.path(), &[node.address]);
+    config.volumes.store_access = StoreAccess::Relay;
+    let agent = Agent::start(config.clone());
+    let mut leader = node.session().await;
+    leader.welcome("0a6f1c52-7d1e-4b53-9c0a-2f4e8d7b6a19", "a").await;
+    leader.lead(1);
+    let store_url = format!("file://{}/store", dir.path().display());
+    leader
+        .command(Down::VolumePlan(v1::VolumePlan { store_url: store_url.clone(), ..Default::default() }))
+        .await;
+    inventory(&mut leader, |_| true).await;
+    let is_explained = |status: v1::VolumeStatus| status.store_error().contains("upgrade the control nodes");
+    soon("the agent reports the old node", async {
+        while !leader.heartbeat().await.volumes.is_some_and(is_explained) {}
+    })
+    .await;
+    agent.stop().await;
+
+    config.volumes.store_url = Some(store_url);
+    let error = Agent::start(config).result().await.unwrap_err().to_string();
+    assert!(error.contains("--store-access direct"), "{error}");
 }

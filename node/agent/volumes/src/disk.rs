@@ -6,7 +6,7 @@ use std::time::Instant;
 use sandkeeper_async::try_blocking;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::Checkpoint;
-use sandkeeper_store::{CheckpointRef, Label, Target, Verifier};
+use sandkeeper_store::{Checked, CheckpointRef, Label, Target, Verifier};
 
 use crate::error::MountError;
 use crate::host::Host;
@@ -64,7 +64,7 @@ async fn upload(
     let upload = resume.insert(upload);
     let transfer = async {
         let store = stores.marked(&running.store_url, &step.purpose.cluster_id).await?;
-        Ok::<_, Fault>(store.upload(upload, &running.progress).await?)
+        Ok::<_, Fault>(store.scoped(step.purpose.parent.as_ref()).upload(upload, &running.progress).await?)
     };
     let stored = running.cancel.run_until_cancelled(transfer).await.ok_or(Fault::Cancelled)??;
     let parent_damage = upload.parent_damage().map(str::to_owned);
@@ -101,6 +101,15 @@ async fn verify(
         let store = stores.marked(&running.store_url, &running.cluster_id).await?;
         let mut verifier = Verifier::new(&store).reading(move |_| reads_data, &running.progress);
         for checkpoint in checkpoints {
+            // A control node also checks a checkpoint that this agent may not read.
+            let scoped = store.clone().scoped(Some(checkpoint));
+            match scoped.check_remotely().await? {
+                Some(Checked { damage: Some(damage), .. }) => {
+                    return Err(Fault::DamagedAmong(checkpoint.name.clone(), damage));
+                }
+                Some(Checked { readable, .. }) if !(readable && reads_data) => continue,
+                _ => {}
+            }
             match verifier.check(checkpoint).await {
                 Err(error) if error.is_damage() => {
                     return Err(Fault::DamagedAmong(checkpoint.name.clone(), error.to_string()));
@@ -135,6 +144,12 @@ async fn repair(
     let Repair { order, checkpoint, .. } = step;
     let (damaged, store) =
         (reference(checkpoint), stores.marked(&running.store_url, &running.cluster_id).await?);
+    let store = store.scoped(Some(&damaged));
+    if store.check_remotely().await?.is_some_and(|checked| !checked.readable) {
+        let why = "cannot repair the checkpoint through the control nodes, because this agent did not have its volume last; \
+                   start this agent with --store-access direct if no other has the data";
+        return Err(Fault::Failed(MountError::Volume(why.to_owned())));
+    }
     let cloned = step.clone();
     let sources = blocking(host, move |host| host.repair_sources(&cloned)).await?;
     let assembled = Arc::new(host.temp_file());
@@ -190,7 +205,7 @@ async fn download(
     let file = Arc::new(host.temp_file());
     let base = base.map(|copy_id| host.image(copy_id));
     let transfer = async {
-        let store = stores.get(&running.store_url).await?;
+        let store = stores.get(&running.store_url).await?.scoped(Some(&checkpoint));
         let bytes = store.describe(&checkpoint).await?.data_bytes;
         let target = file.clone();
         let reserved = blocking(host, move |host| host.reserve(&target, bytes, headroom)).await;

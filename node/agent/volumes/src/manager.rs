@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use sandkeeper_async::try_blocking;
 use sandkeeper_proto::v1::{VolumePlan, VolumeStatus};
+use sandkeeper_store::Relay;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -87,6 +88,11 @@ impl Volumes {
         let startup = Startup::new(shared.clone(), pending);
         tokio::spawn(startup.clone().run(capacity, stop.clone()));
         Self { shared, startup, capacity, _stop_on_drop: Arc::new(stop.clone().drop_guard()), stop }
+    }
+
+    /// Makes the manager reach the store only through `relay`. Call it once, before the first plan.
+    pub fn relay_through(&self, relay: Arc<dyn Relay>) {
+        self.shared.stores.relay.get_or_init(|| relay);
     }
 
     /// Whether the manager has yet to find its copies. Meanwhile plans and mounts wait, the status has the reason, and

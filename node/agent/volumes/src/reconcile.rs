@@ -27,7 +27,7 @@ pub(crate) struct Shared {
     /// `None` for a simulated manager.
     pub host: Option<Arc<Host>>,
     pub guest_sync: GuestSync,
-    stores: Stores,
+    pub stores: Stores,
     planned_store: watch::Sender<PlannedStore>,
     wake: Notify,
     /// Signals each pass of the planner.

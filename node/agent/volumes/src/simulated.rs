@@ -41,14 +41,17 @@ pub(crate) async fn execute(stores: &Stores, running: &Running) -> Result<Outcom
             Outcome::Uploaded { checkpoint: None, kept: false, parent_damage: None }
         }
         Step::Upload(upload) => {
-            let parent = upload.purpose.parent.as_ref().or(upload.record.matches.as_ref());
+            // A copy that is salvaged matches no recorded checkpoint, and only those are relayed.
+            let unrecorded = upload.record.matches.as_ref().filter(|_| stores.relay.get().is_none());
+            let parent = upload.purpose.parent.as_ref().or(unrecorded);
             let target = upload.target()?;
             let store = stores.marked(&running.store_url, &upload.purpose.cluster_id).await?;
-            let stored = store.republish(target, parent, upload.record.size_bytes).await?;
+            let stored = store.scoped(parent).republish(target, parent, upload.record.size_bytes).await?;
             Outcome::Uploaded { checkpoint: Some(upload.checkpoint(stored)), kept: true, parent_damage: None }
         }
         Step::Download(download) => {
-            stores.get(&running.store_url).await?.describe(&download.checkpoint).await?;
+            let store = stores.get(&running.store_url).await?.scoped(Some(&download.checkpoint));
+            store.describe(&download.checkpoint).await?;
             Outcome::Done
         }
         Step::Prepare(_) => Outcome::Prepared(TempFile::default()),

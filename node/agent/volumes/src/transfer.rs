@@ -1,10 +1,11 @@
 //! Access to the volume store.
 
+use std::sync::{Arc, OnceLock};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, anyhow};
 use sandkeeper_proto::v1::Checkpoint;
-use sandkeeper_store::{Error, Label, Store, StoreUrl, Target};
+use sandkeeper_store::{Error, Label, Relay, Store, StoreUrl, Target};
 use tokio::sync::Mutex;
 use uuid::Uuid;
 
@@ -14,12 +15,14 @@ use crate::step::{Fault, Upload};
 /// Opens the store when it is first needed, and again when its URL changes.
 pub(crate) struct Stores {
     url_override: Option<String>,
+    /// If set, the store is never opened directly.
+    pub relay: OnceLock<Arc<dyn Relay>>,
     opened: Mutex<Option<(String, Store)>>,
 }
 
 impl Stores {
     pub(crate) fn new(url_override: Option<String>) -> Self {
-        Self { url_override, opened: Mutex::default() }
+        Self { url_override, relay: OnceLock::new(), opened: Mutex::default() }
     }
 
     pub(crate) async fn get(&self, planned_url: &str) -> Result<Store, Fault> {
@@ -34,7 +37,10 @@ impl Stores {
             return Ok(store.clone());
         }
         let parsed: StoreUrl = url.parse().context("cannot use the volume store")?;
-        let store = Store::open_existing(&parsed).await?;
+        let store = match self.relay.get() {
+            Some(relay) => Store::relayed(&parsed, relay.clone()),
+            None => Store::open_existing(&parsed).await?,
+        };
         *opened = Some((url.to_owned(), store.clone()));
         Ok(store)
     }

@@ -49,10 +49,16 @@ impl Starts {
     }
 }
 
-/// Whether calls to this path are traced. Health checks, reflection and the sessions of agents are not.
+/// Whether calls to this path are traced. Health checks, reflection and the sessions and transfers of agents are not.
 pub fn is_traced(path: &str) -> bool {
     // Gateways and clients use the last two as health checks.
-    let untraced = ["AgentService/", "MultiplexService/", "AccessService/WhoAmI", "ClusterService/GetStatus"];
+    let untraced = [
+        "AgentService/",
+        "MultiplexService/",
+        "StoreRelayService/",
+        "AccessService/WhoAmI",
+        "ClusterService/GetStatus",
+    ];
     path.strip_prefix("/sandkeeper.v1.")
         .is_some_and(|method| !untraced.iter().any(|name| method.starts_with(name)))
 }

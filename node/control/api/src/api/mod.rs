@@ -7,6 +7,7 @@
 //! | `scope`, `seal` | confining a caller to its namespace; encrypting a request's secrets |
 //! | `sandbox`, `template`, `job`, `volume`, `event`, `fleet`, `cluster` | the service of that name |
 //! | `catalog` | blobs, cluster images and builds |
+//! | `relay` | the volume store, for agents without its credentials |
 //! | `runner` | the leader's reconciler for jobs and builds |
 //! | `task` | logs, commands, processes, files and ports: the calls that are relayed to a sandbox's agent |
 //! | `access` | tokens, quotas, certificates and SSH keys |
@@ -29,6 +30,7 @@ mod job;
 mod multiplex;
 mod namespace;
 mod oversized;
+mod relay;
 mod runner;
 mod sandbox;
 mod scope;
@@ -103,6 +105,7 @@ struct Inner {
     watchers: Pool,
     create_streams: Pool,
     transfers: catalog::Transfers,
+    relay: relay::Relay,
     /// Bounds the calls that read the volume store at length.
     store_readers: Arc<Semaphore>,
     /// Whether a majority confirms the leader. It is checked continuously.
@@ -162,6 +165,7 @@ impl Api {
             started: Instant::now(),
             pages: Pages::default(),
             transfers: catalog::Transfers::default(),
+            relay: relay::Relay::default(),
             watchers: Pool::new(MAX_WATCHERS, "watches of this node", "add control nodes"),
             create_streams: Pool::new(MAX_CREATE_STREAMS, "create streams of this node", "add control nodes"),
             store_readers: Arc::new(Semaphore::new(volume::verify::MAX_CALLS)),

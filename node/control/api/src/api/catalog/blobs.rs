@@ -21,11 +21,11 @@ use crate::api::scope::Namespaced;
 use crate::api::status::{Answer, rejected, shutting_down, unavailable};
 
 /// The data in one message of a download. The allocator is slow to reclaim larger buffers that cross threads.
-const MESSAGE_BYTES: usize = 63 * 1024;
+pub(in crate::api) const MESSAGE_BYTES: usize = 63 * 1024;
 
 type Download = Result<v1::DownloadBlobResponse, Status>;
 
-fn speaks_for(certificate: &CertificateInfo, agent: &AgentId) -> bool {
+pub(in crate::api) fn speaks_for(certificate: &CertificateInfo, agent: &AgentId) -> bool {
     certificate.identity.as_ref().is_some_and(|identity| identity.speaks_for(agent.as_str()))
 }
 

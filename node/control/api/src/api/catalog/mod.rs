@@ -19,6 +19,7 @@ use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
+pub(super) use self::blobs::{MESSAGE_BYTES, speaks_for};
 use super::Api;
 use super::call::DEFAULT_DEADLINE;
 use super::status::{Problem, rejected};
@@ -64,7 +65,7 @@ impl Api {
     }
 
     /// The recorded store. Without the marker, this node may see another directory than the leader does.
-    async fn blob_store(&self, state: &State) -> Result<Store, Status> {
+    pub(super) async fn blob_store(&self, state: &State) -> Result<Store, Status> {
         let (url, cluster) =
             state.volume_store().zip(state.cluster()).ok_or_else(|| rejected(Rejection::NoVolumeStore))?;
         if let Some((_, store)) = self.inner.transfers.store.lock().as_ref().filter(|(known, _)| known == url)
@@ -85,14 +86,19 @@ impl Api {
     }
 }
 
-fn store_unavailable(error: impl std::fmt::Display) -> Status {
+pub(super) fn store_unavailable(error: impl std::fmt::Display) -> Status {
     Problem::new(Code::Unavailable, "STORE_UNAVAILABLE", format!("{error}")).status()
 }
 
 async fn take_turn(pool: &Pool, namespace: &Label) -> Result<Permit, Status> {
-    let (claim, deadline) = (Claim::namespace(namespace.as_str()), Instant::now() + START_TIMEOUT);
+    take_turns(pool, namespace.as_str(), 1).await
+}
+
+/// Waits for `count` units of the share with this name.
+pub(super) async fn take_turns(pool: &Pool, share: &str, count: usize) -> Result<Permit, Status> {
+    let (claim, deadline) = (Claim::namespace(share), Instant::now() + START_TIMEOUT);
     loop {
-        match pool.take(&claim) {
+        match pool.take_many(&claim, count) {
             Ok(permit) => return Ok(permit),
             Err(_) if Instant::now() < deadline => sleep(START_RETRY).await,
             Err(full) => {

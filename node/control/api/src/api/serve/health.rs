@@ -29,7 +29,7 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SshKeyService",
 ];
 /// The public services that were added later.
-const LATER_SERVICES: [&str; 8] = [
+const LATER_SERVICES: [&str; 9] = [
     "sandkeeper.v1.BlobService",
     "sandkeeper.v1.ImageService",
     "sandkeeper.v1.BuildService",
@@ -38,6 +38,7 @@ const LATER_SERVICES: [&str; 8] = [
     "sandkeeper.v1.EgressService",
     "sandkeeper.v1.TaskService",
     "sandkeeper.v1.MultiplexService",
+    "sandkeeper.v1.StoreRelayService",
 ];
 
 /// The peer protocol, which reflection omits.

@@ -31,6 +31,7 @@ use sandkeeper_proto::v1::process_service_server::ProcessServiceServer;
 use sandkeeper_proto::v1::sandbox_service_server::SandboxServiceServer;
 use sandkeeper_proto::v1::secret_service_server::SecretServiceServer;
 use sandkeeper_proto::v1::ssh_key_service_server::SshKeyServiceServer;
+use sandkeeper_proto::v1::store_relay_service_server::StoreRelayServiceServer;
 use sandkeeper_proto::v1::task_service_server::TaskServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
@@ -144,6 +145,7 @@ pub async fn serve_with_runtime<A: AgentService>(
         .add_service(BuildServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ImageServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(BlobServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(StoreRelayServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(VolumeServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ClusterServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES));
     let multiplex =

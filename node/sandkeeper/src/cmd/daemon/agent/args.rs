@@ -9,7 +9,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 use sandkeeper_agent::QemuConfig;
-use sandkeeper_agent::config::{CpuLevel, OnPressure, Reserve};
+use sandkeeper_agent::config::{CpuLevel, OnPressure, Reserve, StoreAccess};
 
 use crate::cmd::daemon::image::{self, RegistryArgs};
 use crate::cmd::daemon::join_token::JoinTokenArgs;
@@ -83,6 +83,10 @@ pub struct AgentArgs {
     /// `evict` the sandbox that is furthest beyond its reservation, or `ignore` it [default: evict]
     #[arg(long, env = "SANDKEEPER_ON_PRESSURE", value_name = "ACTION", value_parser = on_pressure, hide_env_values = true)]
     pub(super) on_pressure: Option<OnPressure>,
+    /// How to reach the volume store: `relay` through the control nodes, which needs no credentials, or `direct`
+    /// [default: direct]
+    #[arg(long, env = "SANDKEEPER_STORE_ACCESS", value_name = "MODE", value_parser = store_access, hide_env_values = true)]
+    pub(super) store_access: Option<StoreAccess>,
     /// URL under which this agent reaches the cluster's volume store [default: the control nodes' --volume-store]
     #[arg(long, env = "SANDKEEPER_VOLUME_STORE", value_name = "URL", hide_env_values = true)]
     pub(super) volume_store: Option<String>,
@@ -301,6 +305,7 @@ impl AgentArgs {
         file.value(&mut self.disk, "disk", parse::size);
         file.value(&mut self.disk_reserve, "disk_reserve", reserve);
         file.value(&mut self.on_pressure, "on_pressure", on_pressure);
+        file.value(&mut self.store_access, "store_access", store_access);
         file.text(&mut self.volume_store, "volume_store");
         file.value(&mut self.processes, "processes", parse::number);
         file.pairs(&mut self.labels, "labels", "label");
@@ -332,6 +337,14 @@ fn on_pressure(text: &str) -> Result<OnPressure, String> {
         "report" => Ok(OnPressure::Report),
         "ignore" => Ok(OnPressure::Ignore),
         _ => Err("expected evict, report or ignore".to_owned()),
+    }
+}
+
+fn store_access(text: &str) -> Result<StoreAccess, String> {
+    match text {
+        "direct" => Ok(StoreAccess::Direct),
+        "relay" => Ok(StoreAccess::Relay),
+        _ => Err("expected direct or relay".to_owned()),
     }
 }
 

@@ -154,6 +154,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     defaults.tls.dir = args.tls_dir.or_else(|| default_tls_dir(&defaults));
     defaults.volumes.disk_bytes = args.disk;
     defaults.volumes.disk_reserve = args.disk_reserve.unwrap_or_default();
+    defaults.volumes.store_access = args.store_access.unwrap_or_default();
     defaults.volumes.store_url = args.volume_store;
     let config = AgentConfig {
         runtime,

@@ -1,0 +1,213 @@
+//! Reaches the volume store through the control nodes.
+//!
+//! Transfers share one connection, which carries no session. A request that fails there tries each node once. The volume
+//! manager retries for longer, and reports the error meanwhile.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{FutureExt as _, stream};
+use parking_lot::Mutex;
+use sandkeeper_agent_images::cluster_client::ClusterClient;
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::store_relay_service_client::StoreRelayServiceClient;
+use sandkeeper_store::{Checked, Error, Relay, Scope};
+use sandkeeper_transport::Keepalive;
+use tokio::time::{Instant, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tonic_types::StatusExt as _;
+
+/// A node that hangs is left before the check of the store reports it.
+const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(4) };
+/// The deadline of an attempt is this, plus the time that its data takes at [`MIN_BYTES_PER_SECOND`]. It exceeds the
+/// node's deadline for the store.
+const BASE_DEADLINE: Duration = Duration::from_secs(30);
+const MIN_BYTES_PER_SECOND: u64 = 64 << 10;
+/// What each object adds to the deadline of a request for sizes.
+const LOOKUP_TIME: Duration = Duration::from_millis(100);
+/// The deadline for looking up all packs of a checkpoint.
+const CHECK_DEADLINE: Duration = Duration::from_mins(10);
+/// After this long the agent moves to the next node, so that a node that has restarted gets its share again.
+const CONNECTION_LIFETIME: Duration = Duration::from_mins(5);
+/// The bytes in one message of an upload.
+const CHUNK: usize = 63 << 10;
+const TOO_OLD: &str = "a control node is too old to relay it; upgrade the control nodes, or start this agent with --store-access direct";
+
+type Client = StoreRelayServiceClient<Channel>;
+
+pub(crate) struct StoreRelay {
+    agent_id: String,
+    cluster: ClusterClient,
+    current: Mutex<Current>,
+}
+
+/// The node that requests try first.
+struct Current {
+    /// Selects the node. It starts at random, and only grows.
+    turn: usize,
+    connection: Option<(Client, Instant)>,
+}
+
+impl StoreRelay {
+    pub(crate) fn new(agent_id: String, cluster: ClusterClient) -> Self {
+        let current = Mutex::new(Current { turn: rand::random::<u16>().into(), connection: None });
+        Self { agent_id, cluster, current }
+    }
+
+    fn wire(&self, scope: &Scope) -> v1::RelayScope {
+        let (checkpoint, digest) =
+            scope.checkpoint.clone().map(|found| (found.name, found.digest)).unwrap_or_default();
+        v1::RelayScope {
+            agent_id: self.agent_id.clone(),
+            store_url: scope.store_url.clone(),
+            checkpoint,
+            digest,
+        }
+    }
+
+    /// The current turn and its connection. Concurrent requests that have failed in one turn advance it only once.
+    fn connection(&self, failed: Option<usize>) -> Result<(usize, Client), Status> {
+        let mut current = self.current.lock();
+        let is_old =
+            current.connection.as_ref().is_some_and(|(_, since)| since.elapsed() > CONNECTION_LIFETIME);
+        if is_old || failed == Some(current.turn) {
+            *current = Current { turn: current.turn + 1, connection: None };
+        }
+        if let Some((client, _)) = &current.connection {
+            return Ok((current.turn, client.clone()));
+        }
+        let client = Client::new(self.cluster.connect(current.turn, KEEPALIVE)?);
+        current.connection = Some((client.clone(), Instant::now()));
+        Ok((current.turn, client))
+    }
+
+    async fn call<'a, T>(
+        &self,
+        scope: &Scope,
+        deadline: Duration,
+        attempt: impl Fn(Client) -> BoxFuture<'a, Result<T, Status>>,
+    ) -> Result<T, Error> {
+        let unavailable =
+            |reason: &str| Error::Unavailable { store: scope.store_url.clone(), reason: reason.to_owned() };
+        let (mut failed, mut reasons) = (None, BTreeSet::new());
+        // With a single node, the second attempt replaces a broken connection.
+        for _ in 0..self.cluster.node_count().max(2) {
+            let (turn, client) = self.connection(failed).map_err(|status| unavailable(status.message()))?;
+            let status = match timeout(deadline, attempt(client)).await {
+                Ok(Ok(value)) => return Ok(value),
+                Ok(Err(status)) => status,
+                Err(_) => Status::deadline_exceeded(format!("no response within {deadline:?}")),
+            };
+            let (info, message) = (status.get_details_error_info(), status.message().to_owned());
+            let object = info.as_ref().and_then(|info| info.metadata.get("object").cloned());
+            reasons.insert(match (status.code(), object) {
+                (Code::NotFound, Some(object)) => return Err(Error::Missing { object }),
+                (Code::DataLoss, Some(object)) => return Err(Error::Damaged { object, reason: message }),
+                // Every node would refuse. The plan is out of date, and the next one cancels or changes the step.
+                (Code::PermissionDenied | Code::FailedPrecondition, _) => return Err(unavailable(&message)),
+                (Code::Unimplemented, _) => TOO_OLD.to_owned(),
+                _ if info.is_some() => format!("on a control node: {message}"),
+                _ => format!("the connection to a control node failed: {message}"),
+            });
+            failed = Some(turn);
+        }
+        Err(unavailable(&reasons.into_iter().collect::<Vec<_>>().join("; ")))
+    }
+}
+
+fn deadline_for(bytes: u64) -> Duration {
+    BASE_DEADLINE + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND)
+}
+
+async fn receive(
+    mut client: Client,
+    request: v1::ReadObjectRequest,
+    buffer: &Mutex<Vec<u8>>,
+) -> Result<(), Status> {
+    let wrong_length = || Status::internal("the response has the wrong length");
+    let mut missing = request.length;
+    buffer.lock().clear();
+    let mut messages = client.read_object(request).await?.into_inner();
+    while let Some(message) = messages.message().await? {
+        missing = missing.checked_sub(message.data.len() as u64).ok_or_else(wrong_length)?;
+        buffer.lock().extend_from_slice(&message.data);
+    }
+    if missing == 0 { Ok(()) } else { Err(wrong_length()) }
+}
+
+impl Relay for StoreRelay {
+    fn check<'a>(&'a self, scope: &'a Scope) -> BoxFuture<'a, Result<Checked, Error>> {
+        let attempt = move |mut client: Client| {
+            let request = v1::CheckStoreRequest { scope: Some(self.wire(scope)) };
+            async move {
+                let v1::CheckStoreResponse { readable, damage } =
+                    client.check_store(request).await?.into_inner();
+                Ok::<_, Status>(Checked { readable, damage: (!damage.is_empty()).then_some(damage) })
+            }
+            .boxed()
+        };
+        self.call(scope, if scope.checkpoint.is_some() { CHECK_DEADLINE } else { BASE_DEADLINE }, attempt)
+            .boxed()
+    }
+
+    fn sizes<'a>(
+        &'a self,
+        scope: &'a Scope,
+        names: Vec<String>,
+    ) -> BoxFuture<'a, Result<BTreeMap<String, u64>, Error>> {
+        let deadline = BASE_DEADLINE + LOOKUP_TIME * names.len() as u32;
+        let attempt = move |mut client: Client| {
+            let request = v1::StatObjectsRequest { scope: Some(self.wire(scope)), names: names.clone() };
+            async move { Ok::<_, Status>(client.stat_objects(request).await?.into_inner().sizes) }.boxed()
+        };
+        self.call(scope, deadline, attempt).boxed()
+    }
+
+    fn read<'a>(
+        &'a self,
+        scope: &'a Scope,
+        name: &'a str,
+        range: Range<u64>,
+        buffer: &'a mut Vec<u8>,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        let (offset, length) = (range.start, range.end - range.start);
+        let request =
+            v1::ReadObjectRequest { scope: Some(self.wire(scope)), name: name.to_owned(), offset, length };
+        async move {
+            let shared = Mutex::new(std::mem::take(buffer));
+            let call = self
+                .call(scope, deadline_for(length), |client| receive(client, request.clone(), &shared).boxed())
+                .boxed();
+            let result = call.await;
+            *buffer = std::mem::take(&mut *shared.lock());
+            result
+        }
+        .boxed()
+    }
+
+    fn create<'a>(
+        &'a self,
+        scope: &'a Scope,
+        name: &'a str,
+        data: Bytes,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        let size_bytes = data.len() as u64;
+        let attempt = move |mut client: Client| {
+            let mut messages = vec![v1::CreateObjectRequest {
+                scope: Some(self.wire(scope)),
+                name: name.to_owned(),
+                size_bytes,
+                data: Bytes::new(),
+            }];
+            for chunk in data.chunks(CHUNK) {
+                messages.push(v1::CreateObjectRequest { data: data.slice_ref(chunk), ..Default::default() });
+            }
+            async move { client.create_object(stream::iter(messages)).await.map(drop) }.boxed()
+        };
+        self.call(scope, deadline_for(size_bytes), attempt).boxed()
+    }
+}
