@@ -52,6 +52,9 @@ struct Args {
     /// Secure the cluster: nodes and agents use mutual TLS, and the workload uses TLS and a token
     #[arg(long)]
     secure: bool,
+    /// Make agents reach the volume store through the control nodes
+    #[arg(long, conflicts_with = "without_root")]
+    relay: bool,
     /// Run containers, builds, jobs, egress rules and volumes on a secured cluster, and check that resource usage levels
     /// off. Needs root, and a --duration of about 1h
     #[arg(long, conflicts_with = "without_root")]
@@ -85,6 +88,7 @@ async fn run(args: Args) -> anyhow::Result<ExitCode> {
         stop_at: args.stop_at,
         without_root: args.without_root,
         secure: args.secure || args.soak,
+        relay: args.relay,
         soak: args.soak,
         within: args.within,
         quiet: args.json,

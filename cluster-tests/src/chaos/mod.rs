@@ -75,6 +75,8 @@ pub struct Options {
     pub without_root: bool,
     /// Whether the cluster is secured, and the workload uses a token.
     pub secure: bool,
+    /// Whether agents reach the volume store through the control nodes.
+    pub relay: bool,
     /// Whether to run a [`soak`]. That needs root, `secure`, and a private network namespace.
     pub soak: bool,
     /// The time limit for recovery after a fault.
@@ -96,6 +98,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         seed: options.seed,
         environment,
         secure: options.secure,
+        relay: options.relay,
         containers: options.soak,
         within: options.within,
     };

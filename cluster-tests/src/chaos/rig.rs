@@ -93,6 +93,8 @@ pub struct RigOptions {
     pub environment: Environment,
     /// Whether the cluster is secured.
     pub secure: bool,
+    /// Whether agents reach the volume store through the control nodes.
+    pub relay: bool,
     /// Whether agents run containers with egress, and nodes retain little, as a soak needs.
     pub containers: bool,
     /// The time limit for recovery after a fault.
@@ -148,6 +150,7 @@ impl Rig {
                 let mount = || LoopDisk::mounted_at(FileSystem::Ext4, AGENT_DISK_BYTES, &agent.data_dir);
                 agent_disks.push(block_in_place(mount));
                 agent.data_dir.push("data");
+                agent.flags.extend(options.relay.then(|| "--store-access=relay".to_owned()));
             }
         }
         cluster.start_all().await;

@@ -14,7 +14,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Response, Status, Streaming};
 
 /// The test's end of an agent session.
-struct Session {
+pub(super) struct Session {
     up: mpsc::Sender<v1::AgentMessage>,
     down: Streaming<v1::ServerMessage>,
 }
@@ -22,6 +22,14 @@ struct Session {
 impl Session {
     /// Opens a session as agent `id`, which is alone in the pool of that name.
     async fn open(node: &Raw, id: &str) -> Result<Response<Self>, Status> {
+        Self::open_with(node, id, None).await
+    }
+
+    pub(super) async fn open_with(
+        node: &Raw,
+        id: &str,
+        capabilities: Option<v1::Capabilities>,
+    ) -> Result<Response<Self>, Status> {
         let hello = v1::Hello {
             agent_id: id.to_owned(),
             incarnation: Some(v1::Incarnation { ledger_id: uuid::Uuid::new_v4().to_string(), start: 1 }),
@@ -29,12 +37,13 @@ impl Session {
                 slots: 4,
                 cpu_millis: 4_000,
                 memory_bytes: 4 << 30,
-                disk_bytes: 0,
+                disk_bytes: if capabilities.is_some() { 1 << 30 } else { 0 },
             }),
             pool: id.to_owned(),
             runtime: "simulated".to_owned(),
             host: "127.0.0.1".to_owned(),
             session: 1,
+            capabilities,
             ..v1::Hello::default()
         };
         let (up, queue) = mpsc::channel(16);
@@ -44,21 +53,28 @@ impl Session {
 
     /// Opens a session and registers the agent with an empty inventory. Returns the term too.
     async fn register(node: &Raw, id: &str) -> (Self, u64) {
-        let mut session = Self::open(node, id).await.unwrap().into_inner();
-        session.send(Up::Heartbeat(v1::Heartbeat { number: 1, ..Default::default() })).await;
-        let asked = session.until(|body| matches!(body, Down::InventoryRequest(_))).await;
-        let (term, processed_sequence) = (asked.term, asked.sequence);
-        session
-            .send(Up::Inventory(v1::Inventory { term, processed_sequence, last: true, ..Default::default() }))
-            .await;
-        (session, term)
+        Self::open(node, id).await.unwrap().into_inner().registered().await
     }
 
-    async fn send(&self, body: Up) {
+    pub(super) async fn registered(mut self) -> (Self, u64) {
+        self.send(Up::Heartbeat(v1::Heartbeat { number: 1, ..Default::default() })).await;
+        let asked = self.until(|body| matches!(body, Down::InventoryRequest(_))).await;
+        let (term, processed_sequence) = (asked.term, asked.sequence);
+        self.send(Up::Inventory(v1::Inventory {
+            term,
+            processed_sequence,
+            last: true,
+            ..Default::default()
+        }))
+        .await;
+        (self, term)
+    }
+
+    pub(super) async fn send(&self, body: Up) {
         self.up.send(v1::AgentMessage { body: Some(body) }).await.unwrap();
     }
 
-    async fn until(&mut self, wanted: impl Fn(&Down) -> bool) -> v1::ServerMessage {
+    pub(super) async fn until(&mut self, wanted: impl Fn(&Down) -> bool) -> v1::ServerMessage {
         loop {
             let message =
                 timeout(LONG, self.down.message()).await.unwrap().unwrap().expect("the session is open");

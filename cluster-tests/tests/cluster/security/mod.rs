@@ -15,6 +15,7 @@ mod secrets;
 mod securing;
 mod ssh_keys;
 mod stalled;
+mod store_relay;
 mod tls;
 mod token_streams;
 mod tokens;

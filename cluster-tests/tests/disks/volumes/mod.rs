@@ -9,6 +9,7 @@ mod hints;
 mod kills;
 mod life_cycle;
 mod named;
+mod relay;
 mod restore;
 mod rollback;
 mod s3;
