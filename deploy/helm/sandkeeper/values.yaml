@@ -26,6 +26,7 @@ server:
   tlsSecret: ""
   # A Secret with the variables for volume_store and backup_store, such as AWS_ACCESS_KEY_ID. Only control nodes get it.
   # They relay the data of volumes for the agents, unless those have the top-level storeCredentialsSecret.
+  # If control nodes get their access in another way, set agent.settings.store_access to relay.
   storeCredentialsSecret: ""
   # For example: {volume_store: "s3://sandkeeper/production", history: {retain_bytes: 2GiB}}
   settings: {}
@@ -50,7 +51,7 @@ server:
 
 agent:
   enabled: true
-  # One certificate for all agents. Default: RELEASE-agent-tls.
+  # One certificate for all agents, with which each can reach the others' volumes. Default: RELEASE-agent-tls.
   tlsSecret: ""
   # A Secret with a join token under the key `token`, in place of tlsSecret. Each agent then gets its own certificate.
   joinTokenSecret: ""
