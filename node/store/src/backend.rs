@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
-use object_store::{GetOptions, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{GetOptions, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt, PutMode};
 use sandkeeper_async::try_blocking;
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -69,6 +69,22 @@ impl Backend {
         let (path, length) = (Path::from(name), bytes.len() as u64);
         let written = self.within_deadline(length, self.client()?.put(&path, bytes.into())).await?;
         written.map(drop).map_err(|error| self.failed("write", name, &error))
+    }
+
+    /// Writes an object unless it exists, and returns whether it did. That is atomic if the store has conditional writes.
+    pub async fn put_new(&self, name: &str, bytes: Bytes) -> Result<bool, Error> {
+        // Some stores ignore the condition.
+        if self.exists(name).await? {
+            return Ok(false);
+        }
+        let path = Path::from(name);
+        let write = self.client()?.put_opts(&path, bytes.clone().into(), PutMode::Create.into());
+        match self.within_deadline(bytes.len() as u64, write).await? {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) if lacks_conditions(&error) => self.put(name, bytes).await.map(|()| true),
+            Err(error) => Err(self.failed("write", name, &error)),
+        }
     }
 
     /// Uploads a local file, one part at a time. The object appears only when it is complete.
@@ -298,6 +314,13 @@ async fn read_part(file: &mut File, length: u64) -> io::Result<Vec<u8>> {
     let mut part = vec![0; length as usize];
     file.read_exact(&mut part).await?;
     Ok(part)
+}
+
+/// Whether a service has no conditional writes, or a file system has no hard links.
+fn lacks_conditions(error: &object_store::Error) -> bool {
+    let text = error.to_string();
+    matches!(error, object_store::Error::NotImplemented { .. })
+        || ["Not Implemented", "not supported", "not permitted"].iter().any(|part| text.contains(part))
 }
 
 /// Services answer 404 both for a missing object and for a missing bucket. Only the body differs.

@@ -164,8 +164,11 @@ impl RelayServer {
         {
             return Err(Error::Denied(format!("{name} is not a label of the upload's volume")));
         }
-        // Not every store has conditional writes.
-        let Some(size) = store.backend.size(name).await? else { return store.backend.put(name, data).await };
+        if store.backend.put_new(name, data.clone()).await? {
+            return Ok(());
+        }
+        let in_progress = || store.backend.unavailable(format!("another request is writing {name}"));
+        let size = store.backend.size(name).await?.ok_or_else(in_progress)?;
         if size == data.len() as u64 && store.backend.get_range(name, 0..size).await?.bytes[..] == data[..] {
             return Ok(());
         }

@@ -212,6 +212,9 @@ async fn an_agent_neither_reads_nor_replaces_the_objects_of_another_volume() {
         own.create(&next(file), data).await.unwrap();
     }
     assert_denied(own.create(&next(PACK), &vec![0; pack.1.len()]).await, "cannot be replaced");
+    let contested = next("00000000000000cc.pack");
+    let (first, second) = tokio::join!(own.create(&contested, b"first"), own.create(&contested, b"second"));
+    assert_ne!(first.is_ok(), second.is_ok());
 
     assert_eq!(own.stat(vec![next(PACK); 1_024]).await.unwrap(), 1);
     assert_eq!(own.stat(vec![next(PACK); 1_025]).await.unwrap_err().code(), Code::InvalidArgument);
@@ -292,6 +295,10 @@ async fn no_report_gives_an_agent_the_data_of_another_volume() {
         wait_logged(&cluster, &format!("cannot salvage copy {id}")).await;
         assert_denied(own.create(&own.name_in(id, 1, PACK), b"new").await, "open upload");
     }
+    let mut misplaced = with_copy(&Uuid::new_v4().to_string());
+    "elsewhere".clone_into(&mut misplaced.copies[0].namespace);
+    own.report(misplaced).await;
+    wait_logged(&cluster, "its volume is in another namespace").await;
     own.report(with_copy(&unused)).await;
     own.until_plan(|plan| plan.orders.iter().any(|order| order.action() == v1::CopyAction::Salvage)).await;
     own.create(&own.name_in(&unused, 1, PACK), b"new").await.unwrap();

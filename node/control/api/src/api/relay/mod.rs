@@ -14,7 +14,9 @@ use sandkeeper_proto::v1::store_relay_service_server::StoreRelayService;
 use sandkeeper_statemachine::{AgentId, Rejection};
 use sandkeeper_store::{CheckpointRef, Error, RelayServer, Rights, Store};
 use sandkeeper_transport::shares::{Permit, Pool};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 use uuid::Uuid;
 
@@ -28,8 +30,8 @@ use crate::access::Caller;
 
 /// The buffers of one node, of which one agent gets 28. Each has 5 MiB.
 const BUFFERS: usize = 64;
-/// How long an agent may take to fill one buffer.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(100);
+/// How long an agent may take to send or read one buffer.
+const BUFFER_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// What the relayed calls of a node share.
 pub(super) struct Relay {
@@ -171,16 +173,23 @@ impl StoreRelayService for Api {
         let caller = Caller::of(&request);
         let v1::ReadObjectRequest { scope, name, offset, length } = request.into_inner();
         let scope = Scope::new(&caller, scope)?;
-        let permit = self.relay_buffers(&scope, RelayServer::buffers_for(length).map_err(status)?).await?;
+        let buffers = RelayServer::buffers_for(length).map_err(status)?;
+        let permit = self.relay_buffers(&scope, buffers).await?;
         let access = self.relay_access(scope).await?;
         let data = self.inner.relay.server.read(&access.store, &access.rights, &name, offset, length).await;
         let data = access.confirm(data).await?;
-        let messages = (0..data.len()).step_by(MESSAGE_BYTES).map(move |start| {
-            // An agent that stops reading uses up its own share.
-            let _ = &permit;
-            Ok(v1::ReadObjectResponse { data: data.slice(start..data.len().min(start + MESSAGE_BYTES)) })
-        });
-        Ok(Response::new(stream::iter(messages).boxed()))
+        // A response is not polled while its agent does not read, so a task enforces the deadline. The agent notices that
+        // data is missing. Messages are copies, because a slice would keep the whole buffer.
+        let (sender, messages) = mpsc::channel(2);
+        self.inner.tasks.spawn(timeout(BUFFER_TIMEOUT * buffers as u32, async move {
+            let _permit = permit;
+            for chunk in data.chunks(MESSAGE_BYTES) {
+                if sender.send(v1::ReadObjectResponse { data: chunk.to_vec().into() }).await.is_err() {
+                    break;
+                }
+            }
+        }));
+        Ok(Response::new(ReceiverStream::new(messages).map(Ok).boxed()))
     }
 
     async fn create_object(
@@ -200,7 +209,7 @@ impl StoreRelayService for Api {
         };
         let rest = inbound.map_ok(|message| message.data).map_err(interrupted);
         let (server, chunks) = (&self.inner.relay.server, stream::iter([Ok(data)]).chain(rest).boxed());
-        let received = timeout(RECEIVE_TIMEOUT * buffers as u32, server.receive(size_bytes, chunks));
+        let received = timeout(BUFFER_TIMEOUT * buffers as u32, server.receive(size_bytes, chunks));
         let received = self.unless_stopped(received).await?;
         let data = received.map_err(|_| unavailable("the object did not arrive in time"))?.map_err(status)?;
         // The rights are read last, so that a slow sender cannot outlast its upload.

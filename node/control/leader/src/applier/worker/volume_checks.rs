@@ -20,7 +20,15 @@ pub(super) async fn check(state: &State, command: &VolumeCommand) -> Result<(), 
             let Some(old) = state.awaiting_repair(checkpoint, *repair) else { return Ok(()) };
             open(state).await?.require_replacement(&stored(old.checkpoint), &stored(new)).await
         }
-        VolumeCommand::StartSalvage { copy, .. } => require_unused(state, copy.id).await,
+        VolumeCommand::StartSalvage { copy, .. } => {
+            if state.volume(&copy.volume).is_some_and(|volume| volume.name.namespace != copy.name.namespace) {
+                return Err(Error::Denied(format!(
+                    "cannot salvage copy {}: its volume is in another namespace",
+                    copy.id
+                )));
+            }
+            require_unused(state, copy.id).await
+        }
         VolumeCommand::FinishSalvage { checkpoint, .. } => require_own_digest(state, checkpoint).await,
         VolumeCommand::Offer(offer) => match &offer.checkpoint {
             Some(checkpoint) => require_own_digest(state, checkpoint).await,
@@ -41,7 +49,10 @@ async fn require_unused(state: &State, id: Uuid) -> Result<(), Error> {
     });
     let cluster = state.cluster().map(|cluster| cluster.id).unwrap_or_default();
     if is_known.await? || open(state).await?.has_owner(cluster, id).await? {
-        return Err(Error::Denied(format!("cannot salvage copy {id}: its id is in use in the volume store")));
+        return Err(Error::Denied(format!(
+            "cannot salvage copy {id}: its id is in use in the volume store; if an earlier salvage of it was deleted, \
+             the next one starts once that is collected"
+        )));
     }
     Ok(())
 }
