@@ -11,14 +11,15 @@ use crate::parse;
 /// The names of a machine's tokens add a prefix, and must be DNS labels too.
 const MAX_NAME: usize = 55;
 /// The control node's unit cannot see these directories.
-const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+pub const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 
 /// Set up this machine as a secured cluster under systemd, or add it to one
 ///
 /// Without --join, this starts a control node, an agent and a gateway, and prints the commands that add further
 /// machines. It needs root.
 ///
-/// You can repeat it, and need not repeat its flags. It never overwrites data, or a file that you have edited.
+/// You can repeat it, and need not repeat its flags. It renews the certificates that it has issued, and never
+/// overwrites data, or settings and units that you have edited.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper setup --dry-run\n  \
     sandkeeper setup --volume-store 's3://sandkeeper/production?region=eu-west-1'\n  \

@@ -1,16 +1,17 @@
 //! Finds what would make the services fail, before anything is changed.
 
-use std::env;
 use std::path::Path;
+use std::{env, fs};
 
 use anyhow::{Context as _, Result};
 use sandkeeper_store::Store;
 
 use super::choices::Choices;
 use super::facts::Facts;
-use super::layout::{PACKAGED_PROGRAM, STORE_ENV, Service};
+use super::layout::{LOCAL_PROGRAM, PACKAGED_PROGRAM, STORE_ENV, Service};
 use super::plan::Plan;
 use super::systemd;
+use crate::output::warning;
 
 /// The `PATH` of a service.
 const SERVICE_PATH: [&str; 6] =
@@ -36,6 +37,20 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
             "the package is installed, but this is another copy; run {PACKAGED_PROGRAM} setup"
         ));
     }
+    for service in choices.role.services() {
+        let unit = format!("/etc/systemd/system/{}.service", service.name);
+        if facts.has_package && fs::read_to_string(&unit).is_ok_and(|text| text.contains(LOCAL_PROGRAM)) {
+            problems.push(format!(
+                "{unit} hides the package's unit; see \"Switch to the package\" in deploy/README.md"
+            ));
+        }
+    }
+    if !facts.has_package
+        && let Ok(installed) = systemd::run(LOCAL_PROGRAM, &["-V"]).await
+        && version(&installed) > version(env!("CARGO_PKG_VERSION"))
+    {
+        problems.push(format!("the installed program is newer than this one; run {LOCAL_PROGRAM} setup"));
+    }
     if !facts.has_data && choices.role.services().contains(&Service::AGENT) {
         let has = |program: &str| SERVICE_PATH.iter().any(|dir| Path::new(dir).join(program).exists());
         if !has("crun") && !has("runc") {
@@ -60,8 +75,15 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
     problems
 }
 
+fn version(text: &str) -> Vec<u64> {
+    text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).take(3).collect()
+}
+
 /// Writes to each bucket with the credentials that the control node will have.
 pub async fn buckets(choices: &Choices, plan: &Plan) -> Result<()> {
+    if plan.store_variables.iter().any(|(name, _)| name == "AWS_SESSION_TOKEN") {
+        warning("the store's credentials have AWS_SESSION_TOKEN, so they will expire; use permanent keys");
+    }
     for url in choices.stores().iter().filter(|url| url.as_directory().is_none()) {
         let check = async { Store::open_with(url, plan.store_variables.clone()).await?.check().await };
         check.await.with_context(|| {

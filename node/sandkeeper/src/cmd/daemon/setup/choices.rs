@@ -66,17 +66,23 @@ pub struct Choices {
 
 impl Choices {
     /// Those of earlier runs. A run that failed before the machine had a certificate does not count.
-    pub fn earlier(facts: &Facts, files: Files) -> Result<Option<Self>> {
+    pub fn earlier(args: &SetupArgs, facts: &Facts, files: Files) -> Result<Option<Self>> {
+        let record = files(RECORD)?.map(|text| serde_json::from_str::<Self>(&text)).transpose();
+        let record = record.with_context(|| format!("{RECORD} is damaged"))?;
         if !facts.has_data {
+            ensure!(
+                !args.join.is_empty()
+                    || record.is_none_or(|old| old.role.is_first() && old.members.is_empty()),
+                "this machine was set up for a cluster, but {STATE} has no data; mount it, join with --join, or delete \
+                 {RECORD} to form a new cluster"
+            );
             return Ok(None);
         }
-        let record = files(RECORD)?.with_context(|| {
+        let mut earlier = record.with_context(|| {
             format!(
                 "{STATE} has the data of a manual installation; keep managing it by hand, or move it away"
             )
         })?;
-        let mut earlier: Self =
-            serde_json::from_str(&record).with_context(|| format!("{RECORD} is damaged"))?;
         // The operator may have changed the stores in the settings.
         let settings = files(Service::SERVER.settings)?.filter(|_| !earlier.members.is_empty());
         let settings: toml::Table = settings.and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -101,7 +107,8 @@ impl Choices {
             role.is_none_or(|role| role == base.role)
                 && args.name.as_ref().is_none_or(|name| *name == base.name)
                 && args.host.as_ref().is_none_or(|host| *host == base.host),
-            "this machine is already {} at {}, {}; setup cannot change its role, name or host",
+            "this machine is already {} at {}, {}; setup cannot change its role, name or host. To start over, \
+             disable its services, move {STATE} and /etc/sandkeeper away, and reboot",
             base.name,
             base.host,
             base.role.description()

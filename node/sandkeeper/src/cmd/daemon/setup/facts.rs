@@ -14,7 +14,6 @@ use crate::machine;
 
 /// Reserved for documentation, so only the default route leads there.
 const ELSEWHERE: [&str; 2] = ["192.0.2.1:1", "[2001:db8::1]:1"];
-const STORE_PREFIXES: [&str; 3] = ["AWS_", "AZURE_", "GOOGLE_"];
 
 /// Returns the text of a file, if it exists.
 pub type Files<'a> = &'a dyn Fn(&str) -> Result<Option<String>>;
@@ -30,7 +29,7 @@ pub struct Facts {
     pub has_package: bool,
     /// Whether a control node or an agent has a certificate or data here.
     pub has_data: bool,
-    /// The variables of this process that configure a store.
+    /// The variables of this process, which may have credentials for a store.
     pub store_variables: BTreeMap<String, String>,
 }
 
@@ -60,9 +59,7 @@ impl Facts {
                 || is_used(AGENT_DATA),
             store_variables: env::vars_os()
                 .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-                .filter(|(name, value)| {
-                    !value.is_empty() && STORE_PREFIXES.iter().any(|start| name.starts_with(start))
-                })
+                .filter(|(_, value)| !value.is_empty())
                 .collect(),
         })
     }

@@ -2,10 +2,10 @@
 
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write as _;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::User;
 use sandkeeper_store::StoreUrl;
@@ -63,6 +63,11 @@ pub fn file(file: &File) -> Result<()> {
     if file.action != Action::Write {
         return Ok(());
     }
+    if file.path == STORE_ENV
+        && let Ok(previous) = fs::read(STORE_ENV)
+    {
+        write(Path::new(&format!("{STORE_ENV}.previous")), &previous, 0o600, None)?;
+    }
     let is_secret = [STORE_ENV, CLIENT_ENV].contains(&file.path.as_str());
     write(Path::new(&file.path), file.text.as_bytes(), if is_secret { 0o600 } else { 0o644 }, None)
 }
@@ -103,10 +108,17 @@ fn program(choices: &Choices) -> Result<()> {
 
 /// Gives a new or empty directory to the control node.
 fn store_directory(dir: &Path) -> Result<()> {
+    let uid = user("sandkeeper")?.uid.as_raw();
     fs::create_dir_all(dir)?;
     if fs::read_dir(dir)?.flatten().all(|entry| entry.file_name() == "lost+found") {
-        chown(dir, Some(user("sandkeeper")?.uid.as_raw()), None)?;
+        chown(dir, Some(uid), None)?;
         set_access(dir, 0o700, None)?;
     }
+    let found = dir.metadata()?;
+    ensure!(
+        found.uid() == uid || found.mode() & 0o022 != 0,
+        "it belongs to the user ID {}, but sandkeeper has {uid}; that user must own it, with the same ID on all control nodes",
+        found.uid()
+    );
     Ok(())
 }

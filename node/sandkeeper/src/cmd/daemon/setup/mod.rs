@@ -56,7 +56,7 @@ pub async fn run(args: SetupArgs) -> Result<(), CliError> {
         // The operator's own credentials must not replace the service's by accident.
         facts.store_variables.clear();
     }
-    let earlier = Choices::earlier(&facts, &read)?;
+    let earlier = Choices::earlier(&args, &facts, &read)?;
     let choices = Choices::resolve(&args, &facts, earlier.as_ref())
         .map_err(|error| CliError::Usage(error.to_string()))?;
     let plan = Plan::new(&choices, earlier.as_ref(), &facts, &read)?;
@@ -109,12 +109,17 @@ async fn execute(
     let plan = start_control_node(&mut choices, facts, plan).await?;
     let admin = cluster::admin(choices.servers())?;
     let members = cluster::members(&admin, Some(choices.name.as_str())).await?;
-    if members.len() == 1 {
-        let advice = "it must have all objects of the previous store, and the user sandkeeper must be able to write to \
-                      it. `journalctl -u sandkeeper-server` has the reason";
-        cluster::require_store(&admin, &choices, &plan, advice).await?;
+    let advice = "it must have all objects of the previous store, the user sandkeeper must be able to write to it, and \
+                  the leader must have the same --volume-store. `journalctl -u sandkeeper-server` has the reason";
+    if let Err(error) = cluster::require_store(&admin, &choices, &plan, advice).await {
+        if members.len() == 1 {
+            // The leader checks again at its start, but otherwise only once a minute.
+            systemd::require_restart(Service::SERVER)?;
+            return Err(error.into());
+        }
+        output::warning(&error.to_string());
     }
-    write_client_env(&choices, &admin).await?;
+    write_client_env(&Choices { members: members.clone(), ..choices.clone() }, &admin).await?;
     issuer.gateway(&choices, &admin).await?;
     systemd::start(Service::GATEWAY, plan.health(Service::GATEWAY)).await?;
     if choices.role == Role::First {

@@ -6,18 +6,37 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
+use std::path::Path;
 
 use anyhow::{Context as _, Result, ensure};
 use sandkeeper_pki::fingerprint;
 use sandkeeper_store::StoreUrl;
 use toml::Table;
 
+use super::args::HIDDEN;
 use super::choices::{Choices, Role};
 use super::facts::{Facts, Files};
 use super::layout::{LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, SHUTDOWN_UNIT, STORE_ENV, Service, USERS};
 use super::settings;
 
 const UNITS: &str = "/etc/systemd/system";
+/// The variables that are copied for each kind of store, by prefix. Other services of these vendors have keys too.
+const STORE_VARIABLES: [(&str, &[&str]); 3] = [
+    (
+        "s3:",
+        &[
+            "AWS_ACCESS_KEY_ID",
+            "AWS_SECRET_ACCESS_KEY",
+            "AWS_SESSION_TOKEN",
+            "AWS_REGION",
+            "AWS_DEFAULT_REGION",
+            "AWS_ENDPOINT",
+            "AWS_ALLOW_HTTP",
+        ],
+    ),
+    ("gs:", &["GOOGLE_APPLICATION_CREDENTIALS", "GOOGLE_SERVICE_ACCOUNT"]),
+    ("az:", &["AZURE_STORAGE_", "AZURE_CLIENT_", "AZURE_TENANT_ID"]),
+];
 
 /// What happens to a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -148,7 +167,11 @@ impl Plan {
         if facts.store_variables.contains_key("AWS_ACCESS_KEY_ID") {
             wanted.remove("AWS_SESSION_TOKEN");
         }
-        for (name, value) in &facts.store_variables {
+        for (name, value) in facts.store_variables.iter().filter(|(name, _)| is_read_by(stores, name)) {
+            ensure!(
+                !HIDDEN.iter().any(|hidden| Path::new(value).starts_with(hidden)),
+                "the control node's service cannot see the file in {name}; move it to /etc/sandkeeper"
+            );
             ensure!(
                 !value.contains(['\'', '\n']),
                 "{name} has a quote or a line break, which {STORE_ENV} cannot hold"
@@ -186,6 +209,13 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+fn is_read_by(stores: &[StoreUrl], variable: &str) -> bool {
+    STORE_VARIABLES.into_iter().any(|(scheme, prefixes)| {
+        stores.iter().any(|url| url.to_string().starts_with(scheme))
+            && prefixes.iter().any(|prefix| variable.starts_with(prefix))
+    })
 }
 
 /// The assignments in an environment file.

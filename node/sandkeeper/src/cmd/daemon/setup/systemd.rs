@@ -20,7 +20,7 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the output of a program that succeeds.
-async fn run(program: &str, args: &[&str]) -> Result<String> {
+pub async fn run(program: &str, args: &[&str]) -> Result<String> {
     let line = format!("`{program} {}`", args.join(" "));
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);

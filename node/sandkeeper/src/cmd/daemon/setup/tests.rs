@@ -40,7 +40,7 @@ impl Machine {
     fn plan(&self, flags: &str) -> Result<(Choices, Plan)> {
         let args = Line::try_parse_from(format!("setup {flags}").split_whitespace())?.args;
         let files = |path: &str| anyhow::Ok(self.files.get(path).cloned());
-        let earlier = Choices::earlier(&self.facts, &files)?;
+        let earlier = Choices::earlier(&args, &self.facts, &files)?;
         let choices = Choices::resolve(&args, &self.facts, earlier.as_ref())?;
         let plan = Plan::new(&choices, earlier.as_ref(), &self.facts, &files)?;
         Ok((choices, plan))
@@ -109,13 +109,25 @@ fn an_edited_file_is_kept_and_obeyed() {
 fn credentials_are_kept_and_never_printed() {
     let mut machine = Machine::new();
     let secret = ("AWS_SECRET_ACCESS_KEY".to_owned(), "hidden $\"".to_owned());
-    machine.facts.store_variables.extend([secret.clone()]);
+    machine
+        .facts
+        .store_variables
+        .extend([secret.clone(), ("GOOGLE_API_KEY".to_owned(), "unrelated".to_owned())]);
     let (choices, plan) = machine.plan("--volume-store s3://bucket").unwrap();
     let text = report::dry_run(&choices, &machine.facts, &plan);
     assert!(text.contains(STORE_ENV) && !text.contains("hidden"), "{text}");
     machine.set_up("--volume-store s3://bucket");
     machine.facts.store_variables.clear();
     assert_eq!(machine.plan("").unwrap().1.store_variables, [secret]);
+}
+
+#[test]
+fn a_member_without_its_data_forms_no_second_cluster() {
+    let mut machine = Machine::new();
+    machine.set_up(WORKER);
+    machine.facts.has_data = false;
+    machine.refuses("", "has no data");
+    assert!(machine.set_up(WORKER).is_empty());
 }
 
 #[test]
