@@ -1,0 +1,129 @@
+# Checks every change, and publishes a release for a tag. See "Release" in docs/develop/contributing.md.
+name: CI
+
+on:
+  pull_request:
+  push:
+    branches: [main]
+    tags: ["v[0-9]*"]
+  # A rehearsal: builds and checks the files of a release, and publishes nothing.
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.event_name }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+defaults:
+  run:
+    shell: bash
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      image: rust:1.95-bookworm
+      # The tests create namespaces, control groups, loop devices and overlays, which cannot be on the container's own overlay.
+      options: --privileged --init --cgroupns host --volume /dev:/dev --volume /tmp
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - name: Trust the checkout, and allow user namespaces
+        run: |
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+          echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+      - run: .ci/run
+
+  build:
+    if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      # A program linked on the runner itself would need a newer glibc.
+      image: rust:1.95-bookworm
+      options: --privileged --init --cgroupns host --volume /tmp
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Trust the checkout, and allow user namespaces
+        run: |
+          git config --system --add safe.directory "$GITHUB_WORKSPACE"
+          echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+      - name: Install tools
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends buildah busybox-static crun dpkg-dev procps python3-pip python3-venv \
+            systemd-standalone-sysusers
+      - run: deploy/release ${TAG:+--tag "$TAG"}
+        env:
+          TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
+      - run: .ci/install-check wheel uvx archive deb image
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/artifacts
+          compression-level: 0
+          if-no-files-found: error
+
+  # Each destination has its own job, with only its own permission. A failed job can be repeated alone.
+  github:
+    if: github.event_name == 'push' && github.ref_type == 'tag'
+    needs: [test, build]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: release
+      - name: Create the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+          PRERELEASE: ${{ contains(github.ref_name, '-') }}
+        run: |
+          sha256sum --check SHA256SUMS
+          gh release create "$GITHUB_REF_NAME" ./* --verify-tag --prerelease="$PRERELEASE" --title "Sandkeeper ${GITHUB_REF_NAME#v}" \
+            --notes "See the [changelog]($GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md)."
+
+  registry:
+    needs: github
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      packages: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: release
+      - name: Push the image
+        env:
+          TOKEN: ${{ github.token }}
+        run: |
+          skopeo login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$TOKEN"
+          skopeo copy "oci-archive:$(echo ./*.oci.tar)" "docker://ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
+
+  pypi:
+    needs: github
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    environment: pypi
+    permissions:
+      id-token: write
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: release
+      - run: mkdir dist && mv ./*.whl dist
+      - uses: pypa/gh-action-pypi-publish@release/v1
