@@ -52,8 +52,7 @@ impl Images {
 
 /// Describes an error to the caller of a build, who can send a login.
 fn message(error: &ImageError) -> String {
-    with_causes(error)
-        .replace(LOGIN_ADVICE, "check the name, or build with your own `docker login` or `podman login`")
+    with_causes(error).replace(LOGIN_ADVICE, "or `podman login` before the build, or check the name")
 }
 
 impl BuildStore {

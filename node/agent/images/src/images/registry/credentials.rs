@@ -27,7 +27,7 @@ const MAX_BYTES: u64 = 8 * 1024 * 1024;
 
 /// Ends the message for a registry that denies an anonymous pull.
 pub(in crate::images) const LOGIN_ADVICE: &str =
-    "run `docker login` as the agent's user on the agent's host, or set --registry-config";
+    "as the agent's user on the agent's host, or set --registry-config";
 
 /// The credentials for one registry.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -50,7 +50,9 @@ impl Login {
     pub(super) fn denied_by(&self, host: &str) -> String {
         match self {
             Self::Anonymous => {
-                format!("{host} requires a login, or the image does not exist; {LOGIN_ADVICE}")
+                format!(
+                    "{host} requires a login, or the image does not exist; run `docker login {host}` {LOGIN_ADVICE}"
+                )
             }
             Self::Password { user, .. } => {
                 format!(
