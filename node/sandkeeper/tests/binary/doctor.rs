@@ -121,6 +121,17 @@ fn a_silent_server_and_a_hung_file_time_out() {
 }
 
 #[test]
+#[ignore = "needs root and iproute2"]
+fn a_hung_program_is_killed_with_its_children() {
+    // The lock is free once `flock` and its child have both exited.
+    let script = r#"printf '#!/bin/sh\nexec flock /run/held sleep 120' >hang; chmod +x hang
+        printf 'agent_id="w"\ndata_dir="w"\nruntime="oci"\nruntime_classes=["a=/run/hang"]' >agent.toml
+        $DOCTOR host --config-dir . --deadline 5s || test -e held
+        flock --wait 20 held true"#;
+    isolated(script).has("error runtime", "timed out").exits(0);
+}
+
+#[test]
 fn it_reports_faults_in_the_settings_and_creates_no_files() {
     let (dir, ports) = (tempfile::tempdir().unwrap(), Ports::take(1));
     let dir = dir.path();

@@ -10,6 +10,7 @@ mod services;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
+use sandkeeper_async::blocking;
 use sandkeeper_client::DEFAULT_DEADLINE;
 
 use self::finding::Report;
@@ -72,6 +73,7 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
     };
     let (host, cluster) =
         output::with_progress("Checking", async { tokio::join!(of_host, of_cluster) }).await;
+    blocking(probe::kill_hung_programs).await;
     let report = Report::new([host, cluster?].concat());
     let format = Output::new(globals.output);
     let printed = if format.is_table() { output::text(&report.text()) } else { format.value(&report) };

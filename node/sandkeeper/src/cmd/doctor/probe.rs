@@ -3,12 +3,19 @@
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
+use std::{fs, thread};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use sandkeeper_async::blocking;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
 use crate::human;
+
+/// A probe may start its next program when one is killed, so [`kill_hung_programs`] looks again.
+const KILL_ROUNDS: usize = 10;
+const KILL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A fact, or why it is not known.
 pub type Probed<T> = Result<T, String>;
@@ -54,4 +61,32 @@ impl Prober {
         };
         Some(self.wait(run).await.map_err(|error| format!("{program}: {error}")))
     }
+}
+
+/// Kills the programs that blocking probes still wait for, with their descendants. Blocks.
+pub fn kill_hung_programs() {
+    for _ in 0..KILL_ROUNDS {
+        let mut hung = children(Pid::this());
+        if hung.is_empty() {
+            return;
+        }
+        while let Some(pid) = hung.pop() {
+            hung.extend(children(pid));
+            _ = kill(pid, Signal::SIGKILL);
+        }
+        thread::sleep(KILL_INTERVAL);
+    }
+}
+
+/// Omits the children of our main thread. It runs no blocking probe, but inherits those of a shell, as in `> >(tee log)`.
+fn children(parent: Pid) -> Vec<Pid> {
+    let main_thread = Pid::this().to_string();
+    let mut found = Vec::new();
+    for task in fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten() {
+        if task.file_name() != main_thread.as_str() {
+            let list = fs::read_to_string(task.path().join("children")).unwrap_or_default();
+            found.extend(list.split_whitespace().flat_map(str::parse::<i32>).map(Pid::from_raw));
+        }
+    }
+    found
 }
