@@ -167,10 +167,18 @@ fn dev_installs_base_once_and_keeps_it_warm() {
         );
         assert!(fs::read_to_string(&build_log).unwrap().contains("give sandboxes egress"));
 
-        // The second start would fail if it built anything.
-        for (base_image, log) in [(archive, "first.log"), (unreachable, "second.log")] {
-            let log = folder.join(log);
-            let mut process = Process::start(dev(base_image), &log);
+        let stamp = folder.join("dev/template-base.stamp");
+        let starts: [(&str, &str, &[&str], &str); 5] = [
+            ("first", archive, &["--progress=auto"], "Built template"),
+            ("other-flags", unreachable, &[], "already installed"),
+            ("offline", archive, &["--no-cache", "--build-network=none"], "using the existing one"),
+            ("upgraded", archive, &[], "Built template"),
+            ("current", archive, &[], "already installed"),
+        ];
+        for (start, base_image, more, expected) in starts {
+            let (log, mut command) = (folder.join(format!("{start}.log")), dev(base_image));
+            command.args(more);
+            let mut process = Process::start(command, &log);
             let printed = eventually_for(Duration::from_mins(6), "`dev` is ready", || {
                 let printed = fs::read_to_string(&log).unwrap();
                 assert!(!process.has_ended(), "{printed}");
@@ -178,10 +186,21 @@ fn dev_installs_base_once_and_keeps_it_warm() {
             })
             .await;
             let whole = fs::read_to_string(&build_log).unwrap();
-            assert!(
-                whole.contains("\n  Setting up hello") && !printed.contains("\n  Setting up"),
-                "{printed}"
-            );
+            assert!(printed.contains(expected), "{start}: {printed}");
+            if start == "first" {
+                assert!(
+                    whole.contains("\n  Setting up hello") && !printed.contains("\n  Setting up"),
+                    "{printed}"
+                );
+                // This is how the stamp of another version differs.
+                fs::write(&stamp, format!("old{}", fs::read_to_string(&stamp).unwrap())).unwrap();
+            } else if start == "upgraded" {
+                let steps = |text: &str| text.lines().filter(|line| line.starts_with('[')).count();
+                assert!(
+                    (1..=steps(&printed)).contains(&steps(&whole)),
+                    "a file gets the whole log: {printed}"
+                );
+            }
             cluster.nodes[0].api = ports.socket(0).to_string();
             cluster.nodes[0].process = Some(process);
             assert!(cluster.cli("template list").await.contains("WARM"), "{printed}");

@@ -1,5 +1,6 @@
 //! Builds the built-in templates, for `template install` and `dev --install`.
 
+use std::io::{self, IsTerminal as _};
 use std::path::PathBuf;
 
 use anyhow::{Context as _, anyhow};
@@ -46,7 +47,8 @@ pub struct InstallFlags {
     /// Debian-based image to build on. A path that starts with / or . is an archive, which is imported as template-base
     #[arg(long, value_name = "IMAGE", value_parser = NonEmptyStringValueParser::new())]
     base_image: Option<String>,
-    /// What to show of the build: auto for the current step, or plain for the whole log [default: auto]
+    /// What to show of the build: auto for the current step, or plain for the whole log [default: auto on a
+    /// terminal, otherwise plain]
     #[arg(long, value_name = "MODE", value_parser = ["auto", "plain"])]
     progress: Option<String>,
     #[command(flatten)]
@@ -54,6 +56,11 @@ pub struct InstallFlags {
 }
 
 impl InstallFlags {
+    /// The flags that decide what the image contains, as text.
+    pub fn inputs(&self) -> Result<String, CliError> {
+        Ok(serde_json::to_string(&(&self.base_image, self.flags.args()?)).map_err(anyhow::Error::new)?)
+    }
+
     /// Imports the base image if it is an archive, and returns the request that builds the template.
     pub async fn prepare(
         &self,
@@ -90,7 +97,8 @@ impl InstallFlags {
     ) -> Result<(), CliError> {
         let v1::BuildRef { namespace, build_id } = request.r#ref.clone().unwrap_or_default();
         let from_line = from_line(&request);
-        let is_plain = self.progress.as_deref() == Some("plain");
+        let is_plain =
+            self.progress.as_deref().map_or_else(|| !io::stderr().is_terminal(), |mode| mode == "plain");
         let report = Report::new(if is_plain { Detail::Log } else { Detail::Progress });
         let built = match caller {
             Caller::TemplateInstall => {

@@ -112,7 +112,7 @@ pub struct DevArgs {
     /// Serve the gateway over HTTPS at *.sandkeeper.localhost, with an authority that gateway.env makes clients trust
     #[arg(long, conflicts_with = "demo")]
     https: bool,
-    /// Build these built-in templates at start, unless they exist; comma-separated. Downloads need --network-nat
+    /// Build these built-in templates at start, if missing or outdated; comma-separated. Downloads need --network-nat
     #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = install::names(), conflicts_with = "demo")]
     install: Vec<String>,
     /// With --install: number of warm instances to keep of each template. `dev` waits for the first [default: 0, or
@@ -299,7 +299,7 @@ async fn session(args: &DevArgs, cluster: &mut Cluster, transcript: &mut Transcr
     note(cluster.layout().announcement());
     let took = cluster.start().await? + cluster.start_gateway().await?;
     let installing = Instant::now();
-    Box::pin(templates::install(args, &cluster.client, &cluster.layout().logs())).await?;
+    Box::pin(templates::install(args, &cluster.client, cluster.layout())).await?;
     let banner = cluster.welcome(took + installing.elapsed(), !args.install.is_empty()).await?;
     Pipe::Stdout.write(format!("{banner}\n")).await?;
     loop {

@@ -1,18 +1,26 @@
 //! `dev --install`: builds the templates that the cluster lacks, and gets them ready for the first create.
+//!
+//! Each build leaves a stamp with two digests: of the recipe, and of the flags with the resulting image. A template is
+//! rebuilt if only the first differs, so an upgrade never replaces what the user has customized.
 
-use std::path::Path;
+use std::fs;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
+use sandkeeper_async::blocking;
 use sandkeeper_client::{Client, ClientError, v1};
+use sandkeeper_gateway::builtin;
+use sandkeeper_pki::fingerprint;
 use tokio::time::{sleep, timeout};
 
 use super::DevArgs;
+use super::layout::Layout;
 use crate::cmd::template::build::find;
 use crate::cmd::template::install::Caller;
 use crate::error::CliError;
 use crate::human;
-use crate::output::{note, warning};
+use crate::output::{note, note_error, warning};
 
 const NAMESPACE: &str = "default";
 /// How long the first sandbox of a template may take to start.
@@ -21,23 +29,30 @@ const FIRST_START: Duration = Duration::from_mins(5);
 const PROBLEM_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Installs the templates, and writes the log of each build to the directory `logs`.
-pub async fn install(args: &DevArgs, client: &Client, logs: &Path) -> Result<(), CliError> {
+/// Installs the templates, and rebuilds those that another version of `dev` has built.
+pub async fn install(args: &DevArgs, client: &Client, layout: &Layout) -> Result<(), CliError> {
     for name in &args.install {
-        if is_installed(client, name).await? {
-            note(format!(
-                "Template {name} is already installed. `sandkeeper template install {name}` rebuilds it."
-            ));
-            continue;
+        if let Some(image) = installed_image(client, name).await? {
+            if !is_outdated(args, layout, name, &image).await? {
+                note(format!(
+                    "Template {name} is already installed. `sandkeeper template install {name}` rebuilds it."
+                ));
+                continue;
+            }
+            note(format!("Rebuilding template {name}, which another version of Sandkeeper has built."));
+            if let Err(error) = Box::pin(build(args, client, layout, name)).await {
+                note_error(&error.message().unwrap_or_default());
+                warning(&format!(
+                    "cannot rebuild template {name}; using the existing one until the next start"
+                ));
+                continue;
+            }
+        } else {
+            let keep =
+                if args.data_dir.is_some() { "" } else { " Add --data-dir to keep it for the next start." };
+            note(format!("Installing template {name}.{keep}"));
+            Box::pin(build(args, client, layout, name)).await?;
         }
-        let keep =
-            if args.data_dir.is_some() { "" } else { " Add --data-dir to keep it for the next start." };
-        note(format!("Installing template {name}.{keep}"));
-        let began = Instant::now();
-        let request = args.install_flags.prepare(name, client, NAMESPACE).await?;
-        let caller = Caller::Dev { log_file: logs.join(format!("build-{name}.log")) };
-        Box::pin(args.install_flags.build(client, request, caller)).await?;
-        note(format!("Built template {name} in {}.", human::duration(began.elapsed())));
         if args.warm_min.unwrap_or_default() == 0 {
             note(format!("Starting template {name} once, so that its image is unpacked."));
             if let Err(error) = Box::pin(start_once(client, name)).await {
@@ -68,16 +83,47 @@ pub async fn install(args: &DevArgs, client: &Client, logs: &Path) -> Result<(),
     Ok(())
 }
 
-async fn is_installed(client: &Client, name: &str) -> Result<bool, CliError> {
-    let Some(template) = find(client, NAMESPACE, name).await? else { return Ok(false) };
-    if template.spec.is_none_or(|spec| spec.image.is_empty()) {
+async fn build(args: &DevArgs, client: &Client, layout: &Layout, name: &str) -> Result<(), CliError> {
+    let began = Instant::now();
+    let request = args.install_flags.prepare(name, client, NAMESPACE).await?;
+    let caller = Caller::Dev { log_file: layout.logs().join(format!("build-{name}.log")) };
+    Box::pin(args.install_flags.build(client, request, caller)).await?;
+    note(format!("Built template {name} in {}.", human::duration(began.elapsed())));
+    let image = installed_image(client, name).await?.unwrap_or_default();
+    let (path, text) = (stamp_file(layout, name), stamp(args, name, &image)?.join(" "));
+    blocking(move || fs::write(&path, text).with_context(|| format!("cannot write {}", path.display())))
+        .await?;
+    Ok(())
+}
+
+fn stamp_file(layout: &Layout, name: &str) -> PathBuf {
+    layout.root().join(format!("template-{name}.stamp"))
+}
+
+fn stamp(args: &DevArgs, name: &str, image: &str) -> Result<[String; 2], CliError> {
+    let recipe = builtin::find(name).and_then(|template| template.build_request(None, Vec::new()).recipe);
+    let recipe = recipe.unwrap_or_default().dockerfile + env!("CARGO_PKG_VERSION");
+    Ok([recipe, args.install_flags.inputs()? + image].map(|text| fingerprint(text.as_bytes())))
+}
+
+async fn is_outdated(args: &DevArgs, layout: &Layout, name: &str, image: &str) -> Result<bool, CliError> {
+    let path = stamp_file(layout, name);
+    let kept = blocking(move || fs::read_to_string(path)).await.unwrap_or_default();
+    let [recipe, result] = stamp(args, name, image)?;
+    Ok(kept.ends_with(&result) && !kept.starts_with(&recipe))
+}
+
+async fn installed_image(client: &Client, name: &str) -> Result<Option<String>, CliError> {
+    let Some(template) = find(client, NAMESPACE, name).await? else { return Ok(None) };
+    let image = template.spec.unwrap_or_default().image;
+    if image.is_empty() {
         return Err(CliError::Usage(format!(
             "cannot install {name}: the cluster has a template of that name without an image, whose sandboxes are \
              not isolated; use another --data-dir, or start without --install and run \
              `sandkeeper template install {name}`"
         )));
     }
-    Ok(true)
+    Ok(Some(image))
 }
 
 async fn until_warm(client: &Client, name: &str) -> anyhow::Result<()> {
