@@ -56,6 +56,11 @@ pub struct SetupArgs {
     /// Port on which the gateway serves HTTPS [default: 443]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) gateway_port: Option<u16>,
+    /// Only renew certificates that are due, and update the addresses of the control nodes. A timer runs this
+    #[arg(long, conflicts_with_all = [
+        "join", "role", "no_agent", "name", "host", "volume_store", "backup_store", "domain", "gateway_port", "dry_run",
+    ])]
+    pub(super) refresh: bool,
     /// Print what would be done, change nothing, and contact neither the cluster nor the store
     #[arg(long)]
     pub(super) dry_run: bool,

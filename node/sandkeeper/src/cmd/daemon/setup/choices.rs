@@ -56,7 +56,7 @@ pub struct Choices {
     pub host: String,
     /// The addresses from `--join`.
     pub join: Vec<String>,
-    /// The API and peer addresses of the members when this control node joined. Empty until it has found its cluster.
+    /// The API and peer addresses of the members in the settings. Empty until this control node has found its cluster.
     pub members: Vec<(String, String)>,
     pub volume_store: Option<String>,
     pub backup_store: Option<String>,
@@ -177,6 +177,13 @@ impl Choices {
         let own = join_host_port(&self.host, API_PORT);
         let others = self.members.iter().map(|(api, _)| api).filter(|api| **api != own);
         [&own].into_iter().chain(others).cloned().collect()
+    }
+
+    /// Whether the cluster could have a quorum while all of [`Self::servers`] are down. Only that is worth a restart
+    /// of the gateway.
+    pub fn misses_a_majority_of(&self, members: &[(String, String)]) -> bool {
+        let known = self.servers();
+        members.iter().filter(|(api, _)| !known.contains(api)).count() > members.len() / 2
     }
 
     /// The gateway's host and port in a URL.

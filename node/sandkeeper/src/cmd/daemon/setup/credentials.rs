@@ -5,7 +5,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use ring::hmac;
@@ -125,6 +125,13 @@ fn create_whole(dir: &Path, fill: impl FnOnce(&Path) -> Result<()>) -> Result<()
     fs::rename(unfinished, dir).with_context(|| format!("cannot create {}", dir.display()))
 }
 
+/// Whether the admin's certificate is unusable or past half of its lifetime. That for HTTPS lasts longer.
+pub fn is_renewal_due() -> bool {
+    let pem = files::read(Path::new(ADMIN), files::CERTIFICATE).unwrap_or_default();
+    let Ok(info) = CertificateInfo::from_pem(&pem) else { return true };
+    SystemTime::now() + info.lifetime() / 2 >= info.not_after
+}
+
 /// This control node's issuer.
 pub struct Issuer {
     authority: Authority,
@@ -162,6 +169,13 @@ impl Issuer {
         self.issue(Kind::Admin, ADMIN)?;
         let system = SYSTEM_BUNDLES.iter().find_map(|path| fs::read_to_string(path).ok()).unwrap_or_default();
         Ok(files::write(Path::new(ADMIN), "bundle.crt", &format!("{system}\n{}", self.ca))?)
+    }
+
+    /// Renews the certificates for HTTPS and for the admin. The admin's comes last, because it shows that both are due.
+    pub fn renew(&self, choices: &Choices) -> Result<()> {
+        let group = install::user("sandkeeper-gateway")?.gid.as_raw();
+        self.gateway_keys(choices, Path::new(GATEWAY), Some(group))?;
+        self.admin()
     }
 
     /// Fills the gateway's directory.

@@ -4,12 +4,14 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::Path;
+use std::time::Instant;
 
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::User;
 use sandkeeper_store::StoreUrl;
 use tempfile::NamedTempFile;
+use tokio::time::sleep;
 
 use super::choices::Choices;
 use super::facts::Facts;
@@ -18,13 +20,17 @@ use super::plan::{Action, File, Plan};
 use super::systemd;
 use crate::output::note;
 
-/// Excludes other runs until the file is dropped.
-pub fn lock() -> Result<fs::File> {
+/// Excludes other runs until the file is dropped. It waits, because the timer may have started one.
+pub async fn lock() -> Result<fs::File> {
     // The services' users must be able to enter the directories that this process creates.
     umask(Mode::from_bits_truncate(0o022));
     let dir = DirBuilder::new().recursive(true).mode(0o700).create(RUN).and_then(|()| fs::File::open(RUN));
     let dir = dir.with_context(|| format!("cannot create {RUN}"))?;
-    dir.try_lock().ok().context("another `sandkeeper setup` is running; wait for it")?;
+    let began = Instant::now();
+    while dir.try_lock().is_err() {
+        ensure!(began.elapsed() < systemd::DEADLINE, "another `sandkeeper setup` is running; wait for it");
+        sleep(systemd::POLL_INTERVAL).await;
+    }
     Ok(dir)
 }
 

@@ -10,6 +10,7 @@ pub const CLIENT_ENV: &str = "/etc/sandkeeper/client.env";
 pub const PKI: &str = "/etc/sandkeeper/pki";
 /// The admin's certificate, and the key for E2B's SDKs.
 pub const ADMIN: &str = "/etc/sandkeeper/admin";
+pub const API_KEY: &str = "api-key";
 pub const GATEWAY: &str = "/etc/sandkeeper/gateway";
 
 pub const STATE: &str = "/var/lib/sandkeeper";
@@ -24,6 +25,9 @@ pub const RUN: &str = "/run/sandkeeper-setup";
 pub const PACKAGED_PROGRAM: &str = "/usr/bin/sandkeeper";
 /// Where the program is copied without the package. The units cannot see home directories.
 pub const LOCAL_PROGRAM: &str = "/usr/local/bin/sandkeeper";
+
+/// Runs `setup --refresh` on control nodes.
+pub const REFRESH_TIMER: &str = "sandkeeper-refresh.timer";
 
 pub const API_PORT: u16 = 7600;
 pub const PEER_PORT: u16 = 7601;

@@ -15,6 +15,7 @@ mod facts;
 mod install;
 pub mod layout;
 mod plan;
+mod refresh;
 mod report;
 mod settings;
 mod systemd;
@@ -31,7 +32,7 @@ pub use self::args::SetupArgs;
 use self::choices::{Choices, MOVE_STORE, Role};
 use self::credentials::Issuer;
 use self::facts::{Facts, read};
-use self::layout::{ADMIN, CLIENT_ENV, PKI, Service};
+use self::layout::{ADMIN, API_KEY, CLIENT_ENV, PKI, REFRESH_TIMER, Service};
 use self::plan::{File, Plan};
 use super::kept_token::kept_token;
 use crate::credentials::read_token;
@@ -49,7 +50,7 @@ pub async fn run(args: SetupArgs) -> Result<(), CliError> {
     let _lock = match checks::unsupported() {
         _ if args.dry_run => None,
         Some(reason) => return Err(anyhow!(reason).into()),
-        None => Some(install::lock()?),
+        None => Some(install::lock().await?),
     };
     let mut facts = Facts::gather(&args.join)?;
     if args.volume_store.is_none() && args.backup_store.is_none() {
@@ -57,6 +58,9 @@ pub async fn run(args: SetupArgs) -> Result<(), CliError> {
         facts.store_variables.clear();
     }
     let earlier = Choices::earlier(&args, &facts, &read)?;
+    if args.refresh {
+        return Box::pin(refresh::run(earlier, &facts)).await;
+    }
     let choices = Choices::resolve(&args, &facts, earlier.as_ref())
         .map_err(|error| CliError::Usage(error.to_string()))?;
     let plan = Plan::new(&choices, earlier.as_ref(), &facts, &read)?;
@@ -126,6 +130,7 @@ async fn execute(
         issuer.agent()?;
         systemd::start(Service::AGENT, plan.health(Service::AGENT)).await?;
     }
+    systemd::run("systemctl", &["enable", "--now", REFRESH_TIMER]).await?;
 
     text.push(report::how_to_connect(&choices));
     if !is_joining {
@@ -174,7 +179,7 @@ async fn write_client_env(choices: &Choices, admin: &Client) -> Result<(), CliEr
         namespace: "default".to_owned(),
         ..Default::default()
     };
-    let api_key = kept_token(admin, Path::new(ADMIN), "api-key", request).await?;
+    let api_key = kept_token(admin, Path::new(ADMIN), API_KEY, request).await?;
     Ok(install::file(&File::new(CLIENT_ENV, &report::client_env(choices, api_key.trim()), None, &read)?)?)
 }
 

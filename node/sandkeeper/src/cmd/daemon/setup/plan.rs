@@ -16,7 +16,10 @@ use toml::Table;
 use super::args::HIDDEN;
 use super::choices::{Choices, Role};
 use super::facts::{Facts, Files};
-use super::layout::{LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, SHUTDOWN_UNIT, STORE_ENV, Service, USERS};
+use super::layout::{
+    LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, RECORD, REFRESH_TIMER, SHUTDOWN_UNIT, STORE_ENV, Service,
+    USERS,
+};
 use super::settings;
 
 const UNITS: &str = "/etc/systemd/system";
@@ -98,6 +101,7 @@ impl Plan {
         }
         if choices.role != Role::Worker {
             plan.add_stores(&choices.stores(), facts, files)?;
+            plan.add_timer(facts, files)?;
         }
         if !facts.has_package {
             plan.add_units(choices.role, files)?;
@@ -185,6 +189,24 @@ impl Plan {
         let file = File::new(STORE_ENV, &body, Some(Service::SERVER), files)?;
         self.store_variables = variables(&file.text).into_iter().collect();
         self.files.push(file);
+        Ok(())
+    }
+
+    fn add_timer(&mut self, facts: &Facts, files: Files) -> Result<()> {
+        let program = if facts.has_package { PACKAGED_PROGRAM } else { LOCAL_PROGRAM };
+        let head = "[Unit]\nDescription=Refresh Sandkeeper's certificates and addresses";
+        // The log levels keep systemd's own lines about each run out of the journal.
+        let service = format!(
+            "{head}\nConditionPathExists={RECORD}\nConditionFileIsExecutable={program}\n\n\
+             [Service]\nType=oneshot\nExecStart={program} setup --refresh\nTimeoutStartSec=5min\n\
+             SyslogLevel=notice\nLogLevelMax=notice\n"
+        );
+        let timer = format!(
+            "{head}\n\n[Timer]\nOnCalendar=minutely\nAccuracySec=5s\n\n[Install]\nWantedBy=timers.target\n"
+        );
+        for (name, unit) in [("sandkeeper-refresh.service", service), (REFRESH_TIMER, timer)] {
+            self.files.push(File::new(&format!("{UNITS}/{name}"), &unit, None, files)?);
+        }
         Ok(())
     }
 

@@ -131,6 +131,25 @@ fn a_member_without_its_data_forms_no_second_cluster() {
 }
 
 #[test]
+fn addresses_are_refreshed_when_the_unknown_members_could_form_a_quorum() {
+    let members = |hosts: &str| -> Vec<(String, String)> {
+        hosts.chars().map(|host| (format!("10.0.0.{host}:7600"), format!("10.0.0.{host}:7601"))).collect()
+    };
+    let (mut choices, _) = Machine::new().plan("").unwrap();
+    for (known, actual, is_due) in [
+        ("1", "12", false),
+        ("1", "123", true),
+        ("2", "123", false),
+        ("2", "134", true),
+        ("2", "12345", true),
+        ("123", "12345", false),
+    ] {
+        choices.members = members(known);
+        assert_eq!(choices.misses_a_majority_of(&members(actual)), is_due, "{known} of {actual}");
+    }
+}
+
+#[test]
 fn bad_input_names_its_remedy() {
     let mut machine = Machine::new();
     machine.refuses("--join a:7600 --role agent", "needs a token");
@@ -138,6 +157,7 @@ fn bad_input_names_its_remedy() {
     machine.refuses("--join a:7600 --role node --join-token skj_x", "a store that all of them can reach");
     machine.refuses(&format!("{WORKER} --volume-store s3://bucket"), "a worker needs none");
     machine.refuses("--volume-store /root/store", "cannot see /root");
+    machine.refuses("--refresh --dry-run", "cannot be used with");
     machine.refuses("--host 0.0.0.0", "wildcard");
     machine.facts.address = None;
     machine.refuses("", "set --host");
