@@ -31,7 +31,9 @@ pub mod api {
 }
 
 pub mod applier {
-    pub use sandkeeper_control_leader::applier::{AgentView, Sent, SentKind, Step, dispatch, reconcile};
+    pub use sandkeeper_control_leader::applier::{
+        AgentView, Sent, SentKind, Step, VolumeStores, dispatch, reconcile,
+    };
 
     pub mod losses {
         pub use sandkeeper_control_leader::applier::losses::run;

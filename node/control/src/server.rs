@@ -20,7 +20,7 @@ use sandkeeper_control_consensus::raft::peer_service::PeerApi;
 use sandkeeper_control_consensus::security::{NodeSecurity, SecurityError};
 use sandkeeper_control_consensus::{disk, verification};
 use sandkeeper_control_ingress::ingress::{LEAST_FILES, open_files};
-use sandkeeper_control_leader::applier::{dispatch, losses};
+use sandkeeper_control_leader::applier::{VolumeStores, dispatch, losses};
 use sandkeeper_control_leader::commands::{CommandForwarder, Commands};
 use sandkeeper_control_leader::decider::{self, LeaderKnowledge};
 use sandkeeper_control_leader::secrets::{KeyFileError, Secrets};
@@ -315,6 +315,7 @@ impl Parts {
             orphan_grace: config.orphan_grace,
             checkpoint_interval: config.checkpoint_interval,
             turns: Turns::default(),
+            stores: VolumeStores::new(config.volume_store.as_ref()),
             secrets: secrets.clone(),
             stop: stop_api.clone(),
             tasks: tasks.clone(),

@@ -304,3 +304,18 @@ async fn no_report_gives_an_agent_the_data_of_another_volume() {
     own.create(&own.name_in(&unused, 1, PACK), b"new").await.unwrap();
     assert_denied(other.create(&own.name_in(&unused, 1, PACK), b"new").await, "open upload");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_offer_cannot_have_the_digest_of_a_checkpoint_that_is_no_longer_in_use() {
+    let (cluster, mut own, mut other) = Box::pin(start(1)).await;
+    let digest = other.head().digest;
+    other.offer(other.upload(&cluster).await).await;
+    other.until_assigned(|volume| volume.next_sequence == 3).await;
+
+    let next = own.upload(&cluster).await;
+    own.offer(v1::Checkpoint { digest, ..next.clone() }).await;
+    wait_logged(&cluster, "its digest differs").await;
+    own.offer(next.clone()).await;
+    own.until_assigned(|volume| volume.next_sequence == 3).await;
+    assert_eq!(own.head().digest, next.digest);
+}

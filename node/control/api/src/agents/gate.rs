@@ -7,7 +7,7 @@ use sandkeeper_control_consensus::clock::Clocks;
 use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
-use sandkeeper_control_leader::applier::WorkerContext;
+use sandkeeper_control_leader::applier::{VolumeStores, WorkerContext};
 use sandkeeper_control_leader::commands::Commands;
 use sandkeeper_control_leader::decider::LeaderKnowledge;
 use sandkeeper_control_leader::secrets::Secrets;
@@ -51,6 +51,8 @@ pub struct AgentGate {
     pub turns: Turns,
     /// Decrypts secrets for agents.
     pub secrets: Secrets,
+    /// Checks the checkpoints that agents report.
+    pub stores: VolumeStores,
     /// Ends all sessions.
     pub stop: CancellationToken,
     /// Owns the sessions' tasks.
@@ -67,6 +69,7 @@ impl AgentGate {
             knowledge: self.knowledge.clone(),
             turns: self.turns.clone(),
             secrets: self.secrets.clone(),
+            stores: self.stores.clone(),
             copies: self.sessions.copies.clone(),
             lost_after: self.lost_after,
             orphan_grace: self.orphan_grace,

@@ -22,4 +22,4 @@ mod wire;
 mod worker;
 
 pub use reconcile::{AgentView, Sent, SentKind, Step, reconcile};
-pub use worker::{Verdict, Worker, WorkerContext};
+pub use worker::{Verdict, VolumeStores, Worker, WorkerContext};

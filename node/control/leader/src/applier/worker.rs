@@ -42,6 +42,7 @@ use self::progress::Progress;
 use self::sending::{REPORT_DEADLINE, SentSettings};
 use self::turn::Turn;
 use self::unknown::Unknown;
+pub use self::volume_checks::VolumeStores;
 use self::volumes::VolumeSync;
 use super::egress_plan::Planner;
 use super::reconcile::{Actual, AgentView, Sent, SentKind, Step, reconcile};
@@ -79,6 +80,7 @@ pub struct WorkerContext {
     pub checkpoint_interval: Duration,
     pub copies: CopyIndex,
     pub secrets: Secrets,
+    pub stores: VolumeStores,
 }
 
 /// Reconciles one agent with the state, for one session and term.
@@ -89,6 +91,7 @@ pub struct Worker {
     metrics: Arc<Metrics>,
     clock: LeaderClock,
     secrets: Secrets,
+    stores: VolumeStores,
     /// The agent has the feature [`Capabilities::EGRESS_NAMES`].
     obeys_plans: bool,
     planner: Planner,
@@ -161,6 +164,7 @@ impl Worker {
             metrics,
             clock,
             secrets: context.secrets,
+            stores: context.stores,
             alive: lost_after / 2,
             orphan_grace,
             sequence,

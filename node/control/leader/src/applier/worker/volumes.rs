@@ -232,10 +232,10 @@ impl Worker {
                 _ => Actor::Agent(agent.clone()),
             };
             let checked_in = volume_checks::is_due(state, &command).then(|| Box::new(state.clone()));
-            let (commands, term) = (self.commands.clone(), self.term);
+            let (commands, stores, term) = (self.commands.clone(), self.stores.clone(), self.term);
             self.begin_task(async move {
                 if let Some(state) = checked_in
-                    && let Err(error) = Box::pin(volume_checks::check(&state, &command)).await
+                    && let Err(error) = Box::pin(volume_checks::check(&stores, &state, &command)).await
                 {
                     warn!(?actor, %id, %error, "cannot accept an agent's report about a volume");
                     return Finished::Proposed(id, !matches!(error, Error::Unavailable { .. }));
