@@ -34,6 +34,7 @@ mod names;
 mod packer;
 mod progress;
 mod relay;
+mod relay_budget;
 mod relay_server;
 mod republish;
 mod search;

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures::TryStreamExt;
@@ -21,6 +22,7 @@ use crate::label::{self, Label};
 use crate::manifest::{Geometry, Manifest, Pack};
 use crate::names::ObjectId;
 use crate::relay::MAX_NAMES;
+use crate::relay_budget::Budget;
 use crate::store::{Store, locate};
 use crate::verify::Verifier;
 
@@ -34,10 +36,14 @@ const MAX_CACHED_MANIFESTS: usize = 1_024;
 
 /// What the caller of one request may do.
 pub trait Rights: Sync {
+    /// Its id.
+    fn agent(&self) -> &str;
     /// The checkpoint that it may read.
     fn readable(&self) -> Option<&CheckpointRef>;
     /// Whether this is one of its open uploads.
     fn may_write(&self, upload: Target) -> bool;
+    /// The size of the image of an open upload.
+    fn image_bytes(&self, upload: Target) -> u64;
     /// The checkpoint whose packs an open upload may share.
     fn parent(&self, upload: Target) -> Option<CheckpointRef>;
     /// Whether a label names the volume of an open upload.
@@ -47,6 +53,7 @@ pub trait Rights: Sync {
 /// What the relayed requests of a node share. The caller bounds their number, with [`Self::buffers_for`].
 pub struct RelayServer {
     buffers: Pool,
+    budget: Mutex<Budget>,
     decoders: Arc<Semaphore>,
     /// The sorted packs of recently read manifests.
     packs: Mutex<HashMap<CheckpointRef, Arc<[Pack]>>>,
@@ -56,6 +63,7 @@ impl Default for RelayServer {
     fn default() -> Self {
         Self {
             buffers: Pool::unlimited(BUFFER_BYTES),
+            budget: Mutex::default(),
             decoders: Arc::new(Semaphore::new(CONCURRENT_MANIFESTS)),
             packs: Mutex::default(),
         }
@@ -156,6 +164,7 @@ impl RelayServer {
         if !rights.may_write(upload) {
             return Err(Error::Denied(format!("{name} is not in an open upload of this agent")));
         }
+        self.budget.lock().check(rights.agent(), upload, rights.image_bytes(upload), Instant::now())?;
         if id.pack.is_none() {
             self.require_own_packs(store, cluster, id, rights.parent(upload), data.clone()).await?;
         } else if id == id.label()
@@ -165,6 +174,7 @@ impl RelayServer {
             return Err(Error::Denied(format!("{name} is not a label of the upload's volume")));
         }
         if store.backend.put_new(name, data.clone()).await? {
+            self.budget.lock().charge(rights.agent(), upload, data.len() as u64);
             return Ok(());
         }
         let in_progress = || store.backend.unavailable(format!("another request is writing {name}"));

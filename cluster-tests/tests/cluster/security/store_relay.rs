@@ -319,3 +319,23 @@ async fn an_offer_cannot_have_the_digest_of_a_checkpoint_that_is_no_longer_in_us
     own.until_assigned(|volume| volume.next_sequence == 3).await;
     assert_eq!(own.head().digest, next.digest);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_is_limited_by_the_size_of_its_image() {
+    let (cluster, mut own, other) = Box::pin(start(1)).await;
+    cluster.cli("volume snapshot create base --volume other.home --from-last-checkpoint --ready 1").await;
+    let damage = vec![v1::DamageReport { checkpoint: other.head().name, reason: "untrue".to_owned() }];
+    own.report(v1::VolumeInventory { damage, ..Default::default() }).await;
+    let repair = own.until_plan(|plan| !plan.repairs.is_empty()).await.repairs.remove(0).repair_id;
+    own.use_checkpoint(&other.head());
+
+    // That checkpoint was offered with a size of 0, which leaves its repair 4 MiB. The volume has 32 MiB.
+    let data = vec![1; 256 << 10];
+    for number in 1..=16 {
+        let pack = format!("{number:016x}.pack");
+        own.create(&own.name_in(&repair, 1, &pack), &data).await.unwrap();
+        own.create(&own.name_in(&own.volume.volume_id, 2, &pack), &data).await.unwrap();
+    }
+    assert_denied(own.create(&own.name_in(&repair, 1, PACK), b"new").await, "reached its limit");
+    own.create(&own.name_in(&own.volume.volume_id, 2, PACK), b"new").await.unwrap();
+}

@@ -73,6 +73,10 @@ fn is_entrusted(state: &State, agent: &AgentId, found: &Reference<'_>) -> bool {
 }
 
 impl Rights for AgentRights {
+    fn agent(&self) -> &str {
+        self.agent.as_str()
+    }
+
     fn readable(&self) -> Option<&CheckpointRef> {
         self.checkpoint.as_ref().filter(|_| self.may_read)
     }
@@ -82,6 +86,16 @@ impl Rights for AgentRights {
             && (self.volume(upload).is_some()
                 || self.salvage(upload).is_some()
                 || self.repaired(upload).is_some())
+    }
+
+    fn image_bytes(&self, upload: Target) -> u64 {
+        let repaired =
+            self.repaired(upload).and_then(|damaged| self.state.references_to(&damaged.name).next());
+        self.volume(upload)
+            .map(|volume| volume.size_bytes)
+            .or_else(|| self.salvage(upload).map(|salvage| salvage.origin.size_bytes))
+            .or_else(|| repaired.map(|found| found.checkpoint.size_bytes))
+            .unwrap_or_default()
     }
 
     fn parent(&self, upload: Target) -> Option<CheckpointRef> {
