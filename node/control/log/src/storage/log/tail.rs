@@ -262,7 +262,7 @@ impl Tail {
         let mut cached = Vec::new();
         if limit.is_none() || disk.is_empty() {
             let skip = disk.end.saturating_sub(cache_first) as usize;
-            let mut left = limit.unwrap_or(usize::MAX);
+            let mut left = limit.unwrap_or(usize::MAX).max(1);
             for item in state.cache.iter().skip(skip) {
                 if item.entry.log_id.index >= end || left == 0 {
                     break;
