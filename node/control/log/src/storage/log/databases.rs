@@ -183,11 +183,6 @@ impl Databases {
         Ok(database)
     }
 
-    /// The directory that all of them are in.
-    pub(super) fn root(&self) -> &Path {
-        &self.root
-    }
-
     /// Moves databases from another directory to the front of the log. A crash may leave only some moved, but never a
     /// gap before the existing ones.
     pub(super) fn take_over(&self, databases: &[(u64, PathBuf)]) -> Result<(), StorageError> {

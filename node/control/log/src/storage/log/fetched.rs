@@ -24,6 +24,8 @@ pub struct FetchedLog {
     start: HistoryStart,
     end: u64,
     databases: Vec<(u64, PathBuf)>,
+    /// A log in memory collects its entries here, and has no databases.
+    entries: Option<Vec<LogEntry>>,
     current: Option<Database>,
     current_bytes: u64,
     not_durable: u64,
@@ -42,15 +44,19 @@ impl FetchedLog {
         root: &Path,
         start: HistoryStart,
         options: &LogOptions,
+        in_memory: bool,
     ) -> Result<Self, StorageError> {
         let directory = root.join(FETCHING);
-        remove(&directory)?;
-        create_directory(&directory)?;
+        if !in_memory {
+            remove(&directory)?;
+            create_directory(&directory)?;
+        }
         Ok(Self {
             directory,
             start,
             end: start.index,
             databases: Vec::new(),
+            entries: in_memory.then(Vec::new),
             current: None,
             current_bytes: 0,
             not_durable: 0,
@@ -73,6 +79,10 @@ impl FetchedLog {
         &self.databases
     }
 
+    pub(super) fn take_entries(&mut self) -> Vec<LogEntry> {
+        self.entries.take().unwrap_or_default()
+    }
+
     /// Adds the entries that follow.
     ///
     /// # Errors
@@ -85,6 +95,11 @@ impl FetchedLog {
                 return Err(StorageError::NotContiguous { expected, found });
             }
             builder.push(entry)?;
+        }
+        if let Some(collected) = &mut self.entries {
+            collected.extend_from_slice(entries);
+            self.end += entries.len() as u64;
+            return Ok(());
         }
         for block in builder.finish() {
             if block.part == 0 && self.current_bytes >= self.options.database_bytes {
@@ -110,7 +125,7 @@ impl FetchedLog {
     /// On an I/O error.
     pub fn finish(&mut self) -> Result<(), StorageError> {
         self.seal()?;
-        sync_directory(&self.directory)
+        if self.entries.is_some() { Ok(()) } else { sync_directory(&self.directory) }
     }
 
     fn begin_database(&mut self, first: u64) -> Result<&Database, StorageError> {

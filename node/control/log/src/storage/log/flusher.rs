@@ -79,7 +79,7 @@ pub(super) struct Flusher {
 
 impl Flusher {
     pub(super) fn start(shared: Arc<Shared>, tail_cache_bytes: usize) -> Result<Self, StorageError> {
-        let root = shared.databases.root().to_owned();
+        let root = shared.root.clone();
         let queue = Arc::new(Queue { shared, state: Mutex::default(), changed: Condvar::new() });
         let works = Arc::clone(&queue);
         let thread = thread::Builder::new().name("log-keeper".to_owned()).spawn(move || works.run());

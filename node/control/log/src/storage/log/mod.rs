@@ -17,6 +17,8 @@
 //! purges stay in the same databases as history until they are trimmed. Entries that a snapshot skipped are fetched
 //! from a peer (`fetched`). Databases are removed whole, because deleting keys in sled is slow and never frees space.
 //!
+//! A simulation replaces the files and threads with a [`MemoryDisk`] and one task (`memory_writer`).
+//!
 //! # Formats
 //!
 //! `block` describes the values of the log databases, `journal::record` what the journal is made of, `meta` the other
@@ -31,6 +33,8 @@ mod end;
 mod fetched;
 mod flusher;
 mod journal;
+mod memory_disk;
+mod memory_writer;
 mod meta;
 mod newest;
 mod open;
@@ -47,6 +51,7 @@ mod tail;
 mod writer;
 
 pub use fetched::FetchedLog;
+pub use memory_disk::MemoryDisk;
 pub use meta::HistoryStart;
 pub use options::LogOptions;
 pub use reader::{HistoryError, LogReader};

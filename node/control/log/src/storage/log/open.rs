@@ -13,7 +13,7 @@ use super::meta::{Age, Meta};
 use super::newest::from_journal;
 use super::options::LogOptions;
 use super::promised::{Newest, Promised};
-use super::shared::Shared;
+use super::shared::{Backend, Shared};
 use super::stats::Counters;
 use super::tail::{Bounds, Tail};
 use super::writer::Writer;
@@ -34,7 +34,7 @@ pub(super) fn open(
     for removed in found.leftovers {
         discard(&reaper, removed);
     }
-    let databases = found.databases;
+    let databases = Arc::new(found.databases);
     let log_is_empty = databases.newest().is_none();
     let mut meta = Meta::open(&root.join(META), log_is_empty, options.hooks.clone(), Arc::clone(&counters))?;
     progress.log("read the vote");
@@ -84,9 +84,10 @@ pub(super) fn open(
     let elected = vote.map(|vote| vote.committed);
     let (took, path) = (progress.begun.elapsed(), root.display());
     tracing::info!(?purged, ?last, term, voted_for, elected, ?took, %path, "opened the log");
-    let shared = Arc::new(Shared::new(tail, databases, counters, history));
+    let backend = Backend::Files(Arc::clone(&databases));
+    let shared = Arc::new(Shared::new(root, tail, backend, counters, history));
     let flusher = Flusher::start(Arc::clone(&shared), options.tail_cache_bytes)?;
-    Ok(Writer { shared, options, meta, end, journal, reaper, current, flusher, last: durable })
+    Ok(Writer { shared, databases, options, meta, end, journal, reaper, current, flusher, last: durable })
 }
 
 /// Upgrades an older directory to this version. Everything found is durable, in the journal or in sealed databases.

@@ -11,7 +11,7 @@ use openraft::RaftLogReader;
 use sandkeeper_async::try_blocking;
 
 use super::meta::HistoryStart;
-use super::shared::Shared;
+use super::shared::{Backend, Shared};
 use super::tail::Reads;
 use crate::raft_types::{LogEntry, TypeConfig, Vote};
 use crate::storage::StorageError;
@@ -98,7 +98,11 @@ impl LogReader {
     /// If the disk fails.
     pub async fn first_within(&self, bytes: u64, upto: u64) -> Result<Option<u64>, StorageError> {
         self.shared.check()?;
-        self.blocking(move |shared| shared.databases.first_within(bytes, upto)).await
+        self.blocking(move |shared| match &shared.backend {
+            Backend::Files(databases) => databases.first_within(bytes, upto),
+            Backend::Memory(memory) => Ok(memory.first_within(bytes, upto)),
+        })
+        .await
     }
 
     /// Indexes the block positions of one sealed database, for fast reads. Returns false if all are indexed.
@@ -108,7 +112,11 @@ impl LogReader {
     pub async fn find_places(&self) -> Result<bool, StorageError> {
         self.shared.check()?;
         let Some(committed) = self.shared.tail.committed() else { return Ok(false) };
-        self.blocking(move |shared| shared.databases.find_places(committed.index)).await
+        self.blocking(move |shared| match &shared.backend {
+            Backend::Files(databases) => databases.find_places(committed.index),
+            Backend::Memory(_) => Ok(false),
+        })
+        .await
     }
 
     /// Reads the entries of `range`, or a prefix if there is a limit. Returns the oldest readable index and the
@@ -127,8 +135,12 @@ impl LogReader {
             }
             let disk = plan.disk.clone();
             let max_bytes = limit.unwrap_or(usize::MAX);
-            let read =
-                self.blocking(move |shared| shared.databases.read(disk.start, disk.end, max_bytes)).await;
+            let read = self
+                .blocking(move |shared| match &shared.backend {
+                    Backend::Files(databases) => databases.read(disk.start, disk.end, max_bytes),
+                    Backend::Memory(memory) => Ok(memory.read(disk, max_bytes)),
+                })
+                .await;
             // A concurrent truncation or purge may have removed entries, so plan the read again.
             if self.shared.tail.epoch() != plan.epoch {
                 continue;

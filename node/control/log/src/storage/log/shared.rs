@@ -1,21 +1,31 @@
 //! The state that the store, its readers and its threads share, and how a failure stops them all.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
 use super::databases::Databases;
+use super::memory_disk::MemoryDisk;
 use super::meta::HistoryStart;
 use super::sled_directory::panic_message;
 use super::stats::Counters;
 use super::tail::Tail;
 use crate::storage::{StorageError, describe};
 
+/// Where readers find the entries that have left the tail.
+pub(super) enum Backend {
+    Files(Arc<Databases>),
+    Memory(MemoryDisk),
+}
+
 /// The state that the store, the readers, the writer and the flusher share.
 pub(super) struct Shared {
+    /// The log directory.
+    pub root: PathBuf,
     pub tail: Tail,
-    pub databases: Databases,
+    pub backend: Backend,
     pub counters: Arc<Counters>,
     /// The recorded start of the history.
     history: Mutex<Option<HistoryStart>>,
@@ -24,12 +34,20 @@ pub(super) struct Shared {
 
 impl Shared {
     pub(super) fn new(
+        root: &Path,
         tail: Tail,
-        databases: Databases,
+        backend: Backend,
         counters: Arc<Counters>,
         history: Option<HistoryStart>,
     ) -> Self {
-        Self { tail, databases, counters, history: Mutex::new(history), stopped: OnceLock::new() }
+        Self {
+            root: root.to_owned(),
+            tail,
+            backend,
+            counters,
+            history: Mutex::new(history),
+            stopped: OnceLock::new(),
+        }
     }
 
     /// Where the history begins, if that is recorded.
@@ -44,6 +62,11 @@ impl Shared {
     /// Fails once a write has failed.
     pub(super) fn check(&self) -> Result<(), StorageError> {
         self.stopped.get().map_or(Ok(()), |cause| Err(StorageError::Stopped { cause: cause.clone() }))
+    }
+
+    /// Why the store has stopped, if it has.
+    pub(super) fn stop_cause(&self) -> Option<&str> {
+        self.stopped.get().map(String::as_str)
     }
 
     /// Stops all reads and writes. The first cause is kept.

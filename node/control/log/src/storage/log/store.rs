@@ -8,17 +8,19 @@ use std::time::Duration;
 
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use parking_lot::Mutex;
+use sandkeeper_async::try_blocking;
 use sandkeeper_failpoints::{Bug, planted};
 use tokio::sync::{mpsc, oneshot};
 
 use super::fetched::FetchedLog;
+use super::memory_disk::MemoryDisk;
 use super::meta::HistoryStart;
 use super::options::LogOptions;
 use super::reader::LogReader;
-use super::shared::Shared;
+use super::shared::{Backend, Shared};
 use super::stats::{Counters, LogStats};
 use super::writer::{Append, Done, Operation, QUEUE};
-use super::{databases, open, reaper};
+use super::{databases, memory_writer, open, reaper};
 use crate::raft_types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::storage::StorageError;
 use crate::storage::files::failed;
@@ -59,6 +61,14 @@ impl LogStore {
         Ok(Self { shared, operations, options, threads, turn: Arc::default() })
     }
 
+    /// Opens the log on a simulated disk. Its writer is a task of the current runtime. `dir` is not created, and only
+    /// names the log in messages.
+    pub fn in_memory(disk: &MemoryDisk, dir: &Path) -> Self {
+        let (operations, queue) = mpsc::channel(QUEUE);
+        let (shared, options) = (memory_writer::start(disk, dir, queue), LogOptions::default());
+        Self { shared, operations, options, threads: Arc::default(), turn: Arc::default() }
+    }
+
     /// Whether there ever was a log in `dir`.
     pub fn is_there(dir: &Path) -> bool {
         dir.join(databases::META).exists()
@@ -86,7 +96,8 @@ impl LogStore {
     /// # Errors
     /// On an I/O error.
     pub fn begin_fetch(&self, start: HistoryStart) -> Result<FetchedLog, StorageError> {
-        FetchedLog::begin(self.shared.databases.root(), start, &self.options)
+        let in_memory = matches!(self.shared.backend, Backend::Memory(_));
+        FetchedLog::begin(&self.shared.root, start, &self.options, in_memory)
     }
 
     /// Prepends verified entries to the history, atomically even across a crash. Returns them if they no longer end
@@ -106,7 +117,7 @@ impl LogStore {
 
     /// The log directory.
     pub fn folder(&self) -> &Path {
-        self.shared.databases.root()
+        &self.shared.root
     }
 
     /// How long the writer has made no progress: neither an fsync nor its operation has finished. `None` if it is idle.
@@ -127,9 +138,8 @@ impl LogStore {
     pub async fn shutdown(&self) -> Result<(), StorageError> {
         let result = self.perform(|done| Some(Operation::Shutdown { done })).await;
         let threads = std::mem::take(&mut *self.threads.lock());
-        let joined = tokio::task::spawn_blocking(move || {
-            threads.into_iter().map(JoinHandle::join).filter(Result::is_err).count()
-        });
+        let joined =
+            try_blocking(move || threads.into_iter().map(JoinHandle::join).filter(Result::is_err).count());
         match joined.await {
             Ok(0) => result,
             _ => Err(StorageError::Stopped { cause: "one of its threads panicked".to_owned() }),

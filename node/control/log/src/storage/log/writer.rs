@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::block;
 use super::database::Database;
-use super::databases::Removed;
+use super::databases::{Databases, Removed};
 use super::end::{EndFile, EndRecord};
 use super::fetched::FetchedLog;
 use super::flusher::{Flusher, Group};
@@ -76,9 +76,32 @@ pub(super) enum Operation {
     },
 }
 
+impl Operation {
+    /// Fails the operation, because the store has stopped.
+    pub(super) fn refuse(self, cause: &str) {
+        match self {
+            Self::Append(append) => {
+                let error = StorageError::Stopped { cause: cause.to_owned() };
+                append.callback.io_completed(Err(error.into()));
+            }
+            Self::SaveVote { done, .. }
+            | Self::Truncate { done, .. }
+            | Self::Purge { done, .. }
+            | Self::Trim { done, .. }
+            | Self::Shutdown { done } => {
+                let _ = done.send(Err(StorageError::Stopped { cause: cause.to_owned() }));
+            }
+            Self::Adopt { adopted, .. } => {
+                let _ = adopted.send(Err(StorageError::Stopped { cause: cause.to_owned() }));
+            }
+        }
+    }
+}
+
 /// The writer's state.
 pub(super) struct Writer {
     pub shared: Arc<Shared>,
+    pub databases: Arc<Databases>,
     pub options: LogOptions,
     pub meta: Meta,
     pub end: EndFile,
@@ -114,7 +137,7 @@ impl Writer {
                 self.shared.counters.writer.ends();
                 if let Err(cause) = performed {
                     tracing::error!(cause, "cannot write the log; this node must stop");
-                    self.shared.databases.abandon();
+                    self.databases.abandon();
                     std::mem::forget((self.meta, self.current));
                     return refuse(&mut queue, waiting, &cause);
                 }
@@ -238,7 +261,7 @@ impl Writer {
             current.sync()?;
             self.step(Step::DatabaseSealed)?;
             self.begin_journal(self.last.map_or(0, |last| last.index + 1))?;
-            self.shared.databases.close_sealed(current);
+            self.databases.close_sealed(current);
         }
         Ok(())
     }
@@ -250,7 +273,7 @@ impl Writer {
     }
 
     fn begin_database(&mut self, first: u64) -> Result<Arc<Database>, StorageError> {
-        let database = self.shared.databases.create(first)?;
+        let database = self.databases.create(first)?;
         self.step(Step::DatabaseCreated)?;
         Ok(Arc::clone(self.current.insert(database)))
     }
@@ -271,21 +294,21 @@ impl Writer {
         let (begun, committed) = (self.journal.start().first, self.shared.tail.committed());
         self.begin_journal(from)?;
         self.step(Step::TruncationRecorded)?;
-        for first in self.shared.databases.beginning_at_or_after(from) {
+        for first in self.databases.beginning_at_or_after(from) {
             self.discard(first)?;
             self.step(Step::TruncatedDatabase)?;
         }
-        let Some(newest) = self.shared.databases.newest() else {
+        let Some(newest) = self.databases.newest() else {
             self.last = None;
             return Ok(());
         };
-        if from == begun || !into_journal(&self.shared.databases, &mut self.journal, from, committed)? {
+        if from == begun || !into_journal(&self.databases, &mut self.journal, from, committed)? {
             return Ok(());
         }
         self.step(Step::TakenBack)?;
         self.end.save(self.end_record())?;
-        self.shared.databases.forget_places(newest)?;
-        let newest = self.shared.databases.get(newest)?;
+        self.databases.forget_places(newest)?;
+        let newest = self.databases.get(newest)?;
         self.current.insert(newest).truncate(from)
     }
 
@@ -323,17 +346,16 @@ impl Writer {
     /// Adopts fetched databases if they still end where the history starts. Moves them into place, newest first, and
     /// then records the adoption. After a crash in between, they are removed as if purged.
     fn adopt(&mut self, fetched: &FetchedLog) -> Result<bool, StorageError> {
-        let (begins, oldest) =
-            (self.shared.tail.indexes(Reads::History).start, self.shared.databases.oldest());
+        let (begins, oldest) = (self.shared.tail.indexes(Reads::History).start, self.databases.oldest());
         if fetched.end() != begins || oldest.is_some_and(|oldest| oldest != begins) {
             return Ok(false);
         }
         self.flusher.catch_up()?;
-        self.shared.databases.take_over(fetched.databases())?;
+        self.databases.take_over(fetched.databases())?;
         self.step(Step::FetchedMoved)?;
         self.meta.save_history(fetched.start())?;
         if oldest.is_none() {
-            self.last = self.shared.databases.end()?;
+            self.last = self.databases.end()?;
         }
         self.shared.set_history_start(self.meta.history);
         self.shared.tail.adopt(fetched.start().index, fetched.end());
@@ -344,16 +366,16 @@ impl Writer {
     /// is already recorded, so a restart removes any leftovers.
     fn remove_before(&mut self, index: u64) -> Result<(), StorageError> {
         let Some(upto) = index.checked_sub(1) else { return Ok(()) };
-        let ended = self.shared.databases.ending_at_or_before(upto, self.last.map(|last| last.index));
+        let ended = self.databases.ending_at_or_before(upto, self.last.map(|last| last.index));
         // The flusher touches only the newest database, and waiting for its whole batch would delay appends.
         if self.current.as_ref().is_some_and(|current| ended.contains(&current.first())) {
             self.flusher.catch_up()?;
             self.current = None;
         }
-        for removed in self.shared.databases.remove_all(&ended)? {
+        for removed in self.databases.remove_all(&ended)? {
             self.reap(removed);
         }
-        if self.shared.databases.newest().is_some() {
+        if self.databases.newest().is_some() {
             return Ok(());
         }
         self.last = None;
@@ -361,7 +383,7 @@ impl Writer {
     }
 
     fn discard(&self, first: u64) -> Result<(), StorageError> {
-        if let Some(removed) = self.shared.databases.remove(first)? {
+        if let Some(removed) = self.databases.remove(first)? {
             self.reap(removed);
         }
         Ok(())
@@ -398,14 +420,14 @@ impl Writer {
                 self.shared.stop("it was shut down");
                 // sled flushes on drop, and panics if that fails. All required data is already written.
                 let _ = guarded(|| {
-                    self.shared.databases.close();
+                    self.databases.close();
                     drop((self.current, self.meta));
                     Ok(())
                 });
                 let _ = done.send(Ok(()));
             }
             Err(cause) => {
-                self.shared.databases.abandon();
+                self.databases.abandon();
                 std::mem::forget((self.meta, self.current));
                 let _ = done.send(Err(StorageError::Stopped { cause }));
             }
@@ -417,21 +439,6 @@ impl Writer {
 fn refuse(queue: &mut mpsc::Receiver<Operation>, mut waiting: VecDeque<Operation>, cause: &str) {
     queue.close();
     while let Some(operation) = waiting.pop_front().or_else(|| queue.blocking_recv()) {
-        match operation {
-            Operation::Append(append) => {
-                let error = StorageError::Stopped { cause: cause.to_owned() };
-                append.callback.io_completed(Err(error.into()));
-            }
-            Operation::SaveVote { done, .. }
-            | Operation::Truncate { done, .. }
-            | Operation::Purge { done, .. }
-            | Operation::Trim { done, .. }
-            | Operation::Shutdown { done } => {
-                let _ = done.send(Err(StorageError::Stopped { cause: cause.to_owned() }));
-            }
-            Operation::Adopt { adopted, .. } => {
-                let _ = adopted.send(Err(StorageError::Stopped { cause: cause.to_owned() }));
-            }
-        }
+        operation.refuse(cause);
     }
 }

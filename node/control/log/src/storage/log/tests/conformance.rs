@@ -11,7 +11,7 @@ use openraft::{RaftSnapshotBuilder, StorageError};
 use parking_lot::Mutex;
 use tempfile::TempDir;
 
-use super::super::{LogOptions, LogStore};
+use super::super::{LogOptions, LogStore, MemoryDisk};
 use crate::raft_types::{Applied, LogId, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::storage::snapshot::{SnapshotFile, SnapshotId, SnapshotStore};
 
@@ -98,14 +98,19 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-struct Builder {
-    options: LogOptions,
+enum Builder {
+    Files(LogOptions),
+    Memory,
 }
 
 impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError<TypeConfig>> {
         let dir = tempfile::tempdir().unwrap();
-        let store = LogStore::open(&dir.path().join("log"), self.options.clone()).unwrap();
+        let log = dir.path().join("log");
+        let store = match self {
+            Self::Files(options) => LogStore::open(&log, options.clone()).unwrap(),
+            Self::Memory => LogStore::in_memory(&MemoryDisk::default(), &log),
+        };
         let snapshots = SnapshotStore::open(&dir.path().join("snapshots")).unwrap();
         Ok((dir, store, Machine { applied: Arc::default(), snapshots }))
     }
@@ -113,7 +118,12 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_conforms() {
-    Suite::test_all(Builder { options: LogOptions::default() }).await.unwrap();
+    Suite::test_all(Builder::Files(LogOptions::default())).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_store_in_memory_conforms() {
+    Suite::test_all(Builder::Memory).await.unwrap();
 }
 
 /// Each block in a database of its own, and nothing in memory that is durable.
@@ -121,5 +131,5 @@ async fn the_store_conforms() {
 #[ignore = "long form of a default test"]
 async fn the_store_conforms_with_tiny_databases_and_no_cache() {
     let options = LogOptions { database_bytes: 1, tail_cache_bytes: 0, ..LogOptions::default() };
-    Suite::test_all(Builder { options }).await.unwrap();
+    Suite::test_all(Builder::Files(options)).await.unwrap();
 }

@@ -7,42 +7,45 @@ use super::*;
 
 #[tokio::test]
 async fn reads_are_bounded_by_bytes_and_resumable() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
-    for index in 0..50 {
-        append(&mut store, [entry(1, index, 300)]).await;
+    for disk in Disk::both() {
+        let mut store = disk.open();
+        for index in 0..50 {
+            append(&mut store, [entry(1, index, 300)]).await;
+        }
+        let reader = store.reader();
+        let mut next = 0;
+        let mut reads = 0;
+        loop {
+            let entries = reader.entries_from(next, 1_000).await.unwrap();
+            let Some(last) = entries.last() else { break };
+            assert_eq!(indexes(&entries), (next..=last.log_id.index).collect::<Vec<_>>());
+            assert!(entries.len() <= 4, "{} entries", entries.len());
+            next = last.log_id.index + 1;
+            reads += 1;
+        }
+        assert_eq!(next, 50);
+        assert!(reads >= 13, "{reads} reads");
+        assert_eq!(reader.entries_from(10, 0).await.unwrap(), [entry(1, 10, 300)], "one at least");
+        assert_eq!(reader.entries_from(49, 0).await.unwrap(), [entry(1, 49, 300)], "also from the tail");
+        assert_eq!(reader.entries_from(1_000, 10).await.unwrap(), []);
     }
-    let reader = store.reader();
-    let mut next = 0;
-    let mut reads = 0;
-    loop {
-        let entries = reader.entries_from(next, 1_000).await.unwrap();
-        let Some(last) = entries.last() else { break };
-        assert_eq!(indexes(&entries), (next..=last.log_id.index).collect::<Vec<_>>());
-        assert!(entries.len() <= 4, "{} entries", entries.len());
-        next = last.log_id.index + 1;
-        reads += 1;
-    }
-    assert_eq!(next, 50);
-    assert!(reads >= 13, "{reads} reads");
-    assert_eq!(reader.entries_from(10, 0).await.unwrap(), [entry(1, 10, 300)], "one at least");
-    assert_eq!(reader.entries_from(1_000, 10).await.unwrap(), []);
 }
 
 #[tokio::test]
 async fn reading_purged_entries_reports_the_oldest_index() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
-    for index in 0..50 {
-        append(&mut store, [entry(1, index, 300)]).await;
+    for disk in Disk::both() {
+        let mut store = disk.open();
+        for index in 0..50 {
+            append(&mut store, [entry(1, index, 300)]).await;
+        }
+        purge_all(&mut store, log_id(1, 19)).await;
+        let mut reader = store.reader();
+        let refused = reader.entries_from(19, 100).await.unwrap_err();
+        assert!(matches!(refused, HistoryError::Purged { oldest: 20 }), "{refused}");
+        assert_eq!(reader.entries_from(20, 1).await.unwrap(), [entry(1, 20, 300)]);
+        // openraft must not take entry 20 for entry 10.
+        assert_eq!(reader.limited_get_log_entries(10, 30).await.unwrap(), []);
     }
-    purge_all(&mut store, log_id(1, 19)).await;
-    let mut reader = store.reader();
-    let refused = reader.entries_from(19, 100).await.unwrap_err();
-    assert!(matches!(refused, HistoryError::Purged { oldest: 20 }), "{refused}");
-    assert_eq!(reader.entries_from(20, 1).await.unwrap(), [entry(1, 20, 300)]);
-    // openraft must not take entry 20 for entry 10.
-    assert_eq!(reader.limited_get_log_entries(10, 30).await.unwrap(), []);
 }
 
 #[tokio::test]
@@ -73,20 +76,21 @@ async fn a_byte_limit_is_counted_in_whole_databases() {
 
 #[tokio::test]
 async fn a_stream_reads_piece_by_piece() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut store = open(dir.path());
-    let entries: Vec<_> = (0..8).map(|index| entry(1, index, 400_000)).collect();
-    append(&mut store, entries.clone()).await;
-    let mut reader = store.reader();
-    let read: Vec<_> = reader.entries_stream(1..7).await.try_collect().await.unwrap();
-    assert!(read == entries[1..7], "the same entries");
-    // Replication reads little at a new position, and about a megabyte when it continues.
-    for wanted in [&[0][..], &[1, 2, 3], &[5], &[6, 7]] {
-        assert_eq!(indexes(&reader.limited_get_log_entries(wanted[0], 8).await.unwrap()), wanted);
+    for disk in Disk::both() {
+        let mut store = disk.open();
+        let entries: Vec<_> = (0..8).map(|index| entry(1, index, 400_000)).collect();
+        append(&mut store, entries.clone()).await;
+        let mut reader = store.reader();
+        let read: Vec<_> = reader.entries_stream(1..7).await.try_collect().await.unwrap();
+        assert!(read == entries[1..7], "the same entries");
+        // Replication reads little at a new position, and about a megabyte when it continues.
+        for wanted in [&[0][..], &[1, 2, 3], &[5], &[6, 7]] {
+            assert_eq!(indexes(&reader.limited_get_log_entries(wanted[0], 8).await.unwrap()), wanted);
+        }
+        store.shutdown().await.unwrap();
+        let failed: io::Result<Vec<_>> = reader.entries_stream(1..7).await.try_collect().await;
+        failed.unwrap_err();
     }
-    store.shutdown().await.unwrap();
-    let failed: io::Result<Vec<_>> = reader.entries_stream(1..7).await.try_collect().await;
-    failed.unwrap_err();
 }
 
 /// Readers run while the log is truncated, purged and appended to. Each read must be consistent.

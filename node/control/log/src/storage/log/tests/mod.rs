@@ -7,6 +7,7 @@ mod fetched;
 mod fuzz;
 mod gathered;
 mod history;
+mod memory;
 mod model;
 mod power_cut;
 mod reopen;
@@ -24,7 +25,7 @@ use openraft::{EntryPayload, Membership, RaftLogReader as _, Vote};
 use super::block::log_id;
 use super::block::tests::noise;
 use super::options::{Hooks, Step};
-use super::{HistoryStart, LogOptions, LogStore};
+use super::{HistoryStart, LogOptions, LogStore, MemoryDisk};
 use crate::raft_types::{EntryData, LogEntry, LogId, Member, TypeConfig};
 
 /// Databases of a few entries, and hardly anything in memory.
@@ -48,6 +49,33 @@ fn failing_at(step: Step, countdown: u32) -> LogOptions {
 
 fn open(dir: &Path) -> LogStore {
     LogStore::open(dir, small()).unwrap()
+}
+
+/// A disk for tests that both the real log and its model must pass.
+enum Disk {
+    Files(tempfile::TempDir),
+    Memory(MemoryDisk),
+}
+
+impl Disk {
+    fn both() -> [Self; 2] {
+        [Self::Files(tempfile::tempdir().unwrap()), Self::Memory(MemoryDisk::default())]
+    }
+
+    fn open(&self) -> LogStore {
+        match self {
+            Self::Files(dir) => open(dir.path()),
+            Self::Memory(disk) => LogStore::in_memory(disk, Path::new("log")),
+        }
+    }
+
+    /// Opens what would be left if the idle store were killed now. Files are copied to `scratch`.
+    fn open_crashed(&self, scratch: &Path) -> LogStore {
+        match self {
+            Self::Files(dir) => open(&copy(dir.path(), scratch)),
+            Self::Memory(_) => self.open(),
+        }
+    }
 }
 
 /// An entry whose content identifies it, of about `size` bytes even on disk.

@@ -65,7 +65,7 @@ async fn check(store: &mut LogStore, model: &Model) {
     assert_eq!(store.reader().read_vote().await.unwrap(), model.voted.map(vote));
 }
 
-async fn perform(store: &mut LogStore, model: &mut Model, act: Act, dir: &Path) {
+async fn perform(store: &mut LogStore, model: &mut Model, act: Act, disk: &Disk) {
     match act {
         Act::Append { sizes, wait } => {
             let next = model.next();
@@ -110,7 +110,7 @@ async fn perform(store: &mut LogStore, model: &mut Model, act: Act, dir: &Path) 
         }
         Act::Reopen => {
             store.shutdown().await.unwrap();
-            *store = open(dir);
+            *store = disk.open();
             check(store, model).await;
         }
         Act::Read { from, length } => {
@@ -132,14 +132,15 @@ proptest! {
     fn the_log_matches_a_vec_model(acts in prop::collection::vec(act(), 1..40)) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            let dir = tempfile::tempdir().unwrap();
-            let mut store = open(dir.path());
-            let mut model = Model { term: 1, ..Model::default() };
-            for act in acts {
-                perform(&mut store, &mut model, act, dir.path()).await;
+            for disk in Disk::both() {
+                let mut store = disk.open();
+                let mut model = Model { term: 1, ..Model::default() };
+                for act in &acts {
+                    perform(&mut store, &mut model, act.clone(), &disk).await;
+                }
+                check(&mut store, &model).await;
+                perform(&mut store, &mut model, Act::Reopen, &disk).await;
             }
-            check(&mut store, &model).await;
-            perform(&mut store, &mut model, Act::Reopen, dir.path()).await;
         });
     }
 }
