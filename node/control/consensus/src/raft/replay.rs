@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures::executor::block_on;
 use openraft::storage::RaftLogStorage as _;
-use sandkeeper_async::try_blocking;
+use sandkeeper_async::{runs_inline, try_blocking};
 use sandkeeper_control_log::raft_types::LogEntry;
 use sandkeeper_control_log::storage::log::{LogReader, LogStore};
 use tokio::sync::mpsc;
@@ -57,6 +57,14 @@ async fn fold(
     end: u64,
 ) -> io::Result<StateMachine> {
     machine.expect(end - start);
+    if runs_inline() {
+        let mut next = start;
+        while next < end {
+            let entries = read_piece(&reader, &mut next, end).await?;
+            machine.fold_all(entries)?;
+        }
+        return Ok(machine);
+    }
     let (sender, pieces) = mpsc::channel(AHEAD);
     let reading = AbortOnDropHandle::new(tokio::spawn(read(reader, start, end, sender)));
     let folded = try_blocking(move || fold_pieces(&mut machine, pieces, start, end).map(|()| machine));
@@ -91,16 +99,21 @@ fn fold_pieces(
 /// Reads the log in pieces and starts decoding each, until the receiver is dropped.
 async fn read(reader: LogReader, mut start: u64, end: u64, pieces: mpsc::Sender<Piece>) {
     while start < end {
-        let read = reader.entries_from(start, PIECE_BYTES).await.map_err(io::Error::other);
-        let decoding = read.and_then(|mut entries| {
-            entries.retain(|entry| entry.log_id.index < end);
-            let next = entries.last().map(|last| last.log_id.index + 1);
-            start = next.ok_or_else(|| io::Error::other(format!("log entry {start} is missing")))?;
-            Ok(spawn_blocking(move || entries.into_iter().map(decoded).collect()))
-        });
+        let read = read_piece(&reader, &mut start, end).await;
+        let decoding: Piece =
+            read.map(|entries| spawn_blocking(move || entries.into_iter().map(decoded).collect()));
         let failed = decoding.is_err();
         if pieces.send(decoding).await.is_err() || failed {
             return;
         }
     }
+}
+
+/// Reads some entries from `next` to before `end`, and advances `next`.
+async fn read_piece(reader: &LogReader, next: &mut u64, end: u64) -> io::Result<Vec<LogEntry>> {
+    let mut entries = reader.entries_from(*next, PIECE_BYTES).await.map_err(io::Error::other)?;
+    entries.retain(|entry| entry.log_id.index < end);
+    let last = entries.last().ok_or_else(|| io::Error::other(format!("log entry {next} is missing")))?;
+    *next = last.log_id.index + 1;
+    Ok(entries)
 }

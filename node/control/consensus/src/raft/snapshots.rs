@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use openraft::RaftSnapshotBuilder;
 use openraft::alias::SnapshotOf;
 use parking_lot::Mutex;
-use sandkeeper_async::try_blocking;
+use sandkeeper_async::{runs_inline, try_blocking};
 use sandkeeper_control_log::raft_types::{SnapshotMeta, TypeConfig};
 use sandkeeper_control_log::storage::describe;
 use sandkeeper_control_log::storage::snapshot::{MAX_HEADER_BYTES, SnapshotFile, SnapshotStore};
@@ -142,13 +142,27 @@ pub fn load(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
     Ok((header, state))
 }
 
-/// Like [`load`], but returns a [bare](State::bare) state with its digest. One thread reads, several decode and hash
-/// the pieces round-robin, and this one assembles them.
+/// Like [`load`], but returns a [bare](State::bare) state with its digest.
 ///
 /// # Errors
 /// If the snapshot is invalid. The error has the location.
 pub(crate) fn load_bare(file: &SnapshotFile) -> io::Result<(SnapshotHeader, State)> {
     let header = SnapshotHeader::read(file)?;
+    let state = if runs_inline() { decode_inline(file) } else { decode_in_parallel(file) }?;
+    header.check(file, &state)?;
+    Ok((header, state))
+}
+
+/// Decodes a snapshot's body on this thread. Reading it to its end verifies the file's hash.
+fn decode_inline(file: &SnapshotFile) -> io::Result<State> {
+    let mut body = file.body();
+    let chunks = std::iter::from_fn(|| read_piece(&mut body).transpose());
+    let pieces = chunks.enumerate().map(|(index, chunk)| SnapshotPiece::read(index, chunk));
+    State::from_snapshot_pieces(pieces).map_err(|error| bad(file, describe(&error)))
+}
+
+/// One thread reads a snapshot's body, several decode and hash the pieces round-robin, and this one assembles them.
+fn decode_in_parallel(file: &SnapshotFile) -> io::Result<State> {
     let decoders = thread::available_parallelism().map_or(1, usize::from).min(MOST_DECODERS);
     let (state, read) = thread::scope(|scope| {
         let (chunks, pieces): (Vec<_>, Vec<_>) = (0..decoders)
@@ -172,8 +186,7 @@ pub(crate) fn load_bare(file: &SnapshotFile) -> io::Result<(SnapshotHeader, Stat
     });
     let state = state.map_err(|error| bad(file, describe(&error)))?;
     read?;
-    header.check(file, &state)?;
-    Ok((header, state))
+    Ok(state)
 }
 
 /// Distributes a snapshot's pieces to the decoders, and verifies the file's hash at the end.
@@ -192,6 +205,9 @@ fn read_pieces(file: &SnapshotFile, decoders: &[SyncSender<EncodedPiece>]) -> io
 /// # Errors
 /// If its records are impossible.
 pub(crate) fn whole(state: State) -> Result<State, Impossible> {
+    if runs_inline() {
+        return state.whole();
+    }
     thread::scope(|scope| {
         state.whole_with(|records| {
             let named = records.clone();

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use sandkeeper_async::try_blocking;
 
 use super::SnapshotId;
 use super::format::{self, CHUNK_BYTES, END_BYTES, FIXED_BYTES, Invalid};
@@ -98,7 +99,7 @@ impl SnapshotFile {
     /// On an I/O error.
     pub async fn read_chunk(&self, offset: u64, max: usize) -> Result<Bytes, StorageError> {
         let this = self.clone();
-        let read = tokio::task::spawn_blocking(move || this.read_chunk_blocking(offset, max));
+        let read = try_blocking(move || this.read_chunk_blocking(offset, max));
         let aborted = || io::Error::other("the read was aborted");
         read.await.map_err(|_| failed("read", self.path())(aborted()))?
     }
