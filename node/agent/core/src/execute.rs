@@ -26,7 +26,7 @@ use sandkeeper_agent_runtimes::history::Histories;
 use sandkeeper_agent_runtimes::job::Jobs;
 use sandkeeper_agent_runtimes::readiness::Marks;
 use sandkeeper_agent_runtimes::runtime::{Runtime, RuntimeFault};
-use sandkeeper_async::Backoff;
+use sandkeeper_async::{Backoff, blocking};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::shares::Pool;
 use tokio::sync::{mpsc, watch};
@@ -372,11 +372,7 @@ impl<R: Runtime> Executor<R> {
         write: impl FnOnce(&mut Ledger) -> Result<(), LedgerError> + Send + 'static,
     ) -> Result<(), AgentError> {
         let ledger = Arc::clone(&self.ledger);
-        let written = tokio::task::spawn_blocking(move || write(&mut ledger.lock()));
-        match written.await {
-            Ok(result) => Ok(result?),
-            Err(error) => std::panic::resume_unwind(error.into_panic()),
-        }
+        Ok(blocking(move || write(&mut ledger.lock())).await?)
     }
 
     /// Runs a runtime call in the background. One that keeps failing is cancelled at shutdown.

@@ -100,7 +100,8 @@ impl Directory {
     /// returns. The file has `servers` in its first line, and then one address a line.
     pub(crate) async fn remember(self, path: PathBuf, servers: Vec<String>) {
         let header = servers.join(",") + "\n";
-        let mut saved = tokio::fs::read_to_string(&path).await.unwrap_or_default();
+        let file = path.clone();
+        let mut saved = blocking(move || std::fs::read_to_string(file)).await.unwrap_or_default();
         if let Some(lines) = saved.strip_prefix(header.as_str()) {
             self.learn(OVER, &lines.lines().map(str::to_owned).collect::<Vec<_>>());
         }
