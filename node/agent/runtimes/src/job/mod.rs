@@ -39,6 +39,7 @@ use self::command::Command;
 use self::files::Files;
 use self::inputs::Inputs;
 use self::record::Record;
+pub use self::shim::run_recorded;
 use self::shim::{Order, RAN, Ran, STARTED, Work, failed, interrupted};
 use crate::config::AgentConfig;
 use crate::runtime::Runtime;
@@ -146,7 +147,9 @@ impl Jobs {
         let (runtime, sandbox, task) = (files.runtime, files.sandbox, files.job);
         let (id, cannot_reach) =
             (&sandbox.sandbox_id, |error| format!("cannot reach the shim of jobs: {error}"));
-        let guards = runtime.guards().ok_or("this agent's runtime cannot run jobs")?;
+        let Some(guards) = runtime.guards() else {
+            return Ok(Ran { result: Some(runtime.run_job(id, task, lock).await?), working_dir: None });
+        };
         let liveness = guards.liveness(id).ok_or("the sandbox is not running")?;
         let inputs = Arc::new(Inputs::fetch(&self.cache, &self.cluster, &sandbox.namespace, task).await?);
         let (work, mut open) = if task.run_memory_limit == 0 {

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -99,8 +99,7 @@ impl Shim {
         files: Vec<OwnedFd>,
     ) -> Result<Ran, String> {
         let Order { sandbox, dir, blobs, reserve, work, .. } = order;
-        let (shim, namespace, started) =
-            (Arc::clone(&self), sandbox.namespace.clone(), Record(dir.join(STARTED)));
+        let (shim, namespace) = (Arc::clone(&self), sandbox.namespace.clone());
         let linked = blocking(move || {
             let cache = shim.cache.get_or_init(|| Cache::open(&shim.dir, reserve).into());
             Inputs::link(Arc::clone(cache), namespace, blobs)
@@ -109,24 +108,20 @@ impl Shim {
         let (working_dir, result) = match work {
             Work::Command(command) => {
                 let cpu = self.cpus.take_if(task.pin_cpu, &sandbox.namespace).await;
-                started.store(&interrupted()).await?;
                 let (inputs, number) = (Arc::new(inputs), cpu.as_ref().map(|cpu| cpu.number));
-                (
-                    Some(command.working_dir.clone()),
-                    command.run(&sandbox, &task, &inputs, files, number).await,
-                )
+                let working_dir = Some(command.working_dir.clone());
+                let run = Box::pin(command.run(&sandbox, &task, &inputs, files, number));
+                let result = run_recorded(&dir, working_dir.clone(), run).await?;
+                (working_dir, result)
             }
             Work::Cases(spec) => {
                 let runners = blocking(move || Runners::new(*spec))
                     .await
                     .map_err(|error| format!("cannot run cases: {error}"))?;
-                started.store(&interrupted()).await?;
-                (None, self.run_cases(task, runners, inputs).await)
+                (None, run_recorded(&dir, None, Box::pin(self.run_cases(task, runners, inputs))).await?)
             }
         };
-        let ran = Ran { result: Some(result.unwrap_or_else(failed)), working_dir };
-        Record(dir.join(RAN)).finish(&ran).await;
-        Ok(ran)
+        Ok(Ran { result: Some(result), working_dir })
     }
 
     /// Each job has a thread, because it would hold one of the blocking pool for too long. The slots bound their number.
@@ -146,6 +141,19 @@ impl Shim {
         started.map_err(|error| format!("cannot start a thread: {error}"))?;
         result.await.map_err(|_| "the job's thread panicked".to_owned())
     }
+}
+
+/// Records in the sandbox's directory that its job has started, runs it, and stores the result. After an error, nothing
+/// was started.
+pub async fn run_recorded(
+    dir: &Path,
+    working_dir: Option<String>,
+    run: impl Future<Output = Result<v1::JobResult, String>>,
+) -> Result<v1::JobResult, String> {
+    Record(dir.join(STARTED)).store(&interrupted()).await?;
+    let result = run.await.unwrap_or_else(failed);
+    Record(dir.join(RAN)).finish(&Ran { result: Some(result.clone()), working_dir }).await;
+    Ok(result)
 }
 
 pub(super) fn interrupted() -> v1::JobResult {

@@ -21,6 +21,7 @@ mod volumes;
 mod waiting;
 
 use std::collections::BTreeSet;
+use std::fs::File;
 use std::future::Future;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -37,13 +38,12 @@ use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_images::images::{ContainerdFault, ImageError, Images};
 use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
 use sandkeeper_builder::Log;
-use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};
+use sandkeeper_proto::v1::{BuildResult, BuildTask, JobResult, JobTask, SandboxStats};
 use tokio::net::TcpStream;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
 pub(crate) use self::liveness::Liveness;
-pub(crate) use self::shim_client::Guards;
-pub use self::shim_client::Swept;
+pub use self::shim_client::{Guards, Swept, describe as describe_exit};
 pub use self::stats::{Counters, Footprint};
 pub(crate) use self::stats::{Meter, Subject};
 use self::supervisor::Channel;
@@ -155,7 +155,7 @@ pub struct Recovered {
 
 impl Recovered {
     /// A sandbox that ended while no agent was running.
-    fn exited(order: Order, ended: &Ended) -> Self {
+    pub fn exited(order: Order, ended: &Ended) -> Self {
         let (exit_code, reason) = (ended.exit_code, ended.status_reason(&order.spec));
         let phase = Phase::Exited { exit_code, reason, saved_memory: ended.memory_to_resume() };
         Self { order, phase, expired: ended.expired, lease_over: ended.lease_over }
@@ -266,6 +266,17 @@ pub trait Runtime: Send + Sync + 'static {
         _user: &str,
     ) -> impl Future<Output = Result<oci::RunnersSpec, String>> + Send {
         async { Err(CANNOT_RUN_CASES.to_owned()) }
+    }
+
+    /// Replaces the shim of jobs in a runtime without guards. It holds `lock` until the result is stored. After an
+    /// error, the command was not started.
+    fn run_job(
+        &self,
+        _sandbox_id: &str,
+        _task: &JobTask,
+        _lock: File,
+    ) -> impl Future<Output = Result<JobResult, String>> + Send {
+        async { Err("this agent's runtime cannot run jobs".to_owned()) }
     }
 
     /// Runs or resumes a build in its running sandbox. Dropping the future interrupts it. `Err`: why it did not start.

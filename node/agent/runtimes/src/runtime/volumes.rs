@@ -134,7 +134,7 @@ impl SandboxVolumes {
     }
 
     /// Logs why this agent has no volumes.
-    pub(super) fn unavailable(reason: String) -> Self {
+    pub fn unavailable(reason: String) -> Self {
         tracing::warn!(reason, "volumes are unavailable; this agent runs only sandboxes without volumes");
         Self { manager: Err(reason), held: Arc::default() }
     }

@@ -248,6 +248,18 @@ impl Outcome {
     }
 }
 
+impl Instructions {
+    /// Sets the expiry and the lease that a leader has sent.
+    pub fn update(&mut self, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
+        self.expires_at = expires_at;
+        if self.lease != lease {
+            // New terms come from a leader for which this generation is current. So the sandbox was not
+            // reassigned under the old terms, and only the new ones count.
+            (self.lease, self.leased_since) = (lease, BootTime::now());
+        }
+    }
+}
+
 impl ExitRecord {
     /// A record with the current time, for a workload that exited by itself.
     pub fn now(outcome: Outcome) -> Self {

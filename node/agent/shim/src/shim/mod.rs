@@ -59,7 +59,7 @@ pub use marked::{kill_marked, marked_outside, members, members_given};
 use sandkeeper_agent_base::files::FileFault;
 pub use second_stage::timers_of_sandboxes;
 pub use socket::{receive_any, send};
-pub use watch::HOST_SHUT_DOWN;
+pub use watch::{HOST_SHUT_DOWN, Watch};
 
 /// The first argument of the shim.
 pub const SHIM: &str = "shim";

@@ -39,7 +39,7 @@ fn signals() -> SigSet {
 
 /// One sandbox's instructions, lease and shutdown state.
 #[derive(Debug)]
-pub(super) struct Watch<'a> {
+pub struct Watch<'a> {
     dir: &'a SandboxDir,
     lease_file: &'a Path,
     boot_id: &'a str,
@@ -64,6 +64,16 @@ impl<'a> Watch<'a> {
         boot_id: &'a str,
     ) -> Result<Self, StageError> {
         let instructions = there(dir.read_instructions(), "instructions.json")?;
+        Ok(Self::with_instructions(dir, lease_file, boot_id, instructions))
+    }
+
+    /// Starts from these instructions, and reads the current lease.
+    pub fn with_instructions(
+        dir: &'a SandboxDir,
+        lease_file: &'a Path,
+        boot_id: &'a str,
+        instructions: Instructions,
+    ) -> Self {
         let mut watch = Self {
             dir,
             lease_file,
@@ -76,11 +86,11 @@ impl<'a> Watch<'a> {
             interrupted: false,
         };
         watch.read_lease();
-        Ok(watch)
+        watch
     }
 
     /// Whether the lease expired before the start. The agent may have been stopped since its own check.
-    pub(super) fn is_too_late(&self) -> bool {
+    pub fn is_too_late(&self) -> bool {
         self.lease_until.is_some_and(|at| at <= BootTime::now())
     }
 
@@ -91,7 +101,7 @@ impl<'a> Watch<'a> {
 
     /// The record of a workload that has ended. An interrupted one gets no exit code: many exit with 0 on SIGTERM, and
     /// would then count as finished and not be recreated.
-    pub(super) fn exit_record(&self, outcome: Outcome, out_of_memory: bool) -> ExitRecord {
+    pub fn exit_record(&self, outcome: Outcome, out_of_memory: bool) -> ExitRecord {
         let Self { expired, lease_over, interrupted, .. } = *self;
         let outcome = if interrupted { Outcome::Failed(HOST_SHUT_DOWN.to_owned()) } else { outcome };
         ExitRecord { expired, lease_over, out_of_memory, ..ExitRecord::now(outcome) }
@@ -108,44 +118,52 @@ impl<'a> Watch<'a> {
             if let Some(ended) = workload.ended()? {
                 return Ok(ended);
             }
-            match wait_for_signal()? {
-                signal @ (Signal::SIGTERM | Signal::SIGINT) => {
-                    self.interrupted |= signal == Signal::SIGINT && !self.has_ended_it();
-                    self.read_instructions();
-                    self.end(workload);
-                }
-                Signal::SIGHUP => self.read_instructions(),
-                Signal::SIGALRM => self.look_at_the_time(workload),
-                _ => {}
-            }
+            self.handle(wait_for_signal()?, &mut |signal| workload.signal(signal));
             self.arm(&mut timer)?;
         }
     }
 
-    fn look_at_the_time(&mut self, workload: &impl Workload) {
+    /// Handles a signal to the guard. `send` signals the workload.
+    pub fn handle(&mut self, signal: Signal, send: &mut dyn FnMut(Signal)) {
+        match signal {
+            Signal::SIGTERM | Signal::SIGINT => {
+                self.interrupted |= signal == Signal::SIGINT && !self.has_ended_it();
+                self.read_instructions();
+                self.end(send);
+            }
+            Signal::SIGHUP => self.read_instructions(),
+            Signal::SIGALRM => self.look_at_the_time(send),
+            _ => {}
+        }
+    }
+
+    /// When the guard needs its next SIGALRM.
+    pub fn next_alarm(&self) -> Option<BootTime> {
+        let expires_at = self.instructions.expires_at.filter(|_| self.kill_at.is_none());
+        let lease_until = self.lease_until.filter(|_| !self.lease_over);
+        [self.kill_at, expires_at, lease_until].into_iter().flatten().min()
+    }
+
+    fn look_at_the_time(&mut self, send: &mut dyn FnMut(Signal)) {
         let now = BootTime::now();
         if self.kill_at.is_some_and(|at| at <= now) {
-            self.kill(workload);
+            self.kill(send);
         }
         if self.instructions.expires_at.is_some_and(|at| at <= now) {
-            self.end(workload);
+            self.end(send);
         }
         if self.lease_until.is_some_and(|at| at <= now) {
             self.read_lease();
             // No grace period: another agent may start the next generation a moment later.
             if self.lease_until.is_some_and(|at| at <= now) {
                 self.lease_over = true;
-                self.kill(workload);
+                self.kill(send);
             }
         }
     }
 
     fn arm(&self, timer: &mut Timer) -> Result<(), StageError> {
-        let expires_at = self.instructions.expires_at.filter(|_| self.kill_at.is_none());
-        let lease_until = self.lease_until.filter(|_| !self.lease_over);
-        let Some(at) = [self.kill_at, expires_at, lease_until].into_iter().flatten().min() else {
-            return Ok(());
-        };
+        let Some(at) = self.next_alarm() else { return Ok(()) };
         // Zero would disarm the timer, and a past time fires at once. A century stands for never.
         let at = at.0.clamp(1, 100 * 365 * 86_400 * 1_000_000_000);
         let at = TimeSpec::new((at / 1_000_000_000) as i64, (at % 1_000_000_000) as i64);
@@ -186,21 +204,21 @@ impl<'a> Watch<'a> {
     }
 
     /// Asks the sandbox to stop. A later call can only shorten the grace period.
-    fn end(&mut self, workload: &impl Workload) {
+    fn end(&mut self, send: &mut dyn FnMut(Signal)) {
         let now = BootTime::now();
         self.expired |= self.instructions.expires_at.is_some_and(|at| at <= now);
         let kill_at = now.after(self.instructions.grace);
         if self.kill_at.is_none() {
-            workload.signal(Signal::SIGTERM);
+            send(Signal::SIGTERM);
         }
         self.kill_at = Some(self.kill_at.map_or(kill_at, |before| before.min(kill_at)));
         if self.instructions.grace.is_zero() {
-            self.kill(workload);
+            self.kill(send);
         }
     }
 
-    fn kill(&mut self, workload: &impl Workload) {
-        workload.signal(Signal::SIGKILL);
+    fn kill(&mut self, send: &mut dyn FnMut(Signal)) {
+        send(Signal::SIGKILL);
         // SIGKILL may take a moment, and repeating it is harmless.
         self.kill_at = Some(BootTime::now().after(std::time::Duration::from_secs(1)));
     }

@@ -316,7 +316,7 @@ pub(in crate::runtime) async fn recorded_end(dir: SandboxDir) -> Result<Option<E
 const KILLED: i32 = 128 + 9;
 
 /// Converts an exit record into what is reported to the leader.
-pub(in crate::runtime) fn describe(record: &ExitRecord) -> Ended {
+pub fn describe(record: &ExitRecord) -> Ended {
     let (exit_code, how) = match &record.outcome {
         Outcome::Exited(code) => (Some(*code), format!("exited with code {code}")),
         Outcome::Signalled(number) => {

@@ -40,9 +40,8 @@ use tokio_util::task::TaskTracker;
 
 use self::claims::Claims;
 pub(super) use self::directories::{create_empty_dir, make_fifo, names, prepare, remove_sandbox_dir};
-pub(super) use self::handle::{
-    GuardHandle, describe, instructions, live_guard, recorded_end, resume, watch_orphan,
-};
+pub use self::handle::describe;
+pub(super) use self::handle::{GuardHandle, instructions, live_guard, recorded_end, resume, watch_orphan};
 pub use self::janitor::Swept;
 pub(super) use self::janitor::{Traces, note, sweep};
 pub(super) use self::start::Start;
@@ -285,14 +284,7 @@ impl Guards {
     /// See [`super::Runtime::instruct`].
     pub(super) fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
         if let Some(handle) = self.handle(sandbox_id) {
-            handle.want(|wanted| {
-                wanted.expires_at = expires_at;
-                if wanted.lease != lease {
-                    // New terms come from a leader for which this generation is current. So the sandbox was not
-                    // reassigned under the old terms, and only the new ones count.
-                    (wanted.lease, wanted.leased_since) = (lease, BootTime::now());
-                }
-            });
+            handle.want(|wanted| wanted.update(expires_at, lease));
         }
     }
 
