@@ -1,0 +1,119 @@
+//! A host's kernel: it runs the processes that outlive the agent, and records when each workload ran.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use cluster_tests::liveness_log::Life;
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_core::essential::supervise;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::world;
+
+#[derive(Default)]
+pub(super) struct Machine {
+    state: Mutex<State>,
+    spawned: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    boot: u64,
+    /// Cancelled when this boot ends.
+    power: CancellationToken,
+    /// The processes that have not been scheduled yet.
+    pending: Vec<BoxFuture<'static, ()>>,
+    runs: Vec<Run>,
+}
+
+/// One run of a workload, in true time.
+struct Run {
+    sandbox_id: String,
+    generation: u64,
+    start: Duration,
+    end: Option<Duration>,
+}
+
+impl Machine {
+    pub(super) fn boot_id(&self) -> String {
+        self.state.lock().boot.to_string()
+    }
+
+    /// A new token that the next power cut cancels.
+    pub(super) fn until_power_cut(&self) -> CancellationToken {
+        self.state.lock().power.child_token()
+    }
+
+    /// Starts a process that only a power cut kills.
+    pub(super) fn spawn(&self, process: BoxFuture<'static, ()>) {
+        let power = self.until_power_cut();
+        self.state.lock().pending.push(Box::pin(async move {
+            tokio::select! {
+                biased;
+                () = power.cancelled() => {}
+                () = process => {}
+            }
+        }));
+        self.spawned.notify_one();
+    }
+
+    /// Runs the processes on the caller's async runtime. Never returns.
+    pub(super) async fn run(&self) {
+        let mut processes = JoinSet::new();
+        loop {
+            let pending = std::mem::take(&mut self.state.lock().pending);
+            for process in pending {
+                processes.spawn(process);
+            }
+            supervise(&mut processes, self.spawned.notified()).await;
+        }
+    }
+
+    pub(super) fn cut_power(&self) {
+        let mut state = self.state.lock();
+        state.boot += 1;
+        std::mem::take(&mut state.power).cancel();
+        for run in &mut state.runs {
+            run.end.get_or_insert_with(world::now);
+        }
+    }
+
+    /// Returns the number of the run.
+    pub(super) fn begin_run(&self, spec: &SandboxSpec) -> usize {
+        let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
+        let mut state = self.state.lock();
+        state.runs.push(Run { sandbox_id, generation, start: world::now(), end: None });
+        state.runs.len() - 1
+    }
+
+    pub(super) fn end_run(&self, number: usize) {
+        self.state.lock().runs[number].end = Some(world::now());
+    }
+
+    pub(super) fn running(&self) -> BTreeSet<String> {
+        self.state
+            .lock()
+            .runs
+            .iter()
+            .filter(|run| run.end.is_none())
+            .map(|run| run.sandbox_id.clone())
+            .collect()
+    }
+
+    /// A life has the ticks of 10 ms at which the workload ran, so consecutive runs never share one. A run between two
+    /// ticks has an empty range: `last` is `first - 1`.
+    pub(super) fn lives(&self, place: &str) -> Vec<(String, Life)> {
+        let next_tick = |time: Duration| time.as_nanos().div_ceil(10_000_000) as u64;
+        let life = |run: &Run| Life {
+            name: format!("generation {}", run.generation),
+            place: place.to_owned(),
+            first: next_tick(run.start),
+            last: next_tick(run.end.unwrap_or_else(world::now)).saturating_sub(1),
+        };
+        self.state.lock().runs.iter().map(|run| (run.sandbox_id.clone(), life(run))).collect()
+    }
+}
