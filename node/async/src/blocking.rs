@@ -1,10 +1,23 @@
 //! Runs blocking work off the async runtime's worker threads.
 
 use std::any::Any;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use tokio::task::{JoinError, JoinHandle};
 
 type Erased = Box<dyn Any + Send>;
+
+static INLINE: AtomicBool = AtomicBool::new(false);
+
+/// From now on, this process runs blocking work on the calling runtime. For the simulator, which has one thread.
+pub fn run_inline() {
+    INLINE.store(true, Ordering::Relaxed);
+}
+
+/// Whether [`run_inline`] was called.
+pub fn runs_inline() -> bool {
+    INLINE.load(Ordering::Relaxed)
+}
 
 /// Runs `work` on the blocking thread pool. A panic in `work` is resumed in the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
@@ -26,7 +39,7 @@ pub async fn try_blocking<T: Send + 'static>(
 /// Not generic, because tokio compiles its whole task machinery for every type of closure.
 #[inline(never)]
 fn spawn(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
-    tokio::task::spawn_blocking(work)
+    if runs_inline() { tokio::spawn(async { work() }) } else { tokio::task::spawn_blocking(work) }
 }
 
 fn restore<T: 'static>(result: Erased) -> T {

@@ -32,15 +32,16 @@ use sandkeeper_control_log::storage::StorageError;
 use sandkeeper_control_log::storage::files::warn_if_shared;
 use sandkeeper_control_log::storage::identity::{self, NodeIdentity};
 use sandkeeper_control_log::storage::lock::DataDirLock;
-use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
+use sandkeeper_control_log::storage::log::{LogOptions, LogStore, MemoryDisk};
 use sandkeeper_control_log::storage::snapshot::SnapshotStore;
 use sandkeeper_control_log::storage::space::DiskSpace;
 use sandkeeper_control_maintenance::scheduled_backups::ScheduledBackups;
+use sandkeeper_transport::Listener;
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tracing::{info, warn};
 
@@ -110,21 +111,10 @@ pub enum ServerError {
 }
 
 struct Listeners {
-    api: TcpListener,
-    peer: TcpListener,
-    http: TcpListener,
-}
-
-impl Listeners {
-    /// Binds each port on the runtime that serves it.
-    async fn bind(config: &Config, api_runtime: &ApiRuntime) -> Result<Self, ServerError> {
-        let (raft, api) = (&Handle::current(), api_runtime.handle());
-        Ok(Self {
-            api: listen(api, config.listen_api, "clients and agents").await?,
-            peer: listen(raft, config.listen_peer, "peers").await?,
-            http: listen(api, config.listen_http, "metrics and health").await?,
-        })
-    }
+    api: Listener,
+    peer: Listener,
+    /// `None` in the simulator.
+    http: Option<TcpListener>,
 }
 
 async fn listen(on: &Handle, address: SocketAddr, what: &'static str) -> Result<TcpListener, ServerError> {
@@ -139,7 +129,7 @@ fn advertise_bound_port(advertised: &mut String, listener: &TcpListener) {
     }
 }
 
-fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
+fn open_disk(config: &Config, memory: Option<&MemoryDisk>) -> Result<(DataDirLock, Disk), ServerError> {
     let lock = DataDirLock::acquire(&config.data_dir)?;
     warn_if_shared(&config.data_dir);
     let identity = match NodeIdentity::load(&config.data_dir)? {
@@ -163,13 +153,16 @@ fn open_disk(config: &Config) -> Result<(DataDirLock, Disk), ServerError> {
     identity.save(&config.data_dir)?;
     let log = config.data_dir.join("log");
     // The log holds the node's votes and acknowledgements. Without it, the node would act as if it had made none.
-    if identity.cluster_id.is_some() && !LogStore::is_there(&log) {
+    if identity.cluster_id.is_some() && memory.is_none() && !LogStore::is_there(&log) {
         let what = "it is missing, but this node was a cluster member (check that its disk is mounted)";
         return Err(
             StorageError::CorruptLog { dir: log, key: "vote".to_owned(), what: what.to_owned() }.into()
         );
     }
-    let log = LogStore::open(&log, LogOptions::default())?;
+    let log = match memory {
+        Some(disk) => LogStore::in_memory(disk, &log),
+        None => LogStore::open(&log, LogOptions::default())?,
+    };
     let snapshots = SnapshotStore::open(&config.data_dir.join("snapshots"))?;
     // A node that has only waited for its peers is still new.
     let is_new = identity.cluster_id.is_none() && log.reader().last_index().is_none();
@@ -187,6 +180,20 @@ pub fn run(config: Config, cancel: CancellationToken) -> BoxFuture<'static, Resu
     Box::pin(serve(config, cancel))
 }
 
+/// Like [`run`], on the calling runtime alone, with a simulator's ports and log disk.
+#[doc(hidden)]
+pub fn simulate(
+    config: Config,
+    [api, peer]: [Listener; 2],
+    log: MemoryDisk,
+    cancel: CancellationToken,
+) -> BoxFuture<'static, Result<(), ServerError>> {
+    Box::pin(async move {
+        let listeners = Listeners { api, peer, http: None };
+        run_parts(config, listeners, Some(log), None, [&Handle::current(); 2], cancel).await
+    })
+}
+
 async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), ServerError> {
     let allowed = open_files().map_err(|error| ServerError::Fault(error.to_string()))?;
     if allowed < LEAST_FILES {
@@ -195,25 +202,42 @@ async fn serve(mut config: Config, cancel: CancellationToken) -> Result<(), Serv
     let api_runtime = ApiRuntime::start("front").map_err(ServerError::Threads)?;
     let writes_runtime = ApiRuntime::start("writes").map_err(ServerError::Threads)?;
     // Bind first, so that two nodes on one machine detect the conflict before touching the disk.
-    let listeners = Listeners::bind(&config, &api_runtime).await?;
-    advertise_bound_port(&mut config.advertise_api, &listeners.api);
-    advertise_bound_port(&mut config.advertise_peer, &listeners.peer);
-    let starting = http::starting(&listeners.http, api_runtime.handle());
+    // Each port is bound on the runtime that serves it.
+    let api = listen(api_runtime.handle(), config.listen_api, "clients and agents").await?;
+    let peer = listen(&Handle::current(), config.listen_peer, "peers").await?;
+    let http = listen(api_runtime.handle(), config.listen_http, "metrics and health").await?;
+    advertise_bound_port(&mut config.advertise_api, &api);
+    advertise_bound_port(&mut config.advertise_peer, &peer);
+    let starting = http::starting(&http, api_runtime.handle());
     let starting = starting.map_err(|source| ServerError::Listen {
         address: config.listen_http,
         what: "health",
         source,
     })?;
+    let listeners = Listeners { api: Listener::Tcp(api), peer: Listener::Tcp(peer), http: Some(http) };
+    let runtimes = [api_runtime.handle(), writes_runtime.handle()];
+    run_parts(config, listeners, None, Some(starting), runtimes, cancel).await
+}
+
+/// Opens the disk and runs the node. `starting` is dropped once Raft runs.
+async fn run_parts(
+    config: Config,
+    listeners: Listeners,
+    memory: Option<MemoryDisk>,
+    starting: Option<DropGuard>,
+    runtimes: [&Handle; 2],
+    cancel: CancellationToken,
+) -> Result<(), ServerError> {
     let secrets = Secrets::load(&config).await?;
     let for_disk = config.clone();
-    let opened = try_blocking(move || open_disk(&for_disk)).await;
+    let opened = try_blocking(move || open_disk(&for_disk, memory.as_ref())).await;
     let (lock, disk) = opened.map_err(|error| ServerError::Fault(error.to_string()))??;
     let log_stats = disk.log.clone();
     let raft = RaftNode::start(&config, disk).await?;
     info!(name = %config.name, node_id = raft.local().node_id, data_dir = %config.data_dir.display(), "started");
     drop(starting);
 
-    let parts = Parts::start(&config, &raft, listeners, log_stats, secrets, [&api_runtime, &writes_runtime]);
+    let parts = Parts::start(&config, &raft, listeners, log_stats, secrets, runtimes);
     let ended = parts.watch(&config, &raft, &cancel).await;
     info!("this node is shutting down");
     let stopped = parts.stop(&raft).await;
@@ -242,9 +266,9 @@ impl Parts {
         listeners: Listeners,
         log: LogStore,
         secrets: Secrets,
-        runtimes: [&ApiRuntime; 2],
+        runtimes: [&Handle; 2],
     ) -> Self {
-        let [threads, writes] = runtimes.map(ApiRuntime::handle);
+        let [threads, writes] = runtimes;
         let (stop_api, stop_core, tasks) =
             (CancellationToken::new(), CancellationToken::new(), TaskTracker::new());
         let (mut servers, fatal) = (JoinSet::new(), &raft.local().fatal);
@@ -379,7 +403,7 @@ impl Parts {
             tasks.spawn_on(fatal.essential("the backup schedule", backups.run(stop_api.clone())), threads);
         }
         let peers = peers.with_pages(Arc::new(api::PeerPages { api: api.clone(), threads: threads.clone() }));
-        let peers = peers.serve(listeners.peer, stop_core.clone());
+        let peers = peers.serve_on(listeners.peer, stop_core.clone());
         servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });
         let served = api::serve_with_runtime(listeners.api, api, gate, writes.clone(), stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving clients failed: {error}")) };
@@ -392,9 +416,11 @@ impl Parts {
             queue,
             upload_timeout: config.upload_timeout,
         };
-        let served = http::serve(listeners.http, pages, stop_api.clone());
-        let served = async move { served.await.map_err(|error| format!("serving HTTP failed: {error}")) };
-        servers.spawn_on(served, threads);
+        if let Some(listener) = listeners.http {
+            let served = http::serve(listener, pages, stop_api.clone());
+            let served = async move { served.await.map_err(|error| format!("serving HTTP failed: {error}")) };
+            servers.spawn_on(served, threads);
+        }
         Self { stop_api, stop_core, tasks, failures: tokio::sync::Mutex::new(servers) }
     }
 

@@ -1,8 +1,10 @@
 //! Outgoing connections.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
+use std::sync::OnceLock;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
@@ -12,6 +14,22 @@ use tower::ServiceExt as _;
 
 use crate::coalescing::CoalescingSocket;
 use crate::resets::{MAX_STREAM_ERRORS, REMEMBERED_RESETS};
+
+/// A simulator's replacement for outgoing connections without TLS.
+pub trait Network: Sync {
+    /// A channel that connects on first use and reconnects after each loss.
+    fn channel(&self, endpoint: &Endpoint, connect_timeout: Duration) -> Channel;
+
+    /// Connects to `address`, and closes the connection.
+    fn probe<'a>(&self, address: &'a str) -> BoxFuture<'a, io::Result<()>>;
+}
+
+static SIMULATED: OnceLock<&dyn Network> = OnceLock::new();
+
+/// From now on, this process connects through `network`. Only the first call has an effect.
+pub fn dial_through(network: &'static dyn Network) {
+    SIMULATED.get_or_init(|| network);
+}
 
 /// HTTP/2 pings, which detect a peer that has gone silent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,6 +61,9 @@ pub fn endpoint(address: &str, keepalive: Keepalive) -> Result<Endpoint, Error> 
 /// # Panics
 /// Outside of a tokio runtime.
 pub fn connect_lazy(endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+    if let Some(network) = SIMULATED.get() {
+        return network.channel(endpoint, connect_timeout);
+    }
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(connect_timeout));
@@ -55,11 +76,19 @@ pub fn connect_lazy(endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
 /// # Panics
 /// Outside of a tokio runtime.
 pub fn connect_lazy_direct(endpoint: Endpoint, connect_timeout: Duration) -> Channel {
+    if let Some(network) = SIMULATED.get() {
+        return network.channel(&endpoint, connect_timeout);
+    }
     endpoint.connect_timeout(connect_timeout).tcp_nodelay(true).connect_lazy()
 }
 
 /// Whether the host at `address` actively refuses a connection within `limit`. Silence is not a refusal.
 pub async fn refuses_connections(address: &str, limit: Duration) -> bool {
-    let dialed = timeout(limit, TcpStream::connect(address)).await;
-    matches!(dialed, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    let dial = async {
+        match SIMULATED.get() {
+            Some(network) => network.probe(address).await,
+            None => TcpStream::connect(address).await.map(drop),
+        }
+    };
+    matches!(timeout(limit, dial).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
 }

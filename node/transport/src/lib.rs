@@ -15,6 +15,8 @@ pub mod shares;
 pub mod tls;
 
 pub use coalescing::CoalescingSocket;
-pub use dial::{Keepalive, connect_lazy, connect_lazy_direct, endpoint, refuses_connections};
-pub use listen::{Http2Limits, bind, grpc_server, incoming};
+pub use dial::{
+    Keepalive, Network, connect_lazy, connect_lazy_direct, dial_through, endpoint, refuses_connections,
+};
+pub use listen::{Http2Limits, Listener, bind, grpc_server, incoming};
 pub use tls::ConnectionInfo;

@@ -3,12 +3,14 @@
 use std::io;
 use std::net::SocketAddr;
 
+use futures::stream::BoxStream;
 use tokio::net::{TcpListener, TcpSocket};
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;
 
 use crate::dial::Keepalive;
 use crate::resets::{MAX_PENDING_RESETS, MAX_STREAM_ERRORS};
+use crate::tls::Connection;
 
 /// How many connections may wait to be accepted. The kernel lowers it to `net.core.somaxconn`. Tokio's default of 128 is
 /// too small for a fleet that reconnects at once: the kernel delays the rest by seconds, and resets some.
@@ -23,6 +25,15 @@ pub struct Http2Limits {
     pub stream_window: u32,
     /// Unread bytes of all streams together.
     pub connection_window: u32,
+}
+
+/// The source of a gRPC server's connections.
+#[doc(hidden)]
+pub enum Listener {
+    /// A port of this machine.
+    Tcp(TcpListener),
+    /// A port of a simulated machine.
+    Simulated(BoxStream<'static, io::Result<Connection>>),
 }
 
 /// Listens at `address`. The listener belongs to the runtime that runs this future.

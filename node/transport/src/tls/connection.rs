@@ -145,6 +145,16 @@ impl Connection {
         Self { io, info, monitor, closed: false }
     }
 
+    /// A connection without TLS over any stream.
+    pub fn plain(io: impl AsyncRead + AsyncWrite + Send + Unpin + 'static, remote: SocketAddr) -> Self {
+        Self::new(
+            Box::new(io),
+            ConnectionInfo { remote: Some(remote), ..ConnectionInfo::default() },
+            None,
+            None,
+        )
+    }
+
     /// The other end.
     pub fn info(&self) -> &ConnectionInfo {
         &self.info

@@ -22,7 +22,7 @@ use sandkeeper_proto::internal::{
     ReadIndexRequest, ReadIndexResponse, SnapshotChunk, SnapshotOffsetRequest, SnapshotOffsetResponse,
 };
 use sandkeeper_statemachine::DIGEST_FORM;
-use sandkeeper_transport::{Http2Limits, grpc_server};
+use sandkeeper_transport::{Http2Limits, Listener, grpc_server};
 use serde::Serialize;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -131,10 +131,20 @@ impl PeerApi {
     ///
     /// # Errors
     /// If accepting connections fails for good.
-    #[inline(never)]
     pub fn serve(
         self,
         listener: TcpListener,
+        cancel: CancellationToken,
+    ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
+        self.serve_on(Listener::Tcp(listener), cancel)
+    }
+
+    /// Like [`Self::serve`], for any kind of listener.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn serve_on(
+        self,
+        listener: Listener,
         cancel: CancellationToken,
     ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
         // Boxed, so that it is compiled in this crate, at this crate's level of optimization.
@@ -143,7 +153,7 @@ impl PeerApi {
 
     async fn accept(
         self,
-        listener: TcpListener,
+        listener: Listener,
         cancel: CancellationToken,
     ) -> Result<(), tonic::transport::Error> {
         let admit = Admit::new(Arc::clone(self.node.local()));
@@ -151,7 +161,11 @@ impl PeerApi {
             self.pages.clone().map(|pages| PageServiceServer::with_interceptor(PageApi(pages), admit));
         let acceptor = self.node.security().acceptor(Port::Peer).direct();
         let ingress = self.ingress.clone();
-        let connections = acceptor.accept(Reserve::PEER.incoming(listener)).map_ok(ingress.grpc_sockets());
+        let connections = match listener {
+            Listener::Tcp(listener) => Box::pin(acceptor.accept(Reserve::PEER.incoming(listener))),
+            Listener::Simulated(connections) => connections,
+        };
+        let connections = connections.map_ok(ingress.grpc_sockets());
         let server = grpc_server(LIMITS, KEEPALIVE)
             .layer(MapRequestLayer::new(move |request| {
                 let request = ingress.request(request);

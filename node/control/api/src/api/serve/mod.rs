@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::TryStreamExt;
+use futures::future::Either;
 use health::{public_descriptors, report_health, set_all};
 use sandkeeper_control_consensus::security::Port;
 use sandkeeper_control_ingress::ingress::{Bounds, Ingress, Reserve, share_of_files};
@@ -36,7 +37,7 @@ use sandkeeper_proto::v1::task_service_server::TaskServiceServer;
 use sandkeeper_proto::v1::template_service_server::TemplateServiceServer;
 use sandkeeper_proto::v1::volume_service_server::VolumeServiceServer;
 use sandkeeper_telemetry::trace::grpc::ServerLayer;
-use sandkeeper_transport::{Http2Limits, Keepalive, grpc_server};
+use sandkeeper_transport::{Http2Limits, Keepalive, Listener, grpc_server};
 use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::time::timeout;
@@ -82,7 +83,7 @@ pub async fn serve<A: AgentService>(
     agents: A,
     stop: CancellationToken,
 ) -> io::Result<()> {
-    serve_with_runtime(listener, api, agents, Handle::current(), stop).await
+    serve_with_runtime(Listener::Tcp(listener), api, agents, Handle::current(), stop).await
 }
 
 /// Like [`serve`], and runs multiplexed writes on `writes_runtime`.
@@ -90,7 +91,7 @@ pub async fn serve<A: AgentService>(
 /// # Errors
 /// As [`serve`].
 pub async fn serve_with_runtime<A: AgentService>(
-    listener: TcpListener,
+    listener: Listener,
     api: Api,
     agents: A,
     writes_runtime: Handle,
@@ -117,11 +118,16 @@ pub async fn serve_with_runtime<A: AgentService>(
         untrusted_connections: share_of_files(4, UNTRUSTED_CONNECTIONS),
     };
     let ingress = Ingress::new(bounds, parts.metrics.ingress.clone());
-    let (admitted, excess) = Reserve::API.incoming_and_excess(listener);
-    let connections = futures::stream::select(
-        acceptor.clone().accept(admitted).map_ok(ingress.grpc_sockets()),
-        acceptor.accept(excess).map_ok(ingress.excess_sockets()),
-    );
+    let connections = match listener {
+        Listener::Simulated(connections) => Either::Left(connections.map_ok(ingress.grpc_sockets())),
+        Listener::Tcp(listener) => {
+            let (admitted, excess) = Reserve::API.incoming_and_excess(listener);
+            Either::Right(futures::stream::select(
+                acceptor.clone().accept(admitted).map_ok(ingress.grpc_sockets()),
+                acceptor.accept(excess).map_ok(ingress.excess_sockets()),
+            ))
+        }
+    };
     // Plain calls and multiplexed writes pass the same layers, and share their counts.
     let layers = ServiceBuilder::new()
         .layer(AccessLayer::new(api.inner.gate.clone(), status::denied))
