@@ -123,14 +123,31 @@ const PARTS: [(&str, &[&str]); 2] = [
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
 /// They use the state machine's types to forge a forwarded command.
-const TEST_ARROWS: [(&str, &[&str]); 8] = [
+const TEST_ARROWS: [(&str, &[&str]); 9] = [
     (
         "cluster-tests",
-        &["client", "failpoints", "load", "pki", "proto", "statemachine", "store", "transport"],
+        &[
+            "agent-base",
+            "agent-core",
+            "agent-runtimes",
+            "agent-shim",
+            "async",
+            "client",
+            "control",
+            "control-log",
+            "failpoints",
+            "load",
+            "pki",
+            "proto",
+            "statemachine",
+            "store",
+            "transport",
+        ],
     ),
     ("test-containerd", &[]),
     ("test-disks", &[]),
     ("test-fuzz", &[]),
+    ("test-interpose", &[]),
     ("test-lives", &["statemachine"]),
     ("test-minio", &[]),
     ("test-networks", &[]),

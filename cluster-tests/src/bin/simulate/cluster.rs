@@ -1,0 +1,150 @@
+//! The simulated machines, and the settings that a seed draws for them.
+
+use std::cell::RefCell;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use cluster_tests::Api;
+use cluster_tests::chaos::workload::{QUIET, REAL, ROOMY, TIGHT};
+use futures::FutureExt as _;
+use rand::random_range;
+use sandkeeper_client::Client;
+use sandkeeper_control::config::{Config, DEFAULT_API_PORT, DEFAULT_PEER_PORT};
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::agent::{self, Host};
+use crate::network::Network;
+use crate::node::Node;
+use crate::process::Main;
+use crate::world::{self, Machine, Software};
+
+const NODES: [&str; 6] = ["n0", "n1", "n2", "n3", "n4", "n5"];
+/// Each agent's name, pool, slots, start time in milliseconds, and share of failing starts. Faults spare the last.
+const AGENTS: [(&str, &str, u32, u64, f64); 6] = [
+    ("a0", REAL, 32, 20, 0.0),
+    ("a1", REAL, 32, 20, 0.0),
+    ("roomy0", ROOMY, 150, 5, 0.01),
+    ("roomy1", ROOMY, 150, 5, 0.01),
+    ("tight", TIGHT, 8, 40, 0.05),
+    ("quiet", QUIET, 100, 0, 0.0),
+];
+/// The time limit of [`until`]. It exceeds the longest fault.
+const WAIT: Duration = Duration::from_mins(2);
+
+pub fn one_of<T: Copy>(choices: &[T]) -> T {
+    choices[random_range(0..choices.len())]
+}
+
+/// Polls `condition` until it holds.
+pub async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) -> anyhow::Result<()> {
+    let poll = async {
+        while !condition().await {
+            sleep(Duration::from_millis(100)).await;
+        }
+    };
+    timeout(WAIT, poll).await.ok().with_context(|| format!("waited {WAIT:?} until {what}"))
+}
+
+pub struct Agent {
+    pub machine: Machine,
+    pub pool: &'static str,
+    pub host: Host,
+}
+
+impl Software for Agent {
+    fn main(&self, stop: CancellationToken) -> Main {
+        self.host.clone().agent(stop).boxed_local()
+    }
+
+    fn companion(&self) -> Option<Main> {
+        Some(self.host.clone().shims().map(Ok).boxed_local())
+    }
+
+    fn cut_power(&self) {
+        self.host.cut_power();
+    }
+}
+
+pub struct Cluster {
+    pub nodes: Vec<Node>,
+    /// A node that is down until a fault adds it.
+    pub spare: Node,
+    pub agents: Vec<Agent>,
+    /// The machine of the clients, the oracle and the faults. Its clocks are true.
+    pub clients: Machine,
+    pub network: RefCell<Network>,
+    /// The shortest time that a message or a timer takes.
+    tick: Duration,
+}
+
+impl Cluster {
+    /// Low limits make snapshots, purges and lost agents frequent. Election timers keep their defaults.
+    pub fn draw(size: usize) -> Self {
+        let ip = |subnet: u8, index: usize| IpAddr::from([10, 0, subnet, index as u8 + 10]);
+        let addresses = |port: u16| (0..size).map(|index| format!("{}:{port}", ip(0, index))).collect();
+        let settings = Config {
+            join: addresses(DEFAULT_PEER_PORT),
+            bootstrap_expect: Some(size),
+            lost_after: Duration::from_secs(2),
+            snapshot_log_bytes: one_of(&[16 << 10, 64 << 10, 1 << 20]),
+            history_retain_entries: one_of(&[400, 1_000_000]),
+            catch_up_entries: one_of(&[1, 20, 5_000]),
+            disk_low_water: Some(0),
+            ..Config::local("", "", DEFAULT_API_PORT)
+        };
+        let mut net = Network::prepare();
+        let clients = Machine::new(&mut net, "clients", ip(2, 0), Duration::ZERO);
+        let mut machine =
+            |name, ip| Machine::new(&mut net, name, ip, Duration::from_secs(random_range(10..1_000_000)));
+        let mut node = |index: usize| {
+            let sync_time = Duration::from_millis(one_of(&[1, 1, 5, 20]));
+            Node::new(machine(NODES[index], ip(0, index)), settings.clone(), sync_time)
+        };
+        let (nodes, spare) = ((0..size).map(&mut node).collect(), node(size));
+        spare.machine.killed.set(1);
+        let agents =
+            AGENTS.into_iter().enumerate().map(|(index, (name, pool, slots, start, failure_rate))| {
+                let host = Host::new(agent::Options {
+                    name: name.to_owned(),
+                    pool: pool.to_owned(),
+                    slots,
+                    cpus: slots * 3 / 4,
+                    servers: addresses(DEFAULT_API_PORT),
+                    start_time: Duration::from_millis(start),
+                    failure_rate,
+                });
+                Agent { machine: machine(name, ip(1, index)), pool, host }
+            });
+        let agents = agents.collect();
+        let [tick, latency] = [one_of(&[2, 5, 5, 10]), one_of(&[0, 0, 5, 15])].map(Duration::from_millis);
+        Self { nodes, spare, agents, clients, network: Network::start(net, latency).into(), tick }
+    }
+
+    /// Advances the time by one tick, runs the nodes and agents, and enters the clients' machine.
+    pub fn step(&self) -> anyhow::Result<()> {
+        self.network.borrow_mut().step();
+        world::advance(self.tick);
+        let nodes =
+            self.nodes.iter().chain([&self.spare]).try_for_each(|node| node.machine.step(node, self.tick));
+        let agents = self.agents.iter().try_for_each(|agent| agent.machine.step(agent, self.tick));
+        self.clients.enter(self.tick);
+        nodes.and(agents)
+    }
+
+    pub fn apis(&self) -> Vec<Api> {
+        self.nodes.iter().map(|node| node.api.clone()).collect()
+    }
+
+    /// A new client of all nodes.
+    pub fn client(&self) -> Client {
+        Api::client(&self.apis(), Duration::from_secs(5))
+    }
+
+    /// The node that leads, as far as some node knows.
+    pub async fn leader(&self) -> Option<&Node> {
+        let leader = self.client().status().await.ok()?.leader;
+        self.nodes.iter().find(|node| node.machine.name == leader)
+    }
+}

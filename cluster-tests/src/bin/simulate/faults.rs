@@ -1,0 +1,311 @@
+//! The faults. Each is one future that injects it, waits, and heals it. Faults of different kinds overlap.
+
+use std::cell::Cell;
+use std::ops::Range;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use cluster_tests::Api;
+use cluster_tests::chaos::oracle::Oracle;
+use futures::future::join_all;
+use rand::seq::SliceRandom as _;
+use rand::{random, random_bool, random_range};
+use sandkeeper_client::v1;
+use tokio::join;
+use tokio::time::sleep;
+
+use crate::cluster::{Cluster, one_of, until};
+use crate::network::Effect;
+use crate::node::Node;
+use crate::world::Machine;
+
+/// Leases allow clock rates to differ by twice this.
+const MAX_DRIFT: f64 = 0.0099;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Fault {
+    KillNode,
+    PowerCut,
+    PowerCutAll,
+    RestartNode,
+    PauseNode,
+    SlowDisk,
+    HungDisk,
+    Partition,
+    PartitionOneWay,
+    PartitionPartial,
+    Delay,
+    Loss,
+    ResetConnections,
+    ClockJump,
+    ClockDrift,
+    Snapshot,
+    Membership,
+    EmptyDisk,
+    Transfer,
+    LateLeader,
+    KillAgent,
+    RebootAgent,
+    RestartAgent,
+    PauseAgent,
+    CutAgent,
+    LateAgent,
+    AgentClockJump,
+}
+
+impl Fault {
+    pub fn name(self) -> String {
+        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    }
+}
+
+pub fn millis(range: Range<u64>) -> Duration {
+    Duration::from_millis(random_range(range))
+}
+
+type Links<'a> = Vec<(&'a Machine, &'a Machine)>;
+
+fn one_way<'a>(from: &[&'a Machine], to: &[&'a Machine]) -> Links<'a> {
+    let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
+    pairs.filter(|(from, to)| from.ip != to.ip).collect()
+}
+
+fn both_ways<'a>(one: &[&'a Machine], other: &[&'a Machine]) -> Links<'a> {
+    [one_way(one, other), one_way(other, one)].concat()
+}
+
+fn either_way<'a>(one: &[&'a Machine], other: &[&'a Machine]) -> Links<'a> {
+    if random() { one_way(one, other) } else { one_way(other, one) }
+}
+
+async fn after<T>(pause: Duration, then: impl Future<Output = T>) -> T {
+    sleep(pause).await;
+    then.await
+}
+
+/// Raises a machine's count of kills or pauses while `during` runs.
+async fn raise<T>(count: &Cell<u32>, during: impl Future<Output = T>) -> T {
+    count.set(count.get() + 1);
+    let result = during.await;
+    count.set(count.get() - 1);
+    result
+}
+
+/// Injects faults. Each method returns whether its fault took effect.
+pub struct Injector<'a> {
+    pub cluster: &'a Cluster,
+    pub oracle: &'a Oracle,
+}
+
+impl Injector<'_> {
+    /// Fails if the fault cannot be healed.
+    pub async fn inject(&self, fault: Fault, leader: Option<&Node>) -> anyhow::Result<bool> {
+        let cluster = self.cluster;
+        let mut shuffled: Vec<_> = cluster.nodes.iter().collect();
+        shuffled.shuffle(&mut rand::rng());
+        if let Some(leader) = leader.filter(|_| fault == Fault::LateLeader || random()) {
+            shuffled.sort_by_key(|node| node.machine.ip != leader.machine.ip);
+        }
+        let node = shuffled[0];
+        let nodes: Vec<_> = shuffled.iter().chain([&&cluster.spare]).map(|node| &node.machine).collect();
+        let (minority, majority) = nodes.split_at(random_range(1..=shuffled.len() / 2));
+        let agents: Vec<_> = cluster.agents.iter().rev().skip(1).map(|agent| &agent.machine).collect();
+        let agent = one_of(&agents);
+        // Below an election timeout, above it, or above a lease.
+        let lasts = millis(20..one_of(&[300, 1_500, 1_500, 3_000, 3_000, 9_000]));
+
+        Ok(match fault {
+            Fault::KillNode => self.kill(&node.machine, lasts).await,
+            Fault::KillAgent => self.kill(agent, lasts).await,
+            Fault::PowerCut => self.cut_power(&node.machine, lasts).await,
+            Fault::RebootAgent => self.cut_power(agent, lasts).await,
+            Fault::PowerCutAll => {
+                let (slow, after) = (millis(0..200), millis(0..400));
+                let cuts = shuffled.iter().map(async |node| {
+                    self.slow_disk(node, slow, after).await;
+                    self.cut_power(&node.machine, millis(20..1_000)).await
+                });
+                join_all(cuts).await.contains(&true)
+            }
+            Fault::RestartNode => self.restart(&node.machine).await?,
+            Fault::RestartAgent => self.restart(agent).await?,
+            Fault::PauseNode => self.pause(&node.machine, lasts).await,
+            Fault::PauseAgent => self.pause(agent, lasts).await,
+            Fault::SlowDisk => self.slow_disk(node, millis(20..400), lasts).await,
+            Fault::HungDisk => self.slow_disk(node, Duration::from_hours(1), lasts).await,
+            Fault::Partition => self.impair(both_ways(minority, majority), Effect::Cut, lasts).await,
+            Fault::PartitionOneWay => self.impair(either_way(minority, majority), Effect::Cut, lasts).await,
+            Fault::PartitionPartial => {
+                self.impair(both_ways(minority, &majority[1..]), Effect::Cut, lasts).await
+            }
+            Fault::Delay => {
+                self.impair(either_way(minority, majority), Effect::Delay(millis(10..800)), lasts).await
+            }
+            Fault::Loss => {
+                self.impair(one_way(&nodes, &nodes), Effect::Loss(random_range(0.01..0.2)), lasts).await
+            }
+            Fault::ResetConnections => {
+                let others = one_of(&[&nodes[..], &agents, &[&cluster.clients]]).to_vec();
+                self.impair(both_ways(minority, &others), Effect::Reset(random_range(0.02..0.2)), lasts).await
+            }
+            Fault::CutAgent => {
+                let from = one_of(&[&nodes[..], &nodes, minority]);
+                let links = if random() { both_ways(&[agent], from) } else { either_way(&[agent], from) };
+                self.impair(links, Effect::Cut, lasts * 2).await
+            }
+            // Acknowledgements arrive late, and then heartbeats stop.
+            Fault::LateAgent => {
+                let (delay, silence) = (millis(1_000..3_500), millis(1_000..8_000));
+                let before = delay + millis(0..1_500);
+                let late = self.impair(one_way(&nodes, &[agent]), Effect::Delay(delay), before + silence);
+                join!(late, after(before, self.impair(one_way(&[agent], &nodes), Effect::Cut, silence))).0
+            }
+            // Agents hear from the new leader before the last commands of the old one arrive.
+            Fault::LateLeader => {
+                let (delay, before) = (millis(1_000..3_500), millis(300..1_500));
+                let late = self.impair(one_way(&nodes[..1], &agents), Effect::Delay(delay), before + delay);
+                join!(late, after(before, self.transfer(shuffled[1]))).0
+            }
+            Fault::ClockJump => self.shift_clock(&node.machine, lasts).await,
+            Fault::AgentClockJump => self.shift_clock(agent, lasts).await,
+            // The new rates stay, because the cluster must work with them.
+            Fault::ClockDrift => {
+                self.note("all clocks change their rates");
+                for machine in nodes.iter().chain(&agents) {
+                    machine.clock_rate.set(1.0 + MAX_DRIFT * one_of(&[-1.0, 0.0, 1.0]));
+                }
+                true
+            }
+            Fault::Snapshot => {
+                self.note(&format!("{} takes a snapshot", node.machine.name));
+                let client = Api::client(std::slice::from_ref(&node.api), Duration::from_secs(1));
+                client.trigger_snapshot().await.is_ok()
+            }
+            Fault::Transfer => self.transfer(shuffled[1]).await,
+            Fault::Membership => self.add_and_remove(lasts).await.map(|()| true)?,
+            Fault::EmptyDisk => {
+                self.note(&format!("{} is killed, to be replaced", node.machine.name));
+                raise(&node.machine.killed, self.remove(node)).await?;
+                node.wipe()?;
+                self.until_voter(node).await.map(|()| true)?
+            }
+        })
+    }
+
+    fn note(&self, text: &str) {
+        tracing::info!("== {text}");
+        self.oracle.remark(text);
+    }
+
+    pub async fn kill(&self, machine: &Machine, lasts: Duration) -> bool {
+        self.note(&format!("{} is killed for {lasts:?}", machine.name));
+        let was_up = machine.is_up();
+        raise(&machine.killed, sleep(lasts)).await;
+        was_up
+    }
+
+    /// Unlike after a kill, peers are not told that their connections are gone.
+    async fn cut_power(&self, machine: &Machine, lasts: Duration) -> bool {
+        self.note(&format!("{} loses power for {lasts:?}", machine.name));
+        let Cluster { nodes, spare, agents, clients, network, .. } = self.cluster;
+        let others = nodes.iter().chain([spare]).map(|node| node.machine.ip);
+        let others = others.chain(agents.iter().map(|agent| agent.machine.ip)).chain([clients.ip]);
+        let _silent = network.borrow_mut().impair(others.map(|to| (machine.ip, to)).collect(), Effect::Cut);
+        let was_up = machine.is_up();
+        machine.loses_power.set(true);
+        raise(&machine.killed, sleep(lasts)).await;
+        was_up
+    }
+
+    async fn restart(&self, machine: &Machine) -> anyhow::Result<bool> {
+        if !machine.is_up() {
+            return Ok(false);
+        }
+        self.note(&format!("{} restarts gracefully", machine.name));
+        machine.stop.borrow().cancel();
+        until(&format!("{} has restarted", machine.name), async || !machine.stop.borrow().is_cancelled())
+            .await?;
+        Ok(true)
+    }
+
+    pub async fn pause(&self, machine: &Machine, lasts: Duration) -> bool {
+        self.note(&format!("{} is paused for {lasts:?}", machine.name));
+        raise(&machine.paused, sleep(lasts)).await;
+        machine.is_up()
+    }
+
+    async fn slow_disk(&self, node: &Node, by: Duration, lasts: Duration) -> bool {
+        self.note(&format!("the syncs of {} take {by:?} longer for {lasts:?}", node.machine.name));
+        node.delay_syncs(by);
+        sleep(lasts).await;
+        node.delay_syncs(Duration::ZERO);
+        node.machine.is_up()
+    }
+
+    async fn impair(&self, links: Links<'_>, effect: Effect, lasts: Duration) -> bool {
+        let names: Vec<_> = links.iter().map(|(from, to)| format!("{}>{}", from.name, to.name)).collect();
+        self.note(&format!("{effect:.2?} for {lasts:?} on {}", names.join(" ")));
+        let links = links.iter().map(|(from, to)| (from.ip, to.ip)).collect();
+        let fault = self.cluster.network.borrow_mut().impair(links, effect);
+        sleep(lasts).await;
+        fault.hit.get()
+    }
+
+    async fn shift_clock(&self, machine: &Machine, lasts: Duration) -> bool {
+        let seconds = one_of(&[-1, 1]) * random_range(1..one_of(&[10, 7_200]));
+        self.note(&format!("the wall clock of {} is off by {seconds} s for {lasts:?}", machine.name));
+        machine.shift_seconds.set(seconds);
+        sleep(lasts).await;
+        machine.shift_seconds.set(0);
+        machine.is_up()
+    }
+
+    async fn transfer(&self, to: &Node) -> bool {
+        self.note(&format!("leadership is transferred to {}", to.machine.name));
+        self.cluster.client().transfer_leadership(to.machine.name).await.is_ok()
+    }
+
+    async fn add_and_remove(&self, lasts: Duration) -> anyhow::Result<()> {
+        let spare = &self.cluster.spare;
+        spare.wipe()?;
+        spare.machine.may_fail.set(false);
+        spare.machine.killed.set(0);
+        self.until_voter(spare).await?;
+        if random_bool(0.3) {
+            self.transfer(spare).await;
+        }
+        sleep(lasts).await;
+        spare.machine.may_fail.set(true);
+        self.remove(spare).await?;
+        spare.machine.killed.set(1);
+        until("the removed node is down", async || !spare.machine.is_up()).await
+    }
+
+    /// The node's role according to a linearizable read: `Unspecified` if it is no member, and `None` if the read fails.
+    async fn role(&self, node: &Node) -> Option<v1::MemberRole> {
+        let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
+        let members = self.cluster.client().list_members(read).await.ok()?.members;
+        Some(
+            members
+                .iter()
+                .find(|member| member.name == node.machine.name)
+                .map(v1::Member::role)
+                .unwrap_or_default(),
+        )
+    }
+
+    async fn until_voter(&self, node: &Node) -> anyhow::Result<()> {
+        self.note(&format!("{} joins with an empty disk", node.machine.name));
+        let votes = async || self.role(node).await == Some(v1::MemberRole::Voter);
+        until(&format!("{} is a voter", node.machine.name), votes).await
+    }
+
+    async fn remove(&self, node: &Node) -> anyhow::Result<()> {
+        self.note(&format!("{} is removed", node.machine.name));
+        until(&format!("{} is removed", node.machine.name), async || {
+            self.cluster.client().remove_member(node.machine.name).await.is_ok()
+                || self.role(node).await == Some(v1::MemberRole::Unspecified)
+        })
+        .await
+    }
+}

@@ -1,0 +1,124 @@
+//! Runs many seeds, each in a child process.
+
+use std::num::NonZero;
+use std::thread::available_parallelism;
+
+use anyhow::ensure;
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use sandkeeper_failpoints::Bug;
+use tokio::process::Command;
+
+use crate::options::{Options, Run};
+use crate::report::{Report, Totals};
+
+/// The planted bugs in volumes and tasks, which the simulator does not run.
+const OUT_OF_REACH: [Bug; 8] = [
+    Bug::CheckpointWithoutFreeze,
+    Bug::UnpinnedBeforeUpload,
+    Bug::CollectSharedPacks,
+    Bug::AttachNotExclusive,
+    Bug::StaleCopyTrusted,
+    Bug::StoreNotChecked,
+    Bug::TaskStartedTwice,
+    Bug::TaskByteLost,
+];
+const SEEDS_FOR_A_BUG: u64 = 300;
+
+async fn in_child(run: &Run) -> anyhow::Result<Report> {
+    // Unlike its path, this still names the same program after a rebuild.
+    let output =
+        Command::new("/proc/self/exe").args(run.arguments().split(' ')).arg("--json").output().await?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() != Some(2), "`{}` failed:\n{stderr}", run.replay_command());
+    Ok(serde_json::from_slice(&output.stdout).unwrap_or_else(|_| Report {
+        seed: run.seed,
+        violation: Some(format!("the simulation hung or crashed ({}) {stderr}", output.status)),
+        ..Report::default()
+    }))
+}
+
+/// Runs `work` for several items at once, and yields the results as they arrive.
+fn in_parallel<T, F: Future>(
+    options: &Options,
+    items: impl Iterator<Item = T>,
+    work: impl FnMut(T) -> F,
+) -> impl Stream<Item = F::Output> {
+    let jobs = options.jobs.or(available_parallelism().ok()).map_or(1, NonZero::get);
+    stream::iter(items).map(work).buffer_unordered(jobs)
+}
+
+fn runs(options: &Options, default_count: u64) -> impl Iterator<Item = Run> {
+    let offsets = 0..options.seeds.map_or(default_count, NonZero::get);
+    offsets.map(|offset| Run { seed: options.run.seed.wrapping_add(offset), ..options.run.clone() })
+}
+
+/// Returns whether all seeds passed.
+pub async fn run_seeds(options: &Options) -> anyhow::Result<bool> {
+    let mut reports = in_parallel(options, runs(options, 1), async |run| {
+        let mut report = in_child(&run).await?;
+        if options.twice && in_child(&run).await?.trace != report.trace {
+            report.violation = Some("two runs of this seed have different traces".to_owned());
+        }
+        anyhow::Ok((run, report))
+    });
+    let (mut totals, mut passed, mut failed) = (Totals::default(), 0, Vec::new());
+    while let Some((run, report)) = reports.try_next().await? {
+        if options.json {
+            println!("{}", serde_json::to_string(&report)?);
+        } else {
+            println!("seed {}: trace {}, {}", run.seed, report.trace, report.totals.summary());
+            if let Some(violation) = &report.violation {
+                println!("  VIOLATION: {violation}\n  replay: {}", run.replay_command());
+            }
+        }
+        if report.violation.is_some() {
+            failed.push(run.seed)
+        } else {
+            passed += 1
+        }
+        totals.add(report.totals);
+    }
+    if !options.json {
+        println!(
+            "\n{totals} and {:.0} CPU seconds\n{passed} seeds passed, {} failed",
+            totals.cpu_seconds,
+            failed.len()
+        );
+        if !failed.is_empty() {
+            println!("failed seeds: {failed:?}");
+        }
+    }
+    Ok(failed.is_empty())
+}
+
+/// Returns whether every bug within reach was found.
+pub async fn find_planted_bugs(options: &Options) -> anyhow::Result<bool> {
+    let bugs = Bug::ALL.iter().copied().filter(|bug| options.run.bug.is_none_or(|only| only == *bug));
+    let mut searches = in_parallel(options, bugs, async |bug| {
+        if OUT_OF_REACH.contains(&bug) {
+            return Ok((bug, Some("out of reach".to_owned())));
+        }
+        let mut seconds = 0.0;
+        for run in runs(options, SEEDS_FOR_A_BUG) {
+            let report = in_child(&Run { bug: Some(bug), ..run.clone() }).await?;
+            seconds += report.totals.cpu_seconds;
+            // A seed counts only if it passes without the bug.
+            if let Some(violation) = report.violation
+                && in_child(&Run { bug: None, ..run }).await?.violation.is_none()
+            {
+                let violation = violation.replace('\n', " ");
+                return Ok((
+                    bug,
+                    Some(format!("seed {:<3} {seconds:5.1} CPU s  {violation:.200}", report.seed)),
+                ));
+            }
+        }
+        anyhow::Ok((bug, None))
+    });
+    let mut all_found = true;
+    while let Some((bug, result)) = searches.try_next().await? {
+        println!("{:27} {}", bug.name(), result.as_deref().unwrap_or("NOT FOUND"));
+        all_found &= result.is_some();
+    }
+    Ok(all_found)
+}

@@ -1,0 +1,108 @@
+//! The random test: the campaign's workload under rounds of faults, and then the campaign's final checks.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::ValueEnum as _;
+use cluster_tests::chaos::oracle::Oracle;
+use cluster_tests::chaos::workload::{Mix, REAL, Target, Workload};
+use cluster_tests::chaos::{checks, usage_checks};
+use futures::future::try_join_all;
+use rand::seq::IndexedRandom as _;
+use rand::{random, random_bool, random_range};
+use tokio::time::{Instant, sleep};
+
+use crate::cluster::{Cluster, one_of};
+use crate::faults::{Fault, Injector, millis};
+use crate::options::Run;
+
+/// The time limit for recovery after a round of faults.
+const WITHIN: Duration = Duration::from_secs(10);
+
+/// Counts the faults that took effect in `injected`.
+pub async fn run(
+    options: &Run,
+    cluster: &Cluster,
+    oracle: &Arc<Oracle>,
+    injected: &RefCell<BTreeMap<String, u64>>,
+) -> anyhow::Result<()> {
+    let apis = cluster.apis();
+    let real = || cluster.agents.iter().filter(|agent| agent.pool == REAL);
+    let target = Target {
+        apis: apis.clone(),
+        agent_apis: apis.clone(),
+        command_logs: PathBuf::new(),
+        liveness_logs: PathBuf::new(),
+        write_logs: None,
+        real_agents: real().map(|agent| agent.machine.name.to_owned()).collect(),
+        seed: random(),
+        mix: draw_mix(),
+    };
+    // Some bugs need many faults of a few kinds, and others a combination of many kinds.
+    let mut faults = options.faults.clone();
+    if faults.is_empty() {
+        faults.extend(Fault::value_variants().sample(&mut rand::rng(), one_of(&[4, 8, 16, usize::MAX])));
+    }
+    let most_at_once = one_of(&[3, 6, 10]);
+    oracle.remark(&format!(
+        "{} nodes; {:?}; up to {most_at_once} at once of {faults:?}",
+        apis.len(),
+        target.mix
+    ));
+
+    let mut workload = Workload::start(&target, oracle);
+    let (injector, end) = (Injector { cluster, oracle }, Instant::now() + options.duration);
+    for round in (1..).take_while(|_| Instant::now() < end) {
+        sleep(millis(100..1_000)).await;
+        let (leader, spread) = (cluster.leader().await, one_of(&[50, 500, 2_000]));
+        let drawn = faults.sample(&mut rand::rng(), random_range(1..=most_at_once));
+        try_join_all(drawn.map(async |fault| {
+            sleep(millis(0..spread)).await;
+            let took_effect = Box::pin(injector.inject(*fault, leader)).await?;
+            *injected.borrow_mut().entry(fault.name()).or_default() += u64::from(took_effect);
+            anyhow::Ok(())
+        }))
+        .await?;
+        oracle.remark(&format!("round {round} is healed"));
+        // Otherwise the next faults hit a cluster that is still recovering.
+        if random() || Instant::now() >= end {
+            checks::progress(oracle, &apis, &format!("round {round}"), round, WITHIN).await;
+        }
+    }
+
+    workload.finish(oracle).await;
+    let hosts: Vec<_> = real().map(|agent| (agent.machine.name, &agent.host)).collect();
+    let running = || {
+        let running = hosts.iter().map(|(name, host)| ((*name).to_owned(), host.running()));
+        running.filter(|(_, sandboxes)| !sandboxes.is_empty()).collect()
+    };
+    checks::all_is_well(oracle, &apis, WITHIN, &running).await;
+    let mut lives = BTreeMap::<_, Vec<_>>::new();
+    for (sandbox_id, life) in cluster.agents.iter().flat_map(|agent| agent.host.lives()) {
+        lives.entry(sandbox_id).or_default().push(life);
+    }
+    for (sandbox_id, lives) in &lives {
+        checks::lives(oracle, sandbox_id, lives);
+    }
+    oracle.close();
+    usage_checks::on_replicas(oracle, &apis).await;
+    workload.assert_sighted()
+}
+
+fn draw_mix() -> Mix {
+    Mix {
+        workers: one_of(&[4, 8, 16]),
+        claimers: one_of(&[0, 2]),
+        witnesses: one_of(&[2, 6]),
+        streams: one_of(&[0, 0, 1]),
+        watchers: one_of(&[0, 1, 3]),
+        jobs: one_of(&[0, 2]),
+        commands: false,
+        drains: random_bool(0.3),
+        liar: random_bool(0.3),
+        pause: Duration::from_millis(one_of(&[0, 0, 50])),
+    }
+}
