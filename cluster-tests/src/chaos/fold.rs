@@ -1,6 +1,6 @@
 //! The reference model: folds the history into a state, and shares no code with the product.
 
-use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use sandkeeper_client::v1::{self, EventType, Phase};
@@ -44,9 +44,10 @@ pub struct Load {
 #[derive(Debug, Default)]
 pub struct Fold {
     head: u64,
+    time: i64,
     sandboxes: HashMap<String, Versions<Option<Arc<Record>>>>,
-    /// Sandbox IDs by namespace.
-    spaces: HashMap<String, HashSet<String>>,
+    /// Sandbox IDs by namespace, ordered by the revision of their removal. That is `u64::MAX` while they exist.
+    spaces: HashMap<String, BTreeSet<(u64, String)>>,
     /// Live sandboxes by namespace and name.
     names: HashMap<(String, String), Versions<Option<String>>>,
     agents: BTreeMap<String, Versions<Load>>,
@@ -63,6 +64,11 @@ impl Fold {
     /// The newest revision.
     pub fn head(&self) -> u64 {
         self.head
+    }
+
+    /// The time of the newest event, in Unix nanoseconds.
+    pub fn time(&self) -> i64 {
+        self.time
     }
 
     /// The volumes at the newest revision.
@@ -109,9 +115,13 @@ impl Fold {
 
     /// The sandboxes of a namespace at a revision, without warm instances. `None` if the model has forgotten the revision.
     pub fn of_namespace(&self, namespace: &str, revision: u64) -> Option<Vec<Arc<Record>>> {
+        if revision + KEPT < self.head {
+            return None;
+        }
         let mut found = Vec::new();
-        let ids = self.spaces.get(namespace).into_iter().flatten();
-        for versions in ids.filter_map(|id| self.sandboxes.get(id)) {
+        let ids =
+            self.spaces.get(namespace).into_iter().flat_map(|ids| ids.range((revision, String::new())..));
+        for versions in ids.filter_map(|(_, id)| self.sandboxes.get(id)) {
             match versions.at(revision) {
                 At::Value(Some(record)) if !record.seen.warm => found.push(record.clone()),
                 At::Forgotten => return None,
@@ -162,7 +172,7 @@ impl Fold {
     /// # Errors
     /// If the event is impossible.
     pub fn apply(&mut self, event: &v1::Event) -> Result<(), Breach> {
-        self.head = event.revision;
+        (self.head, self.time) = (event.revision, event.time);
         let done = match (&event.volume, &event.volume_snapshot) {
             (Some(volume), _) => self.change_volume(event, volume),
             (_, Some(snapshot)) => {
@@ -171,7 +181,9 @@ impl Fold {
             }
             _ if event.r#type() == EventType::SandboxCreated => self.create(event),
             // A job outlives its sandbox.
-            _ if matches!(event.r#type(), EventType::JobFinished | EventType::JobDeleted) => Ok(()),
+            _ if (EventType::JobSubmitted..=EventType::JobCallbackFinished).contains(&event.r#type()) => {
+                Ok(())
+            }
             _ if !event.sandbox_id.is_empty() => self.change(event),
             _ => Ok(()),
         };
@@ -208,7 +220,7 @@ impl Fold {
         let exclusive = self.volumes_are_free(event, &seen);
         let asked = (seen.network, seen.host_ports.clone());
         let record = Record { seen, held: Vec::new(), asked, suspended: false };
-        self.spaces.entry(event.namespace.clone()).or_default().insert(id.clone());
+        self.spaces.entry(event.namespace.clone()).or_default().insert((u64::MAX, id.clone()));
         self.put(event.revision, &id, Some(record));
         self.count.push(event.revision, self.count.last().copied().unwrap_or(0) + 1);
         named.and(exclusive)
@@ -277,6 +289,10 @@ impl Fold {
             self.put(event.revision, id, None);
             self.count.push(event.revision, self.count.last().copied().unwrap_or(0).saturating_sub(1));
             self.gone.push_back((event.revision, id.clone()));
+            if let Some(ids) = self.spaces.get_mut(&event.namespace) {
+                ids.remove(&(u64::MAX, id.clone()));
+                ids.insert((event.revision, id.clone()));
+            }
             done?;
             if left.is_empty() {
                 return Ok(());
@@ -393,11 +409,9 @@ impl Fold {
             if let Some((_, id)) = self.gone.pop_front() {
                 self.sandboxes.remove(&id);
                 self.given.remove(&id);
-                for ids in self.spaces.values_mut() {
-                    ids.remove(&id);
-                }
             }
         }
+        self.spaces.values_mut().for_each(|ids| ids.retain(|(removed, _)| *removed >= before));
         self.sandboxes.values_mut().for_each(|versions| versions.forget_before(before));
         self.names.values_mut().for_each(|versions| versions.forget_before(before));
         self.agents.values_mut().for_each(|versions| versions.forget_before(before));
@@ -406,6 +420,11 @@ impl Fold {
 }
 
 impl Record {
+    /// Whether it is suspended or stopped.
+    pub fn is_paused(&self) -> bool {
+        self.suspended || self.seen.phase() == Phase::Stopped
+    }
+
     fn is_current(&self, event: &v1::Event) -> Result<(), Breach> {
         if event.generation == self.seen.generation {
             return Ok(());

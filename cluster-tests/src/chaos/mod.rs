@@ -6,8 +6,10 @@
 
 pub mod audit;
 pub mod checks;
+pub mod event_counts;
 pub mod faults;
 pub mod fold;
+pub mod host_checks;
 pub mod invariants;
 pub mod oracle;
 pub mod progress;
@@ -34,8 +36,8 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep};
 
 use audit::Audit;
-use checks::{Lives, all_is_well};
 use faults::Kind;
+use host_checks::{Lives, all_is_well};
 use oracle::Oracle;
 use progress::Progress;
 use report::{Activity, Calm, Failover, Report};
@@ -45,7 +47,7 @@ use soak::Soak;
 use soak::levels::{ROUNDS, STEADY_ROUNDS};
 use timeline::Timeline;
 use violation::{Breach, Invariant, Violation};
-use workload::{Target, Workload};
+use workload::{Mix, Target, Workload};
 
 /// The pause between faults, in milliseconds.
 const PAUSE: std::ops::Range<u64> = 100..600;
@@ -113,6 +115,7 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
         write_logs: rig.write_logs(),
         real_agents: rig.cluster.agents[..REAL_AGENTS].iter().map(|agent| agent.name.clone()).collect(),
         seed: options.seed,
+        mix: Mix { drains: rig.write_logs().is_some(), ..Mix::CAMPAIGN },
     };
     let mut soak = if options.soak { Some(Box::pin(Soak::start(&mut rig.cluster)).await?) } else { None };
     let start = if options.soak { Workload::observers } else { Workload::start };
@@ -247,7 +250,7 @@ impl Campaign {
         self.progress.now("final checks");
         self.workload.finish(&rig.oracle).await;
         rig.sweep();
-        self.calm = all_is_well(rig, rig.within).await;
+        self.calm = all_is_well(rig).await;
         self.lives.look(&rig.oracle, &rig.liveness_logs());
         if let Some(audit) = &self.audit {
             store_checks::damage_is_handled(rig, &[]).await?;
@@ -286,7 +289,7 @@ impl Campaign {
             }
         }
         rig.sweep();
-        checks::progress(rig, name, self.steps, rig.within).await;
+        checks::progress(&rig.oracle, &rig.apis(), name, self.steps, rig.within).await;
         if self.looked.elapsed() > LIVES {
             self.lives.look(&rig.oracle, &rig.liveness_logs());
             self.looked = Instant::now();

@@ -10,16 +10,18 @@ use sandkeeper_client::{Client, v1};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use super::event_counts::EventCounts;
 use super::fold::Fold;
 use super::invariants::capacity::Totals;
 use super::invariants::claims::Claims;
 use super::invariants::digests::Digests;
 use super::invariants::durable::{Durable, Heard, acknowledged};
+use super::invariants::jobs::Jobs;
 use super::invariants::request_ids::RequestIds;
 use super::invariants::usage::UsageFold;
 use super::invariants::watches::Watcher;
 use super::invariants::{linearizable, single_life};
-use super::record::{LIVES, Operation, Outcome};
+use super::record::{Action, JOBS, Operation, Outcome};
 use super::timeline::Timeline;
 use super::violation::{Breach, Invariant, Violation};
 use super::volumes::notes::Notes;
@@ -64,6 +66,7 @@ struct Inner {
     digests: Digests,
     request_ids: RequestIds,
     claims: Claims,
+    jobs: Jobs,
     usage: UsageFold,
     timeline: Timeline,
     /// Each event's namespace, as an index into `names`.
@@ -76,9 +79,11 @@ struct Inner {
     /// Rejections, with the revision that the history must reach first.
     settled: VecDeque<(u64, Operation)>,
     counts: Counts,
+    event_counts: EventCounts,
+    refusal_counts: BTreeMap<String, u64>,
     checks: BTreeMap<Invariant, u64>,
     violations: Vec<Violation>,
-    /// When the removal of each sandbox with a liveness log was observed, in hundredths of a second since boot.
+    /// When the removal of each sandbox was observed, in hundredths of a second since boot.
     gone: HashMap<String, u64>,
     /// The generations that run on the mock agent.
     alive: HashSet<(String, u64)>,
@@ -94,6 +99,7 @@ impl Oracle {
             digests: Digests::default(),
             request_ids: RequestIds::default(),
             claims: Claims::default(),
+            jobs: Jobs::default(),
             usage: UsageFold::default(),
             timeline,
             spaces: Vec::new(),
@@ -102,6 +108,8 @@ impl Oracle {
             refusals: VecDeque::new(),
             settled: VecDeque::new(),
             counts: Counts::default(),
+            event_counts: EventCounts::default(),
+            refusal_counts: BTreeMap::new(),
             checks: BTreeMap::new(),
             violations: Vec::new(),
             gone: HashMap::new(),
@@ -270,12 +278,14 @@ impl Oracle {
         self.inner().usage.clone()
     }
 
-    /// The sandbox that a request created and, if it has a liveness log, when its removal was observed, in hundredths
-    /// of a second since boot.
-    pub fn made_by(&self, namespace: &str, request_id: &str) -> Option<(String, Option<u64>)> {
-        let inner = self.inner();
-        let id = inner.request_ids.made_by(namespace, request_id)?;
-        Some((id.clone(), inner.gone.get(id).copied()))
+    /// The sandbox that a request created.
+    pub fn made_by(&self, namespace: &str, request_id: &str) -> Option<String> {
+        self.inner().request_ids.made_by(namespace, request_id).cloned()
+    }
+
+    /// When the removal of a sandbox was observed, in hundredths of a second since boot.
+    pub fn gone(&self, sandbox_id: &str) -> Option<u64> {
+        self.inner().gone.get(sandbox_id).copied()
     }
 
     /// Ends the campaign. The history is complete, so operations that still wait for a revision will never reach it.
@@ -311,6 +321,16 @@ impl Oracle {
         self.inner().counts
     }
 
+    /// The number of events by type, and by cause where that marks a rare path.
+    pub fn event_counts(&self) -> BTreeMap<String, u64> {
+        self.inner().event_counts.by_name()
+    }
+
+    /// The number of rejected calls by reason.
+    pub fn refusal_counts(&self) -> BTreeMap<String, u64> {
+        self.inner().refusal_counts.clone()
+    }
+
     /// Writes the timeline of all violations.
     ///
     /// # Errors
@@ -342,7 +362,10 @@ impl Inner {
     fn counters(&mut self, operation: &Operation) {
         let counts = &mut self.counts;
         match &operation.outcome {
-            Outcome::Refused(_) => counts.refused += 1,
+            Outcome::Refused(refused) => {
+                counts.refused += 1;
+                *self.refusal_counts.entry(refused.reason.clone()).or_default() += 1;
+            }
             Outcome::Unknown(_) => counts.unknown += 1,
             _ if operation.is_read() => counts.read += 1,
             Outcome::CreatedAll { sandboxes, .. } => counts.acknowledged += sandboxes.len() as u64,
@@ -353,6 +376,7 @@ impl Inner {
     /// Applies a new event.
     fn learn(&mut self, now: Duration, event: &v1::Event) {
         self.timeline.event(now, event);
+        self.event_counts.add(event);
         let space = self.names.iter().position(|name| *name == event.namespace).unwrap_or_else(|| {
             self.names.push(event.namespace.clone());
             self.names.len() - 1
@@ -363,8 +387,9 @@ impl Inner {
         let fits = self.totals.fits(&self.fold, event);
         let made = self.request_ids.event(event);
         let owned = self.claims.event(event);
+        let finished = self.jobs.event(event);
         self.count(Invariant::OneOwner, u64::from(event.r#type() == v1::EventType::SandboxClaimed));
-        if event.r#type() == v1::EventType::SandboxRemoved && event.namespace == LIVES {
+        if event.r#type() == v1::EventType::SandboxRemoved {
             self.gone.insert(event.sandbox_id.clone(), liveness_log::now());
         }
         self.count(Invariant::Capacity, 1);
@@ -372,7 +397,7 @@ impl Inner {
         self.count(Invariant::OneWriter, u64::from(event.volume.is_some()));
         let fooled =
             single_life::released(event, |id, generation| self.alive.contains(&(id.to_owned(), generation)));
-        for breach in [folded, fits, made, owned, fooled].into_iter().filter_map(Result::err) {
+        for breach in [folded, fits, made, owned, finished, fooled].into_iter().filter_map(Result::err) {
             self.violate(now, breach);
         }
     }
@@ -402,7 +427,14 @@ impl Inner {
                 self.count(Invariant::RequestIds, 1);
                 let untrue = linearizable::refusal(&self.fold, &operation, head);
                 let forgotten = self.request_ids.refusal(&operation);
-                for breach in [untrue, forgotten].into_iter().filter_map(Result::err) {
+                let job = match &operation.action {
+                    Action::SubmitJob(asked) | Action::GetJob(asked) => {
+                        self.request_ids.made_by(JOBS, &asked.request_id)
+                    }
+                    _ => None,
+                };
+                let lost = job.map_or(Ok(()), |id| self.jobs.refusal(id, &operation));
+                for breach in [untrue, forgotten, lost].into_iter().filter_map(Result::err) {
                     self.violate(now, breach);
                 }
             }
@@ -417,6 +449,7 @@ impl Inner {
         breaches.extend(linearizable::content(&self.fold, operation).err());
         breaches.extend(self.request_ids.answer(operation).err());
         breaches.extend(self.claims.answer(operation).err());
+        breaches.extend(self.jobs.answer(operation).err());
         if let Outcome::Capacity(answer) = &operation.outcome {
             self.count(Invariant::Capacity, 1);
             breaches.extend(self.totals.told(&self.fold, operation.node, answer));

@@ -7,6 +7,8 @@ use sandkeeper_client::v1;
 
 /// The namespace of the sandboxes that write liveness logs.
 pub const LIVES: &str = "lives";
+/// The namespace of the jobs.
+pub const JOBS: &str = "jobs";
 
 /// One call, from its first byte to its outcome.
 #[derive(Clone, Debug)]
@@ -62,6 +64,10 @@ pub enum Action {
         /// The name of its target.
         target: String,
     },
+    /// `SubmitJob`.
+    SubmitJob(Submission),
+    /// A linearizable `GetJob`.
+    GetJob(Submission),
     /// `GetSandbox`.
     Get {
         /// The sandbox to read.
@@ -81,6 +87,17 @@ pub enum Action {
         /// The read consistency.
         read: v1::ReadOptions,
     },
+}
+
+/// A job that sleeps and then exits.
+#[derive(Clone, Debug)]
+pub struct Submission {
+    /// The ID of the request that submits it.
+    pub request_id: String,
+    /// How long it sleeps.
+    pub millis: u64,
+    /// Its exit code.
+    pub exit_code: i32,
 }
 
 /// A reference to a sandbox.
@@ -127,6 +144,13 @@ pub enum Outcome {
         /// The response's revision.
         at: u64,
     },
+    /// A job that was submitted or read.
+    Job {
+        /// The job in the response.
+        job: Box<v1::Job>,
+        /// The response's revision.
+        at: u64,
+    },
     /// The call succeeded.
     Done {
         /// The revision of the response.
@@ -158,6 +182,7 @@ impl Outcome {
             Self::Created { at, .. }
             | Self::CreatedAll { at, .. }
             | Self::Sandbox { at, .. }
+            | Self::Job { at, .. }
             | Self::Done { at }
             | Self::Listed { at, .. } => Some(*at),
             Self::Capacity(answer) => Some(answer.revision),
@@ -177,15 +202,21 @@ impl Operation {
         let fresh = |read: &v1::ReadOptions| read.consistency() != v1::Consistency::Local;
         match &self.action {
             Action::Get { read, .. } | Action::List { read, .. } | Action::Capacity { read } => fresh(read),
-            Action::Create { .. } | Action::Batch { .. } | Action::Change { .. } | Action::Other { .. } => {
-                true
-            }
+            Action::Create { .. }
+            | Action::Batch { .. }
+            | Action::Change { .. }
+            | Action::Other { .. }
+            | Action::SubmitJob(_)
+            | Action::GetJob(_) => true,
         }
     }
 
     /// Whether it changes nothing.
     pub fn is_read(&self) -> bool {
-        matches!(self.action, Action::Get { .. } | Action::List { .. } | Action::Capacity { .. })
+        matches!(
+            self.action,
+            Action::Get { .. } | Action::List { .. } | Action::Capacity { .. } | Action::GetJob(_)
+        )
     }
 
     /// The lowest revision that a response may have.
@@ -212,6 +243,8 @@ impl fmt::Display for Operation {
                 write!(f, "batch of {count} in {namespace} as {request_id}")
             }
             Action::Change { call, sandbox_id } => write!(f, "{call} {sandbox_id}"),
+            Action::SubmitJob(asked) => write!(f, "submit job as {}", asked.request_id),
+            Action::GetJob(asked) => write!(f, "get job of {}", asked.request_id),
             Action::Other { call, target } => write!(f, "{call} {target}"),
             Action::Get { wanted: Wanted::Id(id), read } => write!(f, "get {id} {}", freshness(read)),
             Action::Get { wanted: Wanted::Name(namespace, name), read } => {
@@ -236,6 +269,9 @@ impl fmt::Display for Operation {
                 )
             }
             Outcome::Listed { sandboxes, at } => write!(f, " -> {} at {at}", sandboxes.len()),
+            Outcome::Job { job, at } => {
+                write!(f, " -> {} {:?} {:?} at {at}", job.job_id, job.status(), job.reason)
+            }
             Outcome::Done { at } => write!(f, " -> done at {at}"),
             Outcome::Capacity(answer) => write!(f, " -> at {}", answer.revision),
             Outcome::Refused(refused) => write!(f, " -> refused: {} {}", refused.reason, refused.message),

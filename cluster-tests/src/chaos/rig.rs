@@ -174,6 +174,11 @@ impl Rig {
         })
     }
 
+    /// The permanent nodes, with an administrator's credentials.
+    pub fn apis(&self) -> Vec<Api> {
+        (0..self.nodes).map(|node| self.cluster.api(node)).collect()
+    }
+
     /// How the workload's clients reach each node, and how its mock agent does. In a secured cluster, the clients have
     /// an operator's token, and the agent has a certificate.
     pub async fn apis_of_workload(&self) -> (Vec<Api>, Vec<Api>) {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use sandkeeper_client::v1;
 
+use super::event_counts::name_of;
 use super::record::Operation;
 use super::violation::Violation;
 
@@ -106,7 +107,7 @@ impl Timeline {
 
 /// An event in one line.
 fn describe(event: &v1::Event) -> String {
-    let kind = event.r#type().as_str_name().trim_start_matches("EVENT_TYPE_").to_lowercase();
+    let kind = name_of(event.r#type());
     let v1::Event { revision, namespace, name, sandbox_id, agent_id, generation, request_id, .. } = event;
     let mut text = format!("{revision} {kind}");
     if !sandbox_id.is_empty() {

@@ -5,21 +5,28 @@ use sandkeeper_client::{Client, v1};
 use tokio::time::{Instant, timeout_at};
 
 use super::invariants::usage::UsageFold;
+use super::oracle::Oracle;
 use super::rig::Rig;
 use super::violation::{Breach, Invariant};
-use crate::{Cluster, ClusterOptions, LONG, Security, run_to_end};
+use crate::{Api, Cluster, ClusterOptions, LONG, Security, run_to_end};
 
 /// Checks I18 at the end of a campaign.
 pub async fn usage_is_exact(rig: &Rig) {
-    let mut fold = rig.oracle.usage();
-    let report = |place: &str, result: anyhow::Result<_>| {
-        let breach = |error| Breach::of(Invariant::Usage, format!("{place}: {error:#}"));
-        rig.oracle.checked(Invariant::Usage, result.map(drop).map_err(breach));
-    };
-    for node in rig.running() {
-        report(&format!("on n{node}"), on_replica(&rig.cluster, node, &mut fold).await);
+    on_replicas(&rig.oracle, &rig.apis()).await;
+    record(&rig.oracle, "after a restore", Box::pin(after_restore(&rig.cluster, rig.oracle.usage())).await);
+}
+
+/// Checks I18 on each of these replicas.
+pub async fn on_replicas(oracle: &Oracle, apis: &[Api]) {
+    let mut fold = oracle.usage();
+    for (node, api) in apis.iter().enumerate() {
+        record(oracle, &format!("on n{node}"), on_replica(api.clone(), &mut fold).await);
     }
-    report("after a restore", Box::pin(after_restore(&rig.cluster, fold)).await);
+}
+
+fn record(oracle: &Oracle, place: &str, result: anyhow::Result<Vec<v1::UsageRecord>>) {
+    let breach = |error| Breach::of(Invariant::Usage, format!("{place}: {error:#}"));
+    oracle.checked(Invariant::Usage, result.map(drop).map_err(breach));
 }
 
 /// Applies the events up to `revision`.
@@ -41,12 +48,8 @@ pub async fn follow(client: &Client, fold: &mut UsageFold, revision: u64) -> any
 ///
 /// # Errors
 /// If it cannot be read, or differs from the history.
-pub async fn on_replica(
-    cluster: &Cluster,
-    node: usize,
-    fold: &mut UsageFold,
-) -> anyhow::Result<Vec<v1::UsageRecord>> {
-    let client = cluster.client_of(&[node]).with_deadline(LONG);
+pub async fn on_replica(api: Api, fold: &mut UsageFold) -> anyhow::Result<Vec<v1::UsageRecord>> {
+    let client = Api::client(&[api], LONG);
     let read = Some(v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: fold.head });
     let report = client.get_usage(v1::GetUsageRequest { read, ..Default::default() }).await?;
     follow(&client, fold, report.header.as_ref().context("the response has no header")?.revision).await?;
@@ -81,5 +84,5 @@ pub async fn after_restore(original: &Cluster, mut fold: UsageFold) -> anyhow::R
     follow(&original.client(), &mut fold, origin.revision).await?;
     // The events of the restore itself precede the new history. They must not change what is held.
     fold.head = fold.head.max(status.oldest_revision.saturating_sub(1));
-    on_replica(&copy, 0, &mut fold).await
+    on_replica(copy.api(0), &mut fold).await
 }

@@ -2,7 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::chaos::fold::Fold;
 use crate::chaos::violation::{Breach, Invariant};
+
+/// How long a sandbox may outlive its expiry, in nanoseconds.
+const EXPIRY_DELAY: i64 = 5_000_000_000;
 
 /// Sandbox ids, by agent.
 pub type ByAgent = BTreeMap<String, BTreeSet<String>>;
@@ -26,9 +30,33 @@ pub fn compare(state: &ByAgent, real: &ByAgent) -> Result<(), Breach> {
     Ok(())
 }
 
+/// Checks expiry. Clocks may differ, so the earlier of `now`, in Unix nanoseconds, and the newest event's time counts.
+///
+/// # Errors
+/// If a sandbox has outlived its expiry.
+pub fn none_expired(fold: &Fold, now: i64) -> Result<(), Breach> {
+    let due = 1..now.min(fold.time()) - EXPIRY_DELAY;
+    let expired = fold.live().find(|record| due.contains(&record.seen.expire_time) && !record.is_paused());
+    let Some(record) = expired else { return Ok(()) };
+    let id = &record.seen.sandbox_id;
+    Err(Breach::of(Invariant::Convergence, format!("{id} has outlived its expiry")).about(id))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::chaos::invariants::testing::{created, fold};
+
+    #[test]
+    fn a_sandbox_must_not_outlive_its_expiry() {
+        let mut event = created(1, "x");
+        event.sandbox.as_mut().unwrap().expire_time = 1;
+        assert_eq!(none_expired(&fold(std::slice::from_ref(&event)), i64::MAX), Ok(()));
+        event.time = 2 * EXPIRY_DELAY;
+        let late = fold(&[event]);
+        assert_eq!(none_expired(&late, EXPIRY_DELAY), Ok(()));
+        assert!(none_expired(&late, 2 * EXPIRY_DELAY).is_err());
+    }
 
     #[test]
     fn missing_and_extra_sandboxes_are_found() {

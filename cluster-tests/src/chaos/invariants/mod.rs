@@ -8,6 +8,7 @@ pub mod commands;
 pub mod convergence;
 pub mod digests;
 pub mod durable;
+pub mod jobs;
 pub mod leftovers;
 pub mod linearizable;
 pub mod newest_checkpoint;

@@ -5,7 +5,7 @@ use std::collections::hash_map::Entry;
 
 use sandkeeper_client::v1::{self, EventType};
 
-use crate::chaos::record::{Action, Operation, Outcome};
+use crate::chaos::record::{Action, JOBS, Operation, Outcome};
 use crate::chaos::violation::{Breach, Invariant};
 
 /// The prefix of request IDs of batches, which create several sandboxes.
@@ -87,6 +87,10 @@ impl RequestIds {
             (Action::Batch { namespace, request_id, .. }, Outcome::CreatedAll { sandboxes, .. }) => {
                 let ids = sandboxes.iter().map(|sandbox| sandbox.sandbox_id.clone());
                 ((namespace.clone(), request_id.clone()), ids.collect())
+            }
+            // A job has the id of its sandbox.
+            (Action::SubmitJob(asked) | Action::GetJob(asked), Outcome::Job { job, .. }) => {
+                ((JOBS.to_owned(), asked.request_id.clone()), vec![job.job_id.clone()])
             }
             _ => return Ok(()),
         };

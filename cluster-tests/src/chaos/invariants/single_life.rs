@@ -5,8 +5,9 @@ use sandkeeper_client::v1::{self, EventType};
 use crate::chaos::violation::{Breach, Invariant};
 use crate::liveness_log::{Life, overlaps};
 
-/// Checks the runs of one request's sandbox. Returns all breaches.
-pub fn lives(sandbox_id: &str, lives: &[Life]) -> Vec<Breach> {
+/// Checks the runs of one request's sandbox. Returns all breaches. With `may_touch`, a run may begin in the hundredth
+/// of a second in which the previous one ends.
+pub fn lives(sandbox_id: &str, lives: &[Life], may_touch: bool) -> Vec<Breach> {
     let breach = |(until, from): (u64, u64)| {
         let seconds = |hundredths: u64| hundredths as f64 / 100.0;
         let what = format!(
@@ -16,7 +17,7 @@ pub fn lives(sandbox_id: &str, lives: &[Life]) -> Vec<Breach> {
         );
         Breach::of(Invariant::SingleLife, what).about(sandbox_id)
     };
-    overlaps(lives).into_iter().map(breach).collect()
+    overlaps(lives).into_iter().filter(|(until, from)| !may_touch || from < until).map(breach).collect()
 }
 
 /// Checks that a sandbox was removed only after it stopped running. `gone` is when the removal was observed.
@@ -75,8 +76,10 @@ mod tests {
 
     #[test]
     fn runs_of_a_sandbox_must_not_overlap() {
-        assert!(lives("x", &[life(100, 200), life(300, 400)]).is_empty());
-        assert_eq!(lives("x", &[life(100, 200), life(150, 400)]).len(), 1);
+        assert!(lives("x", &[life(100, 200), life(300, 400)], false).is_empty());
+        assert_eq!(lives("x", &[life(100, 200), life(150, 400)], false).len(), 1);
+        let touching = [life(100, 200), life(200, 400)];
+        assert_eq!([false, true].map(|may_touch| lives("x", &touching, may_touch).len()), [1, 0]);
     }
 
     #[test]

@@ -29,7 +29,7 @@ use crate::chaos::oracle::Oracle;
 pub const LIAR: &str = "liar";
 const SLOTS: u64 = 24;
 const HEARTBEAT: Duration = Duration::from_millis(500);
-/// The interval between stale messages.
+/// The shortest interval between stale messages.
 const LIE: Duration = Duration::from_millis(150);
 /// The pause before redialling a node.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -56,13 +56,21 @@ struct Table {
 struct Liar {
     ledger_id: String,
     table: Mutex<Table>,
+    /// The interval between stale messages.
+    lie_every: Duration,
     oracle: Arc<Oracle>,
 }
 
 /// Runs the mock agent until dropped. It replays stale messages until the work ends.
-pub(super) async fn play(apis: Vec<Api>, seed: u64, oracle: Arc<Oracle>, stage: watch::Receiver<Stage>) {
+pub(super) async fn play(
+    apis: Vec<Api>,
+    seed: u64,
+    oracle: Arc<Oracle>,
+    stage: watch::Receiver<Stage>,
+    extra_pause: Duration,
+) {
     let ledger_id = uuid::Uuid::new_v4().to_string();
-    let liar = Arc::new(Liar { ledger_id, table: Mutex::default(), oracle });
+    let liar = Arc::new(Liar { ledger_id, table: Mutex::default(), lie_every: LIE + extra_pause, oracle });
     let mut sessions = JoinSet::new();
     for (node, api) in apis.into_iter().enumerate() {
         let (liar, stage) = (Arc::clone(&liar), stage.clone());
@@ -195,7 +203,7 @@ impl Session<'_> {
     }
 
     async fn go_on(&mut self, mut inbound: Streaming<v1::ServerMessage>, stage: &watch::Receiver<Stage>) {
-        let (mut pulse, mut lie) = (interval(HEARTBEAT), interval(LIE));
+        let (mut pulse, mut lie) = (interval(HEARTBEAT), interval(self.liar.lie_every));
         let (mut beats, mut honest) = (0, false);
         loop {
             tokio::select! {

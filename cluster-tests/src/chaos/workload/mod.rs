@@ -4,8 +4,10 @@ pub mod caller;
 mod commands;
 mod drains;
 mod images;
+mod jobs;
 mod liar;
 mod missing_copies;
+mod mix;
 mod polls;
 mod streams;
 mod tails;
@@ -29,7 +31,8 @@ use super::oracle::Oracle;
 use super::violation::{Breach, Invariant};
 use crate::Api;
 use caller::{Caller, Stage};
-pub(super) use liar::LIAR;
+pub use liar::LIAR;
+pub use mix::Mix;
 
 /// The pool of simulated agents with ample capacity.
 pub const ROOMY: &str = "roomy";
@@ -43,20 +46,10 @@ pub const REAL: &str = "real";
 /// The pool of the mock agent.
 pub const LIES: &str = "lies";
 
-/// Clients that create, change and read, in pairs that share a namespace. One of each pair multiplexes its writes.
-const WORKERS: usize = 16;
-/// How many of them use the tight pool.
-const IN_TIGHT: usize = 6;
-/// Clients that create their sandboxes from a template.
-const CLAIMERS: usize = 3;
-/// Clients whose sandboxes write liveness logs.
-const WITNESSES: usize = 2;
 /// Clients whose sandboxes write to volumes.
 const WRITERS: usize = 3;
 /// The number of writes to each command, for each client of commands. Faults meet short commands as they start.
 const COMMAND_WRITES: [usize; 3] = [1, 1, 40];
-/// Clients of create streams.
-const STREAMS: usize = 1;
 /// After the last fault, all pending outcomes are known within this time.
 const FINISH: Duration = Duration::from_secs(30);
 
@@ -81,12 +74,14 @@ pub struct Target {
     pub command_logs: PathBuf,
     /// The directory of the liveness logs.
     pub liveness_logs: PathBuf,
-    /// Where sandboxes log what they write to volumes. `None` leaves out volumes, images and drains.
+    /// Where sandboxes log what they write to volumes. `None` leaves out volumes and images.
     pub write_logs: Option<PathBuf>,
     /// The names of the agents that run processes.
     pub real_agents: Vec<String>,
     /// The seed for all choices.
     pub seed: u64,
+    /// The clients to run.
+    pub mix: Mix,
 }
 
 impl Workload {
@@ -95,9 +90,9 @@ impl Workload {
         let mut observers = JoinSet::new();
         for (node, api) in target.apis.iter().enumerate() {
             observers.spawn(tails::tail(node, api.clone(), Arc::clone(oracle)));
-            observers.spawn(polls::poll(node, api.clone(), Arc::clone(oracle)));
+            observers.spawn(polls::poll(node, api.clone(), Arc::clone(oracle), target.mix.clone()));
         }
-        observers.spawn(polls::verify(target.apis.clone(), Arc::clone(oracle)));
+        observers.spawn(polls::verify(target.apis.clone(), Arc::clone(oracle), target.mix.clone()));
         Self { stage: watch::Sender::new(Stage::Work), workers: JoinSet::new(), observers, shared: None }
     }
 
@@ -105,31 +100,38 @@ impl Workload {
     pub fn start(target: &Target, oracle: &Arc<Oracle>) -> Self {
         let Self { stage, mut workers, mut observers, .. } = Self::observers(target, oracle);
         let shared = Api::client(&target.apis, caller::DEADLINE);
-        let listener = stage.subscribe();
+        let (mix, listener) = (&target.mix, stage.subscribe());
         let caller = |name: String, number: u64| {
             let seed = target.seed.wrapping_mul(1_000).wrapping_add(number);
             Caller::new(name, seed, &target.apis, Arc::clone(oracle), listener.clone())
         };
-        for index in 0..WORKERS {
-            let pool = if index < WORKERS - IN_TIGHT { ROOMY } else { TIGHT };
+        for index in 0..mix.workers {
+            let pool = if mix.is_tight(index) { TIGHT } else { ROOMY };
             let namespace = format!("ns{}", index / 2);
             let caller = caller(format!("w{index}"), index as u64);
             let caller = if index % 2 == 0 { caller } else { caller.multiplexing(shared.clone()) };
-            workers.spawn(workers::work(caller, namespace, pool));
+            workers.spawn(workers::work(caller, namespace, pool, mix.pause));
         }
-        workers.spawn(templates::work(caller("templates".to_owned(), 600), ROOMY));
-        for index in 0..CLAIMERS {
+        if mix.claimers > 0 {
+            workers.spawn(templates::work(caller("templates".to_owned(), 600), ROOMY));
+        }
+        for index in 0..mix.claimers {
             let caller = caller(format!("c{index}"), 601 + index as u64);
-            workers.spawn(workers::work(caller, templates::NAMESPACE.to_owned(), ROOMY));
+            workers.spawn(workers::work(caller, templates::NAMESPACE.to_owned(), ROOMY, mix.pause));
         }
-        for index in 0..WITNESSES {
+        for index in 0..mix.witnesses {
             let caller = caller(format!("d{index}"), 100 + index as u64);
             workers.spawn(witnesses::work(caller, target.liveness_logs.clone()));
         }
-        for (index, writes) in COMMAND_WRITES.into_iter().enumerate() {
-            let caller = caller(format!("e{index}"), 800 + index as u64);
-            let log = target.command_logs.join(format!("commands-{index}.log"));
-            workers.spawn(commands::work(caller, target.apis.clone(), log, writes));
+        for index in 0..mix.jobs {
+            workers.spawn(jobs::work(caller(format!("j{index}"), 900 + index as u64)));
+        }
+        if mix.commands {
+            for (index, writes) in COMMAND_WRITES.into_iter().enumerate() {
+                let caller = caller(format!("e{index}"), 800 + index as u64);
+                let log = target.command_logs.join(format!("commands-{index}.log"));
+                workers.spawn(commands::work(caller, target.apis.clone(), log, writes));
+            }
         }
         if let Some(write_logs) = &target.write_logs {
             for index in 0..WRITERS {
@@ -137,29 +139,43 @@ impl Workload {
                 workers.spawn(writers::work(caller, REAL, write_logs.clone()));
             }
             workers.spawn(images::work(caller("images".to_owned(), 700), target.apis.clone()));
-            workers.spawn(drains::work(caller("operator".to_owned(), 500), target.real_agents.clone()));
+            observers.spawn(missing_copies::work(caller("unpinner".to_owned(), 501), target.apis.clone()));
         }
-        for index in 0..STREAMS {
+        if mix.drains {
+            let evicts = target.write_logs.is_none();
+            workers.spawn(drains::work(
+                caller("operator".to_owned(), 500),
+                target.real_agents.clone(),
+                evicts,
+            ));
+        }
+        for index in 0..mix.streams {
             let namespace = format!("stream{index}");
             workers.spawn(streams::work(
                 target.apis.clone(),
                 namespace,
                 Arc::clone(oracle),
                 listener.clone(),
+                mix.pause,
             ));
         }
-        workers.spawn(workers::work(caller("w-lies".to_owned(), 300), "lies".to_owned(), LIES));
-        if target.write_logs.is_some() {
-            observers.spawn(missing_copies::work(caller("unpinner".to_owned(), 501), target.apis.clone()));
+        if mix.liar {
+            workers.spawn(workers::work(
+                caller("w-lies".to_owned(), 300),
+                "lies".to_owned(),
+                LIES,
+                mix.pause,
+            ));
+            observers.spawn(liar::play(
+                target.agent_apis.clone(),
+                target.seed,
+                Arc::clone(oracle),
+                listener.clone(),
+                mix.pause,
+            ));
         }
-        observers.spawn(liar::play(
-            target.agent_apis.clone(),
-            target.seed,
-            Arc::clone(oracle),
-            listener.clone(),
-        ));
-        let namespaces = [None, None, Some("ns0".to_owned()), Some("ns6".to_owned())];
-        for (index, namespace) in namespaces.into_iter().enumerate() {
+        let namespaces = [None, Some("ns0".to_owned()), None, Some(format!("ns{}", mix.workers * 3 / 8))];
+        for (index, namespace) in namespaces.into_iter().cycle().take(mix.watchers).enumerate() {
             let seed = target.seed.wrapping_mul(1_000).wrapping_add(200 + index as u64);
             let name = format!("watcher {index}");
             observers.spawn(watchers::watch(
@@ -168,7 +184,8 @@ impl Workload {
                 seed,
                 target.apis.clone(),
                 Arc::clone(oracle),
-                index == 0,
+                index == 2,
+                mix.clone(),
             ));
         }
         Self { stage, workers, observers, shared: Some(shared) }

@@ -7,6 +7,7 @@ use sandkeeper_client::v1;
 use tokio::time::sleep;
 
 use super::caller::outcome_of;
+use super::mix::Mix;
 use crate::Api;
 use crate::chaos::oracle::Oracle;
 use crate::chaos::record::{Action, Operation, Outcome};
@@ -19,7 +20,7 @@ const VERIFY: Duration = Duration::from_secs(2);
 const DEADLINE: Duration = Duration::from_secs(3);
 
 /// Polls one replica until dropped.
-pub(super) async fn poll(node: usize, api: Api, oracle: Arc<Oracle>) {
+pub(super) async fn poll(node: usize, api: Api, oracle: Arc<Oracle>, mix: Mix) {
     let client = Api::client(&[api], DEADLINE);
     let read = v1::ReadOptions { consistency: v1::Consistency::Local.into(), min_revision: 0 };
     loop {
@@ -36,15 +37,15 @@ pub(super) async fn poll(node: usize, api: Api, oracle: Arc<Oracle>) {
                 outcome: Outcome::Capacity(Box::new(answer)),
             });
         }
-        sleep(LOOK).await;
+        sleep(mix.stretch(LOOK)).await;
     }
 }
 
 /// Asks the cluster to compare its digests, until dropped.
-pub(super) async fn verify(apis: Vec<Api>, oracle: Arc<Oracle>) {
+pub(super) async fn verify(apis: Vec<Api>, oracle: Arc<Oracle>, mix: Mix) {
     let client = Api::client(&apis, DEADLINE);
     loop {
-        sleep(VERIFY).await;
+        sleep(mix.stretch(VERIFY)).await;
         // This fails without a leader.
         if let Ok(answer) = client.verify().await {
             oracle.verified(&answer);

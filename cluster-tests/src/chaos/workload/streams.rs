@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sandkeeper_client::{CreateStream, v1};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::ROOMY;
 use super::caller::{Stage, created, outcome_of};
@@ -25,12 +25,13 @@ const DEADLINE: Duration = Duration::from_secs(15);
 /// The TTL removes sandboxes whose create had an unknown outcome.
 const TTL_SECONDS: i64 = 20;
 
-/// Runs until told to stop.
+/// Runs until told to stop. The extra pause counts once for each create.
 pub(super) async fn work(
     apis: Vec<Api>,
     namespace: String,
     oracle: Arc<Oracle>,
-    stage: watch::Receiver<Stage>,
+    mut stage: watch::Receiver<Stage>,
+    extra_pause: Duration,
 ) {
     let client = Api::client(&apis, DEADLINE);
     let mut number = 0;
@@ -40,7 +41,10 @@ pub(super) async fn work(
             if *stage.borrow() != Stage::Work {
                 return;
             }
-            let Some(made) = round(&mut stream, &namespace, &mut number, &oracle).await else { break };
+            let Some(made) = round(&mut stream, &namespace, &mut number, &oracle).await else {
+                sleep(PAUSE).await;
+                break;
+            };
             for id in made {
                 let request = v1::TerminateSandboxRequest {
                     r#ref: Some(by_id(&id)),
@@ -49,7 +53,7 @@ pub(super) async fn work(
                 // If this fails, the TTL removes it.
                 let _ = client.terminate(request).await;
             }
-            sleep(PAUSE).await;
+            let _ = timeout(PAUSE + extra_pause * AT_ONCE as u32, stage.changed()).await;
         }
     }
 }

@@ -37,7 +37,10 @@ async fn read(node: usize, raw: &Raw, from: u64, mut next: u64, oracle: &Oracle)
     let mut events = raw.events().max_decoding_message_size(64 << 20);
     let mut stream = match timeout(OPENING, events.watch_events(request)).await {
         Ok(Ok(answer)) => answer.into_inner(),
-        Ok(Err(status)) if status.code() == Code::OutOfRange && from < next => return next + AGAIN,
+        Ok(Err(status)) if status.code() == Code::OutOfRange && from < next => {
+            // Skip purged events, but none that the oracle lacks. A revision in the future is out of range too.
+            return next.min(oracle.head() + 1) + AGAIN;
+        }
         Ok(Err(status)) if status.code() == Code::OutOfRange => return oracle.head() + 1,
         _ => return next,
     };

@@ -9,6 +9,7 @@ use sandkeeper_client::v1;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::{Code, Status};
 
+use super::mix::Mix;
 use crate::chaos::invariants::watches::Watcher;
 use crate::chaos::oracle::Oracle;
 use crate::{Api, Raw};
@@ -28,6 +29,7 @@ pub(super) async fn watch(
     apis: Vec<Api>,
     oracle: Arc<Oracle>,
     looks_back: bool,
+    mix: Mix,
 ) {
     let mut rng = StdRng::seed_from_u64(seed);
     let mut watcher = Watcher::new(name.clone(), namespace.clone(), 1);
@@ -38,14 +40,14 @@ pub(super) async fn watch(
             watcher = Watcher::new(name.clone(), namespace.clone(), from);
         }
         let api = &apis[rng.random_range(0..apis.len())];
-        let stays = Duration::from_millis(rng.random_range(0..STAYS_MILLIS));
+        let stays = mix.stretch(Duration::from_millis(rng.random_range(0..STAYS_MILLIS)));
         if let Err(status) = stay(&api.raw(), &mut watcher, stays, &oracle).await
             && status.code() == Code::OutOfRange
         {
             // The node reports that its position is compacted, so it starts over.
             watcher.skip_to(oracle.head() + 1);
         }
-        sleep(PAUSE).await;
+        sleep(mix.stretch(PAUSE)).await;
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) async fn work(mut caller: Caller, liveness_logs: PathBuf) {
     }
 }
 
-/// Creates a sandbox that writes a liveness log, or one that soon exits or expires. Returns its ID if it was created.
+/// Creates a sandbox that writes a liveness log and may expire, or one that soon exits and expires. Returns its ID.
 async fn create(caller: &mut Caller, liveness_logs: Option<&PathBuf>) -> Option<String> {
     let request_id = caller.request_id("c-");
     let soon_over = || ["sh", "-c", "sleep 0.3; exit 3"].map(str::to_owned).to_vec();
@@ -67,7 +67,7 @@ async fn create(caller: &mut Caller, liveness_logs: Option<&PathBuf>) -> Option<
             .collect(),
         failure_policy: policy.into(),
         recovery_timeout_seconds: if recreates { RECOVERY_SECONDS } else { 0 },
-        expiry: liveness_logs.is_none().then_some(ttl),
+        expiry: (liveness_logs.is_none() || caller.rng.random_bool(0.2)).then_some(ttl),
         name: request_id.clone(),
         command: if liveness_logs.is_some() { liveness_log::command() } else { soon_over() },
         ..v1::CreateSandboxRequest::default()

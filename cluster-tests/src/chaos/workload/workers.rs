@@ -35,12 +35,12 @@ struct Worker {
 }
 
 /// Runs until told to stop. In the template's namespace, it claims warm instances and suspends sandboxes.
-pub(super) async fn work(caller: Caller, namespace: String, pool: &'static str) {
+pub(super) async fn work(caller: Caller, namespace: String, pool: &'static str, extra_pause: Duration) {
     let mut worker =
         Worker { caller, namespace, pool, mine: VecDeque::new(), asked: VecDeque::new(), told: 0 };
     while !worker.caller.is_over() {
         worker.step().await;
-        let pause = worker.caller.rng.random_range(0..PAUSE_MILLIS);
+        let pause = worker.caller.rng.random_range(0..PAUSE_MILLIS + 2 * extra_pause.as_millis() as u64);
         worker.caller.rest(Duration::from_millis(pause)).await;
     }
 }

@@ -33,7 +33,7 @@ async fn purge_history(cluster: &mut Cluster, fold: &mut UsageFold) {
                 let request = v1::TerminateSandboxRequest { r#ref: Some(by_id(&id)), ..Default::default() };
                 client.terminate(request).await.unwrap();
             }
-            on_replica(cluster, node, fold).await.unwrap();
+            on_replica(cluster.api(node), fold).await.unwrap();
         }
     }
     // A restart drops the events that are cached in memory.
@@ -90,10 +90,10 @@ async fn usage_equals_the_history_after_a_failover_a_purge_and_a_restore() {
     cluster.wait_identical().await;
 
     let mut fold = UsageFold::default();
-    on_replica(&cluster, leader, &mut fold).await.unwrap();
+    on_replica(cluster.api(leader), &mut fold).await.unwrap();
     purge_history(&mut cluster, &mut fold).await;
     for node in cluster.running() {
-        on_replica(&cluster, node, &mut fold).await.unwrap();
+        on_replica(cluster.api(node), &mut fold).await.unwrap();
     }
     let records = Box::pin(after_restore(&cluster, fold)).await.unwrap();
     assert!(records.iter().map(|record| &record.namespace).eq(["blue", "default", "red"]), "{records:?}");
