@@ -111,18 +111,6 @@ async fn a_dead_agent_keeps_its_allocation_until_it_is_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sandboxes_are_running_again_when_their_lost_agent_returns() {
-    let mut cluster = Cluster::start_with(impatient()).await;
-    let (sandbox, index) = running_web(&cluster).await;
-    cluster.kill_agent(index);
-    cluster.wait_phase(&sandbox.sandbox_id, v1::Phase::Lost).await;
-    cluster.start_agent(index);
-    let back = cluster.wait_phase(&sandbox.sandbox_id, v1::Phase::Running).await;
-    assert_eq!(back.generation, 1, "it starts counting where it was, not at 0");
-    assert_eq!(cluster.wait_identical().await.allocated.unwrap().slots, 1);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn an_agent_with_a_wiped_ledger_rejoins_once_it_is_fenced() {
     let mut cluster = Cluster::start_with(impatient()).await;
     let client = cluster.client();

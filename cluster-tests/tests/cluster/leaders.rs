@@ -67,21 +67,6 @@ async fn a_leader_kill_neither_loses_nor_duplicates_creates_in_flight() {
     cluster.assert_nobody_diverged();
 }
 
-/// Another node might serve the request meanwhile, and request IDs are retained only for a while.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_node_without_a_leader_fails_a_call_before_its_long_deadline() {
-    let mut cluster = Cluster::start_with(ClusterOptions { agents: 0, ..ClusterOptions::default() }).await;
-    cluster.kill_node(0);
-    cluster.kill_node(1);
-    let mut request =
-        Request::new(v1::TerminateSandboxRequest { r#ref: Some(by_name("web")), ..Default::default() });
-    request.set_timeout(Duration::from_secs(600));
-    let raw = cluster.raw(2);
-    let mut sandboxes = raw.sandboxes();
-    let answer = timeout(LONG, sandboxes.terminate_sandbox(request)).await.expect("it answers");
-    assert_eq!(answer.unwrap_err().code(), Code::Unavailable);
-}
-
 fn simulated() -> Vec<String> {
     vec!["--runtime".into(), "simulated".into()]
 }
@@ -237,36 +222,6 @@ async fn a_leader_that_was_paused_and_replaced_starts_nothing() {
         cluster.terminate_all().await;
     }
     cluster.assert_nobody_diverged();
-}
-
-/// A leader that resumes after more than the lost-after time briefly believes that it leads and that all agents are
-/// silent. No agent may be marked lost.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_leader_resumed_after_a_long_pause_marks_no_agent_lost() {
-    let flags = ["--lost-after", "2s"].map(str::to_owned).to_vec();
-    let cluster =
-        Cluster::start_with(ClusterOptions { server_flags: flags, ..ClusterOptions::default() }).await;
-    for _ in 0..3 {
-        let old = cluster.wait_leader().await;
-        let others: Vec<_> = cluster.running().into_iter().filter(|index| *index != old).collect();
-        cluster.pause_node(old);
-        let asleep = Instant::now();
-        cluster.wait_leader_among(&others).await;
-        eventually("it has slept for twice the lost-after time", || async {
-            if asleep.elapsed() > Duration::from_secs(4) { Ok(()) } else { Err("not yet".into()) }
-        })
-        .await;
-        cluster.resume_node(old);
-        cluster.wait_ready().await;
-    }
-    let filter =
-        v1::EventFilter { types: vec![v1::EventType::AgentLost.into()], ..v1::EventFilter::default() };
-    for index in 0..2 {
-        let filter = v1::EventFilter { agent_id: format!("a{index}"), ..filter.clone() };
-        let request = v1::ListEventsRequest { filter: Some(filter), ..v1::ListEventsRequest::default() };
-        let lost = cluster.client().events(request).await.unwrap().events;
-        assert!(lost.is_empty(), "{lost:?}");
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

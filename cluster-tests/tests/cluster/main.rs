@@ -45,6 +45,7 @@ mod runtime_classes;
 mod sandbox_files;
 mod scheduled_backups;
 mod security;
+mod simulator;
 mod streams;
 mod suspend;
 mod teams;

@@ -199,22 +199,6 @@ async fn a_leader_without_a_quorum_renews_no_leases() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partitioned_agents_sandbox_is_killed_before_it_runs_elsewhere() {
-    for cut in [Cut::Both, Cut::FromAgent, Cut::ToAgent] {
-        let options = ClusterOptions { agents: 3, proxies: true, ..ClusterOptions::default() };
-        let cluster = impatient_with(options).await;
-        let first = diarist(&cluster).await;
-        cluster.cut(agent_index(&first), cut);
-        let second = runs_elsewhere(&cluster, &first).await;
-        assert_ne!(second.agent_id, first.agent_id, "{cut:?}");
-        cluster.cut(agent_index(&first), Cut::Nothing);
-        cluster.wait_ready().await;
-        let now = cluster.wait_phase(&first.sandbox_id, v1::Phase::Running).await;
-        assert_eq!((now.generation, now.agent_id), (second.generation, second.agent_id), "{cut:?}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_change_to_auto_recreate_applies_only_after_the_agent_confirms_it() {
     let options = ClusterOptions { agents: 3, proxies: true, ..ClusterOptions::default() };
     let cluster = impatient_with(options).await;

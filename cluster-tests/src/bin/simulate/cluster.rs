@@ -1,12 +1,14 @@
 //! The simulated machines, and the settings that a seed draws for them.
 
 use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use cluster_tests::Api;
 use cluster_tests::chaos::workload::{QUIET, REAL, ROOMY, TIGHT};
+use cluster_tests::liveness_log::Life;
 use futures::FutureExt as _;
 use rand::random_range;
 use sandkeeper_client::Client;
@@ -131,6 +133,18 @@ impl Cluster {
         let agents = self.agents.iter().try_for_each(|agent| agent.machine.step(agent, self.tick));
         self.clients.enter(self.tick);
         nodes.and(agents)
+    }
+
+    /// The runs of each sandbox, in order.
+    pub fn lives(&self) -> BTreeMap<String, Vec<Life>> {
+        let mut lives = BTreeMap::<_, Vec<_>>::new();
+        for (sandbox_id, life) in self.agents.iter().flat_map(|agent| agent.host.lives()) {
+            lives.entry(sandbox_id).or_default().push(life);
+        }
+        for runs in lives.values_mut() {
+            runs.sort_by_key(|run| (run.first, run.last));
+        }
+        lives
     }
 
     pub fn apis(&self) -> Vec<Api> {

@@ -53,24 +53,18 @@ pub enum Fault {
     AgentClockJump,
 }
 
-impl Fault {
-    pub fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
-    }
-}
-
 pub fn millis(range: Range<u64>) -> Duration {
     Duration::from_millis(random_range(range))
 }
 
 type Links<'a> = Vec<(&'a Machine, &'a Machine)>;
 
-fn one_way<'a>(from: &[&'a Machine], to: &[&'a Machine]) -> Links<'a> {
+pub fn one_way<'a>(from: &[&'a Machine], to: &[&'a Machine]) -> Links<'a> {
     let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
     pairs.filter(|(from, to)| from.ip != to.ip).collect()
 }
 
-fn both_ways<'a>(one: &[&'a Machine], other: &[&'a Machine]) -> Links<'a> {
+pub fn both_ways<'a>(one: &[&'a Machine], other: &[&'a Machine]) -> Links<'a> {
     [one_way(one, other), one_way(other, one)].concat()
 }
 
@@ -197,7 +191,7 @@ impl Injector<'_> {
         self.oracle.remark(text);
     }
 
-    pub async fn kill(&self, machine: &Machine, lasts: Duration) -> bool {
+    async fn kill(&self, machine: &Machine, lasts: Duration) -> bool {
         self.note(&format!("{} is killed for {lasts:?}", machine.name));
         let was_up = machine.is_up();
         raise(&machine.killed, sleep(lasts)).await;
@@ -242,7 +236,7 @@ impl Injector<'_> {
         node.machine.is_up()
     }
 
-    async fn impair(&self, links: Links<'_>, effect: Effect, lasts: Duration) -> bool {
+    pub async fn impair(&self, links: Links<'_>, effect: Effect, lasts: Duration) -> bool {
         let names: Vec<_> = links.iter().map(|(from, to)| format!("{}>{}", from.name, to.name)).collect();
         self.note(&format!("{effect:.2?} for {lasts:?} on {}", names.join(" ")));
         let links = links.iter().map(|(from, to)| (from.ip, to.ip)).collect();

@@ -19,8 +19,24 @@ use crate::world;
 pub const FILE: &str = "cluster.log";
 
 /// Each rare path, and a part of the line that it logs.
-const RARE_PATHS: &[(&str, &str)] =
-    &[("unsynced writes lost", "a power cut lost"), ("lease enforced by a shim", "whose lease ran out")];
+const RARE_PATHS: &[(&str, &str)] = &[
+    ("unsynced writes lost", "a power cut lost"),
+    ("leader elected", "starting the decider"),
+    ("leader without a quorum", "no quorum has confirmed"),
+    ("working copy discarded", "discarding its working copy"),
+    ("snapshot received", "a snapshot was received"),
+    ("snapshot loaded", "loaded the state from a snapshot"),
+    ("history fetched", "stored the history from peers"),
+    ("leader's disk stalled", "the leader's disk is stalled"),
+    ("clock skew noticed", "clock is skewed"),
+    ("learner promoted", "promoted the node to voter"),
+    ("command refused by an agent", "command refused"),
+    ("sandbox rescheduled", "rescheduling the sandbox"),
+    ("recovery paused", "recovery is paused"),
+    ("expiry enforced by a shim", "ended an expired sandbox"),
+    ("job outlived its agent", "after its agent had stopped waiting"),
+    ("lease enforced by a shim", "whose lease ran out"),
+];
 
 static REACHED: Mutex<[u64; RARE_PATHS.len()]> = Mutex::new([0; RARE_PATHS.len()]);
 

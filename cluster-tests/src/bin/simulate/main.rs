@@ -17,6 +17,7 @@ mod options;
 mod process;
 mod report;
 mod rounds;
+mod scenarios;
 mod sockets;
 mod world;
 

@@ -17,6 +17,7 @@ use nix::unistd::alarm;
 use sandkeeper_client::v1;
 
 use crate::cluster::{Cluster, one_of, until};
+use crate::faults::Injector;
 use crate::options::{Options, Run};
 use crate::process::Process;
 use crate::report::{Report, Totals};
@@ -118,7 +119,10 @@ async fn test(
             .is_ok_and(|view| view.agents.len() == cluster.agents.len())
     })
     .await?;
-    rounds::run(&run, cluster, &oracle, &faults).await
+    match run.scenario {
+        Some(scenario) => scenario.run(&Injector { cluster, oracle: &oracle }).await,
+        None => Box::pin(rounds::run(&run, cluster, &oracle, &faults)).await,
+    }
 }
 
 /// Shortens the oracle's timeline of the first violation.

@@ -5,11 +5,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
-use clap::{Args, Parser};
+use clap::{Args, Parser, ValueEnum};
 use sandkeeper_failpoints::Bug;
 use tracing_subscriber::filter::Targets;
 
 use crate::faults::Fault;
+use crate::scenarios::Scenario;
 
 const DURATION: &str = "30s";
 
@@ -63,12 +64,32 @@ pub struct Run {
     /// Control nodes [default: drawn from the seed]
     #[arg(long, value_parser = PossibleValuesParser::new(["3", "5"]).try_map(|nodes| nodes.parse::<usize>()))]
     pub nodes: Option<usize>,
+    /// How busy the clients are [default: drawn from the seed]
+    #[arg(long)]
+    pub load: Option<Load>,
     /// The faults to inject [default: drawn from the seed]
     #[arg(long, value_delimiter = ',')]
     pub faults: Vec<Fault>,
+    /// Run a scripted test instead of random work and faults
+    #[arg(long, conflicts_with_all = ["faults", "duration", "load"])]
+    pub scenario: Option<Scenario>,
     /// Enable this planted bug
     #[arg(long, value_name = "NAME")]
     pub bug: Option<Bug>,
+}
+
+#[derive(Clone, Copy, ValueEnum)]
+pub enum Load {
+    /// The most faults for each CPU second
+    Light,
+    /// Few clients that rarely pause
+    Medium,
+    /// The most operations for each CPU second
+    Heavy,
+}
+
+pub fn name_of(value: &impl ValueEnum) -> String {
+    value.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
 }
 
 fn duration(text: &str) -> anyhow::Result<Duration> {
@@ -81,12 +102,14 @@ impl Run {
     /// The arguments that repeat this run.
     pub fn arguments(&self) -> String {
         let duration = humantime::format_duration(self.duration).to_string().replace(' ', "");
-        let faults: Vec<_> = self.faults.iter().map(|fault| fault.name()).collect();
+        let faults: Vec<_> = self.faults.iter().map(name_of).collect();
         let flags = [
             ("seed", Some(self.seed.to_string())),
             ("duration", (duration != DURATION).then_some(duration)),
             ("nodes", self.nodes.map(|nodes| nodes.to_string())),
             ("faults", (!faults.is_empty()).then(|| faults.join(","))),
+            ("load", self.load.as_ref().map(name_of)),
+            ("scenario", self.scenario.as_ref().map(name_of)),
             ("bug", self.bug.map(|bug| bug.name().to_owned())),
         ];
         let flags = flags.into_iter().filter_map(|(flag, value)| Some(format!("--{flag} {}", value?)));

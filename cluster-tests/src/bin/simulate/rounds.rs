@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::{Cluster, one_of};
 use crate::faults::{Fault, Injector, millis};
-use crate::options::Run;
+use crate::options::{Load, Run, name_of};
 
 /// The time limit for recovery after a round of faults.
 const WITHIN: Duration = Duration::from_secs(10);
@@ -39,7 +39,7 @@ pub async fn run(
         write_logs: None,
         real_agents: real().map(|agent| agent.machine.name.to_owned()).collect(),
         seed: random(),
-        mix: draw_mix(),
+        mix: draw_mix(options.load.unwrap_or(one_of(&[Load::Light, Load::Light, Load::Medium, Load::Heavy]))),
     };
     // Some bugs need many faults of a few kinds, and others a combination of many kinds.
     let mut faults = options.faults.clone();
@@ -62,7 +62,7 @@ pub async fn run(
         try_join_all(drawn.map(async |fault| {
             sleep(millis(0..spread)).await;
             let took_effect = Box::pin(injector.inject(*fault, leader)).await?;
-            *injected.borrow_mut().entry(fault.name()).or_default() += u64::from(took_effect);
+            *injected.borrow_mut().entry(name_of(fault)).or_default() += u64::from(took_effect);
             anyhow::Ok(())
         }))
         .await?;
@@ -80,10 +80,8 @@ pub async fn run(
         running.filter(|(_, sandboxes)| !sandboxes.is_empty()).collect()
     };
     checks::all_is_well(oracle, &apis, WITHIN, &running).await;
-    let mut lives = BTreeMap::<_, Vec<_>>::new();
-    for (sandbox_id, life) in cluster.agents.iter().flat_map(|agent| agent.host.lives()) {
-        lives.entry(sandbox_id).or_default().push(life);
-    }
+    let lives = cluster.lives();
+    oracle.catch_up(&cluster.client(), WITHIN).await?;
     for (sandbox_id, lives) in &lives {
         checks::lives(oracle, sandbox_id, lives);
     }
@@ -92,17 +90,22 @@ pub async fn run(
     workload.assert_sighted()
 }
 
-fn draw_mix() -> Mix {
+fn draw_mix(load: Load) -> Mix {
+    let (workers, pause) = match load {
+        Load::Light => (4, 300),
+        Load::Medium => (8, 20),
+        Load::Heavy => (32, 0),
+    };
     Mix {
-        workers: one_of(&[4, 8, 16]),
+        workers,
         claimers: one_of(&[0, 2]),
         witnesses: one_of(&[2, 6]),
         streams: one_of(&[0, 0, 1]),
-        watchers: one_of(&[0, 1, 3]),
+        watchers: one_of(&[0, 1, 1, 3]),
         jobs: one_of(&[0, 2]),
         commands: false,
         drains: random_bool(0.3),
         liar: random_bool(0.3),
-        pause: Duration::from_millis(one_of(&[0, 0, 50])),
+        pause: Duration::from_millis(pause),
     }
 }

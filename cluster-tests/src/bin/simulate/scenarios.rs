@@ -1,0 +1,137 @@
+//! Scripted tests of behaviour that takes long to show in real time. The seed still draws the cluster and its timing.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use clap::ValueEnum;
+use cluster_tests::chaos::workload::REAL;
+use cluster_tests::{by_name, get, shell};
+use rand::seq::SliceRandom as _;
+use sandkeeper_client::v1::{self, Phase};
+use tokio::time::{sleep, timeout};
+
+use crate::cluster::{Agent, Cluster, until};
+use crate::faults::{Injector, both_ways, one_way};
+use crate::network::Effect;
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Scenario {
+    /// A leader that resumes after a long pause marks no agent lost
+    PausedLeader,
+    /// A node without a leader fails a call long before its deadline
+    NoLeader,
+    /// A sandbox is running again when its lost agent returns
+    ReturningAgent,
+    /// A partitioned agent's sandbox is killed before it runs elsewhere
+    PartitionedAgent,
+}
+
+impl Scenario {
+    pub async fn run(self, faults: &Injector<'_>) -> anyhow::Result<()> {
+        match self {
+            Self::PausedLeader => Box::pin(paused_leader(faults)).await,
+            Self::NoLeader => Box::pin(no_leader(faults.cluster)).await,
+            Self::ReturningAgent => Box::pin(returning_agent(faults.cluster)).await,
+            Self::PartitionedAgent => Box::pin(partitioned_agent(faults)).await,
+        }
+    }
+}
+
+async fn paused_leader(faults: &Injector<'_>) -> anyhow::Result<()> {
+    for _ in 0..3 {
+        let leader = faults.cluster.leader().await.context("no node leads")?;
+        faults.pause(&leader.machine, Duration::from_secs(4)).await;
+        sleep(Duration::from_secs(2)).await;
+    }
+    let filter = v1::EventFilter { types: vec![v1::EventType::AgentLost.into()], ..Default::default() };
+    let request = v1::ListEventsRequest { filter: Some(filter), ..Default::default() };
+    let lost = faults.cluster.client().events(request).await?.events;
+    ensure!(lost.is_empty(), "agents were lost: {lost:?}");
+    Ok(())
+}
+
+async fn no_leader(cluster: &Cluster) -> anyhow::Result<()> {
+    let mut nodes: Vec<_> = cluster.nodes.iter().collect();
+    nodes.shuffle(&mut rand::rng());
+    for node in &nodes[1..] {
+        node.machine.killed.set(1);
+    }
+    let mut request = tonic::Request::new(v1::TerminateSandboxRequest {
+        r#ref: Some(by_name("web")),
+        ..Default::default()
+    });
+    request.set_timeout(Duration::from_mins(10));
+    let response =
+        timeout(Duration::from_secs(30), nodes[0].api.raw().sandboxes().terminate_sandbox(request)).await?;
+    ensure!(response.as_ref().is_err_and(|status| status.code() == tonic::Code::Unavailable), "{response:?}");
+    Ok(())
+}
+
+async fn returning_agent(cluster: &Cluster) -> anyhow::Result<()> {
+    let (first, agent) = start(cluster, "web", v1::FailurePolicy::Manual).await?;
+    agent.machine.killed.set(1);
+    reaches(cluster, &first, Phase::Lost, 1).await?;
+    agent.machine.killed.set(0);
+    reaches(cluster, &first, Phase::Running, 1).await?;
+    let slots =
+        cluster.client().capacity(v1::ReadOptions::default()).await?.allocated.unwrap_or_default().slots;
+    let runs = agent.host.lives();
+    ensure!(slots == 1 && runs.len() == 1, "it holds {slots} slots after these runs: {runs:?}");
+    Ok(())
+}
+
+async fn partitioned_agent(faults: &Injector<'_>) -> anyhow::Result<()> {
+    let cluster = faults.cluster;
+    let nodes: Vec<_> = cluster.nodes.iter().map(|node| &node.machine).collect();
+    for cut in ["both", "outgoing", "incoming"] {
+        let (first, agent) = start(cluster, cut, v1::FailurePolicy::AutoRecreate).await?;
+        let links = match cut {
+            "both" => both_ways(&[&agent.machine], &nodes),
+            "outgoing" => one_way(&[&agent.machine], &nodes),
+            _ => one_way(&nodes, &[&agent.machine]),
+        };
+        tokio::select! {
+            _ = faults.impair(links, Effect::Cut, Duration::from_hours(1)) => {}
+            moved = reaches(cluster, &first, Phase::Running, 2) => moved?,
+        }
+        sleep(Duration::from_secs(5)).await;
+        reaches(cluster, &first, Phase::Running, 2).await?;
+        let runs = cluster.lives().remove(&first.sandbox_id).unwrap_or_default();
+        ensure!(
+            matches!(&runs[..], [old, new] if old.last < new.first && old.place != new.place),
+            "{cut}: {runs:?}"
+        );
+    }
+    Ok(())
+}
+
+/// A running sandbox that ignores SIGTERM, and its agent.
+async fn start<'a>(
+    cluster: &'a Cluster,
+    name: &str,
+    policy: v1::FailurePolicy,
+) -> anyhow::Result<(v1::Sandbox, &'a Agent)> {
+    let request = v1::CreateSandboxRequest {
+        pool_ref: REAL.to_owned(),
+        mode: v1::Mode::Strong.into(),
+        failure_policy: policy.into(),
+        recovery_timeout_seconds: 5,
+        ..shell(name, "trap '' TERM; sleep 3600")
+    };
+    let sandbox = cluster.client().create(request).await?.sandbox.unwrap_or_default();
+    let agent = cluster.agents.iter().find(|agent| agent.machine.name == sandbox.agent_id);
+    Ok((sandbox, agent.context("the sandbox has no agent")?))
+}
+
+async fn reaches(
+    cluster: &Cluster,
+    sandbox: &v1::Sandbox,
+    phase: Phase,
+    generation: u64,
+) -> anyhow::Result<()> {
+    let client = cluster.client();
+    until(&format!("generation {generation} of {} is {phase:?}", sandbox.name), async || {
+        matches!(get(&client, &sandbox.sandbox_id).await, Ok(Some(now)) if (now.phase(), now.generation) == (phase, generation))
+    })
+    .await
+}

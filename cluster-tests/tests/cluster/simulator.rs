@@ -1,0 +1,72 @@
+//! Runs the deterministic simulator. A failure prints the command that replays it.
+
+use std::process::{Command, Output};
+
+fn run(arguments: &str) -> Output {
+    Command::new(env!("CARGO_BIN_EXE_simulate")).args(arguments.split(' ')).output().unwrap()
+}
+
+fn passes(arguments: &str) -> String {
+    let output = run(&format!("{arguments} --jobs 1"));
+    let stdout = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+    stdout
+}
+
+#[test]
+fn a_few_seeds_keep_all_invariants() {
+    let reports = passes("--seeds 3 --duration 5s --load light --json");
+    assert_eq!(reports.lines().count(), 3);
+    for report in reports.lines() {
+        let counters = &serde_json::from_str::<serde_json::Value>(report).unwrap()["counters"];
+        assert!(counters["operations"]["written"].as_u64() > Some(0), "{report}");
+        assert!(!counters["faults"].as_object().unwrap().is_empty(), "{report}");
+    }
+}
+
+#[test]
+fn the_trace_depends_on_the_seed_and_not_on_the_log() {
+    let trace = |arguments: &str| {
+        let output =
+            passes(&format!("--duration 1s --load light --nodes 3 --faults power-cut,loss {arguments}"));
+        output.lines().find_map(|line| line.strip_prefix("trace ")).unwrap().to_owned()
+    };
+    let logs = tempfile::tempdir().unwrap();
+    let first = trace("--seed 4");
+    assert_eq!(first, trace(&format!("--seed 4 --log sandkeeper=debug --keep {}", logs.path().display())));
+    assert_ne!(first, trace("--seed 5"));
+    assert!(std::fs::read_to_string(logs.path().join("cluster.log")).unwrap().contains("DEBUG"));
+}
+
+#[test]
+fn bad_options_are_explained() {
+    for (arguments, remedy) in [
+        ("--faults flood", "power-cut"),
+        ("--duration 2h", "1h"),
+        ("--bug no-fence", "--features planted-bugs"),
+    ] {
+        let output = run(arguments);
+        assert_eq!(output.status.code(), Some(2), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(remedy), "{output:?}");
+    }
+}
+
+#[test]
+fn a_leader_resumed_after_a_long_pause_marks_no_agent_lost() {
+    passes("--scenario paused-leader");
+}
+
+#[test]
+fn a_node_without_a_leader_fails_a_call_before_its_long_deadline() {
+    passes("--scenario no-leader");
+}
+
+#[test]
+fn sandboxes_are_running_again_when_their_lost_agent_returns() {
+    passes("--scenario returning-agent");
+}
+
+#[test]
+fn a_partitioned_agents_sandbox_is_killed_before_it_runs_elsewhere() {
+    passes("--scenario partitioned-agent");
+}
