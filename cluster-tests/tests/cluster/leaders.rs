@@ -3,16 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use cluster_tests::{
-    Cluster, ClusterOptions, LONG, by_id, by_name, children_of, eventually, get, scrape, shell,
-};
+use cluster_tests::{Cluster, ClusterOptions, LONG, by_id, children_of, eventually, get, scrape, shell};
 use futures::future::join_all;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
 use sandkeeper_client::{Client, ClientError, v1};
 use tokio::time::{sleep, timeout};
-use tonic::{Code, Request};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_kill_neither_loses_nor_duplicates_creates_in_flight() {
