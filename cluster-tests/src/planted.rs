@@ -95,7 +95,7 @@ struct Violation {
 
 /// The faults that expose a bug quickly, and the invariants that it violates. Other violations, such as slow recovery
 /// on a busy machine, do not count as finding it.
-fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
+pub fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
     use Invariant::{
         Capacity, Commands, Convergence, Digests, Durable, Images, Linearizable, NewestCheckpoint, OneWriter,
         Progress, RequestIds, SingleLife, StoreDamage, VolumeData, Watches,

@@ -191,12 +191,14 @@ async fn converged(
     apis: &[Api],
     running: &(dyn Fn() -> ByAgent + Sync),
 ) -> Result<(), String> {
-    let (mut said, mut open) = (ByAgent::new(), Vec::new());
+    let (mut said, mut open, running) = (ByAgent::new(), Vec::new(), running());
     oracle.with_fold(|fold| {
         for record in fold.live() {
             let seen = &record.seen;
             match seen.phase() {
-                Phase::Running if seen.pool_ref == REAL => {
+                Phase::Running | Phase::Suspended
+                    if seen.pool_ref == REAL || running.contains_key(&seen.agent_id) =>
+                {
                     said.entry(seen.agent_id.clone()).or_default().insert(seen.sandbox_id.clone());
                 }
                 Phase::Allocated | Phase::Stopping | Phase::Terminating | Phase::Lost => {
@@ -219,7 +221,7 @@ async fn converged(
     }
     let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
     oracle.with_fold(|fold| none_expired(fold, now)).map_err(|breach| breach.what)?;
-    compare(&said, &running()).map_err(|breach| breach.what)?;
+    compare(&said, &running).map_err(|breach| breach.what)?;
     let unknown = Api::client(apis, RUNS).list_unknown("").await;
     let unknown = unknown.map_err(|error| error.to_string())?;
     if unknown.sandboxes.is_empty() && unknown.unheard_agents == 0 {

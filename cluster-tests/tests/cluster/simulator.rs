@@ -20,7 +20,8 @@ fn a_few_seeds_keep_all_invariants() {
     for report in reports.lines() {
         let counters = &serde_json::from_str::<serde_json::Value>(report).unwrap()["counters"];
         assert!(counters["operations"]["written"].as_u64() > Some(0), "{report}");
-        assert!(!counters["faults"].as_object().unwrap().is_empty(), "{report}");
+        assert!(counters["faults"].as_object().unwrap().values().any(|count| count != 0), "{report}");
+        assert!(counters["rare paths"]["leader elected"].as_u64() > Some(0), "{report}");
     }
 }
 

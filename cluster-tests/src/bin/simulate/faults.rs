@@ -37,6 +37,7 @@ pub enum Fault {
     Delay,
     Loss,
     ResetConnections,
+    LateClients,
     ClockJump,
     ClockDrift,
     Snapshot,
@@ -97,7 +98,10 @@ impl Injector<'_> {
         let cluster = self.cluster;
         let mut shuffled: Vec<_> = cluster.nodes.iter().collect();
         shuffled.shuffle(&mut rand::rng());
-        if let Some(leader) = leader.filter(|_| fault == Fault::LateLeader || random()) {
+        // The leader of the round's start is a likely target. A transfer needs the current one.
+        let transfers = matches!(fault, Fault::Transfer | Fault::LateLeader);
+        let leader = if transfers { cluster.leader().await } else { leader.filter(|_| random()) };
+        if let Some(leader) = leader {
             shuffled.sort_by_key(|node| node.machine.ip != leader.machine.ip);
         }
         let node = shuffled[0];
@@ -130,7 +134,13 @@ impl Injector<'_> {
             Fault::Partition => self.impair(both_ways(minority, majority), Effect::Cut, lasts).await,
             Fault::PartitionOneWay => self.impair(either_way(minority, majority), Effect::Cut, lasts).await,
             Fault::PartitionPartial => {
-                self.impair(both_ways(minority, &majority[1..]), Effect::Cut, lasts).await
+                let some = one_way(&nodes, &nodes).into_iter().filter(|_| random_bool(0.3)).collect();
+                let links = if random() { some } else { both_ways(minority, &majority[1..]) };
+                self.impair(links, Effect::Cut, lasts).await
+            }
+            Fault::LateClients => {
+                let effect = one_of(&[Effect::Cut, Effect::Delay(millis(100..5_000))]);
+                self.impair(either_way(&[&cluster.clients], minority), effect, lasts).await
             }
             Fault::Delay => {
                 self.impair(either_way(minority, majority), Effect::Delay(millis(10..800)), lasts).await
@@ -158,7 +168,7 @@ impl Injector<'_> {
             Fault::LateLeader => {
                 let (delay, before) = (millis(1_000..3_500), millis(300..1_500));
                 let late = self.impair(one_way(&nodes[..1], &agents), Effect::Delay(delay), before + delay);
-                join!(late, after(before, self.transfer(shuffled[1]))).0
+                join!(late, after(before, self.transfer(shuffled[1]))) == (true, true)
             }
             Fault::ClockJump => self.shift_clock(&node.machine, lasts).await,
             Fault::AgentClockJump => self.shift_clock(agent, lasts).await,
@@ -204,7 +214,9 @@ impl Injector<'_> {
         let Cluster { nodes, spare, agents, clients, network, .. } = self.cluster;
         let others = nodes.iter().chain([spare]).map(|node| node.machine.ip);
         let others = others.chain(agents.iter().map(|agent| agent.machine.ip)).chain([clients.ip]);
-        let _silent = network.borrow_mut().impair(others.map(|to| (machine.ip, to)).collect(), Effect::Cut);
+        let (outgoing, incoming) = others.map(|other| ((machine.ip, other), (other, machine.ip))).unzip();
+        let _silent = network.borrow_mut().impair(outgoing, Effect::Forget);
+        let _deaf = network.borrow_mut().impair(incoming, Effect::Cut);
         let was_up = machine.is_up();
         machine.loses_power.set(true);
         raise(&machine.killed, sleep(lasts)).await;
@@ -230,9 +242,9 @@ impl Injector<'_> {
 
     async fn slow_disk(&self, node: &Node, by: Duration, lasts: Duration) -> bool {
         self.note(&format!("the syncs of {} take {by:?} longer for {lasts:?}", node.machine.name));
-        node.delay_syncs(by);
+        node.change_sync_time(|time| time + by);
         sleep(lasts).await;
-        node.delay_syncs(Duration::ZERO);
+        node.change_sync_time(|time| time.saturating_sub(by));
         node.machine.is_up()
     }
 

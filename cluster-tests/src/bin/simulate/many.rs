@@ -4,6 +4,7 @@ use std::num::NonZero;
 use std::thread::available_parallelism;
 
 use anyhow::ensure;
+use cluster_tests::planted::signs_of;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use sandkeeper_failpoints::Bug;
 use tokio::process::Command;
@@ -102,8 +103,9 @@ pub async fn find_planted_bugs(options: &Options) -> anyhow::Result<bool> {
         for run in runs(options, SEEDS_FOR_A_BUG) {
             let report = in_child(&Run { bug: Some(bug), ..run.clone() }).await?;
             seconds += report.totals.cpu_seconds;
-            // A seed counts only if it passes without the bug.
+            // A seed counts only if it violates an invariant that the bug can break, and passes without the bug.
             if let Some(violation) = report.violation
+                && signs_of(bug).1.iter().any(|invariant| violation.starts_with(&invariant.to_string()))
                 && in_child(&Run { bug: None, ..run }).await?.violation.is_none()
             {
                 let violation = violation.replace('\n', " ");

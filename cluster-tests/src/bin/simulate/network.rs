@@ -1,6 +1,6 @@
 //! Carries the packets of turmoil's TCP between machines, applies link faults to them, and hashes them into the trace.
 //!
-//! No packet is dropped. A cut holds packets back and a loss delays them, which is what a program sees of TCP's retransmissions.
+//! A live connection loses no packet. A cut holds packets back and a loss delays them, which is what a program sees of TCP's retransmissions.
 //! Each connection keeps its order, and different connections overtake each other.
 
 use std::cell::Cell;
@@ -25,6 +25,8 @@ pub enum Effect {
     Loss(f64),
     /// This share of the packets resets its connection instead of arriving.
     Reset(f64),
+    /// The sender forgets the connection, and its peer is not told.
+    Forget,
 }
 
 /// A fault of directed links. It ends when it is dropped.
@@ -133,6 +135,7 @@ impl Network {
                     self.send(reset(from, to), faults);
                     return self.send(reset(to, from), faults);
                 }
+                Effect::Forget if fault.hits(&packet, 1.0) => return self.net.deliver(reset(to, from)),
                 _ => {}
             }
         }

@@ -1,6 +1,6 @@
 //! A control node on a simulated machine.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -21,7 +21,7 @@ pub struct Node {
     pub api: Api,
     config: RefCell<Config>,
     disk: RefCell<MemoryDisk>,
-    sync_time: Duration,
+    sync_time: Cell<Duration>,
 }
 
 impl Node {
@@ -38,19 +38,26 @@ impl Node {
             ..settings
         };
         let api = Api { address: api.to_string(), dialer: Dialer::default(), token: None };
-        let node = Self { machine, api, config: config.into(), disk: RefCell::default(), sync_time };
-        node.delay_syncs(Duration::ZERO);
+        let node = Self {
+            machine,
+            api,
+            config: config.into(),
+            disk: RefCell::default(),
+            sync_time: sync_time.into(),
+        };
+        node.change_sync_time(|time| time);
         node
     }
 
-    pub fn delay_syncs(&self, by: Duration) {
-        self.disk.borrow().set_sync_time(self.sync_time + by);
+    pub fn change_sync_time(&self, change: impl FnOnce(Duration) -> Duration) {
+        self.sync_time.update(change);
+        self.disk.borrow().set_sync_time(self.sync_time.get());
     }
 
     /// Empties the disk of a node that is down. It will join as a new member.
     pub fn wipe(&self) -> io::Result<()> {
         self.disk.take();
-        self.delay_syncs(Duration::ZERO);
+        self.change_sync_time(|time| time);
         let mut config = self.config.borrow_mut();
         config.bootstrap_expect = None;
         if config.data_dir.exists() { std::fs::remove_dir_all(&config.data_dir) } else { Ok(()) }

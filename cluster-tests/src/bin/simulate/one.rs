@@ -12,6 +12,7 @@ use anyhow::{Context as _, anyhow};
 use cluster_tests::chaos::oracle::Oracle;
 use cluster_tests::chaos::timeline::Timeline;
 use cluster_tests::chaos::violation::{Breach, Invariant};
+use nix::sys::resource::{Resource, setrlimit};
 use nix::time::ClockId;
 use nix::unistd::alarm;
 use sandkeeper_client::v1;
@@ -40,6 +41,8 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     // Syncs cost nothing in memory. Paths are relative, so that the directory's name cannot reach the trace.
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     env::set_current_dir(&directory)?;
+    // Connection limits derive from this one.
+    setrlimit(Resource::RLIMIT_NOFILE, 1_024, 1_024).context("cannot set the open file limit to 1024")?;
     log::start(options.log.clone().unwrap_or_default())?;
     sandkeeper_async::run_inline();
     sandkeeper_transport::dial_through(&sockets::Dialer);
@@ -80,7 +83,11 @@ fn simulate(run: Run) -> anyhow::Result<Report> {
         if world::now().subsec_nanos() == 0 {
             alarm::set(HUNG_SECONDS);
         }
-        let end = cluster.step().err().map(Err).or_else(|| clients.step());
+        let stepped = cluster.step();
+        for agent in &cluster.agents {
+            agent.host.report(&oracle);
+        }
+        let end = stepped.err().map(Err).or_else(|| clients.step());
         match (PANIC.get(), end) {
             (Some(panic), _) => break Err(anyhow!(panic)),
             (None, Some(result)) => break result,

@@ -30,14 +30,14 @@ pub async fn run(
     injected: &RefCell<BTreeMap<String, u64>>,
 ) -> anyhow::Result<()> {
     let apis = cluster.apis();
-    let real = || cluster.agents.iter().filter(|agent| agent.pool == REAL);
+    let real = cluster.agents.iter().filter(|agent| agent.pool == REAL);
     let target = Target {
         apis: apis.clone(),
         agent_apis: apis.clone(),
         command_logs: PathBuf::new(),
         liveness_logs: PathBuf::new(),
         write_logs: None,
-        real_agents: real().map(|agent| agent.machine.name.to_owned()).collect(),
+        real_agents: real.map(|agent| agent.machine.name.to_owned()).collect(),
         seed: random(),
         mix: draw_mix(options.load.unwrap_or(one_of(&[Load::Light, Load::Light, Load::Medium, Load::Heavy]))),
     };
@@ -74,11 +74,8 @@ pub async fn run(
     }
 
     workload.finish(oracle).await;
-    let hosts: Vec<_> = real().map(|agent| (agent.machine.name, &agent.host)).collect();
-    let running = || {
-        let running = hosts.iter().map(|(name, host)| ((*name).to_owned(), host.running()));
-        running.filter(|(_, sandboxes)| !sandboxes.is_empty()).collect()
-    };
+    let hosts: Vec<_> = cluster.agents.iter().map(|agent| (agent.machine.name, &agent.host)).collect();
+    let running = || hosts.iter().map(|(name, host)| ((*name).to_owned(), host.running())).collect();
     checks::all_is_well(oracle, &apis, WITHIN, &running).await;
     let lives = cluster.lives();
     oracle.catch_up(&cluster.client(), WITHIN).await?;

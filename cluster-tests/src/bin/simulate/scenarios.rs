@@ -42,6 +42,8 @@ async fn paused_leader(faults: &Injector<'_>) -> anyhow::Result<()> {
         let leader = faults.cluster.leader().await.context("no node leads")?;
         faults.pause(&leader.machine, Duration::from_secs(4)).await;
         sleep(Duration::from_secs(2)).await;
+        let next = faults.cluster.leader().await.context("no node leads")?;
+        ensure!(next.machine.name != leader.machine.name, "the paused leader was not replaced");
     }
     let filter = v1::EventFilter { types: vec![v1::EventType::AgentLost.into()], ..Default::default() };
     let request = v1::ListEventsRequest { filter: Some(filter), ..Default::default() };

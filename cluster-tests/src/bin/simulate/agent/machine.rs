@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use cluster_tests::chaos::oracle::Oracle;
 use cluster_tests::liveness_log::Life;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
@@ -28,6 +29,8 @@ struct State {
     /// The processes that have not been scheduled yet.
     pending: Vec<BoxFuture<'static, ()>>,
     runs: Vec<Run>,
+    /// The runs that began or ended since the last report.
+    changed: Vec<usize>,
 }
 
 /// One run of a workload, in true time.
@@ -77,8 +80,10 @@ impl Machine {
         let mut state = self.state.lock();
         state.boot += 1;
         std::mem::take(&mut state.power).cancel();
-        for run in &mut state.runs {
-            run.end.get_or_insert_with(world::now);
+        let State { runs, changed, .. } = &mut *state;
+        for (number, run) in runs.iter_mut().enumerate().filter(|(_, run)| run.end.is_none()) {
+            run.end = Some(world::now());
+            changed.push(number);
         }
     }
 
@@ -87,11 +92,23 @@ impl Machine {
         let (sandbox_id, generation) = (spec.sandbox_id.clone(), spec.generation);
         let mut state = self.state.lock();
         state.runs.push(Run { sandbox_id, generation, start: world::now(), end: None });
-        state.runs.len() - 1
+        let number = state.runs.len() - 1;
+        state.changed.push(number);
+        number
     }
 
     pub(super) fn end_run(&self, number: usize) {
-        self.state.lock().runs[number].end = Some(world::now());
+        let mut state = self.state.lock();
+        state.runs[number].end = Some(world::now());
+        state.changed.push(number);
+    }
+
+    pub(super) fn report(&self, oracle: &Oracle) {
+        let mut state = self.state.lock();
+        for number in std::mem::take(&mut state.changed) {
+            let run = &state.runs[number];
+            oracle.lives(&run.sandbox_id, run.generation, run.end.is_none());
+        }
     }
 
     pub(super) fn running(&self) -> BTreeSet<String> {

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use cluster_tests::chaos::oracle::Oracle;
 use cluster_tests::liveness_log::Life;
 use sandkeeper_agent_core::agent::{drive, open_ledger};
 use sandkeeper_agent_core::control_nodes::ControlNodes;
@@ -93,6 +94,15 @@ impl Host {
     /// Kills all shims and sandboxes. The caller kills the agent at the same moment.
     pub fn cut_power(&self) {
         self.machine.cut_power();
+        if rand::random() {
+            // The agent does not sync this file. Its directory may not exist yet.
+            let _ = std::fs::write(self.config.data_dir.join("lease.json"), "");
+        }
+    }
+
+    /// Tells the oracle which workloads have begun or ended.
+    pub fn report(&self, oracle: &Oracle) {
+        self.machine.report(oracle);
     }
 
     /// The ids of the sandboxes that have a workload, whether or not the agent knows them.
@@ -100,7 +110,7 @@ impl Host {
         self.machine.running()
     }
 
-    /// Every run so far, with its sandbox's id. Sort a sandbox's runs by `(first, last)` to check them.
+    /// Every run so far, with its sandbox's id.
     pub fn lives(&self) -> Vec<(String, Life)> {
         self.machine.lives(&self.config.agent_id)
     }

@@ -151,9 +151,9 @@ pub async fn run_recorded(
     run: impl Future<Output = Result<v1::JobResult, String>>,
 ) -> Result<v1::JobResult, String> {
     Record(dir.join(STARTED)).store(&interrupted()).await?;
-    let result = run.await.unwrap_or_else(failed);
-    Record(dir.join(RAN)).finish(&Ran { result: Some(result.clone()), working_dir }).await;
-    Ok(result)
+    let ran = Ran { result: Some(run.await.unwrap_or_else(failed)), working_dir };
+    Record(dir.join(RAN)).finish(&ran).await;
+    Ok(ran.result.unwrap_or_default())
 }
 
 pub(super) fn interrupted() -> v1::JobResult {
