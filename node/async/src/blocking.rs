@@ -1,22 +1,24 @@
 //! Runs blocking work off the async runtime's worker threads.
 
 use std::any::Any;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::OnceLock;
+use std::time::Duration;
 
 use tokio::task::{JoinError, JoinHandle};
 
 type Erased = Box<dyn Any + Send>;
 
-static INLINE: AtomicBool = AtomicBool::new(false);
+static INLINE: OnceLock<fn() -> Option<Duration>> = OnceLock::new();
 
-/// From now on, this process runs blocking work on the calling runtime. For the simulator, which has one thread.
-pub fn run_inline() {
-    INLINE.store(true, Ordering::Relaxed);
+/// From now on, this process runs blocking work on the calling runtime. For the simulator, which has one thread. It draws a
+/// `delay` before and after each piece of work.
+pub fn run_inline(delay: fn() -> Option<Duration>) {
+    INLINE.get_or_init(|| delay);
 }
 
 /// Whether [`run_inline`] was called.
 pub fn runs_inline() -> bool {
-    INLINE.load(Ordering::Relaxed)
+    INLINE.get().is_some()
 }
 
 /// Runs `work` on the blocking thread pool. A panic in `work` is resumed in the caller.
@@ -39,7 +41,18 @@ pub async fn try_blocking<T: Send + 'static>(
 /// Not generic, because tokio compiles its whole task machinery for every type of closure.
 #[inline(never)]
 fn spawn(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
-    if runs_inline() { tokio::spawn(async { work() }) } else { tokio::task::spawn_blocking(work) }
+    let Some(delay) = INLINE.get() else { return tokio::task::spawn_blocking(work) };
+    let wait = move || async move {
+        if let Some(delay) = delay() {
+            tokio::time::sleep(delay).await;
+        }
+    };
+    tokio::spawn(async move {
+        wait().await;
+        let result = work();
+        wait().await;
+        result
+    })
 }
 
 fn restore<T: 'static>(result: Erased) -> T {

@@ -18,7 +18,7 @@ use nix::unistd::alarm;
 use sandkeeper_client::v1;
 
 use crate::cluster::{Cluster, one_of, until};
-use crate::faults::Injector;
+use crate::faults::{Injector, millis};
 use crate::options::{Options, Run};
 use crate::process::Process;
 use crate::report::{Report, Totals};
@@ -44,7 +44,8 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     // Connection limits derive from this one.
     setrlimit(Resource::RLIMIT_NOFILE, 1_024, 1_024).context("cannot set the open file limit to 1024")?;
     log::start(options.log.clone().unwrap_or_default())?;
-    sandkeeper_async::run_inline();
+    // Messages, timers and crashes must also arrive during a write.
+    sandkeeper_async::run_inline(|| rand::random_bool(0.1).then(|| millis(1..50)));
     sandkeeper_transport::dial_through(&sockets::Dialer);
     #[cfg(feature = "planted-bugs")]
     options.run.bug.map(sandkeeper_failpoints::plant);
