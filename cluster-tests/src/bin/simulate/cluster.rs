@@ -90,8 +90,8 @@ impl Cluster {
             join: addresses(DEFAULT_PEER_PORT),
             bootstrap_expect: Some(size),
             lost_after: Duration::from_secs(2),
-            snapshot_log_bytes: one_of(&[16 << 10, 64 << 10, 1 << 20]),
-            history_retain_entries: one_of(&[400, 1_000_000]),
+            snapshot_log_bytes: one_of(&[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
+            history_retain_entries: one_of(&[20, 20, 400, 1_000_000]),
             catch_up_entries: one_of(&[1, 20, 5_000]),
             disk_low_water: Some(0),
             ..Config::local("", "", DEFAULT_API_PORT)
@@ -120,7 +120,8 @@ impl Cluster {
                 Agent { machine: machine(name, ip(1, index)), pool, host }
             });
         let agents = agents.collect();
-        let [tick, latency] = [one_of(&[2, 5, 5, 10]), one_of(&[0, 0, 5, 15])].map(Duration::from_millis);
+        let [tick, latency] =
+            [one_of(&[2, 5, 5, 10, 10, 10]), one_of(&[0, 0, 5, 15])].map(Duration::from_millis);
         Self { nodes, spare, agents, clients, network: Network::start(net, latency).into(), tick }
     }
 

@@ -9,7 +9,8 @@ use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use sandkeeper_failpoints::Bug;
 use tokio::process::Command;
 
-use crate::options::{Options, Run};
+use crate::faults::Fault;
+use crate::options::{Load, Options, Run};
 use crate::report::{Report, Totals};
 
 /// The planted bugs in volumes and tasks, which the simulator does not run.
@@ -92,6 +93,18 @@ pub async fn run_seeds(options: &Options) -> anyhow::Result<bool> {
     Ok(failed.is_empty())
 }
 
+/// Four bugs need busy clients and a certain fault, which few seeds draw together. Explicit `--faults` take precedence.
+fn focus(run: Run, bug: Bug) -> Run {
+    let fault = match bug {
+        _ if !run.faults.is_empty() => return run,
+        Bug::NoFence => Fault::LateLeader,
+        Bug::AckBeforeFlush | Bug::RejectionBeforeCommit => Fault::PowerCutAll,
+        Bug::WatchSkipsAtCompaction => Fault::Snapshot,
+        _ => return run,
+    };
+    Run { faults: vec![fault], load: run.load.or(Some(Load::Medium)), ..run }
+}
+
 /// Returns whether every bug within reach was found.
 pub async fn find_planted_bugs(options: &Options) -> anyhow::Result<bool> {
     let bugs = Bug::ALL.iter().copied().filter(|bug| options.run.bug.is_none_or(|only| only == *bug));
@@ -100,18 +113,18 @@ pub async fn find_planted_bugs(options: &Options) -> anyhow::Result<bool> {
             return Ok((bug, Some("out of reach".to_owned())));
         }
         let mut seconds = 0.0;
-        for run in runs(options, SEEDS_FOR_A_BUG) {
+        for run in runs(options, SEEDS_FOR_A_BUG).map(|run| focus(run, bug)) {
             let report = in_child(&Run { bug: Some(bug), ..run.clone() }).await?;
             seconds += report.totals.cpu_seconds;
             // A seed counts only if it violates an invariant that the bug can break, and passes without the bug.
             if let Some(violation) = report.violation
                 && signs_of(bug).1.iter().any(|invariant| violation.starts_with(&invariant.to_string()))
-                && in_child(&Run { bug: None, ..run }).await?.violation.is_none()
+                && in_child(&Run { bug: None, ..run.clone() }).await?.violation.is_none()
             {
                 let violation = violation.replace('\n', " ");
                 return Ok((
                     bug,
-                    Some(format!("seed {:<3} {seconds:5.1} CPU s  {violation:.200}", report.seed)),
+                    Some(format!("{seconds:5.1} CPU s  {}\n    {violation:.200}", run.arguments())),
                 ));
             }
         }

@@ -98,7 +98,7 @@ fn draw_mix(load: Load) -> Mix {
         claimers: one_of(&[0, 2]),
         witnesses: one_of(&[2, 6]),
         streams: one_of(&[0, 0, 1]),
-        watchers: one_of(&[0, 1, 1, 3]),
+        watchers: one_of(&[0, 1, 3]),
         jobs: one_of(&[0, 2]),
         commands: false,
         drains: random_bool(0.3),
