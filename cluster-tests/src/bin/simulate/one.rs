@@ -4,11 +4,12 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use std::{env, fs, panic, thread};
 
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use cluster_tests::chaos::oracle::Oracle;
 use cluster_tests::chaos::timeline::Timeline;
 use cluster_tests::chaos::violation::{Breach, Invariant};
@@ -16,6 +17,8 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::time::ClockId;
 use nix::unistd::alarm;
 use sandkeeper_client::v1;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag;
 
 use crate::cluster::{Cluster, one_of, until};
 use crate::faults::{Injector, millis};
@@ -38,6 +41,12 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     if let Some(keep) = &keep {
         fs::create_dir_all(keep).with_context(|| format!("cannot create {}", keep.display()))?;
     }
+    // The first signal ends the run, so that its files are removed. A second one kills the process.
+    let interrupted = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM] {
+        flag::register_conditional_default(signal, Arc::clone(&interrupted))?;
+        flag::register(signal, Arc::clone(&interrupted))?;
+    }
     // Syncs cost nothing in memory. Paths are relative, so that the directory's name cannot reach the trace.
     let directory = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
     env::set_current_dir(&directory)?;
@@ -56,7 +65,8 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     }));
 
     let run = options.run.clone();
-    let simulation = thread::Builder::new().stack_size(STACK_BYTES).spawn(|| simulate(run))?.join();
+    let simulation =
+        thread::Builder::new().stack_size(STACK_BYTES).spawn(move || simulate(run, &interrupted))?.join();
     alarm::cancel();
     if let Some(keep) = keep {
         for file in [log::FILE, "history.log", "operations.log"] {
@@ -68,7 +78,7 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     Ok(report)
 }
 
-fn simulate(run: Run) -> anyhow::Result<Report> {
+fn simulate(run: Run, interrupted: &AtomicBool) -> anyhow::Result<Report> {
     let seed = run.seed;
     test_interpose::seed(seed);
     test_interpose::set_clocks(Duration::ZERO, Duration::ZERO);
@@ -81,6 +91,7 @@ fn simulate(run: Run) -> anyhow::Result<Report> {
 
     let violations = oracle.violated();
     let result = loop {
+        ensure!(!interrupted.load(Ordering::Relaxed), "interrupted");
         if world::now().subsec_nanos() == 0 {
             alarm::set(HUNG_SECONDS);
         }

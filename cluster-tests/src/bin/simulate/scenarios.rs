@@ -45,10 +45,16 @@ async fn paused_leader(faults: &Injector<'_>) -> anyhow::Result<()> {
         let next = faults.cluster.leader().await.context("no node leads")?;
         ensure!(next.machine.name != leader.machine.name, "the paused leader was not replaced");
     }
-    let filter = v1::EventFilter { types: vec![v1::EventType::AgentLost.into()], ..Default::default() };
-    let request = v1::ListEventsRequest { filter: Some(filter), ..Default::default() };
-    let lost = faults.cluster.client().events(request).await?.events;
-    ensure!(lost.is_empty(), "agents were lost: {lost:?}");
+    for agent in &faults.cluster.agents {
+        let filter = v1::EventFilter {
+            agent_id: agent.machine.name.to_owned(),
+            types: vec![v1::EventType::AgentLost.into()],
+            ..Default::default()
+        };
+        let request = v1::ListEventsRequest { filter: Some(filter), ..Default::default() };
+        let lost = faults.cluster.client().events(request).await?.events;
+        ensure!(lost.is_empty(), "agents were lost: {lost:?}");
+    }
     Ok(())
 }
 
