@@ -115,13 +115,14 @@ impl Injector<'_> {
         Ok(match fault {
             Fault::KillNode => self.kill(&node.machine, lasts).await,
             Fault::KillAgent => self.kill(agent, lasts).await,
-            Fault::PowerCut => self.cut_power(&node.machine, lasts).await,
-            Fault::RebootAgent => self.cut_power(agent, lasts).await,
+            Fault::PowerCut => self.cut_power(&node.machine, Effect::Forget, lasts).await,
+            Fault::RebootAgent => self.cut_power(agent, Effect::Forget, lasts).await,
             Fault::PowerCutAll => {
                 let (slow, after) = (millis(0..200), millis(0..400));
                 let cuts = shuffled.iter().map(async |node| {
                     self.slow_disk(node, slow, after).await;
-                    self.cut_power(&node.machine, millis(20..1_000)).await
+                    // With only half-open connections, the oracle would miss events until they are purged.
+                    self.cut_power(&node.machine, Effect::Cut, millis(20..1_000)).await
                 });
                 join_all(cuts).await.contains(&true)
             }
@@ -208,14 +209,14 @@ impl Injector<'_> {
         was_up
     }
 
-    /// Unlike after a kill, peers are not told that their connections are gone.
-    async fn cut_power(&self, machine: &Machine, lasts: Duration) -> bool {
+    /// Unlike after a kill, peers learn late or never that their connections are gone.
+    async fn cut_power(&self, machine: &Machine, silence: Effect, lasts: Duration) -> bool {
         self.note(&format!("{} loses power for {lasts:?}", machine.name));
         let Cluster { nodes, spare, agents, clients, network, .. } = self.cluster;
         let others = nodes.iter().chain([spare]).map(|node| node.machine.ip);
         let others = others.chain(agents.iter().map(|agent| agent.machine.ip)).chain([clients.ip]);
         let (outgoing, incoming) = others.map(|other| ((machine.ip, other), (other, machine.ip))).unzip();
-        let _silent = network.borrow_mut().impair(outgoing, Effect::Forget);
+        let _silent = network.borrow_mut().impair(outgoing, silence);
         let _deaf = network.borrow_mut().impair(incoming, Effect::Cut);
         let was_up = machine.is_up();
         machine.loses_power.set(true);

@@ -98,8 +98,7 @@ fn focus(run: Run, bug: Bug) -> Run {
     let fault = match bug {
         _ if !run.faults.is_empty() => return run,
         Bug::NoFence => Fault::LateLeader,
-        Bug::AckBeforeFlush | Bug::RejectionBeforeCommit => Fault::PowerCutAll,
-        Bug::WatchSkipsAtCompaction => Fault::Snapshot,
+        Bug::AckBeforeFlush | Bug::RejectionBeforeCommit | Bug::WatchSkipsAtCompaction => Fault::PowerCutAll,
         _ => return run,
     };
     Run { faults: vec![fault], load: run.load.or(Some(Load::Medium)), ..run }

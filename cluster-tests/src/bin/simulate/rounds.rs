@@ -59,11 +59,18 @@ pub async fn run(
         sleep(millis(100..1_000)).await;
         let (leader, spread) = (cluster.leader().await, one_of(&[50, 500, 2_000]));
         let drawn = faults.sample(&mut rand::rng(), random_range(1..=most_at_once));
+        // Short faults repeat while long ones last.
+        let repeat_until = end.min(Instant::now() + Duration::from_secs(one_of(&[0, 5, 10])));
         try_join_all(drawn.map(async |fault| {
             sleep(millis(0..spread)).await;
-            let took_effect = Box::pin(injector.inject(*fault, leader)).await?;
-            *injected.borrow_mut().entry(name_of(fault)).or_default() += u64::from(took_effect);
-            anyhow::Ok(())
+            loop {
+                let took_effect = Box::pin(injector.inject(*fault, leader)).await?;
+                *injected.borrow_mut().entry(name_of(fault)).or_default() += u64::from(took_effect);
+                if Instant::now() >= repeat_until {
+                    return anyhow::Ok(());
+                }
+                sleep(millis(20..1_000)).await;
+            }
         }))
         .await?;
         oracle.remark(&format!("round {round} is healed"));
