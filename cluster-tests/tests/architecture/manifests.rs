@@ -72,7 +72,8 @@ fn only_the_feature_planted_bugs_enables_failpoints() {
     for package in packages() {
         for (feature, enables) in &package.features {
             let plants = enables.iter().any(|other| other.contains("planted"));
-            let allowed = package.name == "sandkeeper" && feature == "planted-bugs";
+            let allowed =
+                matches!(package.name.as_str(), "sandkeeper" | "cluster-tests") && feature == "planted-bugs";
             assert!(!plants || allowed, "the feature {feature} of {} enables failpoints", package.name);
         }
         for dependency in package.dependencies.iter().filter(|found| found.name == "sandkeeper-failpoints") {
