@@ -34,6 +34,8 @@ pub(crate) enum Missing<'a> {
     /// The agent has only virtual machines, and the sandbox has volumes as a container.
     Containers,
     Feature(&'static str),
+    /// The agent has this feature only for its containers, and the sandbox has no image.
+    ImageFor(&'static str),
 }
 
 impl Missing<'_> {
@@ -75,7 +77,14 @@ impl Missing<'_> {
             Self::Feature(name @ (C::BUILDS_AMD64 | C::BUILDS_ARM64)) => {
                 (name, "start an agent with `--runtime oci` on a machine of that architecture")
             }
+            Self::Feature(name @ C::NESTING) => {
+                (name, "start an agent, or `sandkeeper dev`, with `--runtime oci --allow-nesting`")
+            }
+            Self::Feature(name @ C::SHOW_LIMITS) => {
+                (name, "set an image, and use a current agent with `--runtime oci`")
+            }
             Self::Feature(name) => (name, "upgrade the agents"),
+            Self::ImageFor(name) => (name, "set an image, because only containers have it"),
         };
         MissingCapability { name: name.to_owned(), remedy: remedy.to_owned() }
     }
@@ -136,6 +145,10 @@ impl Capabilities {
     pub const BUILDS_ARM64: &str = "builds-arm64";
     /// The agent pulls a moved tag again for a sandbox that asks for it.
     pub const ALWAYS_PULL: &str = "always-pull";
+    /// The agent lets a sandbox that asks for it run containers of its own.
+    pub const NESTING: &str = "nesting";
+    /// The agent shows a sandbox that asks for it its own CPU and memory limits.
+    pub const SHOW_LIMITS: &str = "show-limits";
     /// The agent runs a job in the namespace that has claimed a warm instance.
     pub const CLAIM_NAMESPACE: &str = "claim-namespace";
     /// Every sandbox of the agent is a virtual machine.
@@ -143,6 +156,7 @@ impl Capabilities {
 
     /// The agent runs host programs without isolation, and sandboxes with an image as containers. Its other features
     /// and its networks describe the host programs, so a node that does not know this one never takes them for isolated.
+    /// [`Self::NESTING`] and [`Self::SHOW_LIMITS`] describe only the containers.
     pub const CONTAINERS: &str = "containers";
 
     /// Capabilities with these names.
@@ -189,6 +203,10 @@ impl Capabilities {
     fn offers(&self, feature: &str, shape: &Shape) -> bool {
         const OF_CONTAINERS: [&str; 4] =
             [Capabilities::IMAGES, Capabilities::DISKS, Capabilities::SETUID, Capabilities::EGRESS_RULES];
+        let needs_image = [Self::NESTING, Self::SHOW_LIMITS].contains(&feature);
+        if needs_image && !shape.has_image && self.features.contains(Self::CONTAINERS) {
+            return false;
+        }
         self.features.contains(feature) || (self.adds_container(shape) && OF_CONTAINERS.contains(&feature))
     }
 
@@ -232,7 +250,9 @@ impl Capabilities {
             _ if shape.cluster_image.is_some() && !has(Self::CLUSTER_IMAGES) => {
                 Some(Missing::Feature(Self::CLUSTER_IMAGES))
             }
-            _ => self.missing_for_options(shape).map(Missing::Feature),
+            _ => self.missing_for_options(shape).map(|name| {
+                if self.features.contains(name) { Missing::ImageFor(name) } else { Missing::Feature(name) }
+            }),
         }
     }
 
@@ -240,6 +260,8 @@ impl Capabilities {
     pub fn missing_for_options(&self, shape: &Shape) -> Option<&'static str> {
         let needs = shape.needs?;
         let features = [
+            (needs.nesting.is_some(), Self::NESTING),
+            (needs.show_limits.is_some(), Self::SHOW_LIMITS),
             (needs.always_pull.is_some() && shape.has_image, Self::ALWAYS_PULL),
             (needs.builder.is_some(), Self::BUILD_OPTIONS),
             (needs.build_disk.is_some(), Self::BUILD_DISK),

@@ -110,6 +110,9 @@ impl State {
         let (what, grant) = match needed {
             _ if on_host => ("runs directly on its host", "process"),
             Isolation::RuntimeAndNetwork if on_host_network => ("uses its host's network", "host-network"),
+            _ if template.options().nesting.is_some() && !principal.grants.allows_nesting() => {
+                ("uses nesting", "nesting")
+            }
             _ => return Ok(()),
         };
         let name = &sandbox.spec.name;

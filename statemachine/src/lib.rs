@@ -101,12 +101,11 @@ pub use placement::{Shortage, VolumeShortage};
 pub use pressure::Pressure;
 pub use rejection::Rejection;
 pub use resources::{Capacity, Resources};
-pub use runtime_class::RUNTIME_CLASS_LABEL;
 /// The earlier name of [`SharedSpec`].
 pub use shared_spec::SharedSpec as Template;
 pub use shared_spec::{RunLimit, Shape, SharedSpec, TemplateOrigin, TemplateStart};
 pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
-pub use spec::{FailurePolicy, Mode, SandboxSpec};
+pub use spec::{FailurePolicy, Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, FleetCapacity,

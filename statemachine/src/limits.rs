@@ -8,11 +8,12 @@ use smol_str::SmolStr;
 use crate::agent_spec::AgentSpec;
 use crate::command::CreateSandbox;
 use crate::egress::{EgressRules, is_network};
+use crate::job::JobNeeds;
 use crate::lifecycle::{Check, Lifecycle};
 use crate::network::{Network, NetworkMode, PortRange};
 use crate::options::SandboxOptions;
 use crate::shared_spec::SharedSpec;
-use crate::spec::SandboxSpec;
+use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
 
 /// The most environment variables of a sandbox.
@@ -340,6 +341,29 @@ impl Checker {
         }
     }
 
+    /// Rejects what cannot be combined with nesting.
+    fn nesting(&mut self, create: &CreateSandbox) {
+        let spec = &create.spec.template;
+        if spec.options().nesting.is_none() {
+            return;
+        }
+        let class = spec.runtime_class.as_deref().or_else(|| create.labels.get(RUNTIME_CLASS_LABEL));
+        for (conflicts, description) in [
+            (
+                spec.network.mode == Some(NetworkMode::Host),
+                "cannot be combined with network HOST; choose network BRIDGE",
+            ),
+            (class == Some("gvisor"), "is not supported with gVisor; choose the runtime class runc or qemu"),
+            (spec.build.is_some(), "cannot be set for a build"),
+            (
+                spec.job_needs == Some(JobNeeds::Cases),
+                "cannot be set for a job with cases or a compiler, or for its template",
+            ),
+        ] {
+            self.require(!conflicts, "options.nesting", description);
+        }
+    }
+
     fn expiry_policy(&mut self, policy: &crate::options::ExpiryPolicy) {
         let times = [
             ("options.paused_retention", policy.paused_retention),
@@ -415,6 +439,7 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     check.arguments("args", "including command", (MAX_ARGS, MAX_ARG_BYTES), args);
     check.at_most("image", "bytes", spec.template.image.len() as u64, MAX_TEXT_BYTES as u64);
     check.working_dir(&spec.template.working_dir);
+    check.nesting(create);
     check.at_most("exposed_ports", "ports", spec.template.ports.len() as u64, MAX_PORTS as u64);
     check.require(!spec.template.ports.contains(&0), "exposed_ports", "a port must be 1 to 65535");
     let mut ports = spec.template.ports.clone();

@@ -32,6 +32,12 @@ pub struct SandboxOptions {
     /// The most disk space of the build that it runs, from the quota of its namespace.
     #[serde(with = "tags::BuildDisk")]
     pub build_disk_bytes: Option<u64>,
+    /// It can run containers and sandboxes of its own.
+    #[serde(with = "tags::Nesting")]
+    pub nesting: Option<()>,
+    /// Its programs see its CPU and memory limits as the size of the machine.
+    #[serde(with = "tags::ShowLimits")]
+    pub show_limits: Option<()>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
@@ -106,6 +112,10 @@ pub struct OptionNeeds {
     pub(crate) builder: Option<BuilderNeeds>,
     #[serde(with = "tags::BuildDisk")]
     pub(crate) build_disk: Option<()>,
+    #[serde(with = "tags::Nesting")]
+    pub(crate) nesting: Option<()>,
+    #[serde(with = "tags::ShowLimits")]
+    pub(crate) show_limits: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -121,6 +131,8 @@ impl SandboxOptions {
         always_pull: None,
         builder: None,
         build_disk_bytes: None,
+        nesting: None,
+        show_limits: None,
         egress: None,
         idle: None,
     };
@@ -136,6 +148,8 @@ impl SandboxOptions {
             always_pull: self.always_pull.or(inherited.always_pull),
             builder: self.builder,
             build_disk_bytes: self.build_disk_bytes,
+            nesting: self.nesting.or(inherited.nesting),
+            show_limits: self.show_limits.or(inherited.show_limits),
             egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
         };
@@ -206,7 +220,7 @@ impl SandboxOptions {
         let (egress, idle) = (self.controls_egress(), self.idle.map(|idle| idle.action));
         let egress_names = self.egress_options.as_ref().map(drop);
         let freeze = self.on_expiry.filter(|policy| policy.action == IdleAction::Suspend).map(drop);
-        let Self { always_pull, builder, .. } = *self;
+        let Self { always_pull, builder, nesting, show_limits, .. } = *self;
         Some(OptionNeeds {
             setuid: self.allow_setuid,
             freeze,
@@ -214,6 +228,8 @@ impl SandboxOptions {
             always_pull,
             builder,
             build_disk: self.build_disk_bytes.map(drop),
+            nesting,
+            show_limits,
             egress,
             idle,
         })

@@ -4,13 +4,10 @@
 //! cluster is upgraded, and relabelling changes nothing.
 
 use crate::rejection::Rejection;
-use crate::spec::SandboxSpec;
+use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::{Hashed, Sandbox, State};
 use crate::text_map::Labels;
 use crate::version::TAGGED_FIELDS_SINCE;
-
-/// The label that sets the runtime class of a new sandbox with an image, and that carries the class to agents.
-pub const RUNTIME_CLASS_LABEL: &str = "runtime-class";
 
 /// The spec with the class that its labels name, if they name one. The label means nothing without an image.
 fn with_labelled_class(spec: &SandboxSpec, labels: &Labels) -> Option<SandboxSpec> {

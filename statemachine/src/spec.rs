@@ -8,6 +8,9 @@ use crate::ids::{RequestId, SandboxName};
 use crate::lifecycle::{Check, Lifecycle};
 use crate::shared_spec::SharedSpec;
 
+/// The label that sets the runtime class of a new sandbox with an image, and that carries the class to agents.
+pub const RUNTIME_CLASS_LABEL: &str = "runtime-class";
+
 /// When a create returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Mode {

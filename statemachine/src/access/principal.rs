@@ -6,6 +6,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::encoding::tags;
 use crate::ids::{Digest, Label, Timestamp};
 
 /// What a principal may do. Variants are append-only.
@@ -52,20 +53,23 @@ impl Role {
     }
 }
 
-/// Rights that amount to root on an agent's machine.
+/// Rights that weaken the isolation from an agent's machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grants {
     /// Sandboxes may share the host's network.
     pub host_network: bool,
     /// Sandboxes may choose their host ports.
     pub host_ports: bool,
-    /// Sandboxes may run programs directly on the host. This includes `host_network`.
+    /// Sandboxes may run containers of their own.
+    #[serde(with = "tags::Nesting")]
+    pub nesting: Option<()>,
+    /// Sandboxes may run programs directly on the host. This includes `host_network` and `nesting`.
     pub process: bool,
 }
 
 impl Grants {
-    /// An admin's grants.
-    pub const ALL: Self = Self { host_network: true, host_ports: true, process: true };
+    /// An admin's grants. `nesting` is only implied, so that every cluster version can store and forward them.
+    pub const ALL: Self = Self { host_network: true, host_ports: true, nesting: None, process: true };
 
     /// How sandboxes that are created with these grants must be isolated.
     pub fn isolation(self) -> Option<Isolation> {
@@ -76,9 +80,11 @@ impl Grants {
     /// The grants that both `self` and `limit` give.
     #[must_use]
     pub fn limited_to(self, limit: Self) -> Self {
+        let may_nest = self.allows_nesting() && limit.allows_nesting();
         Self {
             host_network: self.allows_host_network() && limit.allows_host_network(),
             host_ports: self.host_ports && limit.host_ports,
+            nesting: self.nesting.or(limit.nesting).filter(|()| may_nest),
             process: self.process && limit.process,
         }
     }
@@ -87,6 +93,7 @@ impl Grants {
     pub(crate) fn includes(self, other: Self) -> bool {
         (self.allows_host_network() || !other.host_network)
             && (self.host_ports || !other.host_ports)
+            && (self.allows_nesting() || other.nesting.is_none())
             && (self.process || !other.process)
     }
 
@@ -94,10 +101,18 @@ impl Grants {
         self.host_network || self.process
     }
 
+    pub(crate) fn allows_nesting(self) -> bool {
+        self.nesting.is_some() || self.process
+    }
+
     /// The names of the grants, as the command line takes them.
     pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
-        let all =
-            [(self.host_network, "host-network"), (self.host_ports, "host-ports"), (self.process, "process")];
+        let all = [
+            (self.host_network, "host-network"),
+            (self.host_ports, "host-ports"),
+            (self.process, "process"),
+            (self.nesting.is_some(), "nesting"),
+        ];
         all.into_iter().filter_map(|(has, name)| has.then_some(name))
     }
 }

@@ -128,6 +128,10 @@ pub(crate) type Builder = Tag<17, 51>;
 pub(crate) type Pressure = Tag<17, 70>;
 /// [`crate::SandboxRules::max_build_disk_bytes`] and [`crate::SandboxOptions::build_disk_bytes`].
 pub(crate) type BuildDisk = Tag<17, 71>;
+/// [`crate::SandboxOptions::nesting`] and [`crate::Grants::nesting`].
+pub(crate) type Nesting = Tag<17, 90>;
+/// [`crate::SandboxOptions::show_limits`].
+pub(crate) type ShowLimits = Tag<17, 91>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

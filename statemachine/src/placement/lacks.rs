@@ -49,6 +49,7 @@ pub(crate) fn lacks(
                     .to_owned()
             }
             Missing::Feature(name) => format!("it lacks the capability {name:?}"),
+            Missing::ImageFor(name) => format!("its capability {name:?} requires an image"),
         }
     }));
     if let Some(memory) = volumes::incompatible_memory(state, agent, shape) {

@@ -19,9 +19,10 @@ pub(crate) fn network_on(agent: &Agent, shape: &Shape) -> Option<NetworkMode> {
     const OF_CONTAINERS: &[NetworkMode] = &[NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None];
     let is_container = agent.spec.effective_capabilities().adds_container(shape);
     let offered = if is_container { OF_CONTAINERS } else { &agent.spec.networks[..] };
+    let nests = shape.needs.is_some_and(|needs| needs.nesting.is_some());
     match shape.network.mode {
         Some(mode) => offered.iter().copied().find(|offer| *offer == mode),
-        None if shape.isolation == Some(Isolation::RuntimeAndNetwork) => {
+        None if nests || shape.isolation == Some(Isolation::RuntimeAndNetwork) => {
             offered.iter().copied().find(|offer| *offer != NetworkMode::Host)
         }
         None => offered.first().copied(),

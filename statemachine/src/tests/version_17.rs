@@ -63,3 +63,11 @@ fn a_queue_timeout_and_a_shortage_keep_their_bytes() {
     let shortage = Shortage { under_pressure: Some(2), held: Some(()), ..Shortage::default() };
     assert_tail(&shortage, "ff114602 00000000 ff1152 0000000000");
 }
+
+#[test]
+fn nesting_and_shown_limits_keep_their_bytes() {
+    let options = SandboxOptions { nesting: Some(()), show_limits: Some(()), ..SandboxOptions::default() };
+    assert_tail(&options, "ff115a ff115b 00 00");
+    assert_tail(&Grants { nesting: Some(()), ..Grants::default() }, "00 00 ff115a 00");
+    assert_eq!(encoding::encode(&Grants::ALL.limited_to(Grants::ALL)), [1, 1, 1]);
+}

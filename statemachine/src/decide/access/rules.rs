@@ -9,9 +9,8 @@ use crate::ids::{Label, Timestamp};
 use crate::job::JobNeeds;
 use crate::limits::{MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, Violation};
 use crate::rejection::Rejection;
-use crate::runtime_class::RUNTIME_CLASS_LABEL;
 use crate::shared_spec::RunLimit;
-use crate::spec::SandboxSpec;
+use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::Sandbox;
 use crate::volume::{MAX_VOLUME_BYTES, MIN_VOLUME_BYTES, OwnedVolume, VolumeKind};
 

@@ -13,8 +13,7 @@ use crate::event::{EnvChange, EventKind};
 use crate::ids::SandboxName;
 use crate::limits::Violation;
 use crate::rejection::Rejection;
-use crate::runtime_class::RUNTIME_CLASS_LABEL;
-use crate::spec::{Mode, SandboxSpec};
+use crate::spec::{Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::{FORK_REASON, Phase, Sandbox};
 use crate::volume::{
     Fork, ForkMemory, HOME_PATH, MAX_MOUNTS, Mount, VolumeEvent, VolumeKind, VolumeName, VolumeRequests,

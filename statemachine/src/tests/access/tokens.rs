@@ -74,6 +74,7 @@ fn events_record_the_principal_and_whom_a_gateway_acts_for() {
         Grants { host_network: true, ..none },
         Grants { host_ports: true, ..none },
         Grants { process: true, ..none },
+        Grants { nesting: Some(()), ..none },
     ] {
         let with_more_grants = Principal { grants, ..acting.clone() };
         assert_eq!(world.denied(&with_more_grants, create_in("a/y")), "UNAUTHENTICATED");

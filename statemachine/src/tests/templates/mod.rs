@@ -6,6 +6,7 @@ mod egress;
 mod expiry;
 mod golden;
 mod jobs;
+mod nesting;
 mod pools;
 mod properties;
 mod rollouts;
