@@ -41,3 +41,5 @@ pub const BUILD_DISK: u64 = 17;
 pub const DEFAULT_POLICY: u64 = 17;
 /// The rotation of the secrets key and of the interception authority.
 pub const KEY_ROTATION: u64 = 17;
+/// The grant `nesting`, and the options `nesting` and `show_limits`.
+pub const NESTING: u64 = 17;

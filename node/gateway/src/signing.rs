@@ -11,7 +11,8 @@ use sandkeeper_client::v1;
 use sandkeeper_pki::gateway_token::{Claims, SANDBOX_PREFIX, grant_bits};
 
 /// The position of a grant is its bit in [`Issuer`]. Issued tokens depend on it.
-const GRANTS: [v1::Grant; 3] = [v1::Grant::HostNetwork, v1::Grant::HostPorts, v1::Grant::Process];
+const GRANTS: [v1::Grant; 4] =
+    [v1::Grant::HostNetwork, v1::Grant::HostPorts, v1::Grant::Process, v1::Grant::Nesting];
 /// The length of an encoded MAC.
 const TAG_CHARS: usize = 43;
 
@@ -24,8 +25,9 @@ pub(crate) struct Issuer {
 }
 
 impl Issuer {
-    /// Leaves the gateway all of its own grants, and depends on no token.
-    pub(crate) const GATEWAY: Self = Self { grants: (1 << GRANTS.len()) - 1, token_id: String::new() };
+    /// Leaves the gateway all of its own grants, and depends on no token. It omits `nesting`, which `process` includes and
+    /// older control nodes reject.
+    pub(crate) const GATEWAY: Self = Self { grants: 0b0111, token_id: String::new() };
 
     pub(crate) fn new(token_id: &str, grants: &[i32]) -> Self {
         Self { grants: grant_bits(grants), token_id: token_id.to_owned() }
@@ -33,7 +35,7 @@ impl Issuer {
 
     /// One issuer for each set of grants. A token does not name its grants, so a check tries them all.
     pub(crate) fn candidates(token_id: &str) -> impl Iterator<Item = Self> {
-        (0..=Self::GATEWAY.grants).map(move |grants| Self { grants, token_id: token_id.to_owned() })
+        (0..(1_u8 << GRANTS.len())).map(move |grants| Self { grants, token_id: token_id.to_owned() })
     }
 
     pub(crate) fn token_id(&self) -> Option<&str> {
@@ -149,7 +151,7 @@ mod tests {
     #[test]
     fn a_token_has_the_grants_of_its_caller() {
         let key = SigningKey::from_secret(b"one");
-        for held in [&GRANTS[..0], &GRANTS[..1], &GRANTS[1..2], &GRANTS[2..], &GRANTS[..]] {
+        for held in [&GRANTS[..0], &GRANTS[..1], &GRANTS[1..2], &GRANTS[2..], &GRANTS[3..], &GRANTS[..]] {
             let grants: Vec<_> = held.iter().copied().map(i32::from).collect();
             let token = key.sign(Purpose::Volume, "a", &Issuer::new("00ff", &grants));
             let verified = key.verify(Purpose::Volume, "a", &token).unwrap();

@@ -18,14 +18,14 @@ pub struct Claims<'a> {
 
 /// Encodes values of the API's `Grant`. Issued tokens depend on it.
 pub fn grant_bits(grants: &[i32]) -> u8 {
-    (1..=3).filter(|grant| grants.contains(grant)).map(|grant| 1_u8 << (grant - 1)).sum()
+    (1..=4).filter(|grant| grants.contains(grant)).map(|grant| 1_u8 << (grant - 1)).sum()
 }
 
 impl<'a> Claims<'a> {
     /// Access to `subject` for the caller with these [`grant_bits`] and this ID of a cluster token.
     pub fn new(prefix: &'a str, grants: u8, token_id: &'a str, subject: &str) -> Self {
-        // The grants are one digit, and no signed ID or subject has a colon, so a message has only one reading.
-        Self { prefix, token_id, message: format!("{prefix}{grants}{token_id}:{subject}") }
+        // The grants are one hex digit, and no signed ID or subject has a colon, so a message has only one reading.
+        Self { prefix, token_id, message: format!("{prefix}{grants:x}{token_id}:{subject}") }
     }
 
     /// The token, which is always the same.

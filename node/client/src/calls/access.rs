@@ -5,7 +5,7 @@ use sandkeeper_proto::v1;
 use super::change;
 use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
-use crate::versions::{BUILD_DISK, STOP_ON_EXPIRY, TEAMS};
+use crate::versions::{BUILD_DISK, NESTING, STOP_ON_EXPIRY, TEAMS};
 
 /// A mutation without a request ID that has the same effect when it is repeated.
 pub(super) const IDEMPOTENT: Kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
@@ -23,6 +23,9 @@ impl Client {
         &self,
         mut request: v1::CreateTokenRequest,
     ) -> Result<v1::CreateTokenResponse, ClientError> {
+        if request.grants.contains(&i32::from(v1::Grant::Nesting)) {
+            self.require_version(NESTING, "the grant `nesting`").await?;
+        }
         if request.entropy.is_empty() {
             request.entropy = rand::random::<[u8; 32]>().to_vec();
         }

@@ -46,6 +46,8 @@ async fn no_create_with_a_newer_field_is_sent() {
         (10, with(|create| create.no_memory_snapshot = true)),
         (14, with(|create| create.egress = Some(v1::Egress { allow: vec!["pypi.org".into()] }))),
         (14, with(|create| create.options.get_or_insert_default().egress_intercept = true)),
+        (17, with(|create| create.options.get_or_insert_default().nesting = true)),
+        (17, with(|create| create.options.get_or_insert_default().show_limits = true)),
     ] {
         assert_needs(version, client.create(create.clone()).await);
         let creates = vec![with(|_| {}), create.clone()];
@@ -68,6 +70,8 @@ async fn no_other_request_with_a_newer_field_is_sent() {
     let mut update = v1::UpdateSandboxRequest::default();
     update.update_mask.get_or_insert_default().paths.push("egress_deny".into());
     assert_needs(14, client.update(update).await);
+    let token = v1::CreateTokenRequest { grants: vec![v1::Grant::Nesting.into()], ..Default::default() };
+    assert_needs(17, client.create_token(token).await);
     assert_needs(14, client.set_secret(v1::SetSecretRequest::default()).await);
     assert_needs(14, client.set_egress_policy(v1::SetEgressPolicyRequest::default()).await);
     let filter = v1::EventFilter { volume: "data".into(), ..Default::default() };

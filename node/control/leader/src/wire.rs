@@ -106,6 +106,8 @@ pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>>
         egress_headers: egress.headers.iter().map(|header| header.rule.clone()).collect(),
         egress_intercept: egress.intercept,
         always_pull: options.always_pull.is_some(),
+        nesting: options.nesting.is_some(),
+        show_limits: options.show_limits.is_some(),
     };
     (wire != v1::SandboxOptions::default()).then(|| Box::new(wire))
 }

@@ -104,6 +104,10 @@ fn host_access(me: &v1::WhoAmIResponse) -> Option<&'static str> {
     } else if me.role() == v1::Role::Admin {
         Some("the role `admin` allows every call")
     } else {
-        (!me.grants.is_empty()).then_some("the token has a grant for an agent's host")
+        // A sandbox with nesting is still isolated.
+        me.grants
+            .iter()
+            .any(|grant| *grant != i32::from(v1::Grant::Nesting))
+            .then_some("the token has a grant for an agent's host")
     }
 }

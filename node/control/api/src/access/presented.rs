@@ -114,8 +114,9 @@ fn grants(value: &[u8]) -> Result<Grants, Rejection> {
             b"host-network" => grants.host_network = true,
             b"host-ports" => grants.host_ports = true,
             b"process" => grants.process = true,
+            b"nesting" => grants.nesting = Some(()),
             _ => {
-                let rule = "must be `none`, or any of `host-network`, `host-ports` and `process`, separated by commas";
+                let rule = "must be `none`, or any of `host-network`, `host-ports`, `nesting` and `process`, separated by commas";
                 return Err(Rejection::invalid(ACTING_GRANTS_KEY, rule));
             }
         }

@@ -26,6 +26,12 @@ pub struct LifecycleArgs {
     /// Let setuid programs such as sudo gain privileges (containers only)
     #[arg(long)]
     allow_setuid: bool,
+    /// Let the sandbox run Docker, podman, bubblewrap and FUSE; needs an image, and an agent with --allow-nesting
+    #[arg(long)]
+    nesting: bool,
+    /// Make nproc, free and /proc/meminfo show the sandbox's CPU and memory limits; needs an image
+    #[arg(long)]
+    show_limits: bool,
     /// Mount the root file system read-only (containers only)
     #[arg(long = "read-only")]
     read_only: bool,
@@ -151,6 +157,8 @@ impl LifecycleArgs {
             egress_headers: Vec::new(),
             egress_intercept: false,
             always_pull: self.always_pull,
+            nesting: self.nesting,
+            show_limits: self.show_limits,
         };
         request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));
         Ok(())

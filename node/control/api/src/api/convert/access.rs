@@ -35,6 +35,7 @@ pub(crate) fn grants(grants: Grants) -> Vec<i32> {
         (grants.host_network, v1::Grant::HostNetwork),
         (grants.host_ports, v1::Grant::HostPorts),
         (grants.process, v1::Grant::Process),
+        (grants.nesting.is_some(), v1::Grant::Nesting),
     ];
     all.into_iter().filter_map(|(has, grant)| has.then_some(grant.into())).collect()
 }
@@ -81,6 +82,7 @@ pub(crate) fn new_token(wire: &v1::CreateTokenRequest) -> Result<NewToken, Rejec
             Ok(v1::Grant::HostNetwork) => grants.host_network = true,
             Ok(v1::Grant::HostPorts) => grants.host_ports = true,
             Ok(v1::Grant::Process) => grants.process = true,
+            Ok(v1::Grant::Nesting) => grants.nesting = Some(()),
             Ok(v1::Grant::Unspecified) | Err(_) => fields.refuse("grants", "must contain only valid grants"),
         }
     }

@@ -178,6 +178,8 @@ fn sandbox(fields: &mut Fields, mut wire: v1::CreateSandboxRequest, id: Uuid) ->
         "options.always_pull",
         "does not apply to a build; set recipe.options.pull",
     );
+    let shows_limits = create.spec.template.options().show_limits.is_some();
+    own.require(!shows_limits, "options.show_limits", "cannot be set for a build");
     own.require(create.wait <= Some(HOUR), "capacity_timeout", "must be at most 1 hour");
     fields.take_in("sandbox.", own);
     create

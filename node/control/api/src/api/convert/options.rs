@@ -23,6 +23,8 @@ pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) ->
     });
     options.edit_egress(|egress| egress.intercept |= newer.is_some_and(|wire| wire.egress_intercept));
     options.always_pull = newer.filter(|wire| wire.always_pull).map(drop);
+    options.nesting = newer.filter(|wire| wire.nesting).map(drop);
+    options.show_limits = newer.filter(|wire| wire.show_limits).map(drop);
     options.idle = wire.idle.and_then(|idle| idle_policy(fields, idle));
     let ttl = match &wire.expiry {
         Some(v1::create_sandbox_request::Expiry::Ttl(ttl)) => nanos_of(ttl).filter(|ttl| *ttl > 0),
@@ -48,6 +50,8 @@ pub(super) fn expiry_policy(
         egress_headers: _,
         egress_intercept: _,
         always_pull: _,
+        nesting: _,
+        show_limits: _,
     } = *wire;
     let action = match fields.enum_value("options.on_expiry", on_expiry)? {
         v1::ExpiryAction::Suspend => IdleAction::Suspend,

@@ -33,7 +33,7 @@ pub struct CreateArgs {
     /// Lifetime of the token [default: it never expires]
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     ttl: Option<Duration>,
-    /// Allow something that amounts to root on an agent's machine; repeatable. Admins have all grants
+    /// Allow something that weakens the isolation from an agent's machine; repeatable. Admins have all grants
     #[arg(long = "grant", value_name = "GRANT", value_enum, value_delimiter = ',')]
     grants: Vec<Grant>,
     /// Print the secret as `e2b_` and hexadecimal digits, which E2B's older SDKs demand. It works wherever a token does
@@ -61,8 +61,10 @@ enum Grant {
     HostNetwork,
     /// Choose host ports
     HostPorts,
-    /// Run on agents with the process runtime; includes host-network
+    /// Run on agents with the process runtime; includes host-network and nesting
     Process,
+    /// Create and enter sandboxes with --nesting
+    Nesting,
 }
 
 /// Creates the token, and prints its secret.
@@ -115,6 +117,7 @@ fn request(args: CreateArgs, globals: &Globals) -> Result<v1::CreateTokenRequest
         Grant::HostNetwork => v1::Grant::HostNetwork,
         Grant::HostPorts => v1::Grant::HostPorts,
         Grant::Process => v1::Grant::Process,
+        Grant::Nesting => v1::Grant::Nesting,
     };
     Ok(v1::CreateTokenRequest {
         name: args.name,

@@ -50,7 +50,7 @@ pub(super) fn full_spec() -> v1::CreateSandboxRequest {
         start_timeout: time,
         termination_grace: time,
         read_only_root: true,
-        runtime_class: "gvisor".into(),
+        runtime_class: "kata".into(),
         home: Some(v1::OwnedVolume { size_bytes: 1 << 30, ..Default::default() }),
         no_init: true,
         allow_setuid: true,
@@ -59,6 +59,8 @@ pub(super) fn full_spec() -> v1::CreateSandboxRequest {
             egress_deny: vec!["test.pypi.org".into()],
             egress_headers: vec!["upload.pypi.org=Authorization: Basic abc".into()],
             egress_intercept: true,
+            nesting: true,
+            show_limits: true,
             ..Default::default()
         })),
         idle: Some(v1::IdlePolicy { timeout: time, action: v1::IdleAction::Stop.into() }),
