@@ -63,10 +63,7 @@ pub(super) fn find(
             .signing_key
             .as_ref()
             .filter(|_| is_other && state.token_state(token, wall()) == TokenState::Active)?;
-        Some((
-            hmac::Key::new(hmac::HMAC_SHA256, &secrets.open_signing_key(sealed).ok()?),
-            access::grants(token.grants()),
-        ))
+        Some((hmac::Key::new(hmac::HMAC_SHA256, &secrets.open_signing_key(sealed).ok()?), token.grants()))
     };
     let keys: Vec<_> = state.tokens().filter_map(key_of).collect();
     if keys.is_empty() || url.after.len() > MAX_AFTER_BYTES {
@@ -93,8 +90,9 @@ pub(super) fn find(
     candidates.take(MAX_CANDIDATES / keys.len()).find_map(|(sandbox_id, caller)| {
         let claims = Claims::new(SANDBOX_PREFIX, grant_bits(&caller.grants), &caller.token_id, sandbox_id);
         let (_, of_gateway) = keys.iter().find(|(key, _)| matches(&claims.sign(key)))?;
-        let mut token = caller.clone();
-        token.grants.retain(|grant| of_gateway.contains(grant));
+        let of_caller = state.token_with_id(caller.token_id.parse().ok()?)?.grants();
+        let token =
+            v1::SandboxToken { grants: access::grants(of_caller.limited_to(*of_gateway)), ..caller.clone() };
         Some(v1::FindUrlSignerResponse { header: None, sandbox_id: sandbox_id.clone(), token: Some(token) })
     })
 }
