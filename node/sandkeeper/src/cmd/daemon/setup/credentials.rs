@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context as _, Result, anyhow, ensure};
 use ring::hmac;
 use sandkeeper_agent::SYSTEM_BUNDLES;
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::{Client, v1, versions};
 use sandkeeper_enrolment::{Enrolment, EnrolmentError, TokenSource};
 use sandkeeper_pki::{
     Authority, CertificateInfo, Identity, Kind, Profile, certificates_from_pem, files, fingerprint,
@@ -184,6 +184,7 @@ impl Issuer {
         let request = v1::CreateTokenRequest {
             name: format!("gateway-{}", choices.name),
             role: v1::Role::Gateway.into(),
+            grants: token_grants(admin).await?,
             ..Default::default()
         };
         let old = fs::read_to_string(dir.join(GATEWAY_TOKEN)).unwrap_or_default();
@@ -218,4 +219,9 @@ impl Issuer {
         }
         Ok(())
     }
+}
+
+/// The grants of the gateway's token and of the API key. `nesting` has no effect until an agent allows it.
+pub async fn token_grants(admin: &Client) -> Result<Vec<i32>, CliError> {
+    Ok(if admin.has_version(versions::NESTING).await? { vec![v1::Grant::Nesting.into()] } else { Vec::new() })
 }

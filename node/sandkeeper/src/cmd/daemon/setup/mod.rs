@@ -177,6 +177,7 @@ async fn write_client_env(choices: &Choices, admin: &Client) -> Result<(), CliEr
         name: format!("api-key-{}", choices.name),
         role: v1::Role::User.into(),
         namespace: "default".to_owned(),
+        grants: credentials::token_grants(admin).await?,
         ..Default::default()
     };
     let api_key = kept_token(admin, Path::new(ADMIN), API_KEY, request).await?;
