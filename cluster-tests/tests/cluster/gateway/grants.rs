@@ -9,12 +9,13 @@ use super::harness::{Gateways, Scripts};
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gateway_can_give_up_grants_but_not_gain_any() {
     let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
-    // It has the grant `process`, which includes `host-network`.
+    // It has the grant `process`, which includes `host-network` and `nesting`.
     let gateway = cluster.client_with_token(&cluster.create_token("edge", v1::Role::Gateway, "").await);
     let acting = gateway.acting_for("team", "bob").unwrap();
     for (asked, kept) in [
         (vec![], vec![]),
         (vec![Grant::HostPorts], vec![]),
+        (vec![Grant::Nesting], vec![Grant::Nesting]),
         (vec![Grant::HostNetwork], vec![Grant::HostNetwork]),
         (vec![Grant::HostPorts, Grant::Process], vec![Grant::HostNetwork, Grant::Process]),
     ] {

@@ -1,4 +1,4 @@
-//! Host networking, fixed host ports and `process` agents need their grants.
+//! Host networking, fixed host ports, nesting and `process` agents need their grants.
 
 use std::fmt::Debug;
 
@@ -89,4 +89,13 @@ async fn access_to_the_host_needs_a_grant() {
     needs("host-ports", plain.create(fixed.clone()).await);
     needs("host-ports", network.create(fixed.clone()).await);
     assert_eq!(runs(&cluster, &ports, fixed).await.host_ports[&80], 8080);
+
+    let nesting = cluster.client_with_token(&user_token(&cluster, "nesting", &[v1::Grant::Nesting]).await);
+    let mut nested = container("nested");
+    nested.options.get_or_insert_default().nesting = true;
+    needs("nesting", network.create(nested.clone()).await);
+    nested.pool_ref = "without-agents".into();
+    for granted in [&nesting, &process] {
+        assert_eq!(granted.create(nested.clone()).await.unwrap_err().reason(), Some("NO_CAPACITY"));
+    }
 }
