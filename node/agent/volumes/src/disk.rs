@@ -10,6 +10,7 @@ use sandkeeper_store::{Checked, CheckpointRef, Label, Target, Verifier};
 
 use crate::error::MountError;
 use crate::host::Host;
+use crate::image_id::{image_id, image_of};
 use crate::plan::Running;
 use crate::record::reference;
 use crate::step::{Download, Fault, Outcome, Repair, Step, Upload};
@@ -51,8 +52,9 @@ async fn upload(
         upload
     } else {
         let (parent, snapshot) = (step.purpose.parent.clone(), path.to_owned());
-        let changed =
-            blocking(host, move |host| Ok(parent.and_then(|parent| host.changes(&parent.digest, &snapshot))));
+        let changed = blocking(host, move |host| {
+            Ok(parent.and_then(|parent| host.changes(&image_id(&parent), &snapshot)))
+        });
         let upload = sandkeeper_store::Upload::new(target, path, step.purpose.parent.clone())
             .with_label(step.label()?);
         let upload = if step.purpose.is_repair() { upload.reading_parent() } else { upload };
@@ -83,8 +85,8 @@ async fn upload(
         upload_ms = began.elapsed().as_millis() as u64,
         "uploaded a checkpoint"
     );
-    let (digest, snapshot) = (checkpoint.digest.clone(), path.to_owned());
-    let kept = blocking(host, move |host| host.keep(&snapshot, &digest)).await;
+    let (image, snapshot) = (image_of(&checkpoint), path.to_owned());
+    let kept = blocking(host, move |host| host.keep(&snapshot, &image)).await;
     if let Err(error) = &kept {
         tracing::warn!(volume = step.record.name, "cannot cache the checkpoint: {error:#}");
     }
@@ -224,6 +226,6 @@ async fn download(
         }
         downloaded => drop(downloaded?),
     }
-    blocking(host, move |host| host.keep(file.path(), &checkpoint.digest)).await?;
+    blocking(host, move |host| host.keep(file.path(), &image_id(&checkpoint))).await?;
     Ok(Outcome::Done)
 }

@@ -15,6 +15,7 @@ mod disk;
 mod error;
 mod guest_sync;
 mod host;
+mod image_id;
 mod lineage;
 mod manager;
 mod plan;

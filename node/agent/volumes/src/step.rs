@@ -9,6 +9,7 @@ use sandkeeper_store::CheckpointRef;
 use uuid::Uuid;
 
 use crate::error::MountError;
+use crate::image_id::image_id;
 use crate::record::Record;
 use crate::temp_file::TempFile;
 
@@ -26,7 +27,7 @@ pub struct Mounted {
 }
 
 /// A unit of work. A *copy* is a writable image of a volume. A *checkpoint image* is a read-only image with the
-/// data of a checkpoint, and is identified by the checkpoint's digest.
+/// data of a checkpoint, and is identified by an [`image_id`].
 #[derive(Clone, Debug)]
 pub(crate) enum Step {
     /// Makes the image directory available.
@@ -51,6 +52,8 @@ pub(crate) enum Step {
     Prepare(String),
     /// Deletes a checkpoint image.
     Evict(String),
+    /// Renames checkpoint images from their digests, by which release 0.2.0 names them, to their ids.
+    Rename(Vec<(String, String)>),
 }
 
 /// Where the data of a new copy comes from.
@@ -166,7 +169,7 @@ impl Verify {
 pub(crate) struct Repair {
     pub order: RepairOrder,
     pub checkpoint: Checkpoint,
-    /// The digests of the checkpoint images that may have its blocks.
+    /// The ids of the checkpoint images that may have its blocks.
     pub images: Vec<String>,
     /// The copies that may have its blocks.
     pub copies: Vec<Record>,
@@ -176,7 +179,7 @@ pub(crate) struct Repair {
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Done,
-    /// The digests of the checkpoint images.
+    /// The ids of the checkpoint images.
     Opened(Vec<String>),
     Measured {
         /// The bytes that must be freed to restore the disk's reserve.
@@ -239,6 +242,7 @@ impl From<anyhow::Error> for Fault {
 pub(crate) enum Key {
     Open,
     Close,
+    Rename,
     Measure,
     Attach(String),
     Unmount(Uuid),
@@ -285,6 +289,7 @@ impl Step {
         match self {
             Self::Open => Key::Open,
             Self::Close => Key::Close,
+            Self::Rename(_) => Key::Rename,
             Self::Measure(_) => Key::Measure,
             Self::Create(record, _) | Self::Mount(record) => Key::Attach(record.volume_id.clone()),
             Self::Unmount(record) => Key::Unmount(record.copy_id),
@@ -292,19 +297,19 @@ impl Step {
             Self::Remove(record) => Key::Remove(record.copy_id),
             Self::Capture(capture) => Key::Capture(capture.record.copy_id),
             Self::Upload(upload) => Key::Upload(upload.record.copy_id),
-            Self::Download(download) => Key::Download(download.checkpoint.digest.clone()),
+            Self::Download(download) => Key::Download(image_id(&download.checkpoint)),
             Self::Verify(verify) => Key::Verify(verify.id()),
             Self::Repair(repair) => {
                 Key::Repair(repair.order.repair_id.clone(), repair.checkpoint.digest.clone())
             }
-            Self::Prepare(digest) => Key::Prepare(digest.clone()),
-            Self::Evict(digest) => Key::Evict(digest.clone()),
+            Self::Prepare(image) => Key::Prepare(image.clone()),
+            Self::Evict(image) => Key::Evict(image.clone()),
         }
     }
 
     pub(crate) fn lane(&self) -> Lane {
         match self {
-            Self::Open | Self::Close => Lane::Storage,
+            Self::Open | Self::Close | Self::Rename(_) => Lane::Storage,
             Self::Measure(_) => Lane::Measure,
             Self::Create(record, _)
             | Self::Mount(record)
@@ -313,10 +318,10 @@ impl Step {
             | Self::Remove(record) => Lane::Volume(record.volume_id.clone()),
             Self::Capture(capture) => Lane::Volume(capture.record.volume_id.clone()),
             Self::Upload(upload) => Lane::Upload(upload.record.copy_id),
-            Self::Download(download) => Lane::Image(download.checkpoint.digest.clone()),
+            Self::Download(download) => Lane::Image(image_id(&download.checkpoint)),
             Self::Verify(verify) => Lane::Verify(verify.id()),
             Self::Repair(repair) => Lane::Repair(repair.checkpoint.digest.clone()),
-            Self::Prepare(digest) | Self::Evict(digest) => Lane::Image(digest.clone()),
+            Self::Prepare(image) | Self::Evict(image) => Lane::Image(image.clone()),
         }
     }
 }

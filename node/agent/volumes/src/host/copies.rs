@@ -37,9 +37,9 @@ impl Host {
             Step::Mount(record) => return self.mount(record),
             Step::Capture(capture) if capture.record.vm_written => return self.capture_raw(capture),
             Step::Capture(capture) => return self.capture(capture),
-            Step::Prepare(digest) => {
+            Step::Prepare(id) => {
                 let clone = self.temp_file();
-                reflink(&self.checkpoint_image(digest), clone.path())?;
+                reflink(&self.checkpoint_image(id), clone.path())?;
                 sync(clone.path())?;
                 return Ok(Outcome::Prepared(clone));
             }
@@ -51,7 +51,14 @@ impl Host {
                 self.forget(record.copy_id)?;
                 self.remove_image(&self.image(record.copy_id))?;
             }
-            Step::Evict(digest) => self.remove_image(&self.checkpoint_image(digest))?,
+            Step::Evict(id) => self.remove_image(&self.checkpoint_image(id))?,
+            Step::Rename(images) => {
+                for (digest, id) in images {
+                    let old = self.checkpoint_image(digest);
+                    fs::rename(&old, self.checkpoint_image(id))
+                        .with_context(|| format!("cannot rename {}", old.display()))?;
+                }
+            }
             Step::Upload(_) | Step::Download(_) | Step::Verify(_) | Step::Repair(_) => {
                 bail!("the step needs the store")
             }
@@ -94,9 +101,9 @@ impl Host {
         let image = match source {
             Source::Copy(id) => self.forget(*id).map(|()| self.image(*id))?,
             Source::Clone(clone) => clone.path().to_owned(),
-            Source::Image(digest) => {
+            Source::Image(id) => {
                 self.ensure_space(0)?;
-                reflink(&self.checkpoint_image(digest), temp.path())?;
+                reflink(&self.checkpoint_image(id), temp.path())?;
                 temp.path().to_owned()
             }
             Source::Empty => {

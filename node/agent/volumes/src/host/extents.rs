@@ -25,9 +25,9 @@ struct Extent {
 
 impl Host {
     /// The byte ranges in which `snapshot` may differ from a checkpoint image. `None` if they are unknown.
-    pub(crate) fn changes(&self, digest: &str, snapshot: &Path) -> Option<Vec<Range<u64>>> {
+    pub(crate) fn changes(&self, id: &str, snapshot: &Path) -> Option<Vec<Range<u64>>> {
         let extents = |image: &Path| parse(&read_listing(&self.tools, image, MAX_LISTING_BYTES)?);
-        let base = self.checkpoint_image(digest);
+        let base = self.checkpoint_image(id);
         base.exists().then_some(())?;
         Some(differences(&extents(&base)?, &extents(snapshot)?))
     }

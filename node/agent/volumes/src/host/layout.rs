@@ -6,7 +6,7 @@
 //! mounts/ID/data            what a sandbox sees of a mounted copy
 //! images.xfs                mounted on images/ if the directory's own file system has no reflinks
 //! images/ID.img             a copy
-//! images/DIGEST.checkpoint  a complete and verified image of a checkpoint
+//! images/ID.checkpoint      a complete and verified image of a checkpoint
 //! images/*.tmp              a snapshot, a download or a prepared clone
 //! ```
 
@@ -91,8 +91,8 @@ impl Host {
         self.images().join(format!("{copy_id}.img"))
     }
 
-    pub(super) fn checkpoint_image(&self, digest: &str) -> PathBuf {
-        self.images().join(format!("{digest}.checkpoint"))
+    pub(super) fn checkpoint_image(&self, id: &str) -> PathBuf {
+        self.images().join(format!("{id}.checkpoint"))
     }
 
     /// Names a new temporary image without creating it.
@@ -109,9 +109,9 @@ impl Host {
         commit(&next, &path)
     }
 
-    /// Turns a complete image into the checkpoint image with this digest.
-    pub(crate) fn keep(&self, image: &Path, digest: &str) -> Result<()> {
-        commit(image, &self.checkpoint_image(digest))
+    /// Turns a complete image into the checkpoint image with this id.
+    pub(crate) fn keep(&self, image: &Path, id: &str) -> Result<()> {
+        commit(image, &self.checkpoint_image(id))
     }
 }
 

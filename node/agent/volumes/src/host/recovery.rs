@@ -21,7 +21,7 @@ const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Recovered {
     /// Each copy, and whether it is mounted.
     pub copies: Vec<(Record, bool)>,
-    /// The digests of the checkpoint images, if the image directory is open.
+    /// The ids of the checkpoint images, if the image directory is open.
     pub images: Option<Vec<String>>,
 }
 

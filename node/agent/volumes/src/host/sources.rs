@@ -3,6 +3,7 @@
 use anyhow::Result;
 
 use super::layout::{Host, reflink};
+use crate::image_id::{image_id, image_of};
 use crate::record::Record;
 use crate::step::Repair;
 use crate::temp_file::TempFile;
@@ -18,14 +19,14 @@ pub(crate) struct Sources {
 
 impl Host {
     pub(crate) fn repair_sources(&self, repair: &Repair) -> Result<Sources> {
-        let wanted = &repair.checkpoint.digest;
+        let wanted = &image_of(&repair.checkpoint);
         // A mount clears `matches` in the stored record before the image can change.
         let is_exact = |copy: &Record| {
             let stored =
                 std::fs::read(self.record(copy.copy_id)).ok().and_then(|bytes| Record::decode(&bytes).ok());
-            stored.and_then(|record| record.matches).is_some_and(|matches| matches.digest == *wanted)
+            stored.and_then(|record| record.matches).is_some_and(|matches| image_id(&matches) == *wanted)
         };
-        let images = repair.images.iter().map(|digest| (self.checkpoint_image(digest), Ok(digest)));
+        let images = repair.images.iter().map(|id| (self.checkpoint_image(id), Ok(id)));
         let copies = repair.copies.iter().map(|copy| (self.image(copy.copy_id), Err(copy)));
         let mut sources = Sources::default();
         for (image, origin) in images.chain(copies) {
@@ -35,7 +36,7 @@ impl Host {
                 Err(_) if !image.try_exists()? => continue,
                 cloned => cloned?,
             }
-            if sources.exact.is_none() && origin.map_or_else(is_exact, |digest| digest == wanted) {
+            if sources.exact.is_none() && origin.map_or_else(is_exact, |id| id == wanted) {
                 sources.exact = Some(clone);
             } else {
                 sources.others.push(clone);

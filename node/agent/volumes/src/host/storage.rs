@@ -17,7 +17,7 @@ fn has_reflinks(dir: &Path) -> bool {
 }
 
 impl Host {
-    /// Makes the image directory available, and returns the digests of its checkpoint images.
+    /// Makes the image directory available, and returns the ids of its checkpoint images.
     pub(super) fn open(&self) -> Result<Vec<String>> {
         self.lock()?;
         let images = self.images();
@@ -69,19 +69,19 @@ impl Host {
         Ok(())
     }
 
-    /// Deletes temporary files, and images that never got a record or have lost it. Returns the digests of the
+    /// Deletes temporary files, and images that never got a record or have lost it. Returns the ids of the
     /// checkpoint images. No step may be running.
     fn sweep(&self) -> Result<Vec<String>> {
-        let mut digests = Vec::new();
+        let mut ids = Vec::new();
         for path in list(&self.images())? {
             match split_name(&path) {
-                (digest, "checkpoint") => digests.push(digest.to_owned()),
+                (id, "checkpoint") => ids.push(id.to_owned()),
                 (id, "img") if !self.records().join(format!("{id}.json")).try_exists()? => remove(&path)?,
                 (_, extension) if extension.starts_with("tmp") => remove(&path)?,
                 _ => {}
             }
         }
-        Ok(digests)
+        Ok(ids)
     }
 
     pub(super) fn close(&self) -> Result<()> {

@@ -7,6 +7,7 @@ use sandkeeper_proto::v1::CopyAction;
 use sandkeeper_store::CheckpointRef;
 
 use super::state::{LocalCopy, Plan, State};
+use crate::image_id::{image_id, image_of, is_image_of};
 use crate::record::reference;
 use crate::step::{Download, Key, Source, Step, Verify};
 
@@ -15,9 +16,9 @@ pub(super) const MAX_COPIES: usize = 768;
 
 impl Plan {
     /// How many clones of a checkpoint the ready pools want. Several snapshots can name one checkpoint.
-    pub(super) fn wanted_clones(&self, digest: &str) -> usize {
+    pub(super) fn wanted_clones(&self, image: &str) -> usize {
         let pools =
-            self.pools.iter().filter(|pool| pool.checkpoint.as_ref().is_some_and(|c| c.digest == digest));
+            self.pools.iter().filter(|pool| pool.checkpoint.as_ref().is_some_and(|c| is_image_of(image, c)));
         pools.map(|pool| pool.clones as usize).sum()
     }
 }
@@ -25,15 +26,15 @@ impl Plan {
 impl State {
     pub(super) fn pool_steps(&self, plan: &Plan) -> impl Iterator<Item = Step> {
         let checkpoints = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
-        checkpoints.filter_map(|checkpoint| match self.images.get(&checkpoint.digest) {
+        let images = checkpoints.map(|checkpoint| (checkpoint, image_of(checkpoint)));
+        images.filter_map(|(checkpoint, image)| match self.images.get(&image) {
             None => Some(Step::Download(Download {
                 namespace: None,
                 checkpoint: reference(checkpoint),
                 base: None,
                 headroom: Some(self.unallocated_bytes(plan)),
             })),
-            Some(clones) => (clones.len() < plan.wanted_clones(&checkpoint.digest))
-                .then(|| Step::Prepare(checkpoint.digest.clone())),
+            Some(clones) => (clones.len() < plan.wanted_clones(&image)).then_some(Step::Prepare(image)),
         })
     }
 
@@ -58,7 +59,8 @@ impl State {
 
     pub(super) fn is_awaited(&self, download: &Download) -> bool {
         let mut heads = self.awaited().filter_map(|assignment| assignment.head.as_ref());
-        heads.any(|head| head.digest == download.checkpoint.digest)
+        let image = image_id(&download.checkpoint);
+        heads.any(|head| is_image_of(&image, head))
     }
 
     /// Returns `deletion` if the store is known to have these checkpoints, or else the step that verifies them. `None`
@@ -110,36 +112,49 @@ impl State {
         steps
     }
 
+    /// The checkpoints whose images are needed, apart from those of ready pools. The agent's own come first.
+    fn checkpoints_in_use(&self, plan: &Plan) -> Vec<CheckpointRef> {
+        let matched = self.copies.values().filter_map(|copy| copy.record.matches.clone());
+        let offered = self.copies.values().filter_map(|copy| copy.finished.as_ref()?.checkpoint.as_ref());
+        let heads = plan.assignments.values().filter_map(|assignment| assignment.head.as_ref());
+        let damaged = plan.repairs.iter().filter_map(|order| order.checkpoint.as_ref());
+        matched.chain(offered.chain(heads).chain(damaged).map(reference)).collect()
+    }
+
+    /// Takes over the needed images of release 0.2.0. This precedes all other steps, which would not find them.
+    pub(super) fn image_renames(&self) -> Option<Step> {
+        let plan = self.plan.as_ref().filter(|_| self.is_open && self.is_review())?;
+        let mut needed = self.checkpoints_in_use(plan);
+        needed.extend(plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref()).map(reference));
+        needed.retain(|found| self.images.contains_key(&found.digest) && found.target().is_some());
+        let renames = needed.iter().map(|found| (found.digest.clone(), image_id(found)));
+        (!needed.is_empty()).then(|| Step::Rename(renames.collect()))
+    }
+
     /// Deletes the checkpoint images that nothing refers to. While the disk is short of space and no cached copy is
     /// left to evict, it also deletes the images of ready pools, one at a time.
     pub(super) fn image_evictions(&self, plan: &Plan) -> Vec<Step> {
-        let heads = plan.assignments.values().filter_map(|assignment| assignment.head.as_ref());
-        let pools = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
-        let offered = self.copies.values().filter_map(|copy| copy.finished.as_ref()?.checkpoint.as_ref());
-        let damaged = plan.repairs.iter().filter_map(|order| order.checkpoint.as_ref());
-        let mut needed: BTreeSet<_> =
-            heads.chain(offered).chain(damaged).map(|found| &found.digest).collect();
-        for copy in self.copies.values() {
-            needed.extend(copy.record.matches.as_ref().map(|checkpoint| &checkpoint.digest));
-            needed.extend(copy.origin.as_ref().filter(|_| self.shortfall == 0));
+        let mut needed: BTreeSet<_> = self.checkpoints_in_use(plan).iter().map(image_id).collect();
+        if self.shortfall == 0 {
+            needed.extend(self.copies.values().filter_map(|copy| copy.origin.clone()));
         }
         needed.extend(self.running.values().filter_map(|running| match &running.step {
-            Step::Create(_, Source::Image(digest)) => Some(digest),
+            Step::Create(_, Source::Image(image)) => Some(image.clone()),
             _ => None,
         }));
-        let pools: Vec<_> = pools.collect();
+        let pools: Vec<_> = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref()).collect();
         let is_evicting = self.running.values().any(|running| matches!(running.step, Step::Evict(_)));
         let mut steps = Vec::new();
         if self.shortfall > 0 && !is_evicting && self.cache_evictions(plan).is_empty() {
-            let mut spare = pools
-                .iter()
-                .filter(|pool| self.images.contains_key(&pool.digest) && !needed.contains(&pool.digest));
+            let mut spare = pools.iter().filter(|pool| {
+                self.images.contains_key(&image_of(pool)) && !needed.contains(&image_of(pool))
+            });
             steps.extend(spare.find_map(|pool| {
-                self.once_stored(vec![reference(pool)], false, Step::Evict(pool.digest.clone()))
+                self.once_stored(vec![reference(pool)], false, Step::Evict(image_of(pool)))
             }));
         }
-        needed.extend(pools.iter().map(|pool| &pool.digest));
-        steps.extend(self.images.keys().filter(|digest| !needed.contains(digest)).cloned().map(Step::Evict));
+        needed.extend(pools.into_iter().map(image_of));
+        steps.extend(self.images.keys().filter(|image| !needed.contains(*image)).cloned().map(Step::Evict));
         steps
     }
 }

@@ -4,6 +4,7 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::VolumeAssignment;
 
 use super::state::{LocalCopy, State};
+use crate::image_id::image_of;
 use crate::lineage::Lineage;
 use crate::record::reference;
 
@@ -18,8 +19,9 @@ impl State {
                 continue;
             }
             // An older release keeps no lineage, but it keeps the image of each head that it has uploaded.
-            let has_image =
-                assignment.head.as_ref().is_some_and(|head| self.images.contains_key(&head.digest));
+            let has_image = assignment.head.as_ref().is_some_and(|head| {
+                self.images.contains_key(&head.digest) || self.images.contains_key(&image_of(head))
+            });
             if descends(copy, assignment, &plan.cluster_id) || has_image || planted(Bug::StaleCopyTrusted) {
                 (copy.record.lineage, copy.unsaved) = (Some(Lineage::at(assignment)), true);
             } else if self.is_open {

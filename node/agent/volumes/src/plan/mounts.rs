@@ -4,6 +4,7 @@ use sandkeeper_proto::v1::{CopyAction, VolumeAssignment};
 
 use super::state::{Access, LocalCopy, Plan, Scope, State, User, Waiter};
 use crate::error::MountError;
+use crate::image_id::image_of;
 use crate::record::{Record, is_marked, reference};
 use crate::step::{Download, Key, Mounted, Source, Step};
 
@@ -18,7 +19,7 @@ impl State {
         self.failures.remove(&Key::Attach(volume_id.to_owned()));
         let assignment = self.plan.as_ref().and_then(|plan| plan.assignments.get(volume_id));
         if let Some(head) = assignment.and_then(|assignment| assignment.head.as_ref()) {
-            self.failures.remove(&Key::Download(head.digest.clone()));
+            self.failures.remove(&Key::Download(image_of(head)));
         }
         self.reject_waiters();
         self.next_waiter
@@ -168,9 +169,9 @@ impl State {
         if let Some(copy) = older().find(is_reusable) {
             return create(Source::Copy(copy.record.copy_id));
         }
-        if let Some(clones) = self.images.get(&head.digest) {
+        if let Some(clones) = self.images.get(&image_of(head)) {
             return create(
-                clones.last().cloned().map_or_else(|| Source::Image(head.digest.clone()), Source::Clone),
+                clones.last().cloned().map_or_else(|| Source::Image(image_of(head)), Source::Clone),
             );
         }
         let base = older().filter(|copy| !copy.mounted).max_by_key(|copy| copy.record.pin);

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use sandkeeper_proto::v1::{Checkpoint, DamageReport, RepairOffer, RepairOrder};
 
 use super::state::{Plan, State};
+use crate::image_id::image_of;
 use crate::step::{Repair, Step};
 
 /// A report ends after this long, even if the plan does not show it. Its checkpoint is then no longer in use.
@@ -63,8 +64,8 @@ impl State {
             let checkpoint = order.checkpoint.clone()?;
             let listed = || order.copy_ids.iter().filter_map(|id| self.copies.get(&id.parse().ok()?));
             let heads = listed().filter_map(|copy| plan.assignment_of(&copy.record)?.head.as_ref());
-            let images = [&checkpoint].into_iter().chain(heads).map(|found| found.digest.clone());
-            let images: Vec<_> = images.filter(|digest| self.images.contains_key(digest)).collect();
+            let images = [&checkpoint].into_iter().chain(heads).map(image_of);
+            let images: Vec<_> = images.filter(|id| self.images.contains_key(id)).collect();
             let copies: Vec<_> = listed().map(|copy| copy.record.clone()).collect();
             (!images.is_empty() || !copies.is_empty())
                 .then(|| Step::Repair(Box::new(Repair { order: order.clone(), checkpoint, images, copies })))

@@ -9,6 +9,7 @@ use sandkeeper_proto::v1::{
 };
 
 use super::state::{LocalCopy, Scope, State, unchanged_offer};
+use crate::image_id::image_of;
 use crate::record::Record;
 use crate::step::{Key, Lane, Step};
 
@@ -199,7 +200,8 @@ impl State {
             });
         }
         for pool in &plan.pools {
-            let clones = pool.checkpoint.as_ref().and_then(|checkpoint| self.images.get(&checkpoint.digest));
+            let clones =
+                pool.checkpoint.as_ref().and_then(|checkpoint| self.images.get(&image_of(checkpoint)));
             activities.push(VolumeActivity {
                 id: pool.snapshot_id.clone(),
                 used_bytes: None,
@@ -236,10 +238,9 @@ impl State {
     }
 
     fn download_of(&self, checkpoint: Option<&Checkpoint>) -> Option<Transfer> {
-        let digest =
-            checkpoint.map(|found| &found.digest).filter(|digest| !self.images.contains_key(*digest))?;
-        let keys = [Key::Download(digest.clone()), Key::Open];
-        self.transfer(TransferDirection::Download, &Lane::Image(digest.clone()), &keys)
+        let image = checkpoint.map(image_of).filter(|image| !self.images.contains_key(image))?;
+        let keys = [Key::Download(image.clone()), Key::Open];
+        self.transfer(TransferDirection::Download, &Lane::Image(image), &keys)
     }
 
     /// The progress of the step in `lane`, with the error of the first of `keys` that has failed.

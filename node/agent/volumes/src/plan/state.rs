@@ -168,7 +168,7 @@ pub(crate) struct LocalCopy {
     /// The copy has been neither mounted nor unmounted since the snapshot of `upload` was taken.
     pub(super) is_undisturbed: bool,
     pub(super) finished: Option<Finished>,
-    /// The digest of another volume's checkpoint from which the copy started. More clones of it are likely.
+    /// The image of another volume's checkpoint from which the copy started. More clones of it are likely.
     pub(super) origin: Option<String>,
     pub(super) used_bytes: Option<u64>,
 }
@@ -253,7 +253,7 @@ pub(crate) struct State {
     /// The last pass wanted an eviction.
     pub(super) is_evicting: bool,
     pub(super) reviewed: Instant,
-    /// The checkpoint images by digest, each with its prepared clones.
+    /// The checkpoint images by id, each with its prepared clones.
     pub(super) images: BTreeMap<String, Vec<Arc<TempFile>>>,
     pub(super) waiters: BTreeMap<u64, Waiter>,
     pub(super) next_waiter: u64,
@@ -293,7 +293,7 @@ impl State {
             is_evicting: false,
             reviewed: now,
             is_open: images.is_some(),
-            images: images.into_iter().flatten().map(|digest| (digest, Vec::new())).collect(),
+            images: images.into_iter().flatten().map(|id| (id, Vec::new())).collect(),
             waiters: BTreeMap::new(),
             next_waiter: 0,
             running: BTreeMap::new(),

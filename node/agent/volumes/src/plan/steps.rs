@@ -91,6 +91,9 @@ impl State {
         if self.running.contains_key(&Lane::Storage) {
             return Vec::new();
         }
+        if let Some(step) = self.image_renames() {
+            return self.start(step, now).into_iter().collect();
+        }
         let mut wanted = self.wanted_steps(now);
         wanted.extend(self.evictions());
         let urgent = wanted.iter().filter(|step| !is_periodic(step));

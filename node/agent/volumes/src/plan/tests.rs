@@ -1,3 +1,4 @@
+mod images;
 mod losses;
 
 use std::time::{Duration, Instant};

@@ -9,6 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::state::{Failure, Finished, LocalCopy, Plan, Running, Scope, State};
 use crate::error::MountError;
+use crate::image_id::{image_id, image_of, is_image_of};
 use crate::record::{Record, reference};
 use crate::step::{FREEZE_TIMEOUT, Fault, Lane, Outcome, Purpose, Snapshot, Source, Step, Upload};
 
@@ -95,8 +96,8 @@ impl State {
             copy.finished.take_if(|finished| !keeps(&finished.purpose, finished.checkpoint.is_some()));
         }
         if self.is_review() {
-            for (digest, clones) in &mut self.images {
-                clones.truncate(if self.stopping { 0 } else { plan.wanted_clones(digest) });
+            for (image, clones) in &mut self.images {
+                clones.truncate(if self.stopping { 0 } else { plan.wanted_clones(image) });
             }
         }
         for running in self.running.values() {
@@ -105,9 +106,10 @@ impl State {
                     self.copies.get(&upload.record.copy_id).is_some_and(|c| c.upload.is_some())
                 }
                 Step::Download(download) => {
+                    let image = image_id(&download.checkpoint);
                     let heads = self.awaited().map(|assignment| &assignment.head);
                     let mut wanted = heads.chain(plan.pools.iter().map(|pool| &pool.checkpoint)).flatten();
-                    !self.stopping && wanted.any(|found| found.digest == download.checkpoint.digest)
+                    !self.stopping && wanted.any(|found| is_image_of(&image, found))
                 }
                 Step::Repair(repair) => {
                     !self.stopping
@@ -128,9 +130,8 @@ impl State {
             Step::Measure(_) => self.measured = now,
             Step::Create(_, Source::Copy(id)) => self.remove_copy(*id)?,
             Step::Create(record, source @ Source::Clone(_)) => {
-                let digest = &record.matches.as_ref()?.digest;
-                *source =
-                    self.images.get_mut(digest)?.pop().map_or(Source::Image(digest.clone()), Source::Clone);
+                let image = image_id(record.matches.as_ref()?);
+                *source = self.images.get_mut(&image)?.pop().map_or(Source::Image(image), Source::Clone);
             }
             Step::Mount(record) => {
                 let copy = self.copies.get_mut(&record.copy_id)?;
@@ -144,7 +145,9 @@ impl State {
                 let copy = self.copies.get_mut(&record.copy_id)?;
                 (copy.clean, copy.is_undisturbed) = (None, false);
             }
-            Step::Evict(digest) => drop(self.images.remove(digest)?),
+            Step::Evict(image) => drop(self.images.remove(image)?),
+            // The first checkpoint with a digest gets its image.
+            Step::Rename(images) => images.retain(|(digest, _)| self.images.remove(digest).is_some()),
             _ => {}
         }
         let plan = self.plan.as_ref();
@@ -175,7 +178,7 @@ impl State {
         let mut delay = (FIRST_RETRY * 2_u32.pow(attempts.min(8))).min(MAX_RETRY);
         self.running.remove(&step.lane());
         // The other steps concern only their own volume, or those that wait for them.
-        if matches!(step, Step::Open | Step::Close | Step::Verify(_) | Step::Repair(_))
+        if matches!(step, Step::Open | Step::Close | Step::Rename(_) | Step::Verify(_) | Step::Repair(_))
             || matches!(result, Ok(Outcome::Measured { .. } | Outcome::StorageFailed))
         {
             self.scope = Scope::All;
@@ -248,7 +251,10 @@ impl State {
                 record.volume_id == assignment.volume_id && record.attachment == assignment.attachment
             }
             Step::Download(download) => {
-                assignment.head.as_ref().is_some_and(|head| head.digest == download.checkpoint.digest)
+                assignment
+                    .head
+                    .as_ref()
+                    .is_some_and(|head| is_image_of(&image_id(&download.checkpoint), head))
                     && self.copy_for(assignment).is_none()
             }
             _ => false,
@@ -261,11 +267,14 @@ impl State {
 
     fn succeed(&mut self, step: Step, outcome: Outcome, now: Instant) -> Option<()> {
         match (step, outcome) {
-            (_, Outcome::Opened(digests)) => {
-                self.images = digests.into_iter().map(|digest| (digest, Vec::new())).collect();
+            (_, Outcome::Opened(images)) => {
+                self.images = images.into_iter().map(|image| (image, Vec::new())).collect();
                 self.is_open = true;
                 // Opening deletes any snapshots from before a failure.
                 self.copies.values_mut().for_each(|copy| copy.upload = None);
+            }
+            (Step::Rename(images), _) => {
+                self.images.extend(images.into_iter().map(|(_, id)| (id, Vec::new())));
             }
             (Step::Close, _) => self.is_open = false,
             (_, Outcome::StorageFailed) => {
@@ -287,7 +296,7 @@ impl State {
             (Step::Create(mut record, _), outcome) => {
                 record.matches.take_if(|_| matches!(outcome, Outcome::Formatted));
                 let origin = record.matches.as_ref().filter(|head| !head.name.contains(&record.volume_id));
-                let origin = origin.map(|head| head.digest.clone());
+                let origin = origin.map(image_id);
                 let copy = LocalCopy { unsaved: true, origin, ..LocalCopy::new(record, false, now) };
                 self.insert_copy(copy);
             }
@@ -320,9 +329,9 @@ impl State {
                 self.shortfall = self.shortfall.saturating_sub(record.used_bytes);
                 self.remove_copy(record.copy_id);
             }
-            (Step::Evict(digest), _) => {
+            (Step::Evict(image), _) => {
                 let mut pools = self.plan.as_ref()?.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
-                let freed = pools.find(|checkpoint| checkpoint.digest == digest)?.used_bytes;
+                let freed = pools.find(|checkpoint| is_image_of(&image, checkpoint))?.used_bytes;
                 self.shortfall = self.shortfall.saturating_sub(freed);
             }
             (Step::Capture(capture), outcome) => {
@@ -353,7 +362,7 @@ impl State {
             }
             (Step::Upload(upload), Outcome::Uploaded { checkpoint, kept, parent_damage }) => {
                 if let Some(checkpoint) = checkpoint.as_ref().filter(|_| kept) {
-                    self.images.entry(checkpoint.digest.clone()).or_default();
+                    self.images.entry(image_of(checkpoint)).or_default();
                 }
                 let damage = upload.purpose.parent.as_ref().zip(parent_damage);
                 if let Some((parent, reason)) = damage.as_ref().filter(|_| !upload.purpose.is_repair()) {
@@ -373,9 +382,11 @@ impl State {
             (Step::Repair(repair), Outcome::Repaired(replacement)) => {
                 self.offer_repair(*repair, replacement, now)
             }
-            (Step::Download(download), _) => drop(self.images.insert(download.checkpoint.digest, Vec::new())),
-            (Step::Prepare(digest), Outcome::Prepared(file)) => {
-                self.images.get_mut(&digest)?.push(Arc::new(file))
+            (Step::Download(download), _) => {
+                drop(self.images.insert(image_id(&download.checkpoint), Vec::new()))
+            }
+            (Step::Prepare(image), Outcome::Prepared(file)) => {
+                self.images.get_mut(&image)?.push(Arc::new(file))
             }
             _ => {}
         }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use sandkeeper_proto::v1::{CopyAction, CopyOrder, ReadyPool};
+use sandkeeper_proto::v1::{Checkpoint, CopyAction, CopyOrder, ReadyPool};
 use sandkeeper_volumes::{Config, MountError, Volumes};
 
 use crate::fixture::{Fixture, VOLUME, eventually, noise};
@@ -99,6 +99,32 @@ async fn transfers_resume_after_an_outage_and_local_data_needs_no_store() {
     toggle_store(&fixture);
     assert_eq!(fs::read(fixture.mount().await.join("file")).unwrap(), b"kept");
     fixture.detach();
+    fixture.finish().await;
+}
+
+#[tokio::test]
+#[ignore = "needs root and a loop device"]
+async fn an_image_of_an_older_release_serves_a_fork_but_no_volume_that_claims_its_digest() {
+    const OTHER: &str = "44444444-4444-4444-8444-444444444444";
+    let mut fixture = Fixture::real().await;
+    fs::write(fixture.mount().await.join("file"), "private").unwrap();
+    let head = fixture.stop().await;
+    let image = |suffix: &str| fixture.path(&format!("a/images/{}{suffix}.checkpoint", head.digest));
+    fs::rename(image(&format!("-{VOLUME}-1")), image("")).unwrap();
+
+    fixture.switch_to("a").await;
+    OTHER.clone_into(&mut fixture.volume().volume_id);
+    fixture.volume().head = Some(Checkpoint { name: head.name.replace(VOLUME, OTHER), ..head.clone() });
+    fixture.send();
+    let error = fixture.volumes.mount(OTHER, 2).await.unwrap_err();
+    assert!(matches!(&error, MountError::Volume(text) if text.contains("is missing")), "{error:?}");
+
+    fs::remove_file(fixture.path("store").join(&head.name)).unwrap();
+    fixture.volume().head = Some(head);
+    fixture.send();
+    let mounted = fixture.volumes.mount(OTHER, 2).await.unwrap();
+    assert_eq!(fs::read(mounted.path.join("file")).unwrap(), b"private");
+    fixture.volumes.release(OTHER, 2);
     fixture.finish().await;
 }
 
