@@ -238,8 +238,6 @@ async fn no_report_gives_an_agent_the_data_of_another_volume() {
     let (head, foreign) = (own.head(), other.head());
     own.offer(foreign.clone()).await;
     wait_logged(&cluster, "is not named as its upload").await;
-    own.offer(v1::Checkpoint { digest: foreign.digest.clone(), ..own.upload(&cluster).await }).await;
-    wait_logged(&cluster, "its digest differs").await;
 
     // A report of damage yields an order to repair, but no rights.
     cluster.cli("volume snapshot create base --volume other.home --from-last-checkpoint").await;
@@ -303,21 +301,40 @@ async fn no_report_gives_an_agent_the_data_of_another_volume() {
     own.until_plan(|plan| plan.orders.iter().any(|order| order.action() == v1::CopyAction::Salvage)).await;
     own.create(&own.name_in(&unused, 1, PACK), b"new").await.unwrap();
     assert_denied(other.create(&own.name_in(&unused, 1, PACK), b"new").await, "open upload");
+    let (mut claim, name) = (with_copy(&unused), own.name_in(&unused, 1, "manifest"));
+    claim.copies[0].salvaged = Some(v1::Checkpoint { name: name.clone(), ..foreign });
+    own.report(claim).await;
+    wait_logged(&cluster, &format!("{name} is missing")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_offer_cannot_have_the_digest_of_a_checkpoint_that_is_no_longer_in_use() {
-    let (cluster, mut own, mut other) = Box::pin(start(1)).await;
-    let digest = other.head().digest;
-    other.offer(other.upload(&cluster).await).await;
-    other.until_assigned(|volume| volume.next_sequence == 3).await;
+async fn a_checkpoint_is_recorded_although_the_leader_cannot_read_its_manifest() {
+    let (cluster, mut own, _other) = Box::pin(start(1)).await;
+    let lost = own.upload(&cluster).await;
+    fs::remove_file(cluster.store_dir().join(&lost.name)).unwrap();
+    own.offer(lost.clone()).await;
+    own.until_assigned(|volume| volume.next_sequence == 3).await;
+    assert_eq!(own.head().name, lost.name);
 
     let next = own.upload(&cluster).await;
-    own.offer(v1::Checkpoint { digest, ..next.clone() }).await;
-    wait_logged(&cluster, "its digest differs").await;
+    fs::rename(cluster.store_dir(), cluster.store_dir().with_extension("away")).unwrap();
     own.offer(next.clone()).await;
+    own.until_assigned(|volume| volume.next_sequence == 4).await;
+    assert_eq!(own.head().name, next.name);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_head_with_the_digest_of_another_volume_gives_no_right_to_its_packs() {
+    let (cluster, mut own, other) = Box::pin(start(1)).await;
+    let [(pack, _), ..] = objects(&cluster, &other.head());
+    other.read(&pack, 8).await.unwrap();
+    own.offer(v1::Checkpoint { digest: other.head().digest, ..own.upload(&cluster).await }).await;
     own.until_assigned(|volume| volume.next_sequence == 3).await;
-    assert_eq!(own.head().digest, next.digest);
+
+    own.use_checkpoint(&own.head());
+    assert_eq!(own.read(&pack, 8).await.unwrap_err().code(), Code::DataLoss);
+    own.use_checkpoint(&other.head());
+    assert_denied(own.read(&pack, 8).await, "may read");
 }
 
 #[tokio::test(flavor = "multi_thread")]

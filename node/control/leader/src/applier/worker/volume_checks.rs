@@ -1,4 +1,6 @@
 //! Checks what an agent reports against the volume store, so that a report cannot reach the data of another volume.
+//!
+//! A volume's own checkpoints need no check. Their names are bound to the volume, so a false digest damages only that volume.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -43,8 +45,8 @@ impl VolumeStores {
         Ok(store)
     }
 
-    /// Agents cache images by digest. With the digest of another checkpoint, even a deleted one, a volume would start from
-    /// that one's data.
+    /// Agents cache images by owner and digest, and an agent chooses both for a salvage. It could otherwise claim the cached
+    /// image of a checkpoint that has been collected.
     async fn require_digest(&self, recorded: &str, checkpoint: &CheckpointRef) -> Result<(), Error> {
         let _permit = self.readers.acquire().await.map_err(|_| Error::Shutdown)?;
         let mut reads = vec![self.read_manifest(recorded, checkpoint).boxed()];
@@ -64,7 +66,11 @@ impl VolumeStores {
 
 /// Whether [`check`] applies. In an open cluster, any caller can read any volume through the API.
 pub(super) fn is_due(state: &State, command: &VolumeCommand) -> bool {
-    state.is_secured() || matches!(command, VolumeCommand::FinishRepair { .. })
+    match command {
+        VolumeCommand::FinishRepair { .. } => true,
+        VolumeCommand::StartSalvage { .. } | VolumeCommand::FinishSalvage { .. } => state.is_secured(),
+        _ => false,
+    }
 }
 
 /// Fails if the command must not be decided.
@@ -92,10 +98,6 @@ pub(super) async fn check(
         VolumeCommand::FinishSalvage { checkpoint, .. } => {
             stores.require_digest(url, &stored(checkpoint)).await
         }
-        VolumeCommand::Offer(offer) => match &offer.checkpoint {
-            Some(checkpoint) => stores.require_digest(url, &stored(checkpoint)).await,
-            None => Ok(()),
-        },
         _ => Ok(()),
     }
 }
