@@ -2,6 +2,7 @@
 
 mod crashes;
 pub mod rootless;
+mod shown_limits;
 
 use std::fs;
 use std::path::PathBuf;

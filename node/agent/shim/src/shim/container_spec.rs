@@ -37,6 +37,18 @@ pub struct ContainerSpec {
     pub stop_signal: i32,
     /// The size at which the log is rotated, in bytes.
     pub log_bytes: u64,
+    /// Set with `--show-limits`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shown: Option<ShownLimits>,
+}
+
+/// The size of the machine that a container sees.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ShownLimits {
+    /// The CPUs that it runs on, in ascending order. Empty: the host's.
+    pub cpus: Vec<usize>,
+    /// Its memory. 0: the host's.
+    pub memory_bytes: u64,
 }
 
 /// An OCI runtime.

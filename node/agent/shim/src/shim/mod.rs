@@ -38,6 +38,7 @@ mod output;
 pub mod rootless;
 pub mod runner;
 mod second_stage;
+pub mod shown_limits;
 mod socket;
 mod supervise;
 pub mod supervisor;
@@ -87,6 +88,8 @@ pub const DOWNLOAD: &str = "download";
 const MARKED: &str = "shim-marked";
 /// The first argument of the helper that removes files of subordinate ids.
 const REMOVE: &str = "shim-remove";
+/// The first argument of the OCI hook that sets a container's CPU affinity.
+const PIN: &str = "shim-pin";
 
 /// Set in the environment of every sandbox's processes.
 pub const ID_VARIABLE: &str = "SANDKEEPER_SANDBOX_ID";
@@ -130,7 +133,8 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     }
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
-    let stages = [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, RUNNER, MARKED, REMOVE];
+    let stages =
+        [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, RUNNER, MARKED, REMOVE, PIN];
     let stage = stage.to_str().filter(|stage| stages.contains(stage))?;
     let result = match (stage, args.next(), args.next(), args.next()) {
         (PROBE, None, ..) => second_stage::probe().map(|()| ExitCode::SUCCESS),
@@ -147,6 +151,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         (STEP, Some(flag), Some(spec), None) if flag == "--spec" => {
             container::step::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
         }
+        (PIN, Some(cpus), None, None) => shown_limits::cpus::pin_first_process(&cpus.to_string_lossy())
+            .map(|()| ExitCode::SUCCESS)
+            .map_err(StageError::of("cannot set the CPU affinity")),
         (RUNNER, None, ..) => runner::run().map(|()| ExitCode::SUCCESS),
         (ENTER, None, ..) => enter::run_outside().map(|()| ExitCode::SUCCESS),
         (GUEST, Some(stage), None, None) if stage == DOWNLOAD => Ok(crate::download::run()),

@@ -18,7 +18,7 @@ use sandkeeper_agent_images::images::Layers;
 use sandkeeper_agent_shim::shim::cgroup::{self, Group, Hierarchy};
 use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
 use sandkeeper_agent_shim::shim::{
-    GENERATION_VARIABLE, ID_VARIABLE, Instructions, SandboxDir, ShimSpec, VERSION,
+    GENERATION_VARIABLE, ID_VARIABLE, Instructions, SandboxDir, ShimSpec, VERSION, shown_limits,
 };
 use sandkeeper_async::blocking;
 use serde_json::Value;
@@ -142,6 +142,7 @@ impl Containers {
             offline: sandbox.build,
             stop_signal: stop_signal(sandbox, &image.config),
             log_bytes: self.config.log_bytes,
+            shown: self.affinities.assign(&self.shims, sandbox).await.map_err(StartError::Here)?,
         };
         let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
         let (copy, own_network) = (&container.supervisor, sandbox.network != NetworkMode::Host);
@@ -157,6 +158,7 @@ impl Containers {
             // The host's kernel sees only gVisor, which gets the score of the first process.
             config["process"]["oomScoreAdj"] = workload_score;
         }
+        shown_limits::add_to(&mut config, &dir, &container);
         let path = dir.oci_config();
         blocking(move || fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))).await?;
 

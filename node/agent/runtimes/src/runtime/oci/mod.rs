@@ -9,6 +9,7 @@
 //! ```
 //! This module prepares a container, and its shim starts it. From then on it is a [`super::child_workload`].
 
+mod affinity;
 mod build;
 mod bundle;
 mod connect;
@@ -67,6 +68,7 @@ pub(super) struct Containers {
     compiled_seccomp: OnceLock<String>,
     starts: Semaphore,
     cgroup_lock: CgroupLock,
+    affinities: affinity::Affinities,
 }
 
 impl Containers {
@@ -117,6 +119,7 @@ impl Containers {
             host,
             own_group,
             cgroup_lock,
+            affinities: affinity::Affinities::default(),
         })
     }
 

@@ -21,7 +21,7 @@ use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use crate::shim::children::detach_from_parent;
 use crate::shim::container_spec::{ContainerSpec, Flavor};
 use crate::shim::watch::there;
-use crate::shim::{SandboxDir, ShimSpec, StageError};
+use crate::shim::{SandboxDir, ShimSpec, StageError, shown_limits};
 
 /// The OCI runtime's files in the sandbox's directory.
 const PID: &str = "runtime.pid";
@@ -77,6 +77,8 @@ fn run(
     detach_from_parent(stdout)?;
     enter(spec, container)?;
     mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
+    shown_limits::prepare_gvisor(dir, container)
+        .map_err(StageError::of("cannot show the limits to gVisor"))?;
     // This comes first, so that the copy does not count towards the memory limit.
     let copy = (container.program.flavor == Flavor::Crun)
         .then(|| sealed_copy(&container.program.path).ok())

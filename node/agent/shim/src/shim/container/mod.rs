@@ -27,12 +27,12 @@ pub use self::probe::check_host;
 pub(super) use self::probe::probe;
 use super::cgroup::Group;
 use super::children::{clear, kill_children, next_ended};
-pub use super::container_spec::{ContainerSpec, Flavor, OciProgram};
+pub use super::container_spec::{ContainerSpec, Flavor, OciProgram, ShownLimits};
 use super::guard::listens;
 use super::oom::OomWatch;
 use super::thawing::{self, Thawing};
 use super::watch::{Watch, Workload, notify_agent};
-use super::{Outcome, SandboxDir, ShimProcess, ShimSpec, StageError, output};
+use super::{Outcome, SandboxDir, ShimProcess, ShimSpec, StageError, output, shown_limits};
 
 /// How long the last output may take to reach the log.
 const LAST_OUTPUT: Duration = Duration::from_secs(2);
@@ -46,8 +46,13 @@ pub(super) fn run(
 ) -> Result<(Outcome, bool), StageError> {
     let layers = File::open(&container.layers_lock).and_then(|layers| layers.lock_shared().map(|()| layers));
     let _layers = layers.map_err(StageError::of("cannot lock the image's layers"))?;
+    let meminfo = shown_limits::generate(dir, spec, container)
+        .map_err(StageError::of("cannot generate the files for --show-limits"))?;
     let launch =
         Launch::start(dir, spec, container).map_err(StageError::of("cannot start the OCI runtime"))?;
+    if let Some(meminfo) = meminfo {
+        meminfo.keep_current().map_err(StageError::of("cannot start a thread"))?;
+    }
     // The OOM killer must spare the shim, which enforces the deadlines. Without the privilege, this has no effect.
     let _ = fs::write("/proc/self/oom_score_adj", "-999");
     let mut workload =

@@ -15,7 +15,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_supervisor::{Config, frame};
 
 use super::{SOCKET, listen, spawn_side};
-use crate::shim::StageError;
+use crate::shim::{StageError, shown_limits};
 
 /// Held while a supervisor is started, so that concurrent relays start only one.
 const LOCK: &str = "/dev/.sandkeeper.lock";
@@ -69,6 +69,7 @@ fn start_supervisor(config: Config) -> io::Result<UnixStream> {
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => fs::remove_file(SOCKET)?,
         connected => return connected,
     }
+    shown_limits::cpus::pin_relay();
     spawn_side(config, listen()?, Some(lock))?;
     UnixStream::connect(SOCKET)
 }
