@@ -1,5 +1,6 @@
 //! The templates that `sandkeeper template install` builds.
 
+mod docker;
 mod interpreter;
 mod judge;
 pub(crate) mod provision;
@@ -27,6 +28,12 @@ pub const TEMPLATES: &[Builtin] = &[
         description: "C, C++, Python, Java, JavaScript, Go, Rust and Bash, for `sandkeeper judge` and Judge0's API",
         dockerfile: || debian(judge::PACKAGES) + judge::INSTRUCTIONS,
         spec: judge::spec,
+    },
+    Builtin {
+        name: "docker",
+        description: "The template base with a running Docker and Compose; needs an agent with --allow-nesting",
+        dockerfile: || for_e2b("") + &docker::instructions(),
+        spec: docker::spec,
     },
 ];
 
@@ -66,10 +73,22 @@ pub fn keep_settings(request: &mut v1::StartBuildRequest, mut existing: v1::Crea
     let mut built = request.template_spec.take().unwrap_or_default();
     built.resources = existing.resources;
     existing.allow_setuid |= built.allow_setuid;
+    if has_nesting(&built) {
+        existing.options.get_or_insert_default().nesting = true;
+    }
     request.template_spec = Some(provision::with_workload(existing, built));
 }
 
+fn has_nesting(spec: &v1::CreateSandboxRequest) -> bool {
+    spec.options.as_ref().is_some_and(|options| options.nesting)
+}
+
 impl Builtin {
+    /// Whether its sandboxes run only on agents that allow nesting.
+    pub fn needs_nesting(&self) -> bool {
+        has_nesting(&(self.spec)())
+    }
+
     /// The request that builds the template in the namespace `default`. It needs no context.
     pub fn build_request(
         &self,

@@ -70,6 +70,13 @@ impl InstallFlags {
     ) -> Result<Box<v1::StartBuildRequest>, CliError> {
         let template =
             builtin::find(name).with_context(|| format!("there is no built-in template {name}"))?;
+        if template.needs_nesting() && Box::pin(lacks_nesting(client)).await {
+            return Err(anyhow!(
+                "cannot install {name}: no agent allows nesting; pass --allow-nesting to `sandkeeper dev`, or to an \
+                 agent with --runtime oci"
+            )
+            .into());
+        }
         let (args, mut base) = (self.flags.args()?, self.base_image.clone());
         if let Some(path) = base.take_if(|base| base.starts_with(['/', '.'])) {
             let imported =
@@ -126,6 +133,14 @@ impl InstallFlags {
         lines.push(whole_log);
         Err(anyhow!(lines.join("\n")).into())
     }
+}
+
+/// Whether no agent allows nesting. A caller who may not list agents finds that out at the first create.
+async fn lacks_nesting(client: &Client) -> bool {
+    client.list_agents(v1::ReadOptions::default()).await.is_ok_and(|list| {
+        let capabilities = list.agents.into_iter().filter_map(|agent| agent.capabilities);
+        !capabilities.flat_map(|declared| declared.features).any(|feature| feature == "nesting")
+    })
 }
 
 /// The line at which a build fails if it cannot get its base image.
