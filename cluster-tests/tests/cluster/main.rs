@@ -32,6 +32,7 @@ mod lists;
 mod mcp;
 mod membership;
 mod multiplex;
+mod nesting;
 mod networks;
 mod oci;
 mod ports;

@@ -87,6 +87,17 @@ pub fn debian_root(work: &Path, packages: &str) -> PathBuf {
     root
 }
 
+/// A cached Debian 13 root with Docker, Compose, podman and Redis. The first call needs the host's network, so call this
+/// before `alone`.
+pub fn docker_root() -> PathBuf {
+    let cache =
+        std::env::var_os("SANDKEEPER_TEST_IMAGE_CACHE").unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
+    let ended =
+        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/nesting/root.sh")).arg(cache).output().unwrap();
+    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+    String::from_utf8(ended.stdout).unwrap().trim_end().into()
+}
+
 /// Writes an archive of the image [`DEBIAN`], which has Python and pip. debootstrap needs the host's network, so call
 /// this before `alone`.
 pub fn debian_archive(work: &Path) -> PathBuf {
