@@ -11,7 +11,7 @@ pub use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_images::images::{self, ImagesConfig};
 pub use sandkeeper_enrolment::TokenSource;
-pub use sandkeeper_vm::qemu::CpuLevel;
+pub use sandkeeper_vm::qemu::{AcceleratorChoice, CpuLevel};
 pub use sandkeeper_volumes::Reserve;
 
 /// The default interval between heartbeats to each control node.
@@ -352,6 +352,8 @@ pub struct QemuConfig {
     pub kernel: Option<PathBuf>,
     /// The CPU level of new guests, and the highest whose memory is restored. `None`: the highest that the host has.
     pub cpu_level: Option<CpuLevel>,
+    /// Whether guests run with KVM or are emulated.
+    pub accelerator: AcceleratorChoice,
     /// The soft limit on the open files of a process in a guest (RLIMIT_NOFILE).
     pub open_files: u64,
     /// The most processes and threads of a sandbox.
@@ -367,6 +369,7 @@ impl Default for QemuConfig {
             qemu: None,
             kernel: None,
             cpu_level: None,
+            accelerator: AcceleratorChoice::Auto,
             open_files,
             processes,
         }

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) use self::arguments::{Arguments, MIB};
 pub use self::cpu::CpuLevel;
+pub use self::probe::AcceleratorChoice;
 pub(crate) use self::qmp::Qmp;
 
 const PROGRAM: &str = "qemu-system-x86_64";
@@ -79,6 +80,9 @@ pub enum Error {
         /// The cause.
         error: io::Error,
     },
+    /// KVM is required, but does not work.
+    #[error("cannot use KVM: {0}; enable it on this host, or set --vm-accel auto to allow emulation")]
+    NoKvm(String),
 }
 
 impl Error {
@@ -164,7 +168,7 @@ impl Qemu {
 }
 
 impl Machine {
-    /// KVM if a guest has booted with it, and TCG otherwise.
+    /// The accelerator that the probe has chosen.
     pub fn accelerator(&self) -> Accelerator {
         if self.no_kvm_reason.is_none() { Accelerator::Kvm } else { Accelerator::Tcg }
     }
@@ -227,7 +231,7 @@ fn parse_version(banner: &str) -> Option<(String, (u32, u32))> {
 mod tests {
     use super::*;
 
-    fn machine(version: &str, no_kvm_reason: Option<&str>, tsc_khz: u64) -> Machine {
+    pub(super) fn machine(version: &str, no_kvm_reason: Option<&str>, tsc_khz: u64) -> Machine {
         let qemu = Qemu { program: PROGRAM.into(), version: version.into(), firmware_digest: "0f".into() };
         let no_kvm_reason = no_kvm_reason.map(Into::into);
         Machine { qemu, no_kvm_reason, cpu_vendor: "Vendor".into(), tsc_khz, cpu_level: CpuLevel::V2 }

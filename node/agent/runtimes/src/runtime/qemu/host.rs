@@ -62,7 +62,8 @@ impl Host {
         files::create_private_directory(cache).map_err(|fault| with_causes(&fault))?;
         let text = |error: io::Error| error.to_string();
         let kernel = Kernel::find(config.kernel.as_deref()).map_err(text)?;
-        let probed = Qemu::find(config.qemu.as_deref()).and_then(|qemu| qemu.probe(kernel.path(), cache));
+        let probed = Qemu::find(config.qemu.as_deref())
+            .and_then(|qemu| qemu.probe_for(config.accelerator, kernel.path(), cache));
         let best = probed.map_err(|error| error.to_string())?;
         let level = config.cpu_level.unwrap_or(best.cpu_level());
         let machine = best.at_each_level().find(|machine| machine.cpu_level() == level).ok_or_else(|| {
@@ -71,7 +72,7 @@ impl Host {
         if let Some(reason) = machine.no_kvm_reason() {
             tracing::warn!(
                 reason,
-                "KVM is unavailable; virtual machines are emulated, which is many times slower"
+                "KVM is not used; virtual machines are emulated, which is many times slower"
             );
         }
         let kind = |machine: Machine| Kind {

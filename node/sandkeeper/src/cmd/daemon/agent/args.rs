@@ -9,7 +9,7 @@ use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
 use sandkeeper_agent::QemuConfig;
-use sandkeeper_agent::config::{CpuLevel, OnPressure, Reserve, StoreAccess};
+use sandkeeper_agent::config::{AcceleratorChoice, CpuLevel, OnPressure, Reserve, StoreAccess};
 
 use crate::cmd::daemon::image::{self, RegistryArgs};
 use crate::cmd::daemon::join_token::JoinTokenArgs;
@@ -238,6 +238,15 @@ pub struct QemuArgs {
         help_heading = "QEMU runtime"
     )]
     pub vm_cpu_level: Option<CpuLevel>,
+    /// Accelerator of the virtual machines: kvm, tcg (emulation), or auto, which uses KVM if it works [default: auto]
+    #[arg(
+        long,
+        env = "SANDKEEPER_VM_ACCEL",
+        value_name = "NAME",
+        hide_env_values = true,
+        help_heading = "QEMU runtime"
+    )]
+    pub vm_accel: Option<AcceleratorChoice>,
 }
 
 impl QemuArgs {
@@ -247,13 +256,15 @@ impl QemuArgs {
         config.qemu.clone_from(&self.qemu);
         config.kernel.clone_from(&self.vm_kernel);
         config.cpu_level = self.vm_cpu_level;
+        config.accelerator = self.vm_accel.unwrap_or_default();
         config
     }
 
     /// The key of a setting that is given although `runtime` would not use it.
     pub fn unused_by(&self, runtime: Runtime) -> Option<&'static str> {
         let given = self.qemu.as_ref().map(|_| "qemu").or(self.vm_kernel.as_ref().map(|_| "vm_kernel"));
-        given.or(self.vm_cpu_level.map(|_| "vm_cpu_level")).filter(|_| runtime != Runtime::Qemu)
+        let given = given.or(self.vm_cpu_level.map(|_| "vm_cpu_level"));
+        given.or(self.vm_accel.map(|_| "vm_accel")).filter(|_| runtime != Runtime::Qemu)
     }
 }
 
@@ -299,6 +310,7 @@ impl AgentArgs {
         file.path(&mut self.virtual_machines.qemu, "qemu");
         file.path(&mut self.virtual_machines.vm_kernel, "vm_kernel");
         file.value(&mut self.virtual_machines.vm_cpu_level, "vm_cpu_level", str::parse);
+        file.value(&mut self.virtual_machines.vm_accel, "vm_accel", str::parse);
         file.value(&mut self.slots, "slots", parse::number);
         file.value(&mut self.cpu, "cpu", parse::cpu);
         file.value(&mut self.memory, "memory", parse::size);

@@ -75,11 +75,16 @@ fn an_upstream_proxy_needs_nat_and_keeps_its_password_hidden() {
 fn virtual_machine_settings_need_their_runtime() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.toml");
-    std::fs::write(&path, "data_dir = '/d'\nruntime = 'qemu'\nqemu = '/q'\nvm_kernel = '/k'\n").unwrap();
+    std::fs::write(
+        &path,
+        "data_dir = '/d'\nruntime = 'qemu'\nqemu = '/q'\nvm_kernel = '/k'\nvm_accel = 'kvm'\n",
+    )
+    .unwrap();
     let with = |flags: &[&str]| resolved(&[&["--config", path.to_str().unwrap()], flags].concat());
     let RuntimeConfig::Qemu(config) = with(&["--vm-kernel", "/other"]).unwrap().runtime else {
         panic!("not qemu")
     };
+    assert_eq!(config.accelerator.to_string(), "kvm");
     assert_eq!((config.qemu, config.kernel), (Some("/q".into()), Some("/other".into())));
     for (flag, expected) in [
         ("--runtime=containerd", "set --runtime qemu"),

@@ -253,7 +253,9 @@ fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
         return Err(CliError::Usage("--runtime-class needs --runtime oci or containerd".to_owned()));
     }
     if args.virtual_machines.unused_by(runtime).is_some() {
-        return Err(CliError::Usage("--qemu, --vm-kernel and --vm-cpu-level need --runtime qemu".to_owned()));
+        return Err(CliError::Usage(
+            "--qemu, --vm-kernel, --vm-cpu-level and --vm-accel need --runtime qemu".to_owned(),
+        ));
     }
     let socket = args.containerd_address.as_deref().unwrap_or(Path::new(DEFAULT_SOCKET));
     match runtime {

@@ -45,7 +45,10 @@ impl Layout {
         if let Some(address) = &self.args.containerd_address {
             program.arg("--containerd-address", address.display());
         }
-        let QemuArgs { qemu, vm_kernel, vm_cpu_level } = &self.args.virtual_machines;
+        let QemuArgs { qemu, vm_kernel, vm_cpu_level, vm_accel } = &self.args.virtual_machines;
+        if let Some(choice) = vm_accel {
+            program.arg("--vm-accel", choice);
+        }
         if let Some(level) = vm_cpu_level {
             program.arg("--vm-cpu-level", level);
         }
