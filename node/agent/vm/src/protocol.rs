@@ -143,6 +143,8 @@ pub struct Spec {
     pub scratch_paths: Vec<PathBuf>,
     /// Lets setuid programs gain privileges.
     pub allow_setuid: bool,
+    /// Mounts storage for container engines even if none is installed. Only a boot reads it, so it needs no [`VERSION`].
+    pub nesting: bool,
     /// Makes the workload process 1 of the sandbox.
     pub no_init: bool,
     /// The signal that the workload gets instead of SIGTERM.

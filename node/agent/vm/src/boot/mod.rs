@@ -1,20 +1,21 @@
 //! The files that boot a guest: the distribution's kernel, an initramfs and the program disk.
 //!
 //! The initramfs loads the drivers, mounts the program disk and runs [`crate::guest`] from it. The program is paged in on
-//! demand, so its size does not count against the guest's memory.
+//! demand, so its size does not count against the guest's memory. The same holds for the other kernel modules.
 //!
 //! Every function here blocks. An error's text is the whole message, and names the Debian package of what is missing.
 
 mod cache;
 mod initramfs;
 mod kernel;
+mod module_layer;
 mod modules;
 mod program;
 mod tools;
 
 pub use self::initramfs::initramfs;
 pub use self::kernel::Kernel;
-pub use self::program::program_disk;
+pub use self::program::{program_disk, program_disk_with_modules};
 
 /// The kernel's arguments that do not depend on the machine. Skipping the self-tests of ciphers and the setup of tracing
 /// saves a quarter of an emulated boot. A microvm has no PCI bus, and the search for one would print an error.

@@ -13,6 +13,10 @@ use crate::context::Context;
 const OPTIONAL: &str = "crc32c_generic";
 const REQUIRED: [&str; 7] =
     ["virtio_mmio", "virtio_blk", "virtio_console", "virtio_net", "erofs", "ext4", "overlay"];
+/// What container engines, their networks and FUSE use. A final `*` matches any text.
+const ON_DEMAND: &str = "binfmt_misc fuse loop overlay squashfs \
+    br_netfilter bridge dummy ipvlan macvlan tun veth vxlan xfrm_user tcp_diag udp_diag unix_diag \
+    ip6t_* ip6table_* ip_set* ipt_* iptable_* nf_conntrack_netlink nf_log_syslog nft_* xt_*";
 
 /// An uncompressed module.
 #[derive(Debug)]
@@ -29,6 +33,26 @@ pub(super) fn load(kernel: &Kernel) -> io::Result<Vec<Module>> {
     }
     REQUIRED.iter().try_for_each(|name| index.add(name))?;
     Ok(index.loaded)
+}
+
+/// Returns those of [`ON_DEMAND`] that the kernel has, with their dependencies.
+pub(super) fn on_demand(kernel: &Kernel) -> io::Result<Vec<Module>> {
+    let mut index = Index::read(&kernel.modules)?;
+    let names: Vec<_> = index.files.keys().filter(|name| is_on_demand(name)).cloned().collect();
+    for name in names {
+        match index.add(&name) {
+            // A guest boots without a module whose dependency is missing.
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            added => added?,
+        }
+    }
+    Ok(index.loaded)
+}
+
+fn is_on_demand(name: &str) -> bool {
+    let matches =
+        |pattern: &str| pattern.strip_suffix('*').map_or(name == pattern, |start| name.starts_with(start));
+    ON_DEMAND.split_whitespace().any(matches)
 }
 
 #[derive(Default)]

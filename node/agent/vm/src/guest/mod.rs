@@ -14,6 +14,7 @@ mod cgroup;
 mod devices;
 mod identity;
 mod init;
+mod modules;
 mod network;
 mod output;
 mod root;
@@ -32,6 +33,7 @@ use nix::mount::MsFlags;
 use nix::sys::resource::{Resource, setrlimit};
 
 use self::init::Init;
+pub(crate) use self::modules::{MODPROBE, MODULE_LAYER};
 use crate::channel;
 use crate::context::Context;
 
@@ -66,6 +68,7 @@ fn serve() -> io::Result<Infallible> {
     setrlimit(Resource::RLIMIT_NOFILE, MAX_OPEN_FILES, MAX_OPEN_FILES)
         .cannot("raise the limit of open files")?;
     cgroup::create()?;
+    modules::enable().cannot("enable kernel modules")?;
     // The supervisor needs a single thread, so it is forked before the runtime exists.
     let sandbox = sandbox::fork()?;
     let port = devices::open_port()?;

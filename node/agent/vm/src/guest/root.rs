@@ -12,14 +12,14 @@ use nix::mount::MsFlags;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use sandkeeper_supervisor::{Tmpfs, User, passwd};
 
-use super::{devices, identity};
+use super::{devices, identity, modules};
 use crate::context::Context;
 use crate::protocol::{IMAGE_DISK, ROOT_DISK, Spec, Volume};
 
 const NONE: MsFlags = MsFlags::empty();
 const UNPRIVILEGED: MsFlags = MsFlags::MS_NOSUID.union(MsFlags::MS_NODEV);
 /// The layout is that of a container's disk. The options keep the layer independent of this copy of the image.
-const OVERLAY: &str = "lowerdir=image,upperdir=disk/data/upper,workdir=disk/data/work,index=off,metacopy=off";
+const OVERLAY: &str = "upperdir=disk/data/upper,workdir=disk/data/work,index=off,metacopy=off";
 /// The kernel's file systems, with their paths and options.
 const KERNEL: [(&str, &str, &str); 7] = [
     ("proc", "/proc", ""),
@@ -30,6 +30,11 @@ const KERNEL: [(&str, &str, &str); 7] = [
     ("tmpfs", "/dev/shm", "mode=1777"),
     ("mqueue", "/dev/mqueue", ""),
 ];
+/// The directories of `/var/lib` in which container engines keep their layers.
+const ENGINES: [&str; 4] = ["buildkit", "containerd", "containers", "docker"];
+const ENGINE_PROGRAMS: [&str; 5] = ["buildah", "buildkitd", "containerd", "dockerd", "podman"];
+/// How deep [`has_files`] searches.
+const MAX_DEPTH: usize = 8;
 const LINKS: [(&str, &str); 4] = [("fd", ""), ("stdin", "/0"), ("stdout", "/1"), ("stderr", "/2")];
 
 /// Mounts a file system, and creates its mount point if necessary.
@@ -58,7 +63,8 @@ pub(super) fn enter(memory_bytes: u64) -> io::Result<DiskReserve> {
         create_dir(dir.as_ref())?;
     }
     let reserve = DiskReserve::release("disk/data".as_ref()).cannot("use the disk")?;
-    mount("overlay", "overlay", "root", NONE, OVERLAY)?;
+    let modules = modules::layer().map(|layer| format!(":{}", layer.display())).unwrap_or_default();
+    mount("overlay", "overlay", "root", NONE, &format!("lowerdir=image{modules},{OVERLAY}"))?;
 
     // The initramfs cannot be pivoted. After a mere chroot, the kernel would refuse to create user namespaces.
     let outside = File::open(".")?;
@@ -96,6 +102,12 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
             )?;
         }
     }
+    if !spec.read_only_root
+        && (spec.nesting || has_engine())
+        && let Err(error) = ENGINES.into_iter().try_for_each(mount_engine_storage)
+    {
+        warn(&error);
+    }
     let mut volumes: Vec<_> = spec.volumes.iter().enumerate().collect();
     volumes.sort_by_key(|(_, volume)| &volume.path);
     for (index, volume) in volumes {
@@ -122,6 +134,42 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
         restrict("/".as_ref(), MsFlags::MS_RDONLY)?;
     }
     std::env::set_current_dir("/")
+}
+
+fn engine_storage(name: &str) -> PathBuf {
+    format!("disk/data/nested-{name}").into()
+}
+
+/// Whether a container engine is installed, or the disk has storage for one.
+fn has_engine() -> bool {
+    let is_in = |dir: &str| ENGINE_PROGRAMS.iter().any(|name| Path::new(dir).join(name).exists());
+    ["/usr/bin", "/usr/sbin", "/usr/local/bin"].into_iter().any(is_in)
+        || ENGINES.into_iter().any(|name| engine_storage(name).exists())
+}
+
+/// Binds a directory of the disk at `/var/lib/NAME`, because overlayfs cannot keep a writable layer on another overlay.
+/// It hides no files that the image or an earlier sandbox has put there.
+fn mount_engine_storage(name: &str) -> io::Result<()> {
+    let (stored, target) = (engine_storage(name), Path::new("/var/lib").join(name));
+    if has_files(&target, MAX_DEPTH) && !has_files(&stored, MAX_DEPTH) {
+        return Ok(());
+    }
+    create_dir(&target)?;
+    if !stored.exists() {
+        let original = fs::metadata(&target)?;
+        create_dir(&stored)?;
+        chown(&stored, Some(original.uid()), Some(original.gid()))?;
+        fs::set_permissions(&stored, original.permissions())?;
+    }
+    change(&stored, &target, MsFlags::MS_BIND)
+}
+
+/// Whether `path` is more than a tree of empty directories, which packages install.
+fn has_files(path: &Path, depth: usize) -> bool {
+    let Ok(found) = fs::symlink_metadata(path) else { return false };
+    !found.is_dir()
+        || depth == 0
+        || fs::read_dir(path).into_iter().flatten().flatten().any(|entry| has_files(&entry.path(), depth - 1))
 }
 
 fn mount_volume(volume: &Volume, at: &Path, user: &User) -> io::Result<()> {

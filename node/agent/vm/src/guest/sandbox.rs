@@ -88,8 +88,7 @@ fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
     fs::write("/proc/self/oom_score_adj", SUPERVISOR_OOM_SCORE).cannot("protect the supervisor")?;
     let memory_bytes = cgroup::memory_limit()?;
     cgroup::enter(spec.processes)?;
-    unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP)
-        .cannot("create the sandbox's namespaces")?;
+    unshare(CloneFlags::CLONE_NEWNS).cannot("create a mount namespace")?;
     let reserve = root::enter(memory_bytes)?;
     let mut user = Accounts::load().find(&spec.user).map_err(io::Error::other)?;
     root::complete(spec, &user, reserve, memory_bytes)?;

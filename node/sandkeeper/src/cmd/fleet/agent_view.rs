@@ -67,7 +67,7 @@ pub fn details(agent: &v1::Agent) -> String {
     let is_declared = |name: &str| capabilities.features.iter().any(|feature| feature == name);
     let accelerator = match (is_declared("kvm"), is_declared("tcg")) {
         (true, _) => "KVM",
-        (_, true) => "TCG (emulated; the agent's log says why KVM is unavailable)",
+        (_, true) => "TCG (emulated; the agent's log says why KVM is not used)",
         _ => "",
     };
     let (machine, features): (Vec<&str>, Vec<&str>) =

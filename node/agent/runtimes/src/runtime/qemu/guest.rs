@@ -84,6 +84,7 @@ pub(super) fn spec(
         read_only_root: sandbox.read_only_root,
         scratch_paths: images::image_volumes(sandbox, image),
         allow_setuid: sandbox.allow_setuid,
+        nesting: sandbox.nesting(),
         stop_signal: Some(images::stop_signal(sandbox, image)),
         open_files: Some(config.open_files),
         processes: Some(config.processes),

@@ -82,7 +82,7 @@ impl Host {
         tracing::info!(machine = machine.description(), kernel = kernel.release(), "found QEMU");
         Ok(Self {
             initramfs: boot::initramfs(&kernel, cache).map_err(text)?,
-            program_disk: boot::program_disk(program, cache).map_err(text)?,
+            program_disk: boot::program_disk_with_modules(program, &kernel, cache).map_err(text)?,
             kernel: kernel.path().to_owned(),
             restored: machine.at_each_level().map(kind).collect(),
             booted: kind(machine),
