@@ -4,6 +4,7 @@ mod counter;
 mod crashes;
 mod dev;
 mod e2b;
+mod engines;
 mod full_disks;
 mod hardware;
 pub mod harness;
