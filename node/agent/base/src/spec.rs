@@ -173,6 +173,16 @@ impl SandboxSpec {
         Capacity { slots: 1, cpu_millis: self.cpu_millis, memory_bytes: self.memory_bytes }
     }
 
+    /// Whether it may run containers of its own.
+    pub fn nesting(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.nesting)
+    }
+
+    /// Whether its programs see its limits in place of the host's size.
+    pub fn shows_limits(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.show_limits)
+    }
+
     /// The egress rules that it starts with. `None`: it has none.
     pub fn first_egress_plan(&self) -> Option<EgressPlan> {
         let plan = self.egress_plan.clone().or_else(|| self.egress.as_deref().map(EgressPlan::of_networks));

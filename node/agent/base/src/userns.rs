@@ -13,6 +13,8 @@ use std::sync::OnceLock;
 
 use rustix::fs::{XattrFlags, lgetxattr, lremovexattr, lsetxattr};
 
+use crate::spec::SandboxSpec;
+
 /// The host id of container root. It is above the ranges of `/etc/subuid` and systemd.
 pub const FIRST_HOST_ID: u32 = 2_000_000_000;
 /// The number of ids that a container has. No id is both a container's and the host id of one.
@@ -62,6 +64,12 @@ impl IdMap {
             None if userns => Self::Shifted,
             None => Self::Identity,
         }
+    }
+
+    /// The map of one sandbox on an agent with this map. Root of a nesting container is never the host's.
+    #[must_use]
+    pub fn of(self, sandbox: &SandboxSpec) -> Self {
+        if self == Self::Identity && sandbox.nesting() { Self::Shifted } else { self }
     }
 
     /// The host id of a container's id. An id that has no mapping becomes nobody, or root if the agent is rootless.

@@ -313,6 +313,8 @@ pub struct OciConfig {
     pub userns: bool,
     /// Containers may use `socketcall`, which bypasses the filter on socket families.
     pub allow_socketcall: bool,
+    /// Sandboxes may ask for nesting, which exposes more of the kernel.
+    pub allow_nesting: bool,
     /// If set, sandboxes without an image run as host processes, and the agent reports the runtime `process`.
     pub host_programs: Option<ProcessConfig>,
 }
@@ -330,6 +332,7 @@ impl Default for OciConfig {
             log_bytes,
             userns: false,
             allow_socketcall: false,
+            allow_nesting: false,
             host_programs: None,
         }
     }

@@ -51,6 +51,10 @@ const BUILDS_AMD64: &str = "builds-amd64";
 const BUILDS_ARM64: &str = "builds-arm64";
 /// The agent pulls a moved tag again for a sandbox that asks for it.
 const ALWAYS_PULL: &str = "always-pull";
+/// The agent's sandboxes may run containers of their own.
+const NESTING: &str = "nesting";
+/// The agent can show a sandbox its limits in place of the host's size.
+const SHOW_LIMITS: &str = "show-limits";
 /// Each sandbox of the agent is a virtual machine.
 const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -93,6 +97,12 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }
     features.extend(features.contains(&JOBS).then_some(CLAIM_NAMESPACE));
+    match runtime {
+        RuntimeConfig::Oci(oci) if !oci.allow_nesting => features.push(SHOW_LIMITS),
+        // A virtual machine has its own kernel, which gives it both.
+        RuntimeConfig::Oci(_) | RuntimeConfig::Qemu(_) => features.extend([NESTING, SHOW_LIMITS]),
+        _ => {}
+    }
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
 }

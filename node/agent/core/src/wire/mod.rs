@@ -171,8 +171,10 @@ fn order(
             restore: create.restore.map(|memory| volumes::restore(memory, &volumes)).transpose()?,
             volumes,
             no_init: create.no_init,
-            // Dockerfiles use sudo.
-            allow_setuid: create.allow_setuid || create.build,
+            // Dockerfiles use sudo, and nested containers and FUSE need setuid programs.
+            allow_setuid: create.allow_setuid
+                || create.build
+                || create.options.as_ref().is_some_and(|options| options.nesting),
             options: create.options,
             egress: create.egress.as_ref().map(egress).transpose()?,
             authority: create

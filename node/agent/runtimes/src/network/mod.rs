@@ -46,6 +46,7 @@ use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
+use sandkeeper_agent_shim::shim::nesting::namespaces;
 use sandkeeper_agent_shim::shim::{Forwarding, VERSION, read_record, write_record};
 use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
@@ -227,12 +228,17 @@ impl Networks {
         Self { ids, ..self }
     }
 
+    /// Whether this host can filter what a sandbox sends.
+    pub(crate) fn can_filter(&self) -> bool {
+        self.can_filter
+    }
+
     /// What [`Self::attach`] is going to return.
     pub(crate) fn planned(&self, spec: &SandboxSpec) -> Attached {
         let own = || netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         // Egress rules need the filter only if there is egress. Setuid programs need it for raw sockets.
         let has_rules = spec.first_egress_plan().is_some();
-        let needs_filter = self.has_guests || (has_rules && self.hub.nat.is_some());
+        let needs_filter = self.has_guests || spec.nesting() || (has_rules && self.hub.nat.is_some());
         let may_use_filter = (has_rules || spec.allow_setuid) && self.can_filter;
         Attached {
             is_filtered: spec.network == NetworkMode::Bridge && (needs_filter || may_use_filter),
@@ -386,7 +392,11 @@ impl Networks {
                 });
                 named.await.map_err(|error| format!("cannot create the sandbox's network: {error}"))?;
             }
-            (None, Some(_)) => self.set_up(id, netns::create).await?,
+            (None, Some(_)) if spec.nesting() && !self.has_guests => {
+                let (program, ids) = (self.program.clone(), self.ids);
+                self.set_up(spec, move |path| namespaces::create(&program, path, ids)).await?;
+            }
+            (None, Some(_)) => self.set_up(spec, netns::create).await?,
             (_, None) => {}
         }
         Ok(self.planned(spec))
@@ -399,16 +409,16 @@ impl Networks {
         if spec.network == NetworkMode::Host {
             return Ok(());
         }
-        self.set_up(&spec.sandbox_id, move |named| netns::adopt(pid, named)).await
+        self.set_up(spec, move |named| netns::adopt(pid, named)).await
     }
 
     /// Applies the settings of a sandbox's namespace. `enter` names it, and moves the calling thread into it.
     async fn set_up(
         &self,
-        id: &str,
+        spec: &SandboxSpec,
         enter: impl FnOnce(&Path) -> io::Result<()> + Send + 'static,
     ) -> Result<(), String> {
-        let (named, ids) = (netns::path(&self.names.of_sandbox(id)), self.ids);
+        let (named, ids) = (netns::path(&self.names.of_sandbox(&spec.sandbox_id)), self.ids.of(spec));
         let made = self.change_networks("cannot create the sandbox's network", move || {
             enter(&named)?;
             hub::configure_sandbox(ids)

@@ -13,6 +13,7 @@ use procfs::process::{MountInfo, Process};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use serde::{Deserialize, Serialize};
 
+use super::cgroup_tree::{self, absent_is_good, walk};
 use super::delegation;
 
 /// The length of a CPU quota's period: the kernel's own default.
@@ -25,7 +26,12 @@ pub const SWAP: &str = "memory.swap.max";
 /// The combined memory and swap limit in version 1, if the kernel accounts for swap.
 pub const MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
 /// The group of a sandbox's own processes, once its version 2 group has children.
-const LEAF: &str = "main";
+pub(super) const LEAF: &str = "main";
+/// The child of a sandbox's group that belongs to a nesting container.
+pub const NESTED: &str = "nested";
+/// The first of these files that exists counts a sandbox's out-of-memory kills. Version 1 counts them only in the
+/// victim's own group.
+pub const OOM_COUNTERS: [&str; 3] = ["memory.events", "nested/memory.oom_control", "memory.oom_control"];
 /// The control file of the version 1 freezer, and the state in which processes run.
 pub(super) const FREEZER_STATE: &str = "freezer.state";
 pub(super) const THAWED: &str = "THAWED";
@@ -260,7 +266,9 @@ impl Hierarchy {
         for path in own {
             // A group stays busy briefly after its last member exits. Running sandboxes keep it busy for good.
             let mut tries = 0;
-            while tries < 100 && fs::remove_dir(path).is_err() && tree(path).is_ok_and(|tree| tree.len() == 1)
+            while tries < 100
+                && fs::remove_dir(path).is_err()
+                && matches!(cgroup_tree::open(path), Ok(Some((_, children))) if children.is_empty())
             {
                 tries += 1;
                 std::thread::sleep(std::time::Duration::from_millis(5));
@@ -364,7 +372,7 @@ impl Group {
 
     /// Lets nested groups limit memory and processes. In version 2, it can then have no processes of its own.
     pub fn allow_children(&self) -> io::Result<()> {
-        const ATTEMPTS: u32 = 100;
+        const ATTEMPTS: u32 = 1_000;
         let (control, leaf) = (self.path.join("cgroup.subtree_control"), self.path.join(LEAF));
         if !control.exists() {
             return Ok(());
@@ -397,12 +405,14 @@ impl Group {
             let text = fs::read_to_string(self.path.join(name)).ok()?;
             text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse::<u64>().ok())
         };
-        ["memory.oom_control", "memory.events"].iter().filter_map(count).sum()
+        OOM_COUNTERS.iter().find_map(count).unwrap_or(0)
     }
 
     /// The processes in it and in its nested groups.
     pub fn members(&self) -> io::Result<Vec<Pid>> {
-        Ok(tree(&self.path)?.iter().map(|path| processes(path)).collect::<io::Result<Vec<_>>>()?.concat())
+        let mut members = Vec::new();
+        walk(&self.path, |path| processes(path).map(|found| members.extend(found)))?;
+        Ok(members)
     }
 
     /// Sends SIGKILL to its [`Self::members`], and returns their number.
@@ -417,44 +427,22 @@ impl Group {
 
     /// Removes it and its nested groups. A missing group is not an error. Fails while any has a process.
     pub fn remove(&self) -> io::Result<()> {
-        tree(&self.path)?.iter().try_for_each(|path| absent_is_good(fs::remove_dir(path)))
+        walk(&self.path, |path| fs::remove_dir(path))
     }
-}
-
-/// A group and its descendants, innermost first.
-fn tree(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    let entries = match fs::read_dir(path) {
-        Ok(entries) => entries,
-        Err(error) => return absent_is_good(Err(error)).map(|()| found),
-    };
-    for entry in entries {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            found.extend(tree(&entry.path())?);
-        }
-    }
-    found.push(path.to_owned());
-    Ok(found)
 }
 
 fn processes(path: &Path) -> io::Result<Vec<Pid>> {
     match fs::read_to_string(path.join("cgroup.procs")) {
-        Ok(text) => Ok(text.lines().filter_map(|line| line.parse().ok()).map(Pid::from_raw).collect()),
+        // A process of another PID namespace is listed as 0.
+        Ok(text) => Ok(text
+            .lines()
+            .filter_map(|line| line.parse().ok())
+            .filter(|pid| *pid > 0)
+            .map(Pid::from_raw)
+            .collect()),
+        // An ancestor lists the processes of a threaded group.
+        Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => Ok(Vec::new()),
         Err(error) => absent_is_good(Err(error)).map(|()| Vec::new()),
-    }
-}
-
-/// Treats a missing group as success. ENODEV: it was removed while it was open.
-pub(super) fn absent_is_good(result: io::Result<()>) -> io::Result<()> {
-    match result {
-        Err(error)
-            if error.kind() != io::ErrorKind::NotFound
-                && error.raw_os_error() != Some(Errno::ENODEV as i32) =>
-        {
-            Err(error)
-        }
-        _ => Ok(()),
     }
 }
 

@@ -40,6 +40,9 @@ pub struct ContainerSpec {
     /// Set with `--show-limits`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shown: Option<ShownLimits>,
+    /// Set if it may run containers of its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub nesting: Option<Nesting>,
 }
 
 /// The size of the machine that a container sees.
@@ -49,6 +52,45 @@ pub struct ShownLimits {
     pub cpus: Vec<usize>,
     /// Its memory. 0: the host's.
     pub memory_bytes: u64,
+}
+
+/// What the shim prepares for a container that may run containers.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Nesting {
+    /// The host's files that it mounts.
+    pub sources: Vec<Source>,
+    /// The control groups that belong to it. The memory group comes first.
+    pub groups: Vec<Group>,
+    /// The mount point of a tmpfs for its user namespace and devices.
+    pub scratch: PathBuf,
+}
+
+impl Nesting {
+    /// The paths and minor numbers of its additional devices.
+    pub const DEVICES: [(&str, u32); 2] = [("/dev/fuse", 229), ("/dev/net/tun", 200)];
+    /// Their major number.
+    pub const DEVICE_MAJOR: u32 = 10;
+
+    /// Where the OCI runtime finds its user namespace.
+    pub fn user_namespace(&self) -> PathBuf {
+        self.scratch.join("user")
+    }
+
+    /// Where the OCI runtime finds one of [`Self::DEVICES`].
+    pub fn device(&self, minor: u32) -> PathBuf {
+        self.scratch.join(minor.to_string())
+    }
+}
+
+/// A layer, or the source of a bind mount.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// Its path on the host.
+    pub path: PathBuf,
+    /// The container cannot make it writable.
+    pub read_only: bool,
+    /// Its files are stored with the ids that the container sees.
+    pub idmapped: bool,
 }
 
 /// An OCI runtime.

@@ -20,6 +20,7 @@
 //! shim reads no configuration but the files in the sandbox's directory.
 
 pub mod cgroup;
+mod cgroup_tree;
 mod children;
 pub mod container;
 mod container_spec;
@@ -33,6 +34,7 @@ pub mod freezer;
 mod guard;
 mod marked;
 mod mounts;
+pub mod nesting;
 mod oom;
 mod output;
 pub mod rootless;
@@ -86,6 +88,8 @@ pub const RUNNER: &str = "shim-runner";
 pub const DOWNLOAD: &str = "download";
 /// The first argument of the helper that lists a sandbox's processes.
 const MARKED: &str = "shim-marked";
+/// The first argument of the helper that creates the namespaces of a nesting container.
+const NAMESPACES: &str = "shim-namespaces";
 /// The first argument of the helper that removes files of subordinate ids.
 const REMOVE: &str = "shim-remove";
 /// The first argument of the OCI hook that sets a container's CPU affinity.
@@ -133,8 +137,10 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     }
     let mut args = args.into_iter().skip(1);
     let stage = args.next()?;
-    let stages =
-        [SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, RUNNER, MARKED, REMOVE, PIN];
+    let stages = [
+        SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, RUNNER, MARKED, REMOVE, PIN,
+        NAMESPACES,
+    ];
     let stage = stage.to_str().filter(|stage| stages.contains(stage))?;
     let result = match (stage, args.next(), args.next(), args.next()) {
         (PROBE, None, ..) => second_stage::probe().map(|()| ExitCode::SUCCESS),
@@ -154,6 +160,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         (PIN, Some(cpus), None, None) => shown_limits::cpus::pin_first_process(&cpus.to_string_lossy())
             .map(|()| ExitCode::SUCCESS)
             .map_err(StageError::of("cannot set the CPU affinity")),
+        (NAMESPACES, None, ..) => nesting::namespaces::hold()
+            .map(|()| ExitCode::SUCCESS)
+            .map_err(StageError::of("cannot create a user namespace")),
         (RUNNER, None, ..) => runner::run().map(|()| ExitCode::SUCCESS),
         (ENTER, None, ..) => enter::run_outside().map(|()| ExitCode::SUCCESS),
         (GUEST, Some(stage), None, None) if stage == DOWNLOAD => Ok(crate::download::run()),

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use procfs::process::{Process, Stat, StatFlags};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 
-use super::cgroup::Group;
+use super::cgroup::{Group, LEAF};
 
 /// The time between two looks at a container that has run out of memory.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -99,7 +99,10 @@ fn wait_until_settled(group: &Group) {
 
 fn threads(group: &Group) -> Vec<Stat> {
     let read = |name: &str| fs::read_to_string(group.path.join(name));
-    let ids = read("cgroup.threads").or_else(|_| read("tasks")).unwrap_or_default();
+    let ids = read(&format!("{LEAF}/cgroup.threads"))
+        .or_else(|_| read("cgroup.threads"))
+        .or_else(|_| read("tasks"))
+        .unwrap_or_default();
     ids.lines().filter_map(|id| Process::new(id.parse().ok()?).ok()?.stat().ok()).collect()
 }
 

@@ -58,7 +58,7 @@ fn kill_once(spec: &ShimSpec, first: Option<ShimProcess>) -> io::Result<usize> {
     for group in &spec.groups {
         found += group.kill()?;
     }
-    Freezer::among(&spec.groups).map_or(Ok(()), |freezer| freezer.thaw())?;
+    Freezer::among(&spec.groups).map_or(Ok(()), |freezer| freezer.kill_and_thaw())?;
     // A container cannot leave its control groups.
     if spec.container.is_some() && !spec.groups.is_empty() {
         return Ok(found);

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! image.json   the image that the layer belongs to, by digest
-//! upper/       the overlay's upper directory, which is all that the container can change
+//! upper/       the overlay's upper directory
 //! work/        the overlay's work directory
+//! nested-*/    the layers of a nesting container's own containers
 //! .reserve-N   see [`DiskReserve`]
 //! ```
 //! A disk can be made from a snapshot of any volume, so its contents are untrusted, and no symbolic link is followed.
@@ -113,7 +114,8 @@ fn invalid(reason: String) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, reason)
 }
 
-fn create_dir(parent: &Path, name: &str) -> io::Result<()> {
+/// Creates a directory unless it exists. Anything else of that name is an error. Blocks.
+pub(in crate::runtime) fn create_dir(parent: &Path, name: &str) -> io::Result<()> {
     let path = parent.join(name);
     match fs::symlink_metadata(&path) {
         Ok(found) if found.is_dir() => Ok(()),

@@ -251,6 +251,8 @@ impl Layers {
     /// `None`: one of them is a link or a file.
     fn directory(&self, path: &Path) -> Result<Option<PathBuf>, FileFault> {
         let (mut upper, mut lower) = (self.upper.clone(), self.lower.clone());
+        // An idmapped image is stored with the container's ids.
+        let host = |id: u32| if id < self.root { self.root + id } else { id };
         for name in path.iter().skip(1) {
             upper.push(name);
             for layer in &mut lower {
@@ -261,7 +263,7 @@ impl Layers {
             let (mode, uid, gid) = match (fs::symlink_metadata(&upper), of_image) {
                 (Ok(found), _) if found.is_dir() => continue,
                 (Ok(_), _) => return Ok(None),
-                (_, Some(found)) if found.is_dir() => (found.mode(), found.uid(), found.gid()),
+                (_, Some(found)) if found.is_dir() => (found.mode(), host(found.uid()), host(found.gid())),
                 (_, Some(found)) if found.is_file() || found.is_symlink() => return Ok(None),
                 // It is missing, or a whiteout has deleted it.
                 _ => (0o755, self.root, self.root),

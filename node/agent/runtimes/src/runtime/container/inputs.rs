@@ -68,14 +68,13 @@ async fn mount(
             },
         )?;
     if !volume.read_only && volume.kind != VolumeKind::Disk {
-        adopt(sources, volume, mounted.source.clone()).await?;
+        adopt(sources.ids, volume, mounted.source.clone()).await?;
     }
     Ok(mounted)
 }
 
 /// Converts the owners of a volume's files if it was last used with the other setting of `--userns`.
-async fn adopt(sources: Sources<'_>, volume: &VolumeSpec, top: PathBuf) -> Result<(), StartError> {
-    let ids = sources.ids;
+async fn adopt(ids: IdMap, volume: &VolumeSpec, top: PathBuf) -> Result<(), StartError> {
     let adopted = blocking(move || ids.adopt(&top)).await;
     adopted.map_err(|error| {
         StartError::Here(format!(
@@ -92,7 +91,7 @@ async fn image_of_disk(
 ) -> Result<(Arc<Image>, Option<Disk>), StartError> {
     let dir = mount(sources, spec, volume).await?.source;
     let disk = blocking(move || Disk::open(dir)).await?;
-    adopt(sources, volume, disk.upper()).await?;
+    adopt(sources.ids.of(spec), volume, disk.upper()).await?;
     let (waiting, images) = (sources.waiting, sources.images);
     let image = match disk.image() {
         None => ensure(waiting, images, spec, spec.stored_image()).await?,

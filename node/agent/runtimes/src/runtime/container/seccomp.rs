@@ -62,6 +62,11 @@ const ALLOWED: &[&str] = &[
     "getrandom listmount riscv_hwprobe statmount sysinfo uname uretprobe",
 ];
 
+/// Also allowed in a nesting container: namespaces, mounts, and inspecting its own processes.
+const NESTING: &str = "clone clone3 fsconfig fsmount fsopen fspick get_mempolicy kcmp mbind mount mount_setattr move_mount \
+    open_tree open_tree_attr pidfd_getfd pivot_root process_madvise reboot set_mempolicy setdomainname sethostname setns \
+    umount umount2 unshare";
+
 /// Also allowed on the architectures that have them.
 #[cfg(target_arch = "x86_64")]
 const ARCH_SPECIFIC: &str = "modify_ldt";
@@ -82,6 +87,7 @@ const LATER_FAMILIES: [u64; 6] = [39, 41, 42, 43, 44, 45];
 const PERSONALITIES: [u64; 5] = [0x0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 /// Makes a libc fall back to another call, whose arguments a filter can read.
 const ENOSYS: u32 = 38;
+const EPERM: u32 = 1;
 
 /// The profile. `allow_socketcall` gives 32-bit x86 programs their sockets, including those of the blocked families.
 pub(in crate::runtime) fn profile(allow_socketcall: bool) -> Result<LinuxSeccomp, OciSpecError> {
@@ -110,10 +116,31 @@ pub(in crate::runtime) fn profile(allow_socketcall: bool) -> Result<LinuxSeccomp
     }
     LinuxSeccompBuilder::default()
         .default_action(LinuxSeccompAction::ScmpActErrno)
-        .default_errno_ret(1u32)
+        .default_errno_ret(EPERM)
         .architectures(architectures())
         .syscalls(rules)
         .build()
+}
+
+/// Widens a [`profile`] for a nesting container.
+pub(in crate::runtime) fn for_nesting(usual: &LinuxSeccomp) -> LinuxSeccomp {
+    let mut rules = usual.syscalls().clone().unwrap_or_default();
+    for rule in &mut rules {
+        let mut names = rule.names().clone();
+        names.retain(|name| !name.starts_with("clone"));
+        if rule.action() == LinuxSeccompAction::ScmpActErrno {
+            // libseccomp drops a rule that repeats the default.
+            rule.set_errno_ret(Some(EPERM));
+        } else if rule.args().is_none() {
+            names.extend(NESTING.split_whitespace().map(str::to_owned));
+        }
+        rule.set_names(names);
+    }
+    rules.retain(|rule| !rule.names().is_empty());
+    let mut profile = usual.clone();
+    // Container engines do without keyrings and BPF if the kernel seems to lack them.
+    profile.set_syscalls(Some(rules)).set_default_errno_ret(Some(ENOSYS));
+    profile
 }
 
 /// The native architecture, and the older ones whose programs it runs.
@@ -151,6 +178,16 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+
+    #[test]
+    fn nesting_adds_namespaces_and_mounts_but_no_other_subsystem() {
+        let rules = for_nesting(&profile(false).unwrap()).syscalls().clone().unwrap();
+        let is_free = |name: &str| rules[0].names().iter().any(|free| free == name);
+        assert!(["clone", "clone3", "mount", "unshare"].into_iter().all(is_free));
+        let closed = ["bpf", "io_uring_setup", "keyctl", "perf_event_open", "socket", "userfaultfd"];
+        assert!(!closed.into_iter().any(is_free));
+        assert_eq!(*rules[1].names(), ["socketcall"]);
+    }
 
     #[test]
     fn container_escape_calls_are_denied() {

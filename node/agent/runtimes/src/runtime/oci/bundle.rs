@@ -8,7 +8,7 @@ use sandkeeper_agent_shim::shim::cgroup::Group;
 use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
 use serde_json::{Value, json};
 
-const CGROUPS: &str = "/sys/fs/cgroup";
+pub(super) const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// What the adaptation depends on.
 pub(super) struct Setup<'a> {
@@ -56,7 +56,9 @@ pub(super) fn adapt(spec: &mut Value, setup: &Setup<'_>) {
     let mounts = spec["mounts"].as_array_mut().map(std::mem::take).unwrap_or_default();
     let replace = |mount: Value| match (mount["type"].as_str(), &container.sysfs) {
         (Some("sysfs"), Some(sysfs)) => vec![bind(sysfs, Path::new("/sys"))],
-        (Some("cgroup"), _) if flavor == Flavor::Crun || groups.is_empty() => group_mounts(setup),
+        (Some("cgroup"), _) if flavor == Flavor::Crun || groups.is_empty() => {
+            group_mounts(groups, setup.cgroup.iter().count() - 1)
+        }
         _ => vec![mount],
     };
     spec["mounts"] = mounts.into_iter().flat_map(replace).collect();
@@ -72,11 +74,12 @@ fn limit_without_groups(spec: &mut Value) {
     }
 }
 
-/// Shows the container its own control groups, read-only. Language runtimes read their limits there.
-fn group_mounts(setup: &Setup<'_>) -> Vec<Value> {
-    let (depth, top) = (setup.cgroup.iter().count() - 1, Path::new(CGROUPS));
+/// Shows the container its own control groups, read-only. Language runtimes read their limits there. Each is `depth`
+/// levels below the root of its hierarchy.
+pub(super) fn group_mounts(groups: &[Group], depth: usize) -> Vec<Value> {
+    let top = Path::new(CGROUPS);
     // Controllers that are mounted together have the same group.
-    let groups: BTreeSet<&Path> = setup.groups.iter().map(|group| &*group.path).collect();
+    let groups: BTreeSet<&Path> = groups.iter().map(|group| &*group.path).collect();
     let options = ["ro", "nosuid", "noexec", "nodev", "mode=755", "size=4k"];
     let mut mounts =
         vec![json!({ "type": "tmpfs", "source": "tmpfs", "destination": CGROUPS, "options": options })];

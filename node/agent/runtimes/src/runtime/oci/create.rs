@@ -39,7 +39,7 @@ use crate::runtime::shim_client::{self, create_empty_dir};
 const REPLENISH_DELAY: Duration = Duration::from_millis(30);
 /// The most attempts at a start that fails for a transient reason.
 const ATTEMPTS: u32 = 3;
-/// The mount point of every root file system with `--userns`, each in its own mount namespace. Container root cannot
+/// The mount point of every root file system with shifted ids, each in its own mount namespace. Container root cannot
 /// enter the agent's data directory.
 const PUBLIC_ROOTFS: &str = "/run/sandkeeper-rootfs";
 
@@ -100,7 +100,10 @@ impl Containers {
             Ok::<_, StartError>(start)
         };
         let start = holding_briefly(turn, starting).await?;
-        self.remember_seccomp(guards.dir(id)).await;
+        // A nesting container's wider filter must never be reused for others.
+        if !sandbox.nesting() {
+            self.remember_seccomp(guards.dir(id)).await;
+        }
         start.watch(shims, id, first).map_err(StartError::Here)
     }
 
@@ -115,17 +118,18 @@ impl Containers {
         let (guards, id, image) = (&self.shims.guards, &sandbox.sandbox_id, &inputs.image);
         let (dir, work, network) = (guards.dir(id), self.shims.work(id), guards.networks.planned(sandbox));
         let (overlay, supervisor) = self.create_directories(id, inputs, layers, first).await?;
+        let ids = self.ids.of(sandbox);
         let files = init_layer::Layers {
             upper: overlay.upper.clone(),
             lower: overlay.lower.clone(),
-            root: self.ids.host(0),
+            root: ids.host(0),
         };
         // A build's steps bind these files, which keeps them out of the layers.
         init_layer::write(dir.path(), sandbox, image, &network, (!sandbox.build).then_some(files))
             .await
             .map_err(StartError::Here)?;
 
-        let (program, is_shifted) = (class_of(sandbox, &self.programs)?.clone(), self.ids == IdMap::Shifted);
+        let (program, is_shifted) = (class_of(sandbox, &self.programs)?.clone(), ids == IdMap::Shifted);
         let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);
         let runc_group = self.own_group.as_ref().filter(|_| program.flavor == Flavor::Runc);
         let mut container = ContainerSpec {
@@ -134,9 +138,16 @@ impl Containers {
             overlay,
             layers_lock: layers.lock_path.clone(),
             disk: inputs.disk.as_ref().map(|disk| disk.dir().to_owned()),
-            sysfs: (is_shifted && network.namespace.is_some()).then(|| work.join("sys")),
-            rootfs: if is_shifted { PUBLIC_ROOTFS.into() } else { work },
-            root: self.ids.host(0),
+            sysfs: (is_shifted && network.namespace.is_some() && !sandbox.nesting())
+                .then(|| work.join("sys")),
+            rootfs: match (is_shifted, sandbox.nesting()) {
+                (true, _) => PUBLIC_ROOTFS.into(),
+                // It must not hide the sources of other mounts.
+                (false, true) => work.join("rootfs"),
+                (false, false) => work,
+            },
+            nesting: None,
+            root: ids.host(0),
             supervisor,
             reports_start: false,
             offline: sandbox.build,
@@ -159,6 +170,9 @@ impl Containers {
             config["process"]["oomScoreAdj"] = workload_score;
         }
         shown_limits::add_to(&mut config, &dir, &container);
+        if sandbox.nesting() {
+            self.nest(sandbox, inputs, &mut container, &mut config, &groups).await?;
+        }
         let path = dir.oci_config();
         blocking(move || fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))).await?;
 
@@ -232,7 +246,8 @@ impl Containers {
             cgroup.push(uuid::Uuid::new_v4().to_string());
         }
         let cgroup = &cgroup;
-        let compiled_seccomp = self.compiled_seccomp.get().filter(|_| flavor == Flavor::Crun);
+        let compiled_seccomp =
+            self.compiled_seccomp.get().filter(|_| flavor == Flavor::Crun && !sandbox.nesting());
         let spec = oci_spec(&Parts {
             sandbox,
             image: &image.config,

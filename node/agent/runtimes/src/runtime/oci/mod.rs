@@ -15,6 +15,7 @@ mod bundle;
 mod connect;
 mod create;
 mod host;
+mod nesting;
 mod runner;
 
 use std::collections::BTreeMap;
@@ -85,6 +86,10 @@ impl Containers {
             config.open_files = config.open_files.min(hard(Resource::RLIMIT_NOFILE));
             config.processes = config.processes.min(hard(Resource::RLIMIT_NPROC));
         }
+        if config.allow_nesting && !guards.networks.can_filter() {
+            let reason = "--allow-nesting needs nft to filter the packets of sandboxes; install nftables";
+            return Err(RuntimeFault::Containers(reason.to_owned()));
+        }
         let (classes, found) = (config.classes.clone(), Arc::clone(&shims));
         let checked = blocking(move || {
             let programs = host::find_programs(&classes, ids)?;
@@ -94,6 +99,12 @@ impl Containers {
         let (programs, host, own_group, cgroup_lock) = checked.await.map_err(RuntimeFault::Containers)?;
         for limitation in ContainerSupport::new(ids, own_group.is_some()).limitations() {
             tracing::warn!("{limitation}");
+        }
+        if config.allow_nesting && own_group.is_none() {
+            tracing::warn!(
+                "Nesting sandboxes get user namespaces and mounts, but no control groups, without which Docker does \
+                 not start. These need root, or cgroup v2 with delegation."
+            );
         }
         let images = Images::local(&guards.data_dir, config.images.clone(), ids, agent.volumes.disk_reserve);
         images.sweep().await?;
@@ -123,9 +134,10 @@ impl Containers {
         })
     }
 
-    /// Rejects a sandbox of an unknown runtime class.
+    /// Rejects a sandbox of an unknown runtime class, or one that may not nest.
     pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
-        class_of(spec, &self.programs).map(drop)
+        class_of(spec, &self.programs)?;
+        if spec.nesting() { self.admit_nesting(spec) } else { Ok(()) }
     }
 
     /// Whether the sandbox runs under gVisor with gVisor's network stack, whose loopback interface the host cannot see.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use procfs::process::{MountInfo, Process};
 use procfs::{ProcError, ProcessCGroup};
+use sandkeeper_agent_shim::shim::cgroup::OOM_COUNTERS;
 
 use super::Sample;
 
@@ -70,7 +71,7 @@ impl Groups {
     }
 
     pub(in crate::runtime) fn oom_kills(&self) -> Option<u64> {
-        self.field("memory.events", "oom_kill").or_else(|| self.field("memory.oom_control", "oom_kill"))
+        OOM_COUNTERS.iter().find_map(|file| self.field(file, "oom_kill"))
     }
 
     /// Whether the memory in use has ever been at the limit.

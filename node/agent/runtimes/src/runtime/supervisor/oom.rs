@@ -4,14 +4,14 @@ use std::fs;
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
-use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::shim::cgroup::{Group, OOM_COUNTERS};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{ProcessLimit, ProcessUsage};
 use serde::{Deserialize, Serialize};
 
 /// The files in which these control groups count out-of-memory kills, in either version.
 pub(in crate::runtime) fn oom_counters(groups: &[Group]) -> Vec<PathBuf> {
-    let files = |group: &Group| ["memory.events", "memory.oom_control"].map(|name| group.path.join(name));
+    let files = |group: &Group| OOM_COUNTERS.map(|name| group.path.join(name));
     groups.iter().flat_map(files).collect()
 }
 

@@ -18,8 +18,10 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use sandkeeper_agent_base::{netns, overlay};
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
+use crate::shim::cgroup::Group;
 use crate::shim::children::detach_from_parent;
 use crate::shim::container_spec::{ContainerSpec, Flavor};
+use crate::shim::nesting::{groups, mounts};
 use crate::shim::watch::there;
 use crate::shim::{SandboxDir, ShimSpec, StageError, shown_limits};
 
@@ -75,22 +77,32 @@ fn run(
         .and_then(|()| dup2_stderr(stderr.map_or(stdout.as_fd(), AsFd::as_fd)))
         .map_err(StageError::of("cannot redirect the output"))?;
     detach_from_parent(stdout)?;
+    let joins = container.program.flavor != Flavor::Runc;
+    if let Some(nesting) = &container.nesting {
+        join_groups(&nesting.groups, |group| {
+            groups::delegate(group, container.root).and_then(|()| if joins { group.join() } else { Ok(()) })
+        })?;
+    }
     enter(spec, container)?;
+    let users =
+        container.nesting.as_ref().map(|nesting| mounts::prepare(nesting, container.overlay.rootless));
+    let users = users.transpose().map_err(StageError::of("cannot prepare the mounts for nesting"))?;
     mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
     shown_limits::prepare_gvisor(dir, container)
         .map_err(StageError::of("cannot show the limits to gVisor"))?;
+    users.as_ref().map_or(Ok(()), mounts::lock).map_err(StageError::of("cannot lock the mounts"))?;
     // This comes first, so that the copy does not count towards the memory limit.
     let copy = (container.program.flavor == Flavor::Crun)
         .then(|| sealed_copy(&container.program.path).ok())
         .flatten();
-    if container.program.flavor != Flavor::Runc {
-        join_groups(spec)?;
+    if joins && container.nesting.is_none() {
+        join_groups(&spec.groups, Group::join)?;
     }
     let mut command = command(dir, spec, container);
     command.arg("--log").arg(dir.path().join(LOG));
     command.args(["run", "--detach", "--bundle"]).arg(dir.path()).arg("--pid-file").arg(dir.path().join(PID));
     // A user may have only 200 keys. The seccomp profile blocks all access to keyrings.
-    command.args(container.overlay.rootless.then_some("--no-new-keyring"));
+    command.args((container.overlay.rootless || container.nesting.is_some()).then_some("--no-new-keyring"));
     command.arg(&spec.sandbox.sandbox_id);
     if let Some(copy) = copy {
         let variables = command.get_envs().filter_map(|(name, value)| Some((name, value?)));
@@ -124,7 +136,10 @@ pub(in crate::shim) fn relay(process: &Path) -> Result<Infallible, StageError> {
     // This process lasts as long as the task. A mount namespace of its own would keep other sandboxes' volumes busy.
     enter_network(&spec)?;
     if container.program.flavor != Flavor::Runc {
-        join_groups(&spec)?;
+        match &container.nesting {
+            Some(nesting) => join_groups(&nesting.groups, groups::join_running)?,
+            None => join_groups(&spec.groups, Group::join)?,
+        }
     }
     exec(
         command(&dir, &spec, container)
@@ -190,9 +205,9 @@ fn mount_read_only(kind: &str, target: &Path) -> io::Result<()> {
     Ok(mount(Some(kind), target, Some(kind), flags, None::<&str>)?)
 }
 
-fn join_groups(spec: &ShimSpec) -> Result<(), StageError> {
-    spec.groups.iter().try_for_each(|group| {
-        group.join().map_err(StageError::of(format!("cannot join control group {}", group.path.display())))
+fn join_groups(groups: &[Group], join: impl Fn(&Group) -> io::Result<()>) -> Result<(), StageError> {
+    groups.iter().try_for_each(|group| {
+        join(group).map_err(StageError::of(format!("cannot join control group {}", group.path.display())))
     })
 }
 

@@ -27,7 +27,7 @@ pub use self::probe::check_host;
 pub(super) use self::probe::probe;
 use super::cgroup::Group;
 use super::children::{clear, kill_children, next_ended};
-pub use super::container_spec::{ContainerSpec, Flavor, OciProgram, ShownLimits};
+pub use super::container_spec::{ContainerSpec, Flavor, Nesting, OciProgram, ShownLimits, Source};
 use super::guard::listens;
 use super::oom::OomWatch;
 use super::thawing::{self, Thawing};
@@ -138,8 +138,9 @@ impl Container<'_> {
         };
         std::thread::Builder::new().spawn(copy).map_err(StageError::of("cannot start a thread"))?;
         notify_agent("started");
+        let groups = self.settings.nesting.as_ref().map_or(&self.spec.groups, |nesting| &nesting.groups);
         // Without a limit, only a host that is out of memory kills processes, which does not merit a thread.
-        let oom = (self.spec.sandbox.memory_bytes > 0).then(|| OomWatch::start(&self.spec.groups, pid));
+        let oom = (self.spec.sandbox.memory_bytes > 0).then(|| OomWatch::start(groups, pid));
         self.running = Some(Running { pid, copied, oom });
         Ok(())
     }

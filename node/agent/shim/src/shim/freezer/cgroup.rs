@@ -5,7 +5,8 @@ use std::{fs, io};
 
 use procfs::process::{MountInfo, Process};
 
-use crate::shim::cgroup::{FREEZER_STATE, Group, THAWED, absent_is_good};
+use crate::shim::cgroup::{FREEZER_STATE, Group, THAWED};
+use crate::shim::cgroup_tree::{absent_is_good, walk};
 
 /// The control file of version 2.
 const FREEZE: &str = "cgroup.freeze";
@@ -63,11 +64,16 @@ impl Freezer {
     }
 
     /// Kills the processes if they are frozen, and thaws them so that they die. They run no more code.
-    pub(crate) fn kill_and_thaw(&self) -> io::Result<()> {
+    pub fn kill_and_thaw(&self) -> io::Result<()> {
         let (Self::V1(path) | Self::V2(path)) = self;
         let group = Group { path: path.clone(), settings: Vec::new() };
         let killed = if self.is_frozen().unwrap_or(false) { group.kill().map(drop) } else { Ok(()) };
-        self.thaw().and(killed)
+        match self {
+            // A nesting container may have paused containers of its own.
+            Self::V1(_) => walk(path, |group| Self::V1(group.to_owned()).thaw()),
+            Self::V2(_) => self.thaw(),
+        }
+        .and(killed)
     }
 
     /// Thaws the processes. A group that has been removed is not an error.

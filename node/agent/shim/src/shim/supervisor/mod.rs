@@ -18,6 +18,7 @@ use fork::{Fork, fork};
 use nix::sys::prctl;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout, setsid};
+use rustix::mount::{MountPropagationFlags, mount_change};
 use sandkeeper_supervisor::{Config, StartError};
 
 pub use self::environment::{decode, encode};
@@ -26,6 +27,8 @@ use super::socket::given_socket;
 
 /// The stage that runs the workload, as process 1 of a container.
 pub const INIT: &str = "init";
+/// [`INIT`] for a container that may run containers.
+pub const NESTING_INIT: &str = "nesting-init";
 /// The stage that leaves a supervisor in the background. Its standard input is the listening socket.
 pub(crate) const SIDE: &str = "side";
 /// The stage that connects its standard streams to the supervisor of a container.
@@ -51,6 +54,14 @@ pub(super) fn run(stage: &OsStr) -> Result<ExitCode, StageError> {
         decode(std::env::vars_os()).map_err(StageError::of("cannot read the supervisor's configuration"))?;
     match stage.to_str() {
         Some(INIT) => init(config),
+        Some(NESTING_INIT) => {
+            super::nesting::groups::leave_root()
+                .map_err(StageError::of("cannot set up the control groups"))?;
+            // Container engines expect shared mounts, as systemd leaves them.
+            mount_change("/", MountPropagationFlags::SHARED | MountPropagationFlags::REC)
+                .map_err(StageError::of("cannot share the mounts"))?;
+            init(config)
+        }
         Some(SIDE) => given_socket()
             .and_then(|socket| spawn_side(config, OwnedFd::from(socket).into(), None))
             .map(|()| ExitCode::SUCCESS)

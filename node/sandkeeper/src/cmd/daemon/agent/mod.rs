@@ -91,6 +91,9 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         Runtime::Process | Runtime::Qemu if userns => {
             return Err(origins.error("userns", "only containers have a user namespace; set --runtime oci"));
         }
+        Runtime::Process | Runtime::Containerd if args.allow_nesting == Some(true) => {
+            return Err(origins.error("allow_nesting", "this runtime has no nesting; set --runtime oci"));
+        }
         Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
         Runtime::Oci => {
             let mut config = OciConfig::default();
@@ -98,6 +101,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
             config.images = images()?;
             config.processes = processes;
             config.userns = userns;
+            config.allow_nesting = args.allow_nesting.unwrap_or_default();
             config.allow_socketcall = args.allow_socketcall.unwrap_or_default();
             config.host_programs =
                 host_programs.then(|| ProcessConfig { processes, ..ProcessConfig::default() });

@@ -84,6 +84,9 @@ pub struct DevArgs {
     /// Run containers in a user namespace (sets the agents' --userns)
     #[arg(long)]
     userns: bool,
+    /// Accept sandboxes with --nesting, which can run Docker (sets the agents' --allow-nesting)
+    #[arg(long)]
+    allow_nesting: bool,
     /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
     #[arg(long)]
     network_nat: bool,
@@ -154,6 +157,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         runtime_classes: Vec::new(),
         containerd_address: None,
         userns: false,
+        allow_nesting: false,
         network_nat: false,
         network_subnet: Ipv4Net::default(),
         network_dns: Vec::new(),

@@ -85,6 +85,9 @@ impl Containers {
                 "they run on the host's kernel, so the runtime class must be crun or runc",
             ));
         }
+        if container.nesting.is_some() {
+            return Err(io::Error::other("they cannot be isolated in a sandbox with nesting"));
+        }
         let bundle: Spec = serde_json::from_slice(&fs::read(dir.oci_config())?)?;
         let process = bundle.process().clone().unwrap_or_default();
         let variables = || process.env().iter().flatten().filter_map(|entry| entry.split_once('='));

@@ -1,0 +1,193 @@
+//! Plans a container that can run containers. Its shim does the rest ([`sandkeeper_agent_shim::shim::nesting`]).
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::shim::cgroup::{self, Group, Hierarchy, NESTED};
+use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor, Nesting, Source};
+use sandkeeper_agent_shim::shim::nesting::namespaces;
+use sandkeeper_agent_shim::shim::supervisor::NESTING_INIT;
+use sandkeeper_async::blocking;
+use serde_json::{Value, json};
+
+use super::Containers;
+use super::bundle::CGROUPS;
+use crate::runtime::container::inputs::Inputs;
+use crate::runtime::container::supervisor::program;
+use crate::runtime::container::{class_of, disk, seccomp};
+use crate::runtime::images::StartError;
+use crate::runtime::oom_score;
+
+/// The directories of `/var/lib` in which container engines keep their layers. These cannot be on an overlay.
+const STORES: [&str; 4] = ["buildkit", "containerd", "containers", "docker"];
+/// They apply only to what the container's user namespace owns.
+const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND BPF CHECKPOINT_RESTORE CHOWN DAC_OVERRIDE \
+    DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE MKNOD NET_ADMIN \
+    NET_BIND_SERVICE NET_BROADCAST NET_RAW PERFMON SETFCAP SETGID SETPCAP SETUID SYSLOG SYS_ADMIN SYS_BOOT SYS_CHROOT \
+    SYS_MODULE SYS_NICE SYS_PACCT SYS_PTRACE SYS_RAWIO SYS_RESOURCE SYS_TIME SYS_TTY_CONFIG WAKE_ALARM";
+
+impl Containers {
+    /// Rejects a nesting sandbox that this agent cannot confine.
+    pub(super) fn admit_nesting(&self, sandbox: &SandboxSpec) -> Result<(), String> {
+        let reason = if !self.config.allow_nesting {
+            "nesting needs an agent that was started with --allow-nesting"
+        } else if sandbox.network == NetworkMode::Host {
+            "nesting cannot be combined with the host's network; use --network bridge"
+        } else if class_of(sandbox, &self.programs)?.flavor == Flavor::Runsc {
+            "nesting does not work under gVisor; use a runtime class with crun or runc"
+        } else {
+            return Ok(());
+        };
+        Err(reason.to_owned())
+    }
+
+    /// Turns the complete descriptions of an ordinary container into those of a nesting one.
+    pub(super) async fn nest(
+        &self,
+        sandbox: &SandboxSpec,
+        inputs: &Inputs,
+        container: &mut ContainerSpec,
+        config: &mut Value,
+        groups: &[Group],
+    ) -> Result<(), StartError> {
+        let (ids, work) = (self.ids.of(sandbox), self.shims.work(&sandbox.sandbox_id));
+        let parent = container.disk.clone().unwrap_or_else(|| work.clone());
+        let (upper, is_new) = (container.overlay.upper.clone(), container.disk.is_none());
+        let found = blocking(move || {
+            if is_new {
+                std::os::unix::fs::chown(upper, Some(ids.host(0)), Some(ids.host(0)))?;
+            }
+            Ok((create_stores(&parent, ids)?, Nesting::DEVICES.map(|(path, _)| Path::new(path).exists())))
+        });
+        let (stores, host_has) = found.await.map_err(|error: io::Error| {
+            StartError::Here(format!("cannot create the storage of nested containers: {error}"))
+        })?;
+
+        // Volumes come later, and may cover these.
+        let mut mounts: Vec<Value> = stores
+            .iter()
+            .zip(STORES)
+            .map(|(store, name)| bind(store, &Path::new("/var/lib").join(name)))
+            .collect();
+        mounts.append(config["mounts"].as_array_mut().unwrap_or(&mut Vec::new()));
+        mounts.retain(|mount| !path(&mount["destination"]).starts_with(CGROUPS));
+
+        let idmapped = ids != self.ids;
+        let layers = container.overlay.lower.iter().filter(|_| idmapped);
+        let layers = layers.map(|layer| Source { path: layer.clone(), read_only: true, idmapped });
+        let binds = mounts.iter().filter(|mount| mount["type"] == "bind").map(|mount| Source {
+            path: path(&mount["source"]).to_owned(),
+            read_only: mount["options"].as_array().is_some_and(|options| options.contains(&json!("ro"))),
+            idmapped: idmapped && inputs.binds.iter().any(|volume| volume.source == path(&mount["source"])),
+        });
+        let own = self.own_group.as_ref().map(|own| own.join(&sandbox.sandbox_id));
+        if let (Hierarchy::V1(_), Some(own)) = (&self.shims.hierarchy, &own) {
+            // Container engines expect every controller.
+            container.other_groups = cgroup::in_every_hierarchy(own);
+        }
+        let nesting = Nesting {
+            sources: layers.chain(binds).collect(),
+            groups: delegated(groups, &container.other_groups),
+            scratch: work.join("nesting"),
+        };
+
+        mounts.extend(group_mounts(&nesting.groups, own.as_ref().map_or(0, |own| own.iter().count() + 1)));
+        for ((device, minor), host_has) in Nesting::DEVICES.into_iter().zip(host_has) {
+            let device = Path::new(device);
+            match ids {
+                IdMap::Rootless(_) => mounts.extend(host_has.then(|| bind(device, device))),
+                _ => mounts.push(bind(&nesting.device(minor), device)),
+            }
+        }
+        if sandbox.shows_limits() {
+            // A nested user namespace may mount these only if an instance without covered files exists.
+            mounts.push(json!({ "type": "proc", "source": "proc", "destination": "/dev/.proc" }));
+            mounts.push(json!({ "type": "sysfs", "source": "sysfs", "destination": "/dev/.sys" }));
+        }
+        for sysfs in mounts.iter_mut().filter(|mount| mount["type"] == "sysfs") {
+            sysfs["options"] = json!(["nosuid", "noexec", "nodev"]);
+        }
+        config["mounts"] = mounts.into();
+        config["linux"]["seccomp"] = json!(seccomp::for_nesting(&self.seccomp));
+        adapt_linux(&mut config["linux"], &nesting, ids);
+        adapt_process(&mut config["process"], container);
+        container.nesting = Some(nesting);
+        Ok(())
+    }
+}
+
+/// Creates the directories of [`STORES`] beside the writable layer. Blocks.
+fn create_stores(parent: &Path, ids: IdMap) -> io::Result<Vec<PathBuf>> {
+    let create = |name: &str| {
+        let name = format!("nested-{name}");
+        disk::create_dir(parent, &name)?;
+        ids.adopt(&parent.join(&name)).map(|()| parent.join(name))
+    };
+    STORES.into_iter().map(create).collect()
+}
+
+/// The child of each of a sandbox's groups. Those with limits come first.
+fn delegated(limited: &[Group], others: &[Group]) -> Vec<Group> {
+    let is_new =
+        |other: &&Group| other.path.starts_with(CGROUPS) && limited.iter().all(|own| own.path != other.path);
+    let child = |group: &Group| Group { path: group.path.join(NESTED), ..group.clone() };
+    limited.iter().chain(others.iter().filter(is_new)).map(child).collect()
+}
+
+/// Mounts the delegated groups writable. Each is `depth` levels below the root of its hierarchy.
+fn group_mounts(groups: &[Group], depth: usize) -> Vec<Value> {
+    let mut mounts = super::bundle::group_mounts(groups, depth);
+    // crun refuses some hosts that mount version 2 beside version 1.
+    mounts.retain(|mount| !path(&mount["destination"]).ends_with("unified"));
+    for mount in mounts.iter_mut().filter(|mount| mount["type"] == "bind") {
+        mount["options"] = json!(["bind"]);
+    }
+    mounts
+}
+
+fn adapt_linux(linux: &mut Value, nesting: &Nesting, ids: IdMap) {
+    if let Some(namespaces) = linux["namespaces"].as_array_mut() {
+        namespaces.retain(|namespace| namespace["type"] != "user");
+        namespaces.push(json!({ "type": "user", "path": nesting.user_namespace().to_string_lossy() }));
+    }
+    let range =
+        |[inside, outside, size]: [u32; 3]| json!({ "containerID": inside, "hostID": outside, "size": size });
+    for key in ["uidMappings", "gidMappings"] {
+        linux[key] = namespaces::ranges(ids).into_iter().map(range).collect();
+    }
+    // Its root could unmount these. The files' own permissions keep it out.
+    for key in ["maskedPaths", "readonlyPaths"] {
+        linux[key] = json!([]);
+    }
+    // Only runc has these.
+    if let Some(Value::String(group)) = linux.get_mut("cgroupsPath") {
+        *group = format!("{group}/{NESTED}");
+    }
+    if let Some(Value::Array(rules)) = linux.pointer_mut("/resources/devices") {
+        rules.extend(Nesting::DEVICES.map(|(_, minor)| {
+            json!({ "allow": true, "type": "c", "major": Nesting::DEVICE_MAJOR, "minor": minor, "access": "rwm" })
+        }));
+    }
+}
+
+fn adapt_process(process: &mut Value, container: &ContainerSpec) {
+    let all: Value = CAPABILITIES.split_whitespace().map(|name| format!("CAP_{name}")).collect();
+    let own = if process["user"]["uid"] == 0 { all.clone() } else { json!([]) };
+    process["capabilities"] = json!({ "bounding": all, "effective": own, "permitted": own });
+    // Nothing inside can go below the first score, and Docker fails unless it can give its containers 0.
+    process["oomScoreAdj"] = json!(*oom_score::SUPERVISOR);
+    if container.reports_start {
+        process["args"] = program::command(&container.supervisor, NESTING_INIT).into();
+    }
+}
+
+fn path(value: &Value) -> &Path {
+    Path::new(value.as_str().unwrap_or_default())
+}
+
+fn bind(source: &Path, destination: &Path) -> Value {
+    let (source, destination) = (source.to_string_lossy(), destination.to_string_lossy());
+    json!({ "type": "bind", "source": source, "destination": destination, "options": ["bind"] })
+}

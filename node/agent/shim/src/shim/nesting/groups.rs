@@ -1,0 +1,72 @@
+//! Delegates control groups to a container.
+//!
+//! ```text
+//! ID/               the limits; out of the container's reach
+//! ID/nested/        the root of its cgroup namespace; repeats the limits for the programs that read them
+//! ID/nested/main/   version 2 only: its own processes, beside the groups that it creates
+//! ```
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::chown;
+use std::path::Path;
+
+use crate::shim::cgroup::{Group, LEAF};
+use crate::shim::cgroup_tree::absent_is_good;
+
+/// The files that the owner of a group may write, in either version.
+const DELEGATED: [&str; 5] =
+    ["cgroup.procs", "cgroup.threads", "cgroup.subtree_control", "cgroup.clone_children", "tasks"];
+/// The most groups that a container may have. Version 1 has no such limit.
+const MAX_GROUPS: &str = "1000";
+const SUBTREE: &str = "cgroup.subtree_control";
+
+/// Creates a group, and gives it to the host id `owner`.
+pub(in crate::shim) fn delegate(group: &Group, owner: u32) -> io::Result<()> {
+    fs::create_dir_all(&group.path)?;
+    if let Some(parent) = group.path.parent().filter(|parent| parent.join(SUBTREE).exists()) {
+        fs::write(parent.join("cgroup.max.descendants"), MAX_GROUPS)?;
+        enable_controllers(parent)?;
+    } else if group.path.join("cpuset.cpus").exists() {
+        inherit(&group.path, "cpuset.cpus")?;
+        inherit(&group.path, "cpuset.mems")?;
+    }
+    group.make()?;
+    let give = |name: &str| absent_is_good(chown(group.path.join(name), Some(owner), Some(owner)));
+    DELEGATED.into_iter().chain(["."]).try_for_each(give)
+}
+
+/// Copies a setting from the nearest ancestor that has one. A version 1 cpuset takes no process before that.
+fn inherit(group: &Path, name: &str) -> io::Result<String> {
+    let own = fs::read_to_string(group.join(name))?;
+    let Some(parent) = group.parent().filter(|_| own.trim().is_empty()) else { return Ok(own) };
+    let value = inherit(parent, name)?;
+    fs::write(group.join(name), &value).map(|()| value)
+}
+
+fn enable_controllers(group: &Path) -> io::Result<()> {
+    let names = fs::read_to_string(group.join("cgroup.controllers"))?;
+    names.split_whitespace().try_for_each(|name| fs::write(group.join(SUBTREE), format!("+{name}")))
+}
+
+/// Joins a delegated group whose container already runs.
+pub(in crate::shim) fn join_running(group: &Group) -> io::Result<()> {
+    if group.path.join(SUBTREE).exists() {
+        fs::create_dir_all(group.path.join(LEAF))?;
+    }
+    group.join()
+}
+
+/// Inside the container: leaves the root group, which in version 2 cannot have both processes and controllers.
+pub(in crate::shim) fn leave_root() -> io::Result<()> {
+    let root = Group { path: "/sys/fs/cgroup".into(), settings: Vec::new() };
+    if !root.path.join(SUBTREE).exists() {
+        return Ok(());
+    }
+    // The OCI runtime is in this group until it exits.
+    root.allow_children()?;
+    enable_controllers(&root.path)?;
+    // Some language runtimes read only the limits of their own group.
+    let repeat = |name| fs::write(root.path.join(LEAF).join(name), fs::read(root.path.join(name))?);
+    ["memory.max", "cpu.max"].into_iter().try_for_each(repeat)
+}

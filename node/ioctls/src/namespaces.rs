@@ -1,0 +1,44 @@
+//! Finds the owner of a namespace, and applies the ids of a user namespace to a mount.
+
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+
+use rustix::ioctl::{Opcode, opcode};
+use rustix::mount::MountAttrFlags;
+
+const NS_GET_USERNS: Opcode = opcode::none(0xb7, 0x1);
+
+/// Opens the user namespace that owns `namespace`. The descriptor is closed on exec.
+pub fn owner(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    // SAFETY: NS_GET_USERNS takes no argument.
+    let owner = unsafe { libc::ioctl(namespace.as_raw_fd(), NS_GET_USERNS as _) };
+    if owner < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the call has returned a new descriptor, which nothing else owns.
+    Ok(unsafe { OwnedFd::from_raw_fd(owner) })
+}
+
+/// Adds `flags` to a detached mount. With `users`, it becomes an idmapped mount for that user namespace.
+pub fn set_mount_attributes(
+    mount: BorrowedFd<'_>,
+    mut flags: MountAttrFlags,
+    users: Option<BorrowedFd<'_>>,
+) -> io::Result<()> {
+    flags.set(MountAttrFlags::MOUNT_ATTR_IDMAP, users.is_some());
+    // `struct mount_attr`: the flags to set and to clear, the propagation type, and the user namespace.
+    let attributes = [u64::from(flags.bits()), 0, 0, users.map_or(0, |users| users.as_raw_fd() as u64)];
+    let (mount, size) = (mount.as_raw_fd(), size_of_val(&attributes));
+    // SAFETY: the call only reads the terminated path and `size` bytes of the attributes.
+    let result = unsafe {
+        libc::syscall(
+            libc::SYS_mount_setattr,
+            mount,
+            c"".as_ptr(),
+            libc::AT_EMPTY_PATH,
+            attributes.as_ptr(),
+            size,
+        )
+    };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
