@@ -1,4 +1,4 @@
-//! Agent frameworks that use E2B's SDK: the examples of their guides, and Harbor during failovers.
+//! Agent frameworks: the examples of their guides, the wheel's adapters, and Harbor during failovers.
 //!
 //! `SANDKEEPER_TEST_FRAMEWORKS` names the directory that `cluster-tests/gateway/frameworks/install.sh` has filled.
 
@@ -12,9 +12,9 @@ use test_networks::alone;
 
 use super::harness::{Gateways, Scripts};
 use super::interpreter::harness::Packages;
-use crate::builds::harness::{BASE, options, run, start};
+use crate::builds::harness::{BASE, docker_root, options, pack, run, start};
 use crate::builds::mirror::Mirror;
-use crate::conformance::network::World;
+use crate::conformance::network::{ALLOWED, FORBIDDEN, World};
 
 const TIME_LIMIT: Duration = Duration::from_mins(20);
 
@@ -39,6 +39,25 @@ fn the_examples_of_the_guides_work() {
         run(cluster.admin_command("image import --name debian:12").arg(packages.base_image()));
         let scripts = scripts(&cluster, &gateways).await.env("SANDKEEPER_TEST_INSTALL_FLAGS", flags);
         scripts.pytest(&["../frameworks/test_guides.py"]).await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, nft, iproute2, debootstrap, Python with the pinned packages and the frameworks"]
+fn the_wheels_adapters_run_harbor_and_inspect() {
+    let root = docker_root();
+    alone(move || async move {
+        let world = World::start();
+        // An empty package mirror suffices, because the root has Docker.
+        fs::write(world.pages().join("Packages"), "").unwrap();
+        let mut options = ClusterOptions { slots: 3, ..Mirror::options(1, 1) };
+        options.agent_flags.push("--allow-nesting".to_owned());
+        let cluster = start(options).await;
+        let gateways = Gateways::start(&cluster, 1).await;
+        run(cluster.admin_command("image import --name docker-root").arg(pack(&root, cluster.folder())));
+        let scripts = scripts(&cluster, &gateways).await.within(2 * TIME_LIMIT);
+        let scripts = scripts.env("SANDKEEPER_TEST_WEB_SERVERS", format!("{ALLOWED},{FORBIDDEN}"));
+        scripts.pytest(&["../frameworks/test_harbor.py", "../frameworks/test_inspect.py"]).await;
     });
 }
 
