@@ -53,7 +53,7 @@ impl Overlay {
         mounted.map_err(|error| {
             let advice = match error {
                 Errno::EINVAL | Errno::ENODEV | Errno::EPERM => {
-                    "; it needs Linux 5.11, and a data directory that is not on overlayfs or NFS"
+                    "; it needs Linux 5.11 (5.19 for nesting), and a data directory that is not on overlayfs or NFS"
                 }
                 _ => "",
             };

@@ -26,7 +26,7 @@ pub const SWAP: &str = "memory.swap.max";
 /// The combined memory and swap limit in version 1, if the kernel accounts for swap.
 pub const MEMORY_AND_SWAP: &str = "memory.memsw.limit_in_bytes";
 /// The group of a sandbox's own processes, once its version 2 group has children.
-pub(super) const LEAF: &str = "main";
+const LEAF: &str = "main";
 /// The child of a sandbox's group that belongs to a nesting container.
 pub const NESTED: &str = "nested";
 /// The first of these files that exists counts a sandbox's out-of-memory kills. Version 1 counts them only in the
@@ -372,8 +372,13 @@ impl Group {
 
     /// Lets nested groups limit memory and processes. In version 2, it can then have no processes of its own.
     pub fn allow_children(&self) -> io::Result<()> {
+        self.move_to_leaf(LEAF)
+    }
+
+    /// Does [`Self::allow_children`] by moving its processes to the child `leaf`.
+    pub(super) fn move_to_leaf(&self, leaf: &str) -> io::Result<()> {
         const ATTEMPTS: u32 = 1_000;
-        let (control, leaf) = (self.path.join("cgroup.subtree_control"), self.path.join(LEAF));
+        let (control, leaf) = (self.path.join("cgroup.subtree_control"), self.path.join(leaf));
         if !control.exists() {
             return Ok(());
         }

@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 use procfs::process::{Process, Stat, StatFlags};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, eventfd, poll};
 
-use super::cgroup::{Group, LEAF};
+use super::cgroup::Group;
+use super::nesting::groups::LEAF;
 
 /// The time between two looks at a container that has run out of memory.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -1,12 +1,14 @@
 //! Connects to the supervisor of a container: through its socket, or else through a relay that the OCI runtime starts
 //! inside it. The relay serves gVisor, and the first task of a container with its own init.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd as _;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
@@ -19,6 +21,7 @@ use sandkeeper_async::blocking;
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::unix::pipe;
+use tokio::sync::Semaphore;
 
 use crate::duplex::Duplex;
 use crate::runtime::child_workload::Shims;
@@ -29,16 +32,37 @@ use crate::runtime::supervisor::{Channel, OomKills, cannot_reach, oom_counters};
 
 /// Held while the description of a relay is written, which concurrent tasks would all do.
 static DESCRIBING: Mutex<()> = Mutex::new(());
+/// The longest wait for a container's socket. A nesting container can put it on a file system that never responds.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most threads that one container can block that way.
+const CONCURRENT_OPENS: usize = 2;
+
+/// The permits to open the socket of a container.
+fn opens_of(id: &str) -> Arc<Semaphore> {
+    static IN_USE: Mutex<BTreeMap<String, Weak<Semaphore>>> = Mutex::new(BTreeMap::new());
+    let mut in_use = IN_USE.lock();
+    in_use.retain(|_, opens| opens.strong_count() > 0);
+    let opens =
+        in_use.get(id).and_then(Weak::upgrade).unwrap_or_else(|| Arc::new(Semaphore::new(CONCURRENT_OPENS)));
+    in_use.insert(id.to_owned(), Arc::downgrade(&opens));
+    opens
+}
 
 /// See [`crate::runtime::Runtime::connect`].
 pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, id: &str) -> Result<Channel, ExecError> {
     let liveness = shims.guards.handle(id).ok_or(ExecError::NotRunning)?.liveness();
     let (dir, counters) = (shims.guards.dir(id), oom_counters(&shims.hierarchy.memory_groups(id)));
-    let opened = blocking(move || {
-        let ShimProcess { pid, start_ticks, .. } = dir.read_first_process().ok()??;
-        Some((open_socket(Host { pid, start_ticks }), OomKills::read(counters), dir))
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, async {
+        let permit = opens_of(id).acquire_owned().await;
+        blocking(move || {
+            let _permit = permit;
+            let ShimProcess { pid, start_ticks, .. } = dir.read_first_process().ok()??;
+            Some((open_socket(Host { pid, start_ticks }), OomKills::read(counters), dir))
+        })
+        .await
     });
-    let (socket, oom_kills, dir) = opened.await.ok_or(ExecError::NotRunning)?;
+    let opened = opened.await.map_err(|elapsed| cannot_reach(&io::Error::from(elapsed)))?;
+    let (socket, oom_kills, dir) = opened.ok_or(ExecError::NotRunning)?;
     match socket {
         Ok(socket) => return Channel::direct(socket, liveness, oom_kills),
         Err(error) if error.kind() == ErrorKind::WouldBlock => return Err(cannot_reach(&error)),

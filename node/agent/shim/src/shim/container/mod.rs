@@ -139,6 +139,13 @@ impl Container<'_> {
         std::thread::Builder::new().spawn(copy).map_err(StageError::of("cannot start a thread"))?;
         notify_agent("started");
         let groups = self.settings.nesting.as_ref().map_or(&self.spec.groups, |nesting| &nesting.groups);
+        if let Some(root) =
+            groups.first().filter(|_| self.settings.nesting.is_some() && !self.settings.reports_start)
+        {
+            // No supervisor does this. An init system may do it first, so a failure means nothing.
+            let root = root.path.clone();
+            std::thread::spawn(move || super::nesting::groups::leave_root(&root));
+        }
         // Without a limit, only a host that is out of memory kills processes, which does not merit a thread.
         let oom = (self.spec.sandbox.memory_bytes > 0).then(|| OomWatch::start(groups, pid));
         self.running = Some(Running { pid, copied, oom });

@@ -1,9 +1,9 @@
 //! Delegates control groups to a container.
 //!
 //! ```text
-//! ID/               the limits; out of the container's reach
-//! ID/nested/        the root of its cgroup namespace; repeats the limits for the programs that read them
-//! ID/nested/main/   version 2 only: its own processes, beside the groups that it creates
+//! ID/                     the limits; out of the container's reach
+//! ID/nested/              the root of its cgroup namespace; repeats the limits for the programs that read them
+//! ID/nested/init.scope/   version 2 only: its own processes, beside the groups that it creates
 //! ```
 
 use std::fs;
@@ -11,7 +11,7 @@ use std::io;
 use std::os::unix::fs::chown;
 use std::path::Path;
 
-use crate::shim::cgroup::{Group, LEAF};
+use crate::shim::cgroup::Group;
 use crate::shim::cgroup_tree::absent_is_good;
 
 /// The files that the owner of a group may write, in either version.
@@ -19,6 +19,8 @@ const DELEGATED: [&str; 5] =
     ["cgroup.procs", "cgroup.threads", "cgroup.subtree_control", "cgroup.clone_children", "tasks"];
 /// The most groups that a container may have. Version 1 has no such limit.
 const MAX_GROUPS: &str = "1000";
+/// systemd takes the parent of a group with this name for the root.
+pub(in crate::shim) const LEAF: &str = "init.scope";
 const SUBTREE: &str = "cgroup.subtree_control";
 
 /// Creates a group, and gives it to the host id `owner`.
@@ -27,10 +29,19 @@ pub(in crate::shim) fn delegate(group: &Group, owner: u32) -> io::Result<()> {
     if let Some(parent) = group.path.parent().filter(|parent| parent.join(SUBTREE).exists()) {
         fs::write(parent.join("cgroup.max.descendants"), MAX_GROUPS)?;
         enable_controllers(parent)?;
+        give(&leaf_of(group), owner)?;
     } else if group.path.join("cpuset.cpus").exists() {
         inherit(&group.path, "cpuset.cpus")?;
         inherit(&group.path, "cpuset.mems")?;
     }
+    give(group, owner)
+}
+
+fn leaf_of(group: &Group) -> Group {
+    Group { path: group.path.join(LEAF), settings: Vec::new() }
+}
+
+fn give(group: &Group, owner: u32) -> io::Result<()> {
     group.make()?;
     let give = |name: &str| absent_is_good(chown(group.path.join(name), Some(owner), Some(owner)));
     DELEGATED.into_iter().chain(["."]).try_for_each(give)
@@ -46,25 +57,30 @@ fn inherit(group: &Path, name: &str) -> io::Result<String> {
 
 fn enable_controllers(group: &Path) -> io::Result<()> {
     let names = fs::read_to_string(group.join("cgroup.controllers"))?;
-    names.split_whitespace().try_for_each(|name| fs::write(group.join(SUBTREE), format!("+{name}")))
+    // Before Linux 6.2, a new cpuset resets the CPU affinity.
+    names
+        .split_whitespace()
+        .filter(|name| *name != "cpuset")
+        .try_for_each(|name| fs::write(group.join(SUBTREE), format!("+{name}")))
 }
 
 /// Joins a delegated group whose container already runs.
 pub(in crate::shim) fn join_running(group: &Group) -> io::Result<()> {
     if group.path.join(SUBTREE).exists() {
-        fs::create_dir_all(group.path.join(LEAF))?;
+        let leaf = leaf_of(group);
+        return leaf.make().and_then(|()| leaf.join());
     }
     group.join()
 }
 
-/// Inside the container: leaves the root group, which in version 2 cannot have both processes and controllers.
-pub(in crate::shim) fn leave_root() -> io::Result<()> {
-    let root = Group { path: "/sys/fs/cgroup".into(), settings: Vec::new() };
+/// Moves a container's processes out of its root group, which in version 2 cannot have both processes and controllers.
+pub(in crate::shim) fn leave_root(path: &Path) -> io::Result<()> {
+    let root = Group { path: path.to_owned(), settings: Vec::new() };
     if !root.path.join(SUBTREE).exists() {
         return Ok(());
     }
     // The OCI runtime is in this group until it exits.
-    root.allow_children()?;
+    root.move_to_leaf(LEAF)?;
     enable_controllers(&root.path)?;
     // Some language runtimes read only the limits of their own group.
     let repeat = |name| fs::write(root.path.join(LEAF).join(name), fs::read(root.path.join(name))?);

@@ -50,16 +50,18 @@ const BACKLOG: i32 = 128;
 
 /// Runs a stage.
 pub(super) fn run(stage: &OsStr) -> Result<ExitCode, StageError> {
-    let config =
+    let mut config =
         decode(std::env::vars_os()).map_err(StageError::of("cannot read the supervisor's configuration"))?;
     match stage.to_str() {
         Some(INIT) => init(config),
         Some(NESTING_INIT) => {
-            super::nesting::groups::leave_root()
+            super::nesting::groups::leave_root("/sys/fs/cgroup".as_ref())
                 .map_err(StageError::of("cannot set up the control groups"))?;
             // Container engines expect shared mounts, as systemd leaves them.
             mount_change("/", MountPropagationFlags::SHARED | MountPropagationFlags::REC)
                 .map_err(StageError::of("cannot share the mounts"))?;
+            // Nested containers have the score 0, so a higher one would have every shell killed before them.
+            config.task_oom_score_adj = config.workload_oom_score_adj;
             init(config)
         }
         Some(SIDE) => given_socket()

@@ -256,6 +256,9 @@ fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
     if !args.runtime_classes.is_empty() && !matches!(runtime, Runtime::Oci | Runtime::Containerd) {
         return Err(CliError::Usage("--runtime-class needs --runtime oci or containerd".to_owned()));
     }
+    if args.allow_nesting && !matches!(runtime, Runtime::Oci | Runtime::Qemu) {
+        return Err(CliError::Usage("--allow-nesting needs --runtime oci".to_owned()));
+    }
     if args.virtual_machines.unused_by(runtime).is_some() {
         return Err(CliError::Usage(
             "--qemu, --vm-kernel, --vm-cpu-level and --vm-accel need --runtime qemu".to_owned(),
