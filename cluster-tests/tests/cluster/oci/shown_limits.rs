@@ -49,12 +49,12 @@ async fn check_size(cluster: &Cluster, flags: &str) {
         );
         cluster.cli("terminate box --grace 0s --wait").await;
     }
-    // dd keeps its buffer while the pipe is full.
-    create(cluster, &format!("box {flags} --memory 512MiB"), "dd if=/dev/zero bs=200M count=1 | sleep 600")
+    // dd keeps its buffer while the pipe is full. gVisor also counts the supervisor's program as used.
+    create(cluster, &format!("box {flags} --memory 1GiB"), "dd if=/dev/zero bs=400M count=1 | sleep 600")
         .await;
-    wait_available(cluster, |mib| (100..=312).contains(&mib)).await;
+    wait_available(cluster, |mib| (200..=624).contains(&mib)).await;
     cluster.cli("exec box -- killall dd").await;
-    wait_available(cluster, |mib| mib > 350).await;
+    wait_available(cluster, |mib| mib > 650).await;
     cluster.cli("terminate box --grace 0s --wait").await;
 }
 
@@ -95,6 +95,21 @@ fn limits_are_shown_without_root() {
         import(&dev.cluster, "default", &Archive::busybox().named(BASE)).await;
         check_size(&dev.cluster, "").await;
         dev.end().await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, crun, busybox and iproute2"]
+fn a_nesting_sandbox_shows_its_limits_and_can_still_mount_proc_and_sysfs() {
+    alone(async || {
+        let mut options = options(1, 1);
+        options.agent_flags.push("--allow-nesting".to_owned());
+        let cluster = start(options).await;
+        check_size(&cluster, "--nesting").await;
+        create(&cluster, "box --nesting --cpu 1 --memory 512MiB", "true").await;
+        let nested = "unshare -Urpfnm sh -ec 'mount -t proc proc /proc; mount -t sysfs sysfs /sys; nproc'";
+        assert_eq!(cluster.cli(&format!("exec box -- {nested}")).await, "1\n");
+        cluster.terminate_all().await;
     });
 }
 

@@ -103,8 +103,9 @@ impl Containers {
         }
         if sandbox.shows_limits() {
             // A nested user namespace may mount these only if an instance without covered files exists.
-            mounts.push(json!({ "type": "proc", "source": "proc", "destination": "/dev/.proc" }));
-            mounts.push(json!({ "type": "sysfs", "source": "sysfs", "destination": "/dev/.sys" }));
+            // crun mounts them only directly below the root.
+            mounts.push(json!({ "type": "proc", "source": "proc", "destination": "/.proc" }));
+            mounts.push(json!({ "type": "sysfs", "source": "sysfs", "destination": "/.sys" }));
         }
         for sysfs in mounts.iter_mut().filter(|mount| mount["type"] == "sysfs") {
             sysfs["options"] = json!(["nosuid", "noexec", "nodev"]);
