@@ -1,0 +1,103 @@
+"""Runs the wheel's program, which finds the cluster, retries requests and resumes streams."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import cache
+from typing import IO
+
+from .._executable import executable
+
+OUTPUT_LIMIT = 64 << 20
+# Long enough for an election, or for a busy cluster.
+DEADLINE = "--deadline=2m"
+
+_program = cache(executable)
+
+
+class SandkeeperError(RuntimeError):
+    """The cluster refused or failed an operation."""
+
+
+@dataclass(frozen=True)
+class Result:
+    code: int
+    stdout: bytes
+    stderr: bytes
+    timed_out: bool = False
+
+    @property
+    def output(self) -> str:
+        return self.stdout.decode(errors="replace")
+
+    @property
+    def errors(self) -> str:
+        return self.stderr.decode(errors="replace")
+
+    def check(self, action: str) -> str:
+        """Return the output, or raise an error that names the action."""
+        if self.code != 0:
+            reason = "timed out" if self.timed_out else f"exit code {self.code}"
+            raise SandkeeperError(f"cannot {action} ({reason}): {self.errors[-8192:].strip()}")
+        return self.output
+
+
+async def run(
+    *arguments: str,
+    stdin: bytes | IO[bytes] = b"",
+    stdout: int | IO[bytes] = subprocess.PIPE,
+    limit: int = OUTPUT_LIMIT,
+    on_cancel: signal.Signals = signal.SIGKILL,
+) -> Result:
+    """Run the program, and keep the last `limit` bytes of each output stream."""
+    process = await asyncio.create_subprocess_exec(
+        _program(),
+        *arguments,
+        stdin=subprocess.PIPE if isinstance(stdin, bytes) else stdin,
+        stdout=stdout,
+        stderr=subprocess.PIPE,
+        # The framework decides what Ctrl-C cancels.
+        start_new_session=True,
+    )
+    try:
+        if process.stdin and isinstance(stdin, bytes):
+            process.stdin.write(stdin)
+            process.stdin.close()
+        outputs = await asyncio.gather(_tail(process.stdout, limit), _tail(process.stderr, limit))
+        return Result(await process.wait(), *outputs)
+    except BaseException:
+        with suppress(ProcessLookupError):
+            process.send_signal(on_cancel)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(process.wait(), 10)
+        raise
+
+
+def run_blocking(*arguments: str, deadline: str = DEADLINE) -> Result:
+    """Make one request without the event loop."""
+    ended = subprocess.run([_program(), deadline, *arguments], capture_output=True, start_new_session=True)
+    return Result(ended.returncode, ended.stdout, ended.stderr)
+
+
+def flags(values: Mapping[str, object]) -> list[str]:
+    """Write values as flags. A list or a dictionary repeats its flag, and an empty value omits it."""
+    words = []
+    for name, value in values.items():
+        if isinstance(value, dict):
+            value = [f"{key}={item}" for key, item in value.items() if item is not None]
+        for item in filter(None, value if isinstance(value, list) else [value]):
+            words.append(f"--{name}" if item is True else f"--{name}={item}")
+    return words
+
+
+async def _tail(stream: asyncio.StreamReader | None, limit: int) -> bytes:
+    kept = bytearray()
+    while stream and (chunk := await stream.read(1 << 20)):
+        kept += chunk
+        del kept[:-limit]
+    return bytes(kept)

@@ -1,0 +1,291 @@
+"""Harbor's environment for Sandkeeper: `harbor run --env sandkeeper.harbor:Environment`."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tempfile
+from collections import defaultdict
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from harbor.environments import definition, docker
+from harbor.environments.base import BaseEnvironment, ExecResult
+from harbor.environments.capabilities import EnvironmentCapabilities, EnvironmentResourceCapabilities
+from harbor.environments.compose_service_ops import ComposeServiceOpsMixin
+from harbor.environments.dind_compose import DinDComposeOps
+from harbor.environments.docker.compose_env import ComposeInfraEnvVars, legacy_log_mount_env_vars
+from harbor.environments.options import EnvironmentOptions
+from harbor.environments.tar_transfer import extract_dir
+from harbor.models.task.config import NetworkMode, NetworkPolicy
+from harbor.utils.env import is_sensitive_env_key
+
+from ._evals import cli, compose, images
+from ._evals.cache import Cache
+from ._evals.compose_files import ROOT, Project
+from ._evals.sandbox import Sandbox, Spec, slug
+
+__all__ = ["Environment", "Options"]
+
+# By the hash of the environment's files.
+_caches: defaultdict[str, Cache] = defaultdict(Cache)
+
+
+class Options(EnvironmentOptions):
+    """The values of `--ek`."""
+
+    limit_storage: bool = False
+    """Give the sandbox a disk of the task's `storage_mb`."""
+
+
+class Environment(ComposeServiceOpsMixin, BaseEnvironment):
+    """One sandbox for each trial. It runs the task's image, or Docker if the task has a Compose file."""
+
+    options_model = Options
+    options: Options
+
+    @staticmethod
+    def type() -> str:
+        return "sandkeeper"
+
+    @classmethod
+    def preflight(cls, kwargs: dict[str, Any] | None = None) -> None:
+        super().preflight(kwargs)
+        if (result := cli.run_blocking("whoami", deadline="--deadline=10s")).code != 0:
+            raise SystemExit(f"cannot use the Sandkeeper cluster: {result.errors}")
+
+    @classmethod
+    def resource_capabilities(cls) -> EnvironmentResourceCapabilities:
+        return EnvironmentResourceCapabilities(
+            cpu_limit=True, cpu_request=True, memory_limit=True, memory_request=True, fractional_cpus=True
+        )
+
+    @property
+    def capabilities(self) -> EnvironmentCapabilities:
+        return EnvironmentCapabilities(
+            disable_internet=True,
+            network_allowlist=True,
+            network_allowlist_hostnames=True,
+            network_allowlist_wildcard_hostnames=True,
+            network_allowlist_ipv4_addresses=True,
+            network_allowlist_ipv4_cidrs=True,
+            dynamic_network_policy=True,
+            docker_compose=True,
+        )
+
+    def _validate_definition(self) -> None:
+        if self._host_mounts:
+            raise ValueError("a Sandkeeper sandbox cannot mount this machine's files; remove --mounts")
+        definition.require_agent_environment_definition(
+            self.environment_dir,
+            docker_image=self.task_env_config.docker_image,
+            extra_docker_compose_paths=self.extra_docker_compose_paths,
+        )
+
+    @cached_property
+    def _compose_files(self) -> list[Path]:
+        own = self.environment_dir / definition.COMPOSE_FILE_NAME
+        return [*([own] if own.exists() else []), *self.extra_docker_compose_paths]
+
+    @property
+    def _uses_compose(self) -> bool:
+        return bool(self._compose_files)
+
+    @cached_property
+    def _sandbox(self) -> Sandbox:
+        return Sandbox("harbor", self.session_id)
+
+    @cached_property
+    def _main(self) -> _Container | _Services:
+        return _Services(self, self._sandbox) if self._uses_compose else _Container(self._sandbox)
+
+    async def start(self, force_build: bool) -> None:
+        image = self.task_env_config.docker_image
+        if not definition.should_use_prebuilt_docker_image(
+            self.environment_dir, docker_image=image, force_build=force_build
+        ):
+            image = None
+        cache = _caches[await asyncio.to_thread(lambda: self.environment_id)]
+        spec = _egress(self.network_policy)
+        if self.options.limit_storage and self._effective_storage_mb:
+            spec["disk"] = f"{self._effective_storage_mb}MiB"
+
+        try:
+            if self._uses_compose:
+                await compose.up(self._sandbox, spec, self._project(image), cache)
+            else:
+                section = {"context": str(self.environment_dir.resolve())}
+                image = image or await images.build(cache, self.environment_name, section)
+                await self._sandbox.start(spec | self._container(image))
+        except asyncio.CancelledError:
+            self.logger.warning(
+                "The start was cancelled. Waiting for capacity counts towards the build timeout, "
+                "which --environment-build-timeout-multiplier raises."
+            )
+            await self._sandbox.terminate()
+            raise
+        await self._upload_environment_dir_after_start()
+        await self.ensure_dirs(self._mount_targets(writable_only=True))
+
+    def _container(self, image: str) -> Spec:
+        env = self._startup_env()
+        return {
+            "image": image,
+            # As with Docker, the image's entrypoint runs, and gets these arguments.
+            "args": ["sh", "-c", "sleep infinity"],
+            "working-dir": self.task_env_config.workdir,
+            "env": {key: value for key, value in env.items() if not is_sensitive_env_key(key)},
+            "secret-env": {key: value for key, value in env.items() if is_sensitive_env_key(key)},
+            "cpu": self._effective_cpus,
+            "memory": self._effective_memory_mb and f"{self._effective_memory_mb}MiB",
+        }
+
+    def _project(self, image: str | None) -> Project:
+        """The files and variables of Harbor's Docker environment, with the sandbox as the host."""
+        directory, env = self.environment_dir.resolve(), self._startup_env()
+        memory = f"{self._effective_memory_mb}M" if self._effective_memory_mb else None
+        mounts = [docker.self_bind_mount(mount) for mount in self._mounts]
+        documents = [
+            _main_service(cpus=self._effective_cpus, mem_limit=memory),
+            (docker.COMPOSE_PREBUILT_PATH if image else docker.COMPOSE_BUILD_PATH).read_text(),
+            *(file.read_text() for file in self._compose_files),
+            _main_service(environment=env, volumes=[f"{path}:{path}" for path in self._mount_targets()]),
+        ]
+        own = ComposeInfraEnvVars(
+            main_image_name=slug(self.environment_name),
+            context_dir=f"{ROOT}{directory}",
+            prebuilt_image_name=image,
+            cpus=self._effective_cpus,
+            memory=memory,
+        )
+        variables = env | own.to_env_dict() | legacy_log_mount_env_vars(mounts, host_value="target")
+        return Project(directory, documents, variables)
+
+    async def stop(self, delete: bool) -> None:
+        await (self._sandbox.terminate() if delete else self._sandbox.keep())
+
+    async def _apply_network_policy(self, network_policy: NetworkPolicy) -> None:
+        await self._sandbox.update(_egress(network_policy) or {"unset-egress": "allow"})
+
+    async def exec(
+        self,
+        command: str,
+        cwd: str | None = None,
+        env: dict[str, str] | None = None,
+        timeout_sec: int | None = None,
+        user: str | int | None = None,
+    ) -> ExecResult:
+        cwd = cwd or self.task_env_config.workdir
+        return await self._main.exec(
+            command, cwd, self._merge_env(env), timeout_sec, self._resolve_user(user)
+        )
+
+    async def upload_file(self, source_path: Path | str, target_path: str) -> None:
+        await self._main.upload_file(source_path, target_path)
+
+    async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
+        await self._main.upload_dir(source_dir, target_dir)
+
+    async def download_file(self, source_path: str, target_path: Path | str) -> None:
+        await self._main.download_file(source_path, target_path)
+
+    async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
+        await self._main.download_dir(source_dir, target_dir)
+
+    def _compose_service_transport(self, service: str | None) -> _Services:
+        if not isinstance(self._main, _Services):
+            raise self._compose_unsupported(service)
+        return self._main
+
+
+class _Container:
+    """Harbor's operations on the sandbox itself."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self._sandbox = sandbox
+
+    async def exec(
+        self,
+        command: str,
+        cwd: str | None,
+        env: dict[str, str] | None,
+        timeout: int | None,
+        user: str | int | None,
+    ) -> ExecResult:
+        name = None if user is None else str(user)
+        result = await self._sandbox.exec(
+            ["bash", "-c", command], cwd=cwd, env=env, user=name, timeout=timeout
+        )
+        return _exec_result(result, timeout)
+
+    async def upload_file(self, source: Path | str, target: str) -> None:
+        await self._sandbox.upload(Path(source), target)
+
+    upload_dir = upload_file
+
+    async def download_file(self, source: str, target: Path | str) -> None:
+        Path(target).parent.mkdir(parents=True, exist_ok=True)
+        # A failed download must leave no file.
+        with tempfile.TemporaryDirectory(dir=Path(target).parent) as directory:
+            with (partial := Path(directory, "partial")).open("wb") as content:
+                await self._sandbox.read_file(source, content)
+            partial.replace(target)
+
+    async def download_dir(self, source: str, target: Path | str) -> None:
+        with tempfile.TemporaryFile() as archive:
+            await self._sandbox.read_directory(source, archive)
+            archive.seek(0)
+            # This drops links that lead out of the directory, which Harbor would follow on this machine.
+            await asyncio.to_thread(extract_dir, archive, target)
+
+
+class _Services(DinDComposeOps):
+    """Harbor's operations on the services in the sandbox."""
+
+    # A login shell would reset the image's PATH.
+    _MAIN_LOGIN_SHELL = False
+    _CP_FILE_TIMEOUT_SEC = _CP_DIR_TIMEOUT_SEC = 600
+
+    def __init__(self, environment: Environment, sandbox: Sandbox) -> None:
+        self._env = environment
+        self._sandbox = sandbox
+        self._host = _Container(sandbox)
+
+    async def _compose_exec(self, subcommand: list[str], timeout_sec: int | None = None) -> ExecResult:
+        result = await self._sandbox.exec([*compose.COMMAND, *subcommand], user="0", timeout=timeout_sec)
+        return _exec_result(result, timeout_sec)
+
+    async def _host_exec(self, command: str, timeout_sec: int | None = None) -> ExecResult:
+        return await self._host.exec(command, None, None, timeout_sec, 0)
+
+    async def _stage_file_to_host(self, source_path: Path | str, host_path: str) -> None:
+        await self._host.upload_file(source_path, host_path)
+
+    async def _stage_dir_to_host(self, source_dir: Path | str, host_dir: str) -> None:
+        await self._host.upload_dir(source_dir, host_dir)
+
+    async def _fetch_file_from_host(self, host_path: str, target_path: Path | str) -> None:
+        await self._host.download_file(host_path, target_path)
+
+    async def _fetch_dir_from_host(self, host_dir: str, target_dir: Path | str) -> None:
+        await self._host.download_dir(host_dir, target_dir)
+
+
+def _exec_result(result: cli.Result, timeout: int | None) -> ExecResult:
+    if result.timed_out:
+        # Harbor would take a TimeoutError for the timeout of the whole phase.
+        raise RuntimeError(f"the command timed out after {timeout} s")
+    return ExecResult(stdout=result.output, stderr=result.errors, return_code=result.code)
+
+
+def _egress(policy: NetworkPolicy) -> Spec:
+    if policy.network_mode == NetworkMode.PUBLIC:
+        return {}
+    return {"egress-allow": policy.allowed_hosts} if policy.allowed_hosts else {"no-egress": True}
+
+
+def _main_service(**keys: object) -> str:
+    """A Compose file with literal settings for the service `main`."""
+    main = {key: value for key, value in keys.items() if value}
+    return json.dumps({"services": {"main": main}}, ensure_ascii=False).replace("$", "$$")
