@@ -3,20 +3,40 @@
 import json
 import os
 import subprocess
+import time
 from pathlib import Path
+
+OFFLINE = {"HARBOR_TELEMETRY": "off", "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
 
 
 def variables(environment, home):
     """Variables for a program of that environment. It inherits no setting and no key but the cluster's."""
     programs = Path(os.environ["SANDKEEPER_TEST_FRAMEWORKS"], environment, "bin")
     assert programs.is_dir(), f"run install.sh {programs.parent.parent}"
-    cluster = {name: value for name, value in os.environ.items() if name.startswith("E2B_")}
+    cluster = {name: value for name, value in os.environ.items() if name.startswith(("E2B_", "SANDKEEPER_"))}
     return {**cluster, "PATH": f"{programs}:/usr/bin:/bin", "HOME": str(home), "LANG": "C.UTF-8"}
 
 
 def sandkeeper(*arguments):
     command = [os.environ["SANDKEEPER_TEST_BINARY"], *arguments]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
+def listed(*command):
+    return json.loads(sandkeeper(*command, "-o", "json"))
+
+
+def sandboxes():
+    """Those of the wheel's adapters."""
+    return listed("list", "--label=eval")["sandboxes"]
+
+
+def eventually(condition):
+    deadline = time.monotonic() + 300
+    while not (value := condition()):
+        assert time.monotonic() < deadline
+        time.sleep(0.5)
+    return value
 
 
 def write_files(directory, files):

@@ -7,9 +7,9 @@
 set -euo pipefail
 directory=${1:?usage: install.sh DIR}
 
-# uv installs these 280 packages in seconds, where pip takes minutes.
+# uv installs these 280 packages in seconds, where pip takes minutes. The tests build the wheel with hatchling.
 [[ -x $directory/uv/bin/pip ]] || python3 -m venv "$directory/uv"
-"$directory/uv/bin/pip" install --quiet --disable-pip-version-check uv==0.13.15
+"$directory/uv/bin/pip" install --quiet --disable-pip-version-check uv==0.13.15 hatchling==1.27.0
 uv() { "$directory/uv/bin/uv" --quiet --no-python-downloads "$@"; }
 
 PATH=$PATH:$directory/python/bin

@@ -7,13 +7,15 @@ from pathlib import Path
 
 import pytest
 from e2b import Sandbox
-from environments import harbor_rewards, sandkeeper, variables, write_files
+from environments import harbor_rewards, sandboxes, sandkeeper, variables, write_files
 from scripted_model import call_tool, say, serve
 
 HERE = Path(__file__).parent
 GUIDES = HERE.parents[2] / "docs/guides/frameworks"
 # A code block, and the file name that ends the paragraph before it.
 BLOCK = re.compile(r"(?:`([^`\n]+)`:\n\n)?^```\w+\n(.*?)^```$", re.DOTALL | re.MULTILINE)
+
+both_adapters = pytest.mark.parametrize("section", ["Example", "Through E2B's API"])
 
 
 def install(template):
@@ -29,28 +31,31 @@ def base():
 
 
 @pytest.fixture
-def run_example(tmp_path):
-    """Saves the named blocks of a guide's section "Example", runs the last block, and returns its output."""
+def run_example(tmp_path, wheel):
+    """Saves the named blocks of a guide's section "Example", and runs the last block of `section`."""
 
-    def run(guide, model=None, environment="common"):
+    def run(guide, model=None, environment="common", section="Example"):
         text = (GUIDES / f"{guide}.md").read_text()
         pins = re.findall(r"([\w-]+)(?:\[[\w,]+\])?(==[\d.]+)", text)
         locked = (HERE / f"{environment}.txt").read_text().splitlines()
         assert pins and all(name + version in locked for name, version in pins), pins
 
-        *files, (_, commands) = BLOCK.findall(text.split("\n## Example\n")[1].split("\n## ")[0])
-        write_files(tmp_path, dict(files))
+        def blocks(heading):
+            return BLOCK.findall(text.split(f"\n## {heading}\n")[1].split("\n## ")[0])
+
+        write_files(tmp_path, dict(blocks("Example")[:-1]))
+        _, commands = blocks(section)[-1]
         with serve(model) as openai:
             ended = subprocess.run(
                 ["bash", "-ec", commands],
                 cwd=tmp_path,
-                env=variables(environment, tmp_path) | openai,
+                env=variables(environment, tmp_path) | wheel | openai,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 text=True,
             )
         assert ended.returncode == 0, ended.stdout
-        assert Sandbox.list().next_items() == [], "the example has left a sandbox behind"
+        assert Sandbox.list().next_items() == sandboxes() == [], "the example has left a sandbox behind"
         return ended.stdout
 
     return run
@@ -75,11 +80,14 @@ def test_smolagents(run_example):
     assert "/home/user 42" in run_example("smolagents", model).splitlines()
 
 
-def test_harbor(run_example, tmp_path):
-    output = run_example("harbor")
+@both_adapters
+def test_harbor(run_example, tmp_path, section):
+    output = run_example("harbor", section=section)
     assert harbor_rewards(tmp_path) == [1], output
 
 
-def test_inspect(run_example):
-    output = run_example("inspect", call_tool("bash", command="echo $(($(paste -sd+ /data/numbers.txt)))"))
+@both_adapters
+def test_inspect(run_example, section):
+    model = call_tool("bash", command="echo $(($(paste -sd+ /data/numbers.txt)))")
+    output = run_example("inspect", model, section=section)
     assert re.search(r"accuracy +1\.000", output), output

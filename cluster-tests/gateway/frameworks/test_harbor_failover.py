@@ -6,7 +6,6 @@ node leads and the killed one is back.
 No command is starting at the moment of a kill: a start is never repeated, so it would fail with its node.
 """
 
-import json
 import os
 import socket
 import subprocess
@@ -15,13 +14,12 @@ from functools import partial
 from pathlib import Path
 
 from e2b import Sandbox
-from environments import harbor_rewards, sandkeeper, variables, write_files
+from environments import OFFLINE, harbor_rewards, listed, variables, write_files
 
 TASKS, AT_A_TIME = 20, 8
 # Harbor's own build steps run `install -d`, which this busybox lacks.
 BASE = f"""FROM {os.environ["SANDKEEPER_TEST_IMAGE"]}
 RUN echo 'shift; mkdir -p "$@"' > /bin/install && chmod +x /bin/install"""
-OFFLINE = {"HARBOR_TELEMETRY": "off", "LITELLM_LOCAL_MODEL_COST_MAP": "True"}
 KILL_LEADER = Path(os.environ["KILL_LEADER"])
 
 
@@ -36,10 +34,6 @@ def task(number):
         "echo $(($(cat left) * $(cat right))) > answer\n",
         "tests/test.sh": f"#!/bin/sh\ngrep -cx {number * (number + 1)} answer > /logs/verifier/reward.txt\n",
     }
-
-
-def listed(*command):
-    return json.loads(sandkeeper(*command, "-o", "json"))
 
 
 def is_building():
