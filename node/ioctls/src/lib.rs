@@ -1,5 +1,6 @@
 //! Safe wrappers of the few system calls that no library wraps. This is the only crate that may use `unsafe`.
 
+pub mod devices;
 pub mod namespaces;
 pub mod seccomp;
 

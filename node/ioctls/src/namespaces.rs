@@ -19,15 +19,21 @@ pub fn owner(namespace: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(owner) })
 }
 
-/// Adds `flags` to a detached mount. With `users`, it becomes an idmapped mount for that user namespace.
+/// Sets `flags` and clears `cleared` on a mount. With `users`, a detached mount is idmapped for that user namespace.
 pub fn set_mount_attributes(
     mount: BorrowedFd<'_>,
     mut flags: MountAttrFlags,
+    cleared: MountAttrFlags,
     users: Option<BorrowedFd<'_>>,
 ) -> io::Result<()> {
     flags.set(MountAttrFlags::MOUNT_ATTR_IDMAP, users.is_some());
     // `struct mount_attr`: the flags to set and to clear, the propagation type, and the user namespace.
-    let attributes = [u64::from(flags.bits()), 0, 0, users.map_or(0, |users| users.as_raw_fd() as u64)];
+    let attributes = [
+        u64::from(flags.bits()),
+        u64::from(cleared.bits()),
+        0,
+        users.map_or(0, |users| users.as_raw_fd() as u64),
+    ];
     let (mount, size) = (mount.as_raw_fd(), size_of_val(&attributes));
     // SAFETY: the call only reads the terminated path and `size` bytes of the attributes.
     let result = unsafe {

@@ -83,6 +83,7 @@ fn run(
             groups::delegate(group, container.root).and_then(|()| if joins { group.join() } else { Ok(()) })
         })?;
     }
+    let restricted = container.nesting.as_ref().filter(|nesting| groups::restrict_devices(&nesting.groups));
     enter(spec, container)?;
     let users =
         container.nesting.as_ref().map(|nesting| mounts::prepare(nesting, container.overlay.rootless));
@@ -90,6 +91,10 @@ fn run(
     mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
     shown_limits::prepare_gvisor(dir, container)
         .map_err(StageError::of("cannot show the limits to gVisor"))?;
+    if let Some(nesting) = restricted {
+        mounts::relax(nesting, &container.rootfs)
+            .map_err(StageError::of("cannot set the flags of the mounts"))?;
+    }
     users.as_ref().map_or(Ok(()), mounts::lock).map_err(StageError::of("cannot lock the mounts"))?;
     // This comes first, so that the copy does not count towards the memory limit.
     let copy = (container.program.flavor == Flavor::Crun)

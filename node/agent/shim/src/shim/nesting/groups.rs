@@ -8,11 +8,13 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::chown;
 use std::path::Path;
 
 use crate::shim::cgroup::Group;
 use crate::shim::cgroup_tree::absent_is_good;
+use crate::shim::container_spec::Nesting;
 
 /// The files that the owner of a group may write, in either version.
 const DELEGATED: [&str; 5] =
@@ -35,6 +37,24 @@ pub(in crate::shim) fn delegate(group: &Group, owner: u32) -> io::Result<()> {
         inherit(&group.path, "cpuset.mems")?;
     }
     give(group, owner)
+}
+
+/// Limits a container to its own devices, whatever nodes its image and volumes have. Returns false if this host cannot:
+/// it needs root, and version 2 at least beside version 1.
+pub(in crate::shim) fn restrict_devices(groups: &[Group]) -> bool {
+    // null, zero, full, random, urandom, tty and ptmx
+    let usual = [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 2)];
+    let (added, terminals) = (Nesting::DEVICES.map(|(_, minor)| (Nesting::DEVICE_MAJOR, minor)), (136, None));
+    let allowed: Vec<_> = usual
+        .into_iter()
+        .chain(added)
+        .map(|(major, minor)| (major, Some(minor)))
+        .chain([terminals])
+        .collect();
+    let parent =
+        groups.iter().filter_map(|group| group.path.parent()).find(|path| path.join(SUBTREE).exists());
+    let parent = parent.and_then(|path| fs::File::open(path).ok());
+    parent.is_some_and(|parent| sandkeeper_ioctls::devices::allow_only(parent.as_fd(), &allowed).is_ok())
 }
 
 fn leaf_of(group: &Group) -> Group {

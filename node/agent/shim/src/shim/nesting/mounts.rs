@@ -42,16 +42,26 @@ fn cover(source: &Source, users: BorrowedFd<'_>) -> io::Result<()> {
     let copy = open_tree(CWD, &source.path, OpenTreeFlags::OPEN_TREE_CLONE)?;
     let mut flags = MountAttrFlags::MOUNT_ATTR_NODEV;
     flags.set(MountAttrFlags::MOUNT_ATTR_RDONLY, source.read_only);
-    set_mount_attributes(copy.as_fd(), flags, source.idmapped.then_some(users)).map_err(|error| {
-        io::Error::other(format!(
-            "{error}; nesting needs Linux 5.19, and a data directory on ext4, XFS or Btrfs"
-        ))
-    })?;
+    set_mount_attributes(copy.as_fd(), flags, MountAttrFlags::empty(), source.idmapped.then_some(users))
+        .map_err(|error| {
+            io::Error::other(format!(
+                "{error}; nesting needs Linux 5.19, and a data directory on ext4, XFS or Btrfs"
+            ))
+        })?;
     attach(&copy, &source.path)
 }
 
 fn attach(detached: &OwnedFd, target: &Path) -> io::Result<()> {
     Ok(move_mount(detached, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
+}
+
+/// Clears `nodev` and `nosuid` on the root and the sources, which is safe only once the container's devices are
+/// restricted. Docker and runc 1.1 drop these flags in a read-only remount, which fails if they are locked.
+pub(in crate::shim) fn relax(nesting: &Nesting, root: &Path) -> io::Result<()> {
+    let cleared = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOSUID;
+    let relax =
+        |path: &Path| set_mount_attributes(File::open(path)?.as_fd(), MountAttrFlags::empty(), cleared, None);
+    nesting.sources.iter().map(|source| source.path.as_path()).chain([root]).try_for_each(relax)
 }
 
 /// Locks the flags of all mounts of this process, which must have one thread. The container could otherwise remount a

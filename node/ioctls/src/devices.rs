@@ -1,0 +1,69 @@
+//! Limits the devices of a version 2 control group, which takes a BPF program.
+
+use std::io;
+use std::os::fd::{AsRawFd as _, BorrowedFd, FromRawFd as _, OwnedFd};
+
+const BPF_PROG_LOAD: i32 = 5;
+const BPF_PROG_ATTACH: i32 = 8;
+const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
+const BPF_CGROUP_DEVICE: u32 = 6;
+/// The programs of descendants apply in addition to this one.
+const BPF_F_ALLOW_MULTI: u32 = 2;
+const BPF_DEVCG_DEV_CHAR: u32 = 2;
+
+/// `struct bpf_insn`: the opcode, the registers, an offset and a constant.
+#[derive(Clone, Copy)]
+#[repr(C)]
+struct Instruction(u8, u8, i16, u32);
+
+/// The first fields of `union bpf_attr` for [`BPF_PROG_LOAD`].
+#[repr(C)]
+struct Load {
+    kind: u32,
+    length: u32,
+    instructions: u64,
+    license: u64,
+}
+
+/// Lets the processes in and below `group` use only these character devices. Each is a major and a minor number, or
+/// `None` for any minor number. This lasts as long as the group, and needs root.
+pub fn allow_only(group: BorrowedFd<'_>, devices: &[(u32, Option<u32>)]) -> io::Result<()> {
+    let program = compile(devices);
+    let load = Load {
+        kind: BPF_PROG_TYPE_CGROUP_DEVICE,
+        length: program.len() as u32,
+        instructions: program.as_ptr() as u64,
+        license: c"".as_ptr() as u64,
+    };
+    // SAFETY: the call only reads `load`, the instructions and the terminated string, which all outlive it.
+    let loaded = unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, &raw const load, size_of::<Load>()) };
+    if loaded < 0 {
+        return Err(io::Error::last_os_error());
+    }
+    // SAFETY: the call has returned a new descriptor, which nothing else owns.
+    let loaded = unsafe { OwnedFd::from_raw_fd(loaded as i32) };
+    let attach = [group.as_raw_fd() as u32, loaded.as_raw_fd() as u32, BPF_CGROUP_DEVICE, BPF_F_ALLOW_MULTI];
+    // SAFETY: the call only reads `attach`, whose size it is given.
+    let attached =
+        unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_ATTACH, attach.as_ptr(), size_of_val(&attach)) };
+    if attached < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+fn compile(devices: &[(u32, Option<u32>)]) -> Vec<Instruction> {
+    // Register 1 points to three words: the access and the kind of device, and its two numbers.
+    let (kind, major, minor) = (2, 3, 4);
+    let load = |register: u8, offset| Instruction(0x61, 0x10 | register, offset, 0);
+    let mask = |register, bits| Instruction(0x57, register, 0, bits);
+    let skip_unless = |register, value, count| Instruction(0x55, register, count, value);
+    let verdict = |allows: bool| [Instruction(0xb7, 0, 0, allows.into()), Instruction(0x95, 0, 0, 0)];
+    let mut program = vec![load(kind, 0), mask(kind, 0xffff), load(major, 4), load(minor, 8)];
+    for (its_major, its_minor) in devices {
+        let rest = 2 + i16::from(its_minor.is_some());
+        program
+            .extend([skip_unless(kind, BPF_DEVCG_DEV_CHAR, rest + 1), skip_unless(major, *its_major, rest)]);
+        program.extend(its_minor.map(|number| skip_unless(minor, number, 2)));
+        program.extend(verdict(true));
+    }
+    program.extend(verdict(false));
+    program
+}
