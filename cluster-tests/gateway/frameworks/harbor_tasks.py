@@ -76,6 +76,7 @@ services:
   db:
     image: task-base
     command: redis-server --protected-mode no --dir /tmp
+    volumes: [./Dockerfile:/read-only:ro]
     healthcheck: {test: redis-cli ping, interval: 2s, retries: 30}
 """
 COLLECT = """
@@ -93,7 +94,7 @@ services:
 SEED = """
 services:
   main:
-    volumes: [shared:/shared]
+    volumes: [shared:/shared:ro]
   seed:
     image: task-base
     env_file: seed.env

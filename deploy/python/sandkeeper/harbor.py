@@ -254,6 +254,8 @@ class _Services(DinDComposeOps):
 
     async def _compose_exec(self, subcommand: list[str], timeout_sec: int | None = None) -> ExecResult:
         result = await self._sandbox.exec([*compose.COMMAND, *subcommand], user="0", timeout=timeout_sec)
+        if subcommand[0] == "cp" and "remount-ro" in result.errors:
+            result = await self._sandbox.exec(compose.copy(*subcommand[1:]), user="0", timeout=timeout_sec)
         return _exec_result(result, timeout_sec)
 
     async def _host_exec(self, command: str, timeout_sec: int | None = None) -> ExecResult:

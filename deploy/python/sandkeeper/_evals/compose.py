@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import tempfile
 import time
 from collections.abc import Sequence
@@ -88,6 +89,25 @@ async def up(sandbox: Sandbox, spec: Spec, project: Project, cache: Cache) -> di
     except SandkeeperError as error:
         logs = await sandbox.exec([*COMMAND, "logs", "--tail=20"], user="0", timeout=60, limit=8192)
         raise SandkeeperError(f"{error}\n{logs.output}") from None
+
+
+def copy(source: str, target: str) -> list[str]:
+    """A command like `docker compose cp` for a file or `DIR/.`, which uses the service's own programs.
+
+    In a user namespace, Docker 26 cannot copy to or from a container that has a read-only mount.
+    """
+
+    def at(place: str, script: str) -> str:
+        if place.startswith("/"):
+            return shlex.join(["sh", "-c", script, place])
+        service, path = place.split(":", 1)
+        return shlex.join([*COMMAND, "exec", "-T", "--user=0", service, "sh", "-c", script, path])
+
+    if source.endswith("/."):
+        read, write = 'tar -cC "$0" .', 'mkdir -p "$0" && tar -xoC "$0"'
+    else:
+        read, write = 'stat -Lc %a "$0" && cat "$0"', 'read mode && cat >"$0" && chmod -- "$mode" "$0"'
+    return ["bash", "-o", "pipefail", "-c", f"{at(source, read)} | {at(target, write)}"]
 
 
 def limits(service: dict[str, Any]) -> tuple[float, str]:

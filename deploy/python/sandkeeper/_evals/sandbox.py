@@ -14,7 +14,6 @@ import shlex
 import threading
 import uuid
 from collections.abc import Sequence
-from functools import lru_cache
 from pathlib import Path, PurePosixPath
 from typing import IO, Any
 
@@ -34,6 +33,7 @@ _START_DEADLINE = "--deadline=25h"
 _COPY_DEADLINE = "--deadline=1h"
 
 _logger = logging.getLogger(__name__)
+_reported: set[str] = set()
 
 
 def slug(text: str) -> str:
@@ -161,10 +161,11 @@ class Sandbox:
         (await cli.run(*command, stdout=archive)).check(f"read {path}")
 
 
-@lru_cache(maxsize=64)
 def _report_waiting(reason: str) -> None:
-    """Report each reason once."""
-    _logger.warning("Sandboxes are waiting for capacity: %s", reason)
+    """Report each reason once, whatever numbers it has."""
+    if (kind := re.sub(r"\d+", "", reason)) not in _reported:
+        _reported.add(kind)
+        _logger.warning("Sandboxes are waiting for capacity: %s", reason)
 
 
 def _ttl() -> int:
