@@ -192,6 +192,14 @@ def test_a_rebuild_keeps_the_warm_pool_and_the_settings():
     assert Template.delete("warm_pool")
 
 
+def test_a_rebuild_on_a_nesting_template_nests():
+    Template.build(noting("engine"), "engine")
+    Template.build(noting("plain"), "user")
+    cli("template update engine --nesting")
+    Template.build(Template().from_template("engine"), "user")
+    assert api().get("/v1/templates/user").json()["spec"]["options"]["nesting"]
+
+
 def test_settings_apply_to_earlier_builds_and_are_never_mixed():
     old = Template.build(noting("old"), "guarded")
     Template.assign_tags("guarded", "dev")

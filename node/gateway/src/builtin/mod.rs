@@ -73,20 +73,14 @@ pub fn keep_settings(request: &mut v1::StartBuildRequest, mut existing: v1::Crea
     let mut built = request.template_spec.take().unwrap_or_default();
     built.resources = existing.resources;
     existing.allow_setuid |= built.allow_setuid;
-    if has_nesting(&built) {
-        existing.options.get_or_insert_default().nesting = true;
-    }
-    request.template_spec = Some(provision::with_workload(existing, built));
-}
-
-fn has_nesting(spec: &v1::CreateSandboxRequest) -> bool {
-    spec.options.as_ref().is_some_and(|options| options.nesting)
+    let settings = provision::with_nesting_of(&built, existing);
+    request.template_spec = Some(provision::with_workload(settings, built));
 }
 
 impl Builtin {
     /// Whether its sandboxes run only on agents that allow nesting.
     pub fn needs_nesting(&self) -> bool {
-        has_nesting(&(self.spec)())
+        provision::has_nesting(&(self.spec)())
     }
 
     /// The request that builds the template in the namespace `default`. It needs no context.

@@ -49,3 +49,18 @@ pub(crate) fn with_workload(
     settings.labels.extend(labels.into_iter().filter(|(key, _)| key.starts_with(LABEL_PREFIX)));
     v1::CreateSandboxRequest { image, command, args, working_dir, readiness, no_init, resources, ..settings }
 }
+
+pub(super) fn has_nesting(spec: &v1::CreateSandboxRequest) -> bool {
+    spec.options.as_ref().is_some_and(|options| options.nesting)
+}
+
+/// Adds nesting to the settings of a rebuilt template if the programs that it gets from `base` need that.
+pub(crate) fn with_nesting_of(
+    base: &v1::CreateSandboxRequest,
+    mut settings: v1::CreateSandboxRequest,
+) -> v1::CreateSandboxRequest {
+    if has_nesting(base) {
+        settings.options.get_or_insert_default().nesting = true;
+    }
+    settings
+}

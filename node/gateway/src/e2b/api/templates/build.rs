@@ -115,8 +115,11 @@ pub(super) async fn start(
     let commands = Commands::new(&definition, &base);
     let secrets = definition.from_image_registry.map(|registry| registry.secrets(&base.image)).transpose()?;
 
-    let mut spec =
-        with_workload(Box::pin(previous(&caller, &order)).await?.unwrap_or(base), provision::spec());
+    let settings = match Box::pin(previous(&caller, &order)).await? {
+        Some(previous) => provision::with_nesting_of(&base, previous),
+        None => base,
+    };
+    let mut spec = with_workload(settings, provision::spec());
     if let Some(commands) = commands {
         file.verify(&commands.start, &commands.ready);
         commands.apply(&file.defaults, &mut spec);
