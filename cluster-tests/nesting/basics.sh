@@ -42,4 +42,17 @@ volumes_keep_their_owners() {
     done
 }
 
+volumes_keep_their_restrictions() {
+    sk volume create fixed --size 16MiB
+    create guarded --nesting --volume data:/data --volume fixed:/fixed:ro
+    refuses 'denied' inside guarded 'mount -o remount,bind,rw /fixed'
+    refuses 'Read-only' inside guarded 'touch /fixed/file'
+
+    # Only the host can create a node. This one is /dev/kmsg.
+    inside guarded 'touch /data/marker-of-volume'
+    mknod -m 666 "$(find . -name marker-of-volume -printf %h -quit)/node" c 1 11
+    refuses "can't create /data/node" inside guarded 'mount -o remount,bind,dev /data || true; true >/data/node'
+    sk terminate guarded --wait
+}
+
 "$@"

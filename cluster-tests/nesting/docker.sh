@@ -62,6 +62,11 @@ other_programs_work() {
     prints 'fuse* note' inside small 'cd; mkdir from to; touch from/note; bindfs --no-allow-other from to; stat -fc %T to; ls to'
 }
 
+docker_copies_beside_a_read_only_mount() {
+    prints copied inside small 'cd; echo copied >note; docker run -d --name reader -v ~/from:/from:ro tools sleep 600 >/dev/null
+        docker cp -q note reader:/; docker exec reader cat /note; docker rm -f reader >/dev/null'
+}
+
 privileged() { sk exec small -- docker run --rm --privileged "$@"; }
 
 a_privileged_container_stays_inside() {
@@ -126,6 +131,7 @@ before_the_restart() {
     storage_counts_as_disk_use small
     a_privileged_container_stays_inside
     other_programs_work
+    docker_copies_beside_a_read_only_mount
     the_daemon_is_restarted
     inside small 'docker run -d --privileged tools sleep 600; docker pause $(docker run -d tools sleep 600)'
     sk suspend box

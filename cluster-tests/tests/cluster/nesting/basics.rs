@@ -12,7 +12,7 @@ async fn check(flags: &[&str]) {
     let mut options = options(1, 1);
     options.agent_flags.extend(["--allow-nesting"].iter().chain(flags).map(ToString::to_string));
     let cluster = start(options).await;
-    for name in ["root_manages_its_sandbox", "volumes_keep_their_owners"] {
+    for name in ["root_manages_its_sandbox", "volumes_keep_their_owners", "volumes_keep_their_restrictions"] {
         step(&cluster, "basics.sh", &[name]).await;
     }
 }

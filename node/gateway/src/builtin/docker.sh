@@ -15,7 +15,7 @@ prepare() {
   rm -rf /run/docker /run/docker.pid /run/docker.sock /run/containerd
   # If Docker has to enable forwarding, it drops the packets of other bridges, such as podman's.
   echo 1 >/proc/sys/net/ipv4/ip_forward
-  # For `docker run --init`. runc 1.1 cannot bind that program from the root file system, whose flag nodev is locked.
+  # For `docker run --init`. runc 1.1 cannot bind that program from the root file system if its flag nodev is locked.
   init=$(command -v docker-init) && mkdir -p /dev/.docker && mount -t tmpfs -o mode=755 tmpfs /dev/.docker &&
     cp "$init" /dev/.docker && PATH=/dev/.docker:$PATH
 }
