@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import subprocess
 from pathlib import Path
 
@@ -73,6 +74,8 @@ def docker(task_base):
 def start(tmp_path, wheel, task_base):
     """Starts a framework's program in the test's directory, with more variables."""
     started = []
+    # A background job ignores SIGINT, and its children would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
 
     def start(*command, **more):
         env = variables("common", tmp_path) | wheel | OFFLINE | more
