@@ -363,6 +363,9 @@ impl State {
                 ..spec.clone()
             });
         }
+        if let EventKind::SandboxUpdated(SandboxUpdate { resources: Some(resources), .. }) = *kind {
+            self.change_spec(id, |_, spec| SharedSpec { resources, ..spec.clone() });
+        }
         if let EventKind::SandboxUpdated(SandboxUpdate { egress: Some(change), .. }) = kind {
             self.change_spec(id, |sandbox, spec| spec.with_egress(change, sandbox.mode_for_egress()));
         }

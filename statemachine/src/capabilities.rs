@@ -80,7 +80,12 @@ impl Missing<'_> {
             Self::Feature(name @ C::NESTING) => {
                 (name, "start an agent, or `sandkeeper dev`, with `--runtime oci --allow-nesting`")
             }
-            Self::Feature(name @ C::SHOW_LIMITS) => {
+            Self::Feature(name @ C::SAVE_MEMORY) => (
+                name,
+                "start an agent, or `sandkeeper dev`, as root with `--runtime oci --allow-save-memory`; a virtual \
+                 machine needs only a volume",
+            ),
+            Self::Feature(name @ (C::SHOW_LIMITS | C::IMAGE_MOUNTS)) => {
                 (name, "set an image, and use a current agent with `--runtime oci`")
             }
             Self::Feature(name) => (name, "upgrade the agents"),
@@ -149,6 +154,16 @@ impl Capabilities {
     pub const NESTING: &str = "nesting";
     /// The agent shows a sandbox that asks for it its own CPU and memory limits.
     pub const SHOW_LIMITS: &str = "show-limits";
+    /// The agent saves and restores the memory of a container that asks for it.
+    pub const SAVE_MEMORY: &str = "save-memory";
+    /// The agent counts CPU use as activity for a sandbox that asks for it.
+    pub const IDLE_CPU: &str = "idle-cpu";
+    /// The agent mounts cluster images in containers.
+    pub const IMAGE_MOUNTS: &str = "image-mounts";
+    /// The agent changes the limits of a running container.
+    pub const RESIZE: &str = "resize";
+    /// The agent turns the files of a running container into a cluster image.
+    pub const COMMIT: &str = "commit";
     /// The agent runs a job in the namespace that has claimed a warm instance.
     pub const CLAIM_NAMESPACE: &str = "claim-namespace";
     /// Every sandbox of the agent is a virtual machine.
@@ -156,7 +171,7 @@ impl Capabilities {
 
     /// The agent runs host programs without isolation, and sandboxes with an image as containers. Its other features
     /// and its networks describe the host programs, so a node that does not know this one never takes them for isolated.
-    /// [`Self::NESTING`] and [`Self::SHOW_LIMITS`] describe only the containers.
+    /// Features that only a container can have, such as [`Self::NESTING`], describe the containers.
     pub const CONTAINERS: &str = "containers";
 
     /// Capabilities with these names.
@@ -200,10 +215,18 @@ impl Capabilities {
     }
 
     /// Whether the agent has a feature for sandboxes of this shape.
-    fn offers(&self, feature: &str, shape: &Shape) -> bool {
+    pub(crate) fn offers(&self, feature: &str, shape: &Shape) -> bool {
         const OF_CONTAINERS: [&str; 4] =
             [Capabilities::IMAGES, Capabilities::DISKS, Capabilities::SETUID, Capabilities::EGRESS_RULES];
-        let needs_image = [Self::NESTING, Self::SHOW_LIMITS].contains(&feature);
+        let needs_image = [
+            Self::NESTING,
+            Self::SHOW_LIMITS,
+            Self::SAVE_MEMORY,
+            Self::IMAGE_MOUNTS,
+            Self::RESIZE,
+            Self::COMMIT,
+        ]
+        .contains(&feature);
         if needs_image && !shape.has_image && self.features.contains(Self::CONTAINERS) {
             return false;
         }
@@ -219,6 +242,7 @@ impl Capabilities {
     pub(crate) fn missing<'a>(&self, shape: &'a Shape) -> Option<Missing<'a>> {
         let has = |feature: &str| self.offers(feature, shape);
         let has_volume = |kind| shape.mounts().iter().any(|mount| mount.kind == kind);
+        let saves_container = shape.needs.is_some_and(|needs| needs.save_memory.is_some());
         match (shape.has_image, shape.runtime_class.as_deref()) {
             (true, _) if !has(Self::IMAGES) => Some(Missing::Images),
             (false, _) if !has(Self::HOST_PROGRAMS) => Some(Missing::HostPrograms),
@@ -226,8 +250,10 @@ impl Capabilities {
             (_, Some(class)) if !self.runtime_classes.contains(class) && !has(Self::ANY_RUNTIME_CLASS) => {
                 Some(Missing::RuntimeClass(class))
             }
+            _ if saves_container && !has(Self::SAVE_MEMORY) => Some(Missing::Feature(Self::SAVE_MEMORY)),
             _ if shape.volumes.is_some() && !has(Self::VOLUMES) => Some(Missing::Volumes),
             _ if shape.volumes.is_some()
+                && !saves_container
                 && has_volume(VolumeKind::Machine) != has(Self::VIRTUAL_MACHINES) =>
             {
                 Some(if has(Self::VIRTUAL_MACHINES) {
@@ -262,6 +288,9 @@ impl Capabilities {
         let features = [
             (needs.nesting.is_some(), Self::NESTING),
             (needs.show_limits.is_some(), Self::SHOW_LIMITS),
+            (needs.save_memory.is_some(), Self::SAVE_MEMORY),
+            (needs.image_mounts.is_some(), Self::IMAGE_MOUNTS),
+            (needs.idle_cpu.is_some(), Self::IDLE_CPU),
             (needs.always_pull.is_some() && shape.has_image, Self::ALWAYS_PULL),
             (needs.builder.is_some(), Self::BUILD_OPTIONS),
             (needs.build_disk.is_some(), Self::BUILD_DISK),

@@ -609,7 +609,7 @@ impl Command {
                 digest_of(&Self::CreateSandbox(Box::new(CreateSandbox { queue: None, ..(**create).clone() })))
             }
             Self::ForkSandbox { target, fork } => {
-                let fork = Box::new(Fork { queue: None, ..(**fork).clone() });
+                let fork = Box::new(Fork { queue: None, image: None, ..(**fork).clone() });
                 digest_of(&Self::ForkSandbox { target: target.clone(), fork })
             }
             Self::StartSandbox { target, mode: Some(StartMode::Resume), wait: false, .. } => {

@@ -403,6 +403,9 @@ pub struct SandboxUpdate {
     /// Changes the egress rules, without a restart.
     #[serde(with = "tags::EgressChange")]
     pub egress: Option<Box<EgressChange>>,
+    /// Changes its limits and its allocation, without a restart. In a command, an amount of 0 stays as it is.
+    #[serde(with = "tags::Resize")]
+    pub resources: Option<crate::resources::Resources>,
     /// Replaces all labels.
     pub labels: Option<Labels>,
     /// See [`FailurePolicy`].

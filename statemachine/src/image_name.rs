@@ -1,4 +1,4 @@
-//! Digests of blobs, and names of cluster images.
+//! Digests of blobs, and the names and contents of cluster images.
 
 use std::fmt;
 use std::ops::Range;
@@ -11,6 +11,17 @@ use crate::ids::{Digest, Label};
 
 /// A registry's longest name and longest tag.
 const MAX_NAME_BYTES: usize = 384;
+
+/// What an image consists of.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageContent {
+    /// The digest of its manifest or index.
+    pub digest: BlobDigest,
+    /// The media type of that document.
+    pub media_type: SmolStr,
+    /// All its blobs in ascending order, including that document.
+    pub blobs: Vec<BlobDigest>,
+}
 
 /// The SHA-256 of a blob.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -96,7 +96,9 @@ pub use named_template::{
     TemplateEvent, TemplateName, TemplateSpec, WarmRange,
 };
 pub use network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
-pub use options::{BuilderNeeds, ExpiryPolicy, IdleAction, IdlePolicy, OptionNeeds, SandboxOptions};
+pub use options::{
+    BuilderNeeds, ExpiryPolicy, IdleAction, IdlePolicy, ImageMount, OptionNeeds, SandboxOptions,
+};
 pub use placement::{Shortage, VolumeShortage};
 pub use pressure::Pressure;
 pub use rejection::Rejection;

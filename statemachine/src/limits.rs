@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::path::Path;
 
 use smol_str::SmolStr;
 
@@ -15,6 +16,7 @@ use crate::options::SandboxOptions;
 use crate::shared_spec::SharedSpec;
 use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
+use crate::volume::HOME_PATH;
 
 /// The most environment variables of a sandbox.
 pub const MAX_ENVS: usize = 128;
@@ -38,6 +40,8 @@ pub const MAX_PROGRAM_BYTES: usize = 768 * 1024;
 pub const MAX_TEXT_BYTES: usize = 4096;
 /// The most ports of a sandbox.
 pub const MAX_PORTS: usize = 16;
+/// The images that one sandbox mounts. Each costs a mount at every start.
+pub const MAX_IMAGE_MOUNTS: usize = 8;
 /// The most CPU of an agent or sandbox, in thousandths: 65,536 CPUs. With the limit on agents, sums stay below 2^64.
 pub const MAX_CPU_MILLIS: u64 = 65_536_000;
 /// The most memory of an agent or sandbox, in bytes: 64 TiB. With the limit on agents, sums stay below 2^64.
@@ -364,6 +368,48 @@ impl Checker {
         }
     }
 
+    /// Rejects what CRIU cannot save.
+    fn save_memory(&mut self, create: &CreateSandbox) {
+        let (spec, options) = (&create.spec.template, create.spec.template.options());
+        if options.save_memory.is_none() {
+            return;
+        }
+        let class = spec.runtime_class.as_deref().or_else(|| create.labels.get(RUNTIME_CLASS_LABEL));
+        for (conflicts, description) in [
+            (spec.image.is_empty(), "needs an image"),
+            (
+                spec.network.mode == Some(NetworkMode::Host),
+                "cannot be combined with network HOST; choose network BRIDGE",
+            ),
+            (class == Some("gvisor"), "is not supported with gVisor; choose the runtime class runc"),
+            (class == Some("qemu"), "is only for containers; a virtual machine is saved if it has a volume"),
+            (options.no_init, "cannot be combined with no_init"),
+            (options.nesting.is_some(), "cannot be combined with nesting"),
+            (options.show_limits.is_some(), "cannot be combined with show_limits"),
+            (spec.build.is_some(), "cannot be set for a build"),
+            (spec.job.is_some(), "cannot be set for a job, or for its template"),
+        ] {
+            self.require(!conflicts, "options.save_memory", description);
+        }
+    }
+
+    fn image_mounts(&mut self, create: &CreateSandbox) {
+        const FIELD: &str = "options.mount_images";
+        let Some(mounts) = &create.spec.template.options().image_mounts else { return };
+        self.require(!create.spec.template.image.is_empty(), FIELD, "needs an image");
+        self.at_most(FIELD, "images", mounts.len() as u64, MAX_IMAGE_MOUNTS as u64);
+        let requests = create.volumes.iter();
+        let home = requests.clone().filter_map(|volumes| volumes.home.as_ref()).map(|_| HOME_PATH);
+        let volumes = requests.flat_map(|volumes| &volumes.mounts).map(|volume| &*volume.path).chain(home);
+        for (index, mount) in mounts.iter().enumerate().take(MAX_IMAGE_MOUNTS) {
+            self.at_most(FIELD, "bytes in a name", mount.name.len() as u64, MAX_TEXT_BYTES as u64);
+            let images = mounts.iter().enumerate().filter(|(other, _)| *other != index);
+            let mut others = volumes.clone().chain(images.map(|(_, other)| &*other.path));
+            let is_covered = others.any(|path| Path::new(path).starts_with(&mount.path));
+            self.require(!is_covered, FIELD, "a path must not contain another image or a volume");
+        }
+    }
+
     fn expiry_policy(&mut self, policy: &crate::options::ExpiryPolicy) {
         let times = [
             ("options.paused_retention", policy.paused_retention),
@@ -440,6 +486,8 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     check.at_most("image", "bytes", spec.template.image.len() as u64, MAX_TEXT_BYTES as u64);
     check.working_dir(&spec.template.working_dir);
     check.nesting(create);
+    check.save_memory(create);
+    check.image_mounts(create);
     check.at_most("exposed_ports", "ports", spec.template.ports.len() as u64, MAX_PORTS as u64);
     check.require(!spec.template.ports.contains(&0), "exposed_ports", "a port must be 1 to 65535");
     let mut ports = spec.template.ports.clone();
@@ -505,6 +553,10 @@ pub fn check_update(update: &crate::event::SandboxUpdate) -> Result<(), Vec<Viol
             .iter()
             .any(|name| change.set.iter().chain(change.sealed()).any(|(set, _)| set == name));
         check.require(!both, "unset_envs", "must not name a variable that is also set");
+    }
+    if let Some(resources) = update.resources {
+        check.at_most("resources.cpu_millis", "thousandths", resources.cpu_millis, MAX_CPU_MILLIS);
+        check.at_most("resources.memory_bytes", "bytes", resources.memory_bytes, MAX_MEMORY_BYTES);
     }
     if let Some(Some(policy)) = &update.on_expiry {
         check.expiry_policy(policy);

@@ -5,6 +5,7 @@ use smol_str::SmolStr;
 
 use crate::egress::{EgressChange, EgressOptions, EgressRules, is_network};
 use crate::encoding::tags;
+use crate::image_name::ClusterImage;
 
 /// Optional behaviour of a sandbox. The default selects none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,10 +39,45 @@ pub struct SandboxOptions {
     /// Its programs see its CPU and memory limits as the size of the machine.
     #[serde(with = "tags::ShowLimits")]
     pub show_limits: Option<()>,
+    /// As a container, it has a machine volume, to which a suspend saves it.
+    #[serde(with = "tags::SaveMemory")]
+    pub save_memory: Option<()>,
+    /// It is not idle while it uses at least this many thousandths of a CPU.
+    #[serde(with = "tags::IdleCpu")]
+    pub idle_cpu_millis: Option<u32>,
+    /// The images that it mounts read-only; never an empty list. Read it through [`Self::image_mounts`].
+    #[serde(with = "tags::ImageMounts")]
+    pub image_mounts: Option<Vec<ImageMount>>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
     pub idle: Option<IdlePolicy>,
+}
+
+/// A cluster image whose files a container sees read-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ImageMount {
+    /// The name that the caller gave.
+    pub name: String,
+    /// The mount path.
+    pub path: String,
+    /// What the name stands for. The decider fills this in.
+    pub image: Option<ClusterImage>,
+}
+
+impl ImageMount {
+    /// Parses `NAME:/PATH`.
+    ///
+    /// # Errors
+    /// What is wrong with the text.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        let (name, _) =
+            text.split_once(":/").filter(|(name, _)| !name.is_empty()).ok_or("must be NAME:/PATH")?;
+        let path =
+            crate::volume::check_path(&text[name.len() + 1..]).map_err(|why| format!("the path {why}"))?;
+        Ok(Self { name: name.to_owned(), path, image: None })
+    }
 }
 
 /// Pauses a sandbox when it expires, instead of terminating it. See [`crate::Status::is_paused`].
@@ -116,6 +152,12 @@ pub struct OptionNeeds {
     pub(crate) nesting: Option<()>,
     #[serde(with = "tags::ShowLimits")]
     pub(crate) show_limits: Option<()>,
+    #[serde(with = "tags::SaveMemory")]
+    pub(crate) save_memory: Option<()>,
+    #[serde(with = "tags::IdleCpu")]
+    pub(crate) idle_cpu: Option<()>,
+    #[serde(with = "tags::ImageMounts")]
+    pub(crate) image_mounts: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -133,6 +175,9 @@ impl SandboxOptions {
         build_disk_bytes: None,
         nesting: None,
         show_limits: None,
+        save_memory: None,
+        idle_cpu_millis: None,
+        image_mounts: None,
         egress: None,
         idle: None,
     };
@@ -150,6 +195,9 @@ impl SandboxOptions {
             build_disk_bytes: self.build_disk_bytes,
             nesting: self.nesting.or(inherited.nesting),
             show_limits: self.show_limits.or(inherited.show_limits),
+            save_memory: self.save_memory.or(inherited.save_memory),
+            idle_cpu_millis: self.idle_cpu_millis.or(inherited.idle_cpu_millis),
+            image_mounts: self.image_mounts.as_ref().or(inherited.image_mounts.as_ref()).cloned(),
             egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
         };
@@ -158,6 +206,11 @@ impl SandboxOptions {
         }
         merged.edit_egress(|egress| egress.extend(self.egress_options()));
         merged
+    }
+
+    /// The images that it mounts.
+    pub fn image_mounts(&self) -> &[ImageMount] {
+        self.image_mounts.as_deref().unwrap_or_default()
     }
 
     /// Its egress settings other than the allowed networks.
@@ -220,7 +273,7 @@ impl SandboxOptions {
         let (egress, idle) = (self.controls_egress(), self.idle.map(|idle| idle.action));
         let egress_names = self.egress_options.as_ref().map(drop);
         let freeze = self.on_expiry.filter(|policy| policy.action == IdleAction::Suspend).map(drop);
-        let Self { always_pull, builder, nesting, show_limits, .. } = *self;
+        let Self { always_pull, builder, nesting, show_limits, save_memory, .. } = *self;
         Some(OptionNeeds {
             setuid: self.allow_setuid,
             freeze,
@@ -230,6 +283,9 @@ impl SandboxOptions {
             build_disk: self.build_disk_bytes.map(drop),
             nesting,
             show_limits,
+            save_memory,
+            idle_cpu: idle.and(self.idle_cpu_millis).map(drop),
+            image_mounts: self.image_mounts.as_ref().map(drop),
             egress,
             idle,
         })

@@ -176,9 +176,20 @@ impl SharedSpec {
         self.origin.as_ref().is_some_and(|origin| origin.start == TemplateStart::Golden)
     }
 
-    /// Its machine volume. Only a virtual machine has one.
+    /// Its machine volume. Only a virtual machine and a container that saves its memory have one.
     pub fn machine_mount(&self) -> Option<&Mount> {
         self.mounts().iter().find(|mount| mount.kind == VolumeKind::Machine)
+    }
+
+    /// Whether it has volumes as a virtual machine, whose guest writes their file systems.
+    pub fn has_vm_volumes(&self) -> bool {
+        self.machine_mount().is_some() && self.options().save_memory.is_none()
+    }
+
+    /// The cluster images that it runs or mounts.
+    pub(crate) fn cluster_images(&self) -> impl Iterator<Item = &ClusterImage> {
+        let mounted = self.options().image_mounts().iter().filter_map(|mount| mount.image.as_ref());
+        self.cluster_image.as_deref().into_iter().chain(mounted)
     }
 
     /// Whether it was a warm instance, and a create has claimed it.

@@ -68,7 +68,9 @@ impl SandboxSpec {
         let class = self.template.runtime_class.as_deref().map_or(0, str::len);
         let pairs = self.template.environment_bytes() + agent_selector.text_bytes();
         let egress = self.template.options().egress_bytes();
-        let paths = self.template.mounts().iter().map(|mount| &mount.path);
+        let images =
+            self.template.options().image_mounts().iter().flat_map(|mount| [&mount.name, &mount.path]);
+        let paths = self.template.mounts().iter().map(|mount| &mount.path).chain(images);
         (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class + egress)
             as u64
     }

@@ -78,3 +78,6 @@ pub(crate) const KEY_ROTATION_SINCE: u32 = 17;
 
 /// The first version in which work waits for its quota, and a large sandbox holds capacity while it waits.
 pub(crate) const WAITS_SINCE: u32 = 17;
+
+/// The first version in which a container without volumes can be forked.
+pub(crate) const COMMITS_SINCE: u32 = 17;

@@ -158,7 +158,7 @@ def test_use_resumes_automatically():
 
 def test_a_sandbox_from_a_snapshot_has_its_own_life_cycle():
     with Sandbox.create("disk", lifecycle={"on_timeout": "pause", "auto_resume": True}) as source:
-        with pytest.raises(Exception, match="only the memory of a virtual machine"):
+        with pytest.raises(Exception, match="memory cannot be saved"):
             source.create_snapshot(mode="full")
         snapshot = source.create_snapshot().snapshot_id
         with source.fork()[0] as fork:

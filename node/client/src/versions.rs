@@ -43,3 +43,5 @@ pub const DEFAULT_POLICY: u64 = 17;
 pub const KEY_ROTATION: u64 = 17;
 /// The grant `nesting`, and the options `nesting` and `show_limits`.
 pub const NESTING: u64 = 17;
+/// Resizing a sandbox, and forking a container without volumes.
+pub const RESIZES_AND_COMMITS: u64 = 17;

@@ -152,6 +152,7 @@ impl State {
             envs: None,
             on_expiry: None,
             egress: None,
+            resources: None,
             labels: Some(claim.labels.clone()),
             failure_policy: Some(claim.failure_policy),
             recovery_timeout_seconds: Some(claim.recovery_timeout_seconds),

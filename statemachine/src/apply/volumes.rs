@@ -49,7 +49,7 @@ impl State {
                 assert_eq!(pin.agent, *agent, "volume {id} is attached away from its pin");
                 pin.attachment = time;
                 let holder = volume.holder.as_ref().and_then(|holder| self.sandbox(holder));
-                let is_vm = holder.is_some_and(|holder| holder.spec.template.machine_mount().is_some());
+                let is_vm = holder.is_some_and(|holder| holder.spec.template.has_vm_volumes());
                 // The host writes the file system of a machine volume. The guest has only files in it.
                 if is_vm && volume.name.kind != VolumeKind::Machine {
                     volume.vm_written = Some(());

@@ -10,6 +10,7 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, SandboxUpdate, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
 use crate::limits::check_create;
+use crate::options::ImageMount;
 use crate::placement::{
     Constraints, Preference, Shortage, instances_to_evict, place, shortage_under, waits_for_store,
 };
@@ -18,7 +19,7 @@ use crate::shared_spec::Shape;
 use crate::spec::{Mode, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::KEPT_SETTINGS_SINCE;
-use crate::volume::Mount;
+use crate::volume::{Mount, VolumeRequests};
 use crate::wait::{Undo, Wait};
 
 /// How long a create without a capacity timeout waits for warm instances to be evicted, in nanoseconds.
@@ -57,7 +58,9 @@ impl Draft {
     ) -> Result<SandboxId, Rejection> {
         let resolved = self.with_cluster_image(create).map_or(Cow::Borrowed(create), Cow::Owned);
         let create = &*self.with_defaults(&create.spec.name.namespace, resolved);
-        let Some(requests) = &create.volumes else {
+        // It needs a machine volume, even if it has no other.
+        let no_requests = create.spec.template.options().save_memory.map(|()| VolumeRequests::default());
+        let Some(requests) = create.volumes.as_deref().or(no_requests.as_ref()) else {
             return self.make_with_mounts(cause, create, Vec::new(), context);
         };
         // A repeated create should fail on its name, not on the volumes of its own first attempt.
@@ -77,6 +80,26 @@ impl Draft {
         let mut create = create.clone();
         create.spec.template_mut().cluster_image = Some(image);
         Some(create)
+    }
+
+    /// Records what the names of mounted images stand for. One that has lost its name keeps the content it has in `old`.
+    pub(super) fn resolve_image_mounts(
+        &self,
+        spec: &mut SandboxSpec,
+        old: &[ImageMount],
+    ) -> Result<(), Rejection> {
+        if spec.template.options().image_mounts().iter().all(|mount| mount.image.is_some()) {
+            return Ok(());
+        }
+        let namespace = spec.name.namespace.clone();
+        let options = spec.template_mut().options.get_or_insert_default();
+        for mount in options.image_mounts.iter_mut().flatten() {
+            let kept = || old.iter().find(|old| old.name == mount.name)?.image.clone();
+            let found = self.state().resolve_image(&namespace, &mount.name).map(|image| *image).or_else(kept);
+            let missing = || Rejection::ImageNotFound(format!("{} in namespace {namespace}", mount.name));
+            mount.image = Some(found.ok_or_else(missing)?);
+        }
+        Ok(())
     }
 
     pub(super) fn require_free_name(&self, name: &SandboxName) -> Result<(), Rejection> {
@@ -116,6 +139,7 @@ impl Draft {
         if spec.template.mounts() != mounts {
             spec.template_mut().volumes = (!mounts.is_empty()).then(|| mounts.into());
         }
+        self.resolve_image_mounts(&mut spec, &[])?;
         self.confine(&mut spec)?;
         self.govern(&mut spec)?;
         self.check_new_record(cause, &spec, &create.labels)?;

@@ -57,7 +57,8 @@ impl Draft {
             return Err(being_terminated(&sandbox));
         }
         let expire_time = update.expire_time.map(|time| self.admit_expiry(&sandbox, time)).transpose()?;
-        let update = &SandboxUpdate { expire_time, ..update.clone() };
+        let resources = update.resources.map_or(Ok(None), |asked| self.new_size(&sandbox, asked, context))?;
+        let update = &SandboxUpdate { expire_time, resources, ..update.clone() };
         let status = &sandbox.status;
         if let (Some(principal), Some(_)) = (&self.principal, &update.envs) {
             // Variables such as LD_PRELOAD decide what runs.
@@ -77,6 +78,7 @@ impl Draft {
             update.egress.as_ref().map_or(Ok(None), |change| self.changed_egress(&sandbox, change))?;
         let unchanged = new_envs.is_none()
             && new_egress.is_none()
+            && resources.is_none()
             && update.on_expiry.is_none_or(|policy| policy == old.options().on_expiry)
             && update.expire_time.is_none_or(|time| time == status.expire_time && !status.is_provisional())
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)

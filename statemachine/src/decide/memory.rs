@@ -1,4 +1,4 @@
-//! The saved memory of virtual machines.
+//! The saved memory of virtual machines and containers.
 //!
 //! Architecture invariant: memory is restored only with the disks that it was saved with. The agent deletes the image
 //! before the guest continues, and every decision that changes or reverts a sandbox's volumes discards the image's key.

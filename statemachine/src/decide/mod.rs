@@ -15,6 +15,7 @@ mod create;
 mod drain;
 mod egress;
 mod explain;
+mod fork;
 mod holds;
 mod housekeeping;
 mod jobs;
@@ -23,6 +24,7 @@ mod memory;
 mod quota_waits;
 mod recovery;
 mod report;
+mod resize;
 mod stop;
 mod stream;
 mod suspend;
@@ -57,8 +59,8 @@ use crate::volume::VolumeEvent;
 pub use adopt::Adoption;
 pub use cluster::check_cluster_version;
 pub use explain::{AgentExplained, Explanation};
+pub use fork::check_forkable;
 pub use life::check_not_warm;
-pub use volumes::check_forkable;
 
 /// The response to an accepted command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -132,6 +132,18 @@ pub(crate) type BuildDisk = Tag<17, 71>;
 pub(crate) type Nesting = Tag<17, 90>;
 /// [`crate::SandboxOptions::show_limits`].
 pub(crate) type ShowLimits = Tag<17, 91>;
+/// [`crate::SandboxOptions::save_memory`].
+pub(crate) type SaveMemory = Tag<17, 100>;
+/// [`crate::SandboxOptions::idle_cpu_millis`].
+pub(crate) type IdleCpu = Tag<17, 101>;
+/// [`crate::SandboxOptions::image_mounts`].
+pub(crate) type ImageMounts = Tag<17, 102>;
+/// [`crate::SandboxUpdate::resources`].
+pub(crate) type Resize = Tag<17, 103>;
+/// [`crate::Fork::files_only`].
+pub(crate) type ForkFilesOnly = Tag<17, 104>;
+/// [`crate::Fork::image`].
+pub(crate) type ForkImage = Tag<17, 105>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

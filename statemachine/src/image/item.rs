@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use super::build::{Build, BuildResult};
 use crate::ids::Label;
-use crate::image_name::{BlobDigest, ImageName};
+use crate::image_name::{BlobDigest, ImageContent, ImageName};
 
 /// An item of a namespace's catalog. Variants are append-only.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,17 +75,6 @@ pub enum BlobState {
     Released,
     /// A download has found it missing or corrupt. The next push of it replaces it.
     Damaged,
-}
-
-/// What an image consists of.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImageContent {
-    /// The digest of its manifest or index.
-    pub digest: BlobDigest,
-    /// The media type of that document.
-    pub media_type: SmolStr,
-    /// All its blobs in ascending order, including that document.
-    pub blobs: Vec<BlobDigest>,
 }
 
 impl Item {

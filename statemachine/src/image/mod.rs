@@ -8,7 +8,8 @@ mod item;
 
 pub(crate) use self::build::repository_of;
 pub use self::build::{Build, BuildFailure, BuildInput, BuildProgress, BuildResult};
-pub use self::item::{BlobState, CatalogChange, CatalogEvent, ImageContent, Item, ItemKey, StoredBlob};
+pub use self::item::{BlobState, CatalogChange, CatalogEvent, Item, ItemKey, StoredBlob};
+pub use crate::image_name::ImageContent;
 
 const HOUR: i64 = 3_600_000_000_000;
 

@@ -123,10 +123,8 @@ impl State {
     pub fn agent_needs_blob(&self, agent: &AgentSpec, namespace: &Label, digest: BlobDigest) -> bool {
         let has_it = |image: FoundImage<'_>| image.content.blobs.binary_search(&digest).is_ok();
         let runs_it = |spec: &SharedSpec| {
-            let image = spec.cluster_image.as_ref().filter(|image| image.namespace == *namespace);
-            image
-                .and_then(|image| self.image_at(namespace, &ItemKey::Image(image.digest)))
-                .is_some_and(has_it)
+            let images = spec.cluster_images().filter(|image| image.namespace == *namespace);
+            images.filter_map(|image| self.image_at(namespace, &ItemKey::Image(image.digest))).any(has_it)
         };
         let builds_there = |id: &SandboxId| self.build_in(id).is_some_and(|(own, _)| own == namespace);
         let reads_it = |id: &SandboxId| {
@@ -151,11 +149,14 @@ impl State {
 
     /// The objects of all open uploads of blobs.
     pub fn blob_uploads(&self) -> impl Iterator<Item = Uuid> {
-        self.catalog_namespaces().flat_map(|namespace| {
-            self.catalog_from(namespace, Bound::Unbounded).map_while(|record| match record.item {
-                Item::Upload { object, .. } => Some(object),
-                _ => None,
-            })
+        self.catalog_namespaces().flat_map(|namespace| self.blob_uploads_in(namespace))
+    }
+
+    /// The objects of a namespace's open uploads.
+    pub fn blob_uploads_in<'a>(&'a self, namespace: &Label) -> impl Iterator<Item = Uuid> + use<'a> {
+        self.catalog_from(namespace, Bound::Unbounded).map_while(|record| match record.item {
+            Item::Upload { object, .. } => Some(object),
+            _ => None,
         })
     }
 

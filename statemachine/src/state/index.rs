@@ -276,10 +276,10 @@ impl State {
                 _ => {}
             }
         }
-        if let Some(image) = spec.template.cluster_image.as_deref()
-            && before.phase.is_some() != after.phase.is_some()
-        {
-            self.sandbox_images.add(image, if after.phase.is_some() { 1 } else { -1 });
+        if before.phase.is_some() != after.phase.is_some() {
+            for image in spec.template.cluster_images() {
+                self.sandbox_images.add(image, if after.phase.is_some() { 1 } else { -1 });
+            }
         }
         if before.quota_wait != after.quota_wait {
             self.requeue_for_quota(id, &spec.name.namespace, before.quota_wait, after.quota_wait);

@@ -1,4 +1,4 @@
-//! Which sandboxes are virtual machines, and what they have saved.
+//! Which sandboxes can save their memory, and what they have saved.
 
 use super::{Agent, AgentStatus, Phase, Sandbox, State, Suspension, Volume};
 use crate::shared_spec::{Shape, SharedSpec};
@@ -9,7 +9,7 @@ use crate::volume::SavedMemory;
 const VM_CLASS: &str = "qemu";
 
 impl State {
-    /// The machine volume of a sandbox. A virtual machine has one if it has any volume.
+    /// The machine volume of a sandbox. A virtual machine has one if it has any volume, and a container if it saves its memory.
     pub fn machine_volume(&self, sandbox: &Sandbox) -> Option<&Volume> {
         self.volume(&sandbox.spec.template.machine_mount()?.volume)
     }
@@ -26,7 +26,7 @@ impl State {
             && self.volumes_of(sandbox).all(|volume| volume.pin.is_none())
     }
 
-    /// Whether a virtual machine runs, is about to continue, or is still being uploaded.
+    /// Whether a sandbox with a machine volume runs, is about to continue, or is still being uploaded.
     pub fn has_memory_outside_store(&self, sandbox: &Sandbox) -> bool {
         let continues = self.saved_memory(sandbox).is_some() && sandbox.status.phase != Phase::Failed;
         (sandbox.status.phase == Phase::Running || continues) && !self.is_saved_in_store(sandbox)
@@ -43,7 +43,7 @@ impl State {
         !capable().any(|agent| (counts_lost || is_live(agent)) && has_feature(agent, &memory.machine))
     }
 
-    /// The agent of a running virtual machine, if another agent with a free slot could restore what it saves.
+    /// The agent of a running sandbox with a machine volume, if another agent with a free slot could restore what it saves.
     pub(crate) fn memory_source(&self, sandbox: &Sandbox) -> Option<&Agent> {
         sandbox.spec.template.machine_mount()?;
         let runs =
@@ -58,7 +58,10 @@ impl State {
     /// Whether a new sandbox becomes a virtual machine: every agent that could run it has only those. A virtual machine
     /// marks its volumes for good, so this is never left to placement.
     pub(crate) fn runs_as_vm(&self, template: &SharedSpec) -> bool {
-        if self.cluster_version() < BOXES_SINCE || template.image.is_empty() {
+        if self.cluster_version() < BOXES_SINCE
+            || template.image.is_empty()
+            || template.options().save_memory.is_some()
+        {
             return false;
         }
         let shape = Shape { volumes: None, ..template.shape() };
@@ -69,13 +72,16 @@ impl State {
         }
     }
 
-    /// Like [`Self::runs_as_vm`], if an agent has a free slot for it. It is cheap in a fleet of containers.
-    pub(super) fn could_start_vm(&self, template: &SharedSpec) -> bool {
-        let first_is_vm = || {
+    /// Whether a new sandbox could be saved, and an agent has a free slot for it. It is cheap in a fleet of containers.
+    pub(super) fn could_start_saveable(&self, template: &SharedSpec) -> bool {
+        let first = || {
             let shape = template.shape();
-            self.ready_agents(&template.pool).find(|agent| could_run(agent, &shape)).is_some_and(has_vms)
+            self.ready_agents(&template.pool).find(|agent| could_run(agent, &shape))
         };
-        !template.image.is_empty() && first_is_vm() && self.runs_as_vm(template)
+        if template.options().save_memory.is_some() {
+            return first().is_some();
+        }
+        !template.image.is_empty() && first().is_some_and(has_vms) && self.runs_as_vm(template)
     }
 }
 

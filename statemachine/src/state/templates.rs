@@ -129,7 +129,7 @@ impl State {
     fn count_template(&mut self, NamedTemplate { name, spec, revision, .. }: &NamedTemplate, change: i64) {
         self.templates.counts.add(&name.namespace, change);
         self.templates.bytes.add(&name.namespace, change * spec.text_bytes().cast_signed());
-        if let Some(image) = spec.instance.template.cluster_image.as_deref() {
+        for image in spec.instance.template.cluster_images() {
             self.uses.images.add(image, change);
             let (count, revisions) = &mut self.templates.with_images;
             *count = count.wrapping_add_signed(change);

@@ -250,7 +250,7 @@ impl State {
         self.volume_store().is_some()
             && instance.options().no_memory_snapshot.is_none()
             && self.golden_instance(template).is_none()
-            && self.could_start_vm(instance)
+            && self.could_start_saveable(instance)
     }
 
     /// Why a golden instance will never be of use.

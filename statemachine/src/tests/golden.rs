@@ -80,6 +80,7 @@ pub fn every_kind() -> Entry {
     agent.networks = vec![NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None];
     agent.labels = labels.clone();
     let update = SandboxUpdate {
+        resources: None,
         envs: None,
         on_expiry: None,
         egress: None,

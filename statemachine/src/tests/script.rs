@@ -375,6 +375,7 @@ fn network_mode(text: &str) -> NetworkMode {
 
 fn update(words: &Words) -> SandboxUpdate {
     SandboxUpdate {
+        resources: None,
         envs: None,
         on_expiry: None,
         egress: None,

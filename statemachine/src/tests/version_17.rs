@@ -71,3 +71,30 @@ fn nesting_and_shown_limits_keep_their_bytes() {
     assert_tail(&Grants { nesting: Some(()), ..Grants::default() }, "00 00 ff115a 00");
     assert_eq!(encoding::encode(&Grants::ALL.limited_to(Grants::ALL)), [1, 1, 1]);
 }
+
+#[test]
+fn the_options_and_changes_of_containers_keep_their_bytes() {
+    let options = SandboxOptions {
+        save_memory: Some(()),
+        idle_cpu_millis: Some(7),
+        image_mounts: Some(vec![ImageMount::parse("a:/b").unwrap()]),
+        ..SandboxOptions::default()
+    };
+    assert_tail(&options, "ff1164 ff116507 ff1166 01 0161 022f62 00 00 00");
+    let resources = Some(Resources { cpu_millis: 2, memory_bytes: 3 });
+    assert_tail(&SandboxUpdate { resources, ..SandboxUpdate::default() }, "ff11670203 00 00 00");
+    let (digest, media_type) = (BlobDigest([9; 32]), "m".into());
+    let fork = Fork {
+        name: label("copy"),
+        request_id: "none".parse().unwrap(),
+        memory: None,
+        stopped: None,
+        envs: None,
+        queue: None,
+        files_only: Some(()),
+        image: Some(ImageContent { digest, media_type, blobs: Vec::new() }.into()),
+        ttl: None,
+        wait: None,
+    };
+    assert_tail(&fork, &format!("ff1168 ff1169 {} 016d 00 00 00", "09".repeat(32)));
+}

@@ -204,13 +204,19 @@ pub struct Fork {
     /// See [`crate::CreateSandbox::queue`].
     #[serde(with = "tags::QueueTimeout")]
     pub queue: Option<i64>,
+    /// It gets no memory, and gets the root file system even of a source that has volumes but no disk.
+    #[serde(with = "tags::ForkFilesOnly")]
+    pub files_only: Option<()>,
+    /// Replaces the source's image. A control node sets it if [`Self::copies_root`] of a running source.
+    #[serde(with = "tags::ForkImage")]
+    pub image: Option<std::sync::Arc<crate::image_name::ImageContent>>,
     /// Its lifetime in nanoseconds. None: it expires with the source.
     pub ttl: Option<i64>,
     /// See [`crate::CreateSandbox::wait`].
     pub wait: Option<i64>,
 }
 
-/// The two steps of a fork that includes the memory of a virtual machine.
+/// The two steps of a fork that includes its source's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum ForkMemory {

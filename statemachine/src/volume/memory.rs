@@ -1,4 +1,4 @@
-//! The machine volume of a virtual machine, and the memory that is saved on it.
+//! The machine volume of a virtual machine or container, and the memory that is saved on it.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ const MIB: u64 = 1 << 20;
 const MIN_MEMORY_BYTES: u64 = 128 * MIB;
 /// Space for the supervisor's disk and for the volume's own file system.
 const PROGRAM_BYTES: u64 = 512 * MIB;
-/// The writable layer of a virtual machine that has no disk.
+/// The writable layer of a sandbox that has no disk.
 const SCRATCH_BYTES: u64 = 2048 * MIB;
 
 /// The memory image on a machine volume. It is valid only while no volume of its sandbox changes.
@@ -26,10 +26,10 @@ pub struct SavedMemory {
 }
 
 impl SavedMemory {
-    /// The prefix of the feature by which an agent describes its virtual machines.
+    /// The prefix of the feature by which an agent names the saved memory that it can restore.
     pub const MACHINE_PREFIX: &str = "machine=";
 
-    /// The QEMU version, machine type and CPU model, for display.
+    /// The kind of machine, for display.
     pub fn machine_name(&self) -> &str {
         self.machine.strip_prefix(Self::MACHINE_PREFIX).unwrap_or(&self.machine)
     }
@@ -48,9 +48,13 @@ impl fmt::Debug for SavedMemory {
 
 /// The size of a machine volume, or what is wrong with the memory. Memory may not compress, and a file system needs a few
 /// percent for itself.
-pub(crate) fn machine_volume_bytes(memory_bytes: u64, has_disk: bool) -> Result<u64, &'static str> {
+pub(crate) fn machine_volume_bytes(
+    memory_bytes: u64,
+    has_disk: bool,
+    is_vm: bool,
+) -> Result<u64, &'static str> {
     let memory = if memory_bytes == 0 { DEFAULT_VM_MEMORY_BYTES } else { memory_bytes };
-    if memory < MIN_MEMORY_BYTES {
+    if is_vm && memory < MIN_MEMORY_BYTES {
         return Err("must be at least 128 MiB for a virtual machine");
     }
     let scratch = if has_disk { 0 } else { SCRATCH_BYTES };

@@ -17,7 +17,7 @@ pub struct Ended {
     pub lease_over: bool,
     /// The kernel killed the workload because it ran out of memory.
     pub out_of_memory: bool,
-    /// The virtual machine was saved to its machine volume, and has not run since.
+    /// The sandbox was saved to its machine volume, and has not run since.
     pub saved_memory: Option<SavedMemory>,
 }
 

@@ -32,34 +32,17 @@ pub struct Overlay {
 impl Overlay {
     /// Mounts it without devices. This changes the working directory, so the calling thread must have its own.
     pub fn mount(&self, target: &Path) -> io::Result<()> {
-        // The kernel reads one page of options. Descriptor numbers are short, and need no escaping.
-        let open = |path: &PathBuf| File::open(path);
-        let (upper, work) = (open(&self.upper)?, open(&self.work)?);
-        let lower = self.lower.iter().map(open).collect::<io::Result<Vec<_>>>()?;
-        let numbers: Vec<String> = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
+        let (upper, work) = (File::open(&self.upper)?, File::open(&self.work)?);
         // An index or metadata-only copies would tie the writable layer to this host's copy of the image.
         let options = format!(
-            "lowerdir={},upperdir={},workdir={},index=off,metacopy=off{}{}{}",
-            numbers.join(":"),
+            ",upperdir={},workdir={},index=off,metacopy=off{}{}{}",
             upper.as_raw_fd(),
             work.as_raw_fd(),
             if self.volatile { ",volatile" } else { "" },
             if self.rootless { ",userxattr" } else { "" },
             if self.no_redirects { ",redirect_dir=nofollow" } else { "" },
         );
-        std::env::set_current_dir("/proc/self/fd")?;
-        let mounted = mount(Some("overlay"), target, Some("overlay"), MsFlags::MS_NODEV, Some(&*options));
-        std::env::set_current_dir("/")?;
-        mounted.map_err(|error| {
-            let advice = match error {
-                Errno::EINVAL | Errno::ENODEV | Errno::EPERM => {
-                    "; it needs Linux 5.11 (5.19 for nesting), and a data directory that is not on overlayfs or NFS"
-                }
-                _ => "",
-            };
-            let error = io::Error::from(error);
-            io::Error::new(error.kind(), format!("cannot mount an overlay: {error}{advice}"))
-        })
+        mount_overlay(&self.lower, &options, target)
     }
 
     /// Mounts it outside every mount table, and opens its root. Closing the file unmounts it, also in a crash.
@@ -70,6 +53,33 @@ impl Overlay {
             File::open(&self.upper)
         })
     }
+}
+
+/// Mounts layers read-only on an empty directory. See [`Overlay::mount`].
+pub fn mount_layers(layers: &[PathBuf], rootless: bool, target: &Path) -> io::Result<()> {
+    // An overlay without a writable layer needs two others.
+    let lower = [layers, &[target.to_owned()]].concat();
+    mount_overlay(&lower, if rootless { ",userxattr" } else { "" }, target)
+}
+
+fn mount_overlay(lower: &[PathBuf], more_options: &str, target: &Path) -> io::Result<()> {
+    // The kernel reads one page of options. Descriptor numbers are short, and need no escaping.
+    let lower = lower.iter().map(File::open).collect::<io::Result<Vec<_>>>()?;
+    let numbers: Vec<String> = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
+    let options = format!("lowerdir={}{more_options}", numbers.join(":"));
+    std::env::set_current_dir("/proc/self/fd")?;
+    let mounted = mount(Some("overlay"), target, Some("overlay"), MsFlags::MS_NODEV, Some(&*options));
+    std::env::set_current_dir("/")?;
+    mounted.map_err(|error| {
+            let advice = match error {
+                Errno::EINVAL | Errno::ENODEV | Errno::EPERM => {
+                    "; it needs Linux 5.11 (5.19 for nesting), and a data directory that is not on overlayfs or NFS"
+                }
+                _ => "",
+            };
+            let error = io::Error::from(error);
+            io::Error::new(error.kind(), format!("cannot mount an overlay: {error}{advice}"))
+        })
 }
 
 pub fn bind_read_only(source: &Path, target: &Path) -> io::Result<()> {

@@ -89,6 +89,9 @@ pub struct SandboxSpec {
     /// Its volumes, in mount order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub volumes: Vec<VolumeSpec>,
+    /// The images that it mounts read-only.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub image_mounts: Vec<ImageMount>,
     /// The main command is process 1 of its container, instead of the supervisor.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_init: bool,
@@ -107,9 +110,18 @@ pub struct SandboxSpec {
     /// Its other options, as the leader sent them.
     #[serde(default, skip_serializing_if = "Option::is_none", with = "options")]
     pub options: Option<Box<v1::SandboxOptions>>,
-    /// The memory that the virtual machine continues from, instead of booting. It is never stored or reported.
+    /// The memory that it continues from, instead of starting its command. It is never stored or reported.
     #[serde(skip)]
     pub restore: Option<SavedMemory>,
+}
+
+/// A cluster image that a container mounts read-only.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageMount {
+    /// Its name in the store.
+    pub image: String,
+    /// The mount path.
+    pub path: String,
 }
 
 /// How a sandbox is connected.
@@ -181,6 +193,11 @@ impl SandboxSpec {
     /// Whether its programs see its limits in place of the host's size.
     pub fn shows_limits(&self) -> bool {
         self.options.as_ref().is_some_and(|options| options.show_limits)
+    }
+
+    /// Whether it is a container whose memory is saved when it is suspended.
+    pub fn saves_memory(&self) -> bool {
+        self.options.as_ref().is_some_and(|options| options.save_memory)
     }
 
     /// The egress rules that it starts with. `None`: it has none.

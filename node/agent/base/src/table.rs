@@ -63,6 +63,10 @@ pub struct Sandbox {
     pub idle: bool,
     /// The progress of changing its egress rules.
     pub egress: Egress,
+    /// The limits that the runtime enforces. They differ from the spec's until a resize is complete.
+    pub size: Capacity,
+    /// A resize is in progress.
+    pub is_resizing: bool,
 }
 
 /// The state of a sandbox's egress rules.
@@ -101,7 +105,7 @@ impl Freeze {
     }
 }
 
-/// The progress of saving a frozen virtual machine.
+/// The progress of saving a frozen sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Save {
     /// No save has begun since the last freeze.
@@ -162,7 +166,7 @@ pub enum Phase {
         exit_code: Option<i32>,
         /// How it ended, for users.
         reason: String,
-        /// It is a virtual machine that has exited because it was saved.
+        /// It has exited because it was saved.
         saved_memory: Option<SavedMemory>,
     },
     /// It could not be started, and nothing of it is left. The record stays until it is terminated, so that every
@@ -189,6 +193,8 @@ impl Sandbox {
         let enforced = order.spec.egress_plan.as_ref().map_or_else(of_networks, |plan| plan.digest);
         Self {
             generation,
+            size: order.spec.needs(),
+            is_resizing: false,
             order,
             egress: Egress { enforced, ..Egress::default() },
             guarded: None,

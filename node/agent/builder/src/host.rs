@@ -116,6 +116,31 @@ pub struct BaseImage {
     pub lower: Vec<PathBuf>,
 }
 
+/// The writable layer of a container whose processes are frozen.
+#[non_exhaustive]
+pub struct Container<'a> {
+    /// The upper directory of its overlay.
+    pub upper: &'a Path,
+    /// The host id of its root.
+    pub root: u32,
+    /// See [`Host::is_rootless`].
+    pub is_rootless: bool,
+    /// See [`Host::check`].
+    pub check: &'a (dyn Fn(u64) -> io::Result<()> + Sync),
+}
+
+impl<'a> Container<'a> {
+    /// A container with these fields.
+    pub fn new(
+        upper: &'a Path,
+        root: u32,
+        is_rootless: bool,
+        check: &'a (dyn Fn(u64) -> io::Result<()> + Sync),
+    ) -> Self {
+        Self { upper, root, is_rootless, check }
+    }
+}
+
 /// The existing directories of an overlay that is mounted once. It may be volatile, and must not use `redirect_dir` or
 /// `metacopy`.
 #[derive(Clone, Debug)]

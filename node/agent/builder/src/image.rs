@@ -11,6 +11,8 @@ pub(crate) const MANIFEST_TYPE: &str = "application/vnd.oci.image.manifest.v1+js
 pub(crate) const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 pub(crate) const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
 pub(crate) const GZIP_LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
+/// The most layers of an image. An overlay's mount options must fit into one page.
+pub(crate) const MAX_LAYERS: usize = 256;
 
 /// The host's architecture, as images name it.
 pub(crate) fn architecture() -> &'static str {

@@ -6,6 +6,7 @@
 //! Architecture invariant: this crate starts no process and opens no connection. The host does both, in a sandbox.
 
 mod cache;
+mod commit;
 mod context;
 mod digest;
 mod dockerfile;
@@ -18,9 +19,10 @@ mod log;
 mod plan;
 
 pub use cache::Cache;
+pub use commit::commit;
 pub use context::{digest_of_archive, pack_context, pack_context_except, read_from_archive};
 pub use error::BuildError;
 pub use execute::build;
-pub use host::{BaseImage, Command, Descriptor, Host, Mount, MountSource, Repository, RootFs};
+pub use host::{BaseImage, Command, Container, Descriptor, Host, Mount, MountSource, Repository, RootFs};
 pub use log::Log;
 pub use plan::{base_images, check};

@@ -11,6 +11,7 @@ mod job;
 mod meter;
 mod probe;
 mod report;
+mod resize;
 mod suspend;
 mod tunnels;
 
@@ -302,6 +303,7 @@ impl<R: Runtime> Executor<R> {
                     Some(Input::EgressEnforced { sandbox_id, generation, digest: plan.digest })
                 });
             }
+            Action::Resize(spec) => self.resize(spec),
             Action::Save { sandbox_id, generation } => self.save(sandbox_id, generation),
             Action::CountIdle { sandbox_id, count } => self.count_idle(sandbox_id, count),
             Action::Adopt { sandbox_id, cluster_id } => {

@@ -315,6 +315,8 @@ pub struct OciConfig {
     pub allow_socketcall: bool,
     /// Sandboxes may ask for nesting, which exposes more of the kernel.
     pub allow_nesting: bool,
+    /// Containers may have their memory saved, with the `criu` in `PATH`.
+    pub allow_save_memory: bool,
     /// If set, sandboxes without an image run as host processes, and the agent reports the runtime `process`.
     pub host_programs: Option<ProcessConfig>,
 }
@@ -333,6 +335,7 @@ impl Default for OciConfig {
             userns: false,
             allow_socketcall: false,
             allow_nesting: false,
+            allow_save_memory: false,
             host_programs: None,
         }
     }

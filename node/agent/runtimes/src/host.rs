@@ -5,6 +5,7 @@ use std::path::Path;
 pub use crate::network::check_egress;
 pub use crate::network::firewall::{Blockage, Firewall};
 use crate::pressure::Resource;
+pub use crate::runtime::oci::{CRIU_ADVICE, check_criu};
 use crate::supply;
 
 /// Checks whether this process could serve volumes. The error says what is missing.

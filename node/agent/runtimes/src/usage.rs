@@ -18,6 +18,10 @@ const THAW_WAIT: Duration = Duration::from_secs(3);
 const LONGEST_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
 const SHORTEST_SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
+fn sample_interval(idle_timeout: Duration) -> Duration {
+    (idle_timeout / 4).clamp(SHORTEST_SAMPLE_INTERVAL, LONGEST_SAMPLE_INTERVAL)
+}
+
 /// The use of one sandbox.
 #[derive(Clone, Debug, Default)]
 pub struct Usage {
@@ -66,6 +70,28 @@ impl Usage {
         self.frozen.send_replace(frozen);
     }
 
+    /// Counts each sampling interval as a use if the sandbox has averaged at least `cpu_millis` in it.
+    pub async fn watch_cpu<T>(
+        &self,
+        idle_timeout: Duration,
+        cpu_millis: u32,
+        cpu_time: impl Fn() -> T,
+    ) -> Infallible
+    where
+        T: Future<Output = Option<Duration>>,
+    {
+        let mut last = (Instant::now(), cpu_time().await);
+        loop {
+            tokio::time::sleep(sample_interval(idle_timeout)).await;
+            let sample = (Instant::now(), cpu_time().await);
+            let used = sample.1.zip(last.1).map(|(new, old)| new.saturating_sub(old));
+            if used.is_some_and(|used| used >= (sample.0 - last.0).saturating_mul(cpu_millis) / 1_000) {
+                drop(self.enter());
+            }
+            last = sample;
+        }
+    }
+
     /// Calls `report` whenever the sandbox becomes idle or is used again. The count starts now. `connections` lists
     /// the connections to its published ports, if it has any.
     pub async fn watch<C, R>(
@@ -78,7 +104,7 @@ impl Usage {
         C: Future<Output = io::Result<BTreeSet<Connection>>>,
         R: Future<Output = ()>,
     {
-        let interval = (idle_timeout / 4).clamp(SHORTEST_SAMPLE_INTERVAL, LONGEST_SAMPLE_INTERVAL);
+        let interval = sample_interval(idle_timeout);
         let mut tunnels = self.tunnels.subscribe();
         let (mut last_use, mut was_idle, mut sampler) = (Instant::now(), false, Sampler::default());
         loop {

@@ -42,7 +42,11 @@ async fn the_hello_identifies_the_agent_and_every_node_gets_heartbeats() {
             "cluster-images",
             "always-pull",
             "freeze",
-            "idle-timeout"
+            "idle-timeout",
+            "idle-cpu",
+            "resize",
+            "save-memory",
+            "machine=simulated"
         ]
     );
     assert!(capabilities.runtime_classes.is_empty());

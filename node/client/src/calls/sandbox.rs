@@ -162,7 +162,7 @@ impl Client {
         change!(self, Kind::SHORT, request)
     }
 
-    /// Creates a sandbox from checkpoints of another one's home and disk. Unless `from_last_checkpoint` is set, the
+    /// Creates a sandbox from the files of another one, and from its memory if it can be saved. Unless `from_last_checkpoint` is set, the
     /// call waits for new checkpoints; see [`Client::with_upload_deadline`].
     pub async fn fork(
         &self,
@@ -176,7 +176,10 @@ impl Client {
             )
             .await?;
         }
-        let (client, kind) = self.for_upload(!request.from_last_checkpoint);
+        if request.files_only {
+            self.require_version(crate::versions::RESIZES_AND_COMMITS, "a fork of only the files").await?;
+        }
+        let (client, kind) = self.for_upload(!request.from_last_checkpoint || request.files_only);
         change!(client, kind, request)
     }
 

@@ -119,6 +119,9 @@ impl Client {
     }
 
     pub(crate) async fn check_update(&self, update: &v1::UpdateSandboxRequest) -> Result<(), ClientError> {
+        if update.resources.is_some() {
+            return self.require_version(crate::versions::RESIZES_AND_COMMITS, "resizing a sandbox").await;
+        }
         if changes_egress(update) {
             return self.require_version(EGRESS_NAMES, "changing egress rules").await;
         }

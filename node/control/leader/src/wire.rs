@@ -108,6 +108,13 @@ pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>>
         always_pull: options.always_pull.is_some(),
         nesting: options.nesting.is_some(),
         show_limits: options.show_limits.is_some(),
+        save_memory: options.save_memory.is_some(),
+        idle_cpu_millis: options.idle_cpu_millis.unwrap_or(0),
+        mount_images: options
+            .image_mounts()
+            .iter()
+            .map(|mount| format!("{}:{}", mount.name, mount.path))
+            .collect(),
     };
     (wire != v1::SandboxOptions::default()).then(|| Box::new(wire))
 }

@@ -162,6 +162,8 @@ struct SandboxUpdate {
     #[cfg_attr(test, schema(value_type = Option<Time>))]
     #[expect(clippy::option_option, reason = "absent and null differ")]
     expire_time: Option<Option<Time>>,
+    /// Resizes a running container in place. An amount that is left out stays as it is.
+    resources: Option<super::spec::Resources>,
     /// Replaces all labels.
     labels: Option<BTreeMap<String, String>>,
     failure_policy: Option<FailurePolicy>,
@@ -230,6 +232,7 @@ async fn update_sandbox(
         ("egress", update.egress.is_some()),
         ("egress_deny", update.options.egress_deny.is_some()),
         ("egress_headers", update.options.egress_headers.is_some()),
+        ("resources", update.resources.is_some()),
     ])?;
     let options = v1::SandboxOptions {
         egress_deny: update.options.egress_deny.unwrap_or_default(),
@@ -250,6 +253,7 @@ async fn update_sandbox(
         envs: update.envs,
         unset_envs: update.unset_envs,
         secret_envs: update.secret_envs,
+        resources: update.resources.map(Into::into),
     };
     let updated = call.client().update(request).await?;
     Ok(Sandbox::with_warning(updated.sandbox, updated.warning))

@@ -210,9 +210,7 @@ impl SandboxSpec {
             secret_envs: self.secret_envs,
             working_dir: self.working_dir,
             labels: self.labels,
-            resources: self
-                .resources
-                .map(|Resources { cpu_millis, memory_bytes }| v1::Resources { cpu_millis, memory_bytes }),
+            resources: self.resources.map(Into::into),
             mode: self.mode.map_or(0, Into::into),
             expiry,
             failure_policy: self.failure_policy.map_or(0, Into::into),
@@ -346,6 +344,12 @@ impl From<v1::Egress> for Egress {
 impl From<Egress> for v1::Egress {
     fn from(Egress { allow }: Egress) -> Self {
         Self { allow }
+    }
+}
+
+impl From<Resources> for v1::Resources {
+    fn from(Resources { cpu_millis, memory_bytes }: Resources) -> Self {
+        Self { cpu_millis, memory_bytes }
     }
 }
 

@@ -118,7 +118,7 @@ impl Draft {
     }
 
     /// Records an image with its names. Returns the images that had these names.
-    fn put_image(
+    pub(super) fn put_image(
         &mut self,
         cause: &mut Cause,
         namespace: &Label,

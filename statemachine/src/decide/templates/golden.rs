@@ -1,5 +1,5 @@
-//! Golden memory snapshots. A template of virtual machines boots one instance and saves it. Its other sandboxes are forks
-//! of that instance, which is never resumed.
+//! Golden memory snapshots. A template whose sandboxes can be saved starts one instance and saves it. Its other sandboxes
+//! are forks of that instance, which is never resumed.
 
 use crate::command::CreateSandbox;
 use crate::context::DecisionContext;
@@ -31,7 +31,7 @@ impl Draft {
                 (restore.wait, restore.queue) = (None, None);
             }
             let restored = self.attempt(|draft| {
-                let mounts = draft.copy_volumes(&own_cause, &golden, &create.spec.name, context)?;
+                let mounts = draft.copy_volumes(&own_cause, &golden, &create.spec.name, true, context)?;
                 draft.make_with_mounts(&mut own_cause, &restore, mounts, context)
             });
             if !matches!(restored, Err(Rejection::NoCapacity(_))) {

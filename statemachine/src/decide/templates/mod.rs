@@ -212,6 +212,7 @@ impl Draft {
         {
             resolved.template_mut().cluster_image = Some(image);
         }
+        self.resolve_image_mounts(&mut resolved, old.map_or(&[], |old| old.options().image_mounts()))?;
         if let Some(volumes) = &create.volumes {
             // A trial that is always undone.
             let trial: Result<(), _> = self

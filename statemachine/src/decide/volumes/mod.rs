@@ -9,7 +9,6 @@ mod revert;
 mod salvage;
 mod snapshots;
 
-pub use self::mounts::check_forkable;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};

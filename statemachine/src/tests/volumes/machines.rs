@@ -321,3 +321,24 @@ fn a_resume_that_waits_in_vain_keeps_the_saved_memory() {
         );
     }
 }
+
+#[test]
+fn a_container_that_saves_its_memory_gets_an_unmarked_machine_volume() {
+    let mut world = cluster();
+    let mut create = with_image(create("box"));
+    create.spec.template_mut().options =
+        SandboxOptions { save_memory: Some(()), ..SandboxOptions::default() }.stored();
+    assert!(world.rejects(make(create.clone())).contains("--allow-save-memory"));
+
+    let mut agent = AgentSpec { networks: vec![NetworkMode::Bridge], ..volume_agent("a2", 4) };
+    let features = [Capabilities::FREEZE, Capabilities::SAVE_MEMORY, "machine=q7"];
+    agent.capabilities.as_mut().unwrap().features.extend(features.map(Into::into));
+    world.must(Command::RegisterAgent(Box::new(agent)));
+    world.launch(create);
+    assert!(!world.sandbox("box").spec.template.has_vm_volumes());
+    world.must(suspend("box"));
+    world.save("box", "k1");
+    assert_eq!(world.state.agent(&agent_id("a2")).unwrap().allocated, Capacity::default());
+    world.must(resume("box"));
+    assert_eq!((world.place_of("box"), world.memory_of("box")), ("ALLOCATED a2".into(), Some("k1".into())));
+}

@@ -149,6 +149,8 @@ fn fork(source: &str, new: &str) -> Command {
 
 fn fork_step(source: &str, new: &str, memory: Option<ForkMemory>) -> Command {
     let fork = Fork {
+        files_only: None,
+        image: None,
         name: label(new),
         request_id: "none".parse().unwrap(),
         memory,

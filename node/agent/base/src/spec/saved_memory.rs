@@ -1,4 +1,4 @@
-//! What is needed to restore the memory of a virtual machine.
+//! What is needed to restore the memory of a virtual machine or container.
 
 use std::fmt;
 

@@ -35,7 +35,7 @@ pub enum VolumeKind {
     Home,
     /// The writable layer of a container.
     Disk,
-    /// The saved memory and the temporary disks of a virtual machine.
+    /// The saved memory of a sandbox, and the files that it needs to continue.
     Machine,
 }
 

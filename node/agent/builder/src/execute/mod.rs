@@ -155,7 +155,7 @@ impl Builder<'_> {
         }
         log.push(BuildLogKind::Step, step.line, title);
         let (key, scratch) = (key?, self.execute(step, parent, &mut downloads, is_forced)?);
-        let layer = write_layer(&scratch.files(), &scratch.blob(), host)
+        let layer = write_layer(&scratch.files(), &scratch.blob(), crate::files::PackHost::Build(host))
             .map_err(|error| because("cannot write the layer", &error))?;
         let result = cache.put(key, scratch, layer.map_or(Value::Nothing, Value::Layer), is_forced)?;
         host.charge(result.dir());

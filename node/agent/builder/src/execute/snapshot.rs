@@ -11,11 +11,9 @@ use super::workspace::Workspace;
 use crate::cache::{Entry, Value};
 use crate::digest::digest_of;
 use crate::host::{BaseImage, Descriptor};
-use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, Metadata};
+use crate::image::{self, CONFIG_TYPE, Lineage, MANIFEST_TYPE, MAX_LAYERS, Metadata};
 use crate::plan::{Action, Step};
 
-/// The most layers of an image. An overlay's mount options must fit into one page.
-const MAX_LAYERS: usize = 256;
 const PARALLEL_UPLOADS: usize = 4;
 
 #[derive(Clone, Default)]

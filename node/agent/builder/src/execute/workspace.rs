@@ -32,7 +32,7 @@ impl<'a> Workspace<'a> {
     }
 
     pub(super) fn pack_options(&self) -> PackOptions<'a> {
-        PackOptions { host: Some(self.host), ..PackOptions::default() }
+        PackOptions { host: Some(crate::files::PackHost::Build(self.host)), ..PackOptions::default() }
     }
 
     /// Scratch space that counts towards this build.

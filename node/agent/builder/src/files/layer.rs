@@ -10,8 +10,8 @@ use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
 use super::archive::{compress, decompress, max_unpacked};
-use super::pack::{PackOptions, Packer};
-use super::walk::walk;
+use super::pack::{PackHost, PackOptions, Packer};
+use super::walk::{walk, walk_live};
 use crate::digest::Digesting;
 use crate::host::{Descriptor, Host};
 use crate::image::{GZIP_LAYER_TYPE, LAYER_TYPE};
@@ -33,14 +33,16 @@ pub(crate) struct Layer {
 }
 
 /// Writes the changes in `upper` to the new file `blob`. Returns `None` if there are none.
-pub(crate) fn write_layer(upper: &Path, blob: &Path, host: &dyn Host) -> io::Result<Option<Layer>> {
+pub(crate) fn write_layer(upper: &Path, blob: &Path, host: PackHost<'_>) -> io::Result<Option<Layer>> {
     if upper.read_dir()?.next().is_none() {
         return Ok(None);
     }
-    let opaque = if host.is_rootless() { "user.overlay.opaque" } else { "trusted.overlay.opaque" };
+    let (opaque, redirect) = (host.overlay_attribute("opaque"), host.overlay_attribute("redirect"));
     let mut out = Digesting::new(compress(Digesting::new(File::create_new(blob)?))?);
     let mut packer = Packer::new(&mut out, PackOptions { host: Some(host), ..PackOptions::default() });
     let mut entries = 0;
+    // A container can undo a freeze by signals, and a stop thaws it.
+    let walk = if matches!(host, PackHost::Container(_)) { walk_live } else { walk };
     walk(upper, &mut |path, node| {
         entries += 1;
         if node.metadata.file_type().is_char_device() && node.metadata.rdev() == 0 {
@@ -50,10 +52,15 @@ pub(crate) fn write_layer(upper: &Path, blob: &Path, host: &dyn Host) -> io::Res
             whiteout.extend(path.file_name());
             return packer.add_marker(&path.with_file_name(whiteout)).map(|()| false);
         }
+        if node.metadata.is_dir() && rustix::fs::lgetxattr(&node.path, &redirect, &mut [0_u8; 0][..]).is_ok()
+        {
+            let why = "a directory of the image was renamed, and this host's kernel has not copied it";
+            return Err(io::Error::other(why));
+        }
         packer.add(path, node)?;
         let mut value = [0_u8];
         if node.metadata.is_dir()
-            && rustix::fs::lgetxattr(&node.path, opaque, &mut value[..]).is_ok()
+            && rustix::fs::lgetxattr(&node.path, &opaque, &mut value[..]).is_ok()
             && value == *b"y"
         {
             entries += 1;

@@ -1,7 +1,7 @@
 //! Reads and packs trees of files.
 //!
 //! Architecture invariant: contexts, layers and the results of commands are untrusted, so the kernel follows none of
-//! their links. A tree is read only while no command can change it.
+//! their links. A tree is read only while no command can change it, or through open directories.
 
 mod archive;
 mod chmod;
@@ -16,7 +16,7 @@ pub(crate) use self::archive::{compress, decompress, is_archive, max_unpacked, s
 pub(crate) use self::chmod::Chmod;
 pub(crate) use self::filter::Filter;
 pub(crate) use self::layer::{Layer, write_gzip, write_layer};
-pub(crate) use self::pack::{MAX_BYTES, PackOptions, Packer};
+pub(crate) use self::pack::{MAX_BYTES, PackHost, PackOptions, Packer};
 pub(crate) use self::pattern::Pattern;
 pub(crate) use self::tree::{Match, Tree};
 pub(crate) use self::walk::{Node, disk_usage, remove_tree};

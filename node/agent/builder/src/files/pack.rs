@@ -12,7 +12,7 @@ use tar::{EntryType, Header};
 use super::chmod::Chmod;
 use super::filter::Filter;
 use super::walk::Node;
-use crate::host::Host;
+use crate::host::{Container, Host};
 
 /// The most uncompressed bytes of a context or layer.
 pub(crate) const MAX_BYTES: u64 = 64 << 30;
@@ -22,10 +22,43 @@ const STEP_BYTES: u64 = 4 << 20;
 const MAX_LINK_BYTES: usize = 32 << 20;
 const BUFFER_BYTES: usize = 128 << 10;
 
+/// What the files on an agent belong to.
+#[derive(Clone, Copy)]
+pub(crate) enum PackHost<'a> {
+    Build(&'a dyn Host),
+    Container(&'a Container<'a>),
+}
+
+impl PackHost<'_> {
+    /// See [`Host::check`].
+    fn check(self, bytes: u64) -> io::Result<()> {
+        match self {
+            Self::Build(host) => host.check(bytes),
+            Self::Container(container) => (container.check)(bytes),
+        }
+    }
+
+    fn root(self) -> u32 {
+        match self {
+            Self::Build(host) => host.host_id(0),
+            Self::Container(container) => container.root,
+        }
+    }
+
+    /// The full name of an attribute of overlayfs.
+    pub(super) fn overlay_attribute(self, name: &str) -> String {
+        let is_rootless = match self {
+            Self::Build(host) => host.is_rootless(),
+            Self::Container(container) => container.is_rootless,
+        };
+        format!("{}.overlay.{name}", if is_rootless { "user" } else { "trusted" })
+    }
+}
+
 #[derive(Clone, Copy, Default)]
 pub(crate) struct PackOptions<'a> {
     /// `None` on a user's machine.
-    pub(crate) host: Option<&'a dyn Host>,
+    pub(crate) host: Option<PackHost<'a>>,
     /// Replaces all owners.
     pub(crate) owner: Option<(u32, u32)>,
     pub(crate) chmod: Option<&'a Chmod>,
@@ -57,7 +90,7 @@ impl<'a> Packer<'a> {
                 "an image cannot hold a name that starts with .wh.; rename the file",
             ));
         }
-        let root = self.options.host.map_or(0, |host| host.host_id(0));
+        let root = self.options.host.map_or(0, PackHost::root);
         let inside = |id: u32| id.checked_sub(root).unwrap_or(id);
         let owner = self.options.owner.unwrap_or((inside(metadata.uid()), inside(metadata.gid())));
         let mode = metadata.mode() & 0o7777;
@@ -110,12 +143,8 @@ impl<'a> Packer<'a> {
         self.tar.into_inner()?.flush()
     }
 
-    fn add_file(
-        &mut self,
-        mut header: Header,
-        name: &Path,
-        Node { path, metadata }: &Node,
-    ) -> io::Result<()> {
+    fn add_file(&mut self, mut header: Header, name: &Path, node: &Node) -> io::Result<()> {
+        let Node { path, metadata } = node;
         if let Some(capabilities) = capabilities(path) {
             self.tar.append_pax_extensions([("SCHILY.xattr.security.capability", &capabilities[..])])?;
         }
@@ -132,7 +161,9 @@ impl<'a> Packer<'a> {
             return Err(io::Error::other(format!("the files exceed the limit of {} GiB", MAX_BYTES >> 30)));
         }
         header.set_size(metadata.len());
-        let mut content = File::open(path)?.take(metadata.len());
+        let is_live = matches!(self.options.host, Some(PackHost::Container(_)));
+        let mut content =
+            if is_live { node.open_unchanged() } else { File::open(path) }?.take(metadata.len());
         let buffer = metadata.len().min(BUFFER_BYTES as u64) as usize;
         self.tar.append_data(&mut header, name, io::BufReader::with_capacity(buffer, &mut content))?;
         if content.limit() > 0 {
@@ -165,7 +196,7 @@ pub(super) fn capabilities(path: &Path) -> Option<Vec<u8>> {
 /// A writer that stops when the host says so.
 struct Checked<'a> {
     out: &'a mut dyn Write,
-    host: Option<&'a dyn Host>,
+    host: Option<PackHost<'a>>,
     written: u64,
     /// The value of `written` at which the host is asked again.
     allowed: u64,

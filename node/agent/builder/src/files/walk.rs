@@ -1,12 +1,13 @@
 //! Visits and removes trees, without recursion and without following links.
 
 use std::ffi::{CString, OsString};
-use std::fs::{self, Metadata};
+use std::fs::{self, File, Metadata};
 use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{AtFlags, Dir, Mode, OFlags, openat, renameat, unlinkat};
+use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags, openat, openat2, renameat, unlinkat};
 use rustix::io::Errno;
 use uuid::Uuid;
 
@@ -26,23 +27,63 @@ impl Node {
     pub(crate) fn at(path: PathBuf) -> io::Result<Self> {
         Ok(Self { metadata: fs::symlink_metadata(&path)?, path })
     }
+
+    /// Opens it for reading, unless another file has taken its name.
+    pub(super) fn open_unchanged(&self) -> io::Result<File> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let found = File::from(rustix::fs::open(&self.path, flags, Mode::empty())?);
+        let metadata = found.metadata()?;
+        if !metadata.is_file() || metadata.ino() != self.metadata.ino() {
+            return Err(io::Error::other("the file was replaced while it was read; try again"));
+        }
+        File::open(path_of(&found))
+    }
 }
 
 /// Visits everything below `top` in the order of names, parents first. `visit` gets the path relative to `top`, and
 /// returns whether to enter it if it is a directory.
 pub(crate) fn walk(top: &Path, visit: &mut dyn FnMut(&Path, &Node) -> io::Result<bool>) -> io::Result<()> {
-    let (mut levels, mut parent) = (vec![list(top, 0)?], PathBuf::new());
+    walk_with(|relative| Ok((top.join(relative), None)), visit)
+}
+
+/// Like [`walk`], for a tree that may change meanwhile. No link in it can lead a node's path to another directory. Such a
+/// path is valid only during its visit.
+pub(super) fn walk_live(
+    top: &Path,
+    visit: &mut dyn FnMut(&Path, &Node) -> io::Result<bool>,
+) -> io::Result<()> {
+    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+    let top = rustix::fs::open(top, flags, Mode::empty())?;
+    let open = |relative: &Path| {
+        let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+        let directory = openat2(&top, Path::new(".").join(relative), flags, Mode::empty(), rules)?;
+        Ok((path_of(&directory), Some(directory)))
+    };
+    walk_with(open, visit)
+}
+
+/// A path that leads to an open file.
+fn path_of(file: &impl AsRawFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
+}
+
+/// `open` returns the path of a directory of the tree, and the descriptor that this path needs.
+fn walk_with(
+    open: impl Fn(&Path) -> io::Result<(PathBuf, Option<OwnedFd>)>,
+    visit: &mut dyn FnMut(&Path, &Node) -> io::Result<bool>,
+) -> io::Result<()> {
+    let list = |relative: &Path, listed| open(relative).and_then(|(path, _open)| list(&path, listed));
+    let (mut levels, mut parent) = (vec![list(Path::new(""), 0)?], PathBuf::new());
     while let Some((names, listed)) = levels.last_mut() {
         let Some(name) = names.pop() else {
             levels.pop();
             parent.pop();
             continue;
         };
-        let relative = parent.join(name);
-        let entered = Node::at(top.join(&relative)).and_then(|node| {
-            (visit(&relative, &node)? && node.metadata.is_dir())
-                .then(|| list(&node.path, *listed))
-                .transpose()
+        let relative = parent.join(&name);
+        let entered = open(&parent).and_then(|(directory, _open)| {
+            let node = Node::at(directory.join(name))?;
+            (visit(&relative, &node)? && node.metadata.is_dir()).then(|| list(&relative, *listed)).transpose()
         });
         if let Some(level) =
             entered.map_err(|error| because(format_args!("{:.200}", relative.to_string_lossy()), &error))?
@@ -128,5 +169,34 @@ mod tests {
         remove_tree(&top.join("link")).unwrap_err();
         remove_tree(&top).unwrap();
         assert!(!top.exists() && kept.join("child").exists());
+    }
+
+    #[test]
+    fn a_live_walk_does_not_follow_a_link_that_replaces_a_file() {
+        let root = tempfile::tempdir().unwrap();
+        let (top, outside) = (root.path().join("top"), root.path().join("outside"));
+        for directory in [top.join("dir"), outside.clone()] {
+            fs::create_dir_all(&directory).unwrap();
+            fs::write(directory.join("file"), "").unwrap();
+        }
+        let swap = |path: &Path, target: &Path| {
+            fs::rename(path, root.path().join(target.file_name().unwrap()).with_extension("old")).unwrap();
+            std::os::unix::fs::symlink(target, path).unwrap();
+        };
+        walk_live(&top, &mut |_, node| {
+            if node.metadata.is_file() {
+                node.open_unchanged().unwrap();
+                swap(&node.path, &outside.join("file"));
+                node.open_unchanged().unwrap_err();
+            }
+            Ok(true)
+        })
+        .unwrap();
+        let walked = walk_live(&top, &mut |path, node| {
+            assert_eq!(path, Path::new("dir"));
+            swap(&node.path, &outside);
+            Ok(true)
+        });
+        walked.unwrap_err();
     }
 }

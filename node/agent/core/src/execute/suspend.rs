@@ -1,11 +1,15 @@
 //! Performs freezes, saves and thaws, and runs the idle counts.
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{IdleCount, Sandbox};
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_agent_runtimes::usage::{InUse, Usage};
+use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_task::Task;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{Executor, retry};
@@ -74,11 +78,18 @@ impl<R: Runtime> Executor<R> {
                     let _ = mailbox.send(Message::Runtime(input)).await;
                 }
             };
-            stop.run_until_cancelled(usage.watch(count.timeout, connections, report)).await;
+            let busy_from = spec.options.as_ref().map_or(0, |options| options.idle_cpu_millis);
+            let counting = async {
+                tokio::select! {
+                    never = usage.watch(count.timeout, connections, report) => never,
+                    never = usage.watch_cpu(count.timeout, busy_from, || cpu_time(runtime, spec)), if busy_from > 0 => never,
+                }
+            };
+            stop.run_until_cancelled(counting).await;
         });
     }
 
-    /// Counts a tunnel as use of its sandbox. `None`: it only reads logs or statistics, or the sandbox is unknown.
+    /// Counts a tunnel as use of its sandbox. `None`: it reads the sandbox from outside, or the sandbox is unknown.
     pub(super) fn use_sandbox(
         &mut self,
         sandbox_id: &str,
@@ -87,7 +98,7 @@ impl<R: Runtime> Executor<R> {
         match kind? {
             v1::open_tunnel::Kind::Logs(_)
             | v1::open_tunnel::Kind::Exec(v1::ExecTask {
-                task: Some(v1::exec_task::Task::Stats(_) | v1::exec_task::Task::EgressLog(_)),
+                task: Some(Task::Stats(_) | Task::EgressLog(_) | Task::Commit(_)),
                 ..
             }) => None,
             v1::open_tunnel::Kind::Exec(_) | v1::open_tunnel::Kind::Resumable(_) => self.enter(sandbox_id),
@@ -111,5 +122,13 @@ impl<R: Runtime> Executor<R> {
         let tracked = self.tracked.entry(sandbox_id.to_owned()).or_default();
         tracked.usage.set_frozen(sandbox.freeze.may_be_frozen());
         Some(tracked)
+    }
+}
+
+/// The CPU time of a running sandbox. Without control groups, only its statistics have that.
+async fn cpu_time(runtime: &impl Runtime, spec: &SandboxSpec) -> Option<Duration> {
+    match runtime.counters(&spec.sandbox_id).await {
+        Some(counters) => blocking(move || counters.cpu_time()).await,
+        None => Box::pin(runtime.stats(spec)).await.ok()?.cpu_time?.try_into().ok(),
     }
 }

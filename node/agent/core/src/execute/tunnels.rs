@@ -65,6 +65,13 @@ impl<R: Runtime> Executor<R> {
                     Purpose::EgressLog(Arc::clone(&self.runtime), sandbox_id.clone())
                 })
             }
+            Some(Kind::Exec(v1::ExecTask { task: Some(Task::Commit(_)), .. })) => {
+                let running =
+                    self.state.table.get(&sandbox_id).filter(|sandbox| sandbox.phase == Phase::Running);
+                running.map_or(Purpose::NotRunning, |_| {
+                    Purpose::Commit(Arc::clone(&self.runtime), sandbox_id.clone(), namespace)
+                })
+            }
             Some(Kind::Exec(task)) => Purpose::of_task(
                 Arc::clone(&self.runtime),
                 self.state.table.get(&sandbox_id),

@@ -230,6 +230,10 @@ fn update(state: &State, command: &Command, terms: &Update) -> Vec<Action> {
     let apply = |order: &mut Order| {
         (order.expires_at, order.expire_time) = (expires_at, expire_time);
         (order.lease, order.idle_timeout) = (lease, idle_timeout);
+        if let Some(limits) = terms.limits.filter(|limits| *limits != order.spec.needs()) {
+            let spec = Arc::make_mut(&mut order.spec);
+            (spec.cpu_millis, spec.memory_bytes) = (limits.cpu_millis, limits.memory_bytes);
+        }
     };
     let report = Action::Report { sandbox_id: id.to_owned(), generation };
     let Some(sandbox) = state.table.get(id) else { return vec![report] };

@@ -35,6 +35,13 @@ impl fmt::Display for Action {
                 let lease = lease.map_or("no lease".to_owned(), |lease| lease.to_string());
                 write!(f, "runtime: instruct {sandbox_id}: expires {end}, {lease}")
             }
+            Self::Resize(spec) => {
+                write!(
+                    f,
+                    "runtime: resize {} to {}m and {} bytes",
+                    spec.sandbox_id, spec.cpu_millis, spec.memory_bytes
+                )
+            }
             Self::SetEgress { sandbox_id, plan, .. } => {
                 write!(f, "runtime: give {sandbox_id} the egress rules {:x}", plan.digest)
             }

@@ -8,6 +8,7 @@ mod admission;
 mod commands;
 mod display;
 mod egress;
+mod resize;
 mod runtime;
 mod state;
 mod suspend;
@@ -15,6 +16,7 @@ mod suspend;
 use std::time::Duration;
 
 use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::ledger::Incarnation;
@@ -121,6 +123,15 @@ pub enum Input {
         /// The digest of the plan.
         digest: u64,
     },
+    /// An attempt at a resize has ended.
+    Resized {
+        /// The sandbox.
+        sandbox_id: String,
+        /// Its generation.
+        generation: u64,
+        /// The limits that are in force now. `None`: the attempt has failed.
+        size: Option<Capacity>,
+    },
     /// A save has failed, and the sandbox is still frozen. A save that succeeds is followed by an exit instead.
     SaveFailed {
         /// The sandbox.
@@ -226,6 +237,8 @@ pub struct Update {
     pub keep_probing: bool,
     /// `None` keeps its egress rules.
     pub egress_plan: Option<EgressPlan>,
+    /// `None` keeps its CPU and memory limits.
+    pub limits: Option<Capacity>,
 }
 
 /// The command that delivered a volume plan.
@@ -337,6 +350,8 @@ pub enum Action {
     SetFrozen { sandbox_id: String, generation: u64, frozen: bool },
     /// Replace its egress rules.
     SetEgress { sandbox_id: String, generation: u64, plan: EgressPlan },
+    /// Give a running sandbox the limits of this spec. [`Input::Resized`] follows.
+    Resize(std::sync::Arc<SandboxSpec>),
     /// Have the runtime save its memory to its machine volume, and end it.
     Save { sandbox_id: String, generation: u64 },
     /// Stop its idle count, and start this one.
@@ -382,6 +397,9 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
         Input::EgressEnforced { sandbox_id, generation, digest } => {
             egress::enforced(state, sandbox_id, *generation, *digest)
         }
+        Input::Resized { sandbox_id, generation, size } => {
+            resize::ended(state, sandbox_id, *generation, *size)
+        }
         Input::SaveFailed { sandbox_id, generation, reason } => {
             suspend::save_failed(state, sandbox_id, *generation, reason)
         }
@@ -391,7 +409,7 @@ pub fn plan(state: &State, input: &Input, now: BootTime) -> Vec<Action> {
         }
         Input::Tick => runtime::tick(state, now),
     };
-    egress::reconcile(suspend::reconcile(actions, now))
+    resize::reconcile(egress::reconcile(suspend::reconcile(actions, now)))
 }
 
 fn welcome(state: &State, session: u64, cluster_id: &str, predecessor_id: &str) -> Vec<Action> {

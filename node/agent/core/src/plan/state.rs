@@ -117,6 +117,7 @@ impl State {
             | Action::Instruct { .. }
             | Action::SetFrozen { .. }
             | Action::SetEgress { .. }
+            | Action::Resize(_)
             | Action::Save { .. }
             | Action::CountIdle { .. }
             | Action::Adopt { .. }

@@ -55,6 +55,12 @@ const ALWAYS_PULL: &str = "always-pull";
 const NESTING: &str = "nesting";
 /// The agent can show a sandbox its limits in place of the host's size.
 const SHOW_LIMITS: &str = "show-limits";
+/// The agent counts CPU use as activity for a sandbox that asks for it.
+const IDLE_CPU: &str = "idle-cpu";
+/// The agent mounts cluster images in containers.
+const IMAGE_MOUNTS: &str = "image-mounts";
+/// The agent turns a running container's files into a cluster image.
+const COMMIT: &str = "commit";
 /// Each sandbox of the agent is a virtual machine.
 const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -92,7 +98,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
     features.extend(features.contains(&CLUSTER_IMAGES).then_some(ALWAYS_PULL));
     if matches!(runtime, RuntimeConfig::Oci(_)) {
-        features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK]);
+        features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK, IMAGE_MOUNTS, COMMIT]);
         features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }
@@ -110,7 +116,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
 /// Adds the features for suspending. Whether freezing works depends on the host.
 pub(crate) fn with_suspension(mut capabilities: v1::Capabilities, can_freeze: bool) -> v1::Capabilities {
     capabilities.features.extend(can_freeze.then(|| FREEZE.to_owned()));
-    capabilities.features.push(IDLE_TIMEOUT.to_owned());
+    capabilities.features.extend([IDLE_TIMEOUT, IDLE_CPU].map(str::to_owned));
     capabilities
 }
 

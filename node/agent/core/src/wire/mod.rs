@@ -7,7 +7,9 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::ledger::Incarnation;
-use sandkeeper_agent_base::spec::{Check, EgressPlan, NetworkMode, Probe, SandboxSpec, is_usable_id};
+use sandkeeper_agent_base::spec::{
+    Check, EgressPlan, ImageMount, NetworkMode, Probe, SandboxSpec, is_usable_id,
+};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_images::images::ImageName;
 use sandkeeper_proto::v1;
@@ -68,6 +70,11 @@ pub(crate) fn command(
             frozen: update.frozen,
             keep_probing: update.keep_probing,
             egress_plan: update.egress_plan.map(|plan| EgressPlan::or_closed(Ok(*plan))),
+            limits: update.resources.map(|limits| Capacity {
+                slots: 1,
+                cpu_millis: limits.cpu_millis().unsigned_abs(),
+                memory_bytes: limits.memory_bytes().unsigned_abs(),
+            }),
         }),
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
         Wire::VolumePlan(plan) => Body::VolumePlan(plan),
@@ -171,6 +178,7 @@ fn order(
             restore: create.restore.map(|memory| volumes::restore(memory, &volumes)).transpose()?,
             volumes,
             no_init: create.no_init,
+            image_mounts: create.image_mounts.into_iter().map(image_mount).collect::<Result<_, _>>()?,
             // Dockerfiles use sudo, and nested containers and FUSE need setuid programs.
             allow_setuid: create.allow_setuid
                 || create.build
@@ -185,6 +193,12 @@ fn order(
             egress_plan: create.egress_plan.map(|plan| EgressPlan::new(*plan)).transpose()?,
         }),
     })
+}
+
+fn image_mount(v1::ImageMount { image, path }: v1::ImageMount) -> Result<ImageMount, String> {
+    let image = image.unwrap_or_default();
+    let name = ImageName::in_cluster(&image.namespace, &image.digest).map_err(|error| error.to_string())?;
+    Ok(ImageMount { image: name.to_string(), path })
 }
 
 fn egress(egress: &v1::Egress) -> Result<Vec<ipnet::IpNet>, String> {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
+use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
 use sandkeeper_agent_base::table::{Phase, Sandbox};
@@ -52,7 +53,7 @@ fn lease(terms: LeaseTerms) -> v1::Lease {
 /// The response to a ping about `sandbox`.
 pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1::Pong {
     let frozen = sandbox.is_some_and(Sandbox::is_frozen);
-    let terms = sandbox.map(|Sandbox { order, expired, lease_over, egress, .. }| v1::SandboxTerms {
+    let terms = sandbox.map(|Sandbox { order, expired, lease_over, egress, size, .. }| v1::SandboxTerms {
         generation: order.spec.generation,
         // Terms outlive the agent only once the shim has them. Without an expiry, a node confirms none of them.
         expire_time: order.expires_at.map_or(Some(0), |_| order.expire_time).filter(|_| is_delivered),
@@ -60,6 +61,7 @@ pub(crate) fn pong(id: u64, sandbox: Option<&Sandbox>, is_delivered: bool) -> v1
         ended: *expired || *lease_over,
         frozen,
         egress_digest: if egress.is_outdated() { EgressPlan::UNKNOWN } else { egress.enforced },
+        resources: limits(*size),
     });
     v1::Pong { id, terms }
 }
@@ -118,7 +120,14 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         memory_lost: matches!(&sandbox.phase, Phase::Failed(failure) if failure.memory_lost),
         saved_memory,
         egress_digest: sandbox.egress.enforced,
+        resources: limits(sandbox.order.spec.needs()),
     }
+}
+
+fn limits(size: Capacity) -> Option<v1::Resources> {
+    let given = |amount: u64| i64::try_from(amount).ok().filter(|amount| *amount > 0);
+    let limits = v1::Resources { cpu_millis: given(size.cpu_millis), memory_bytes: given(size.memory_bytes) };
+    (limits != v1::Resources::default()).then_some(limits)
 }
 
 /// The command that would have created it.

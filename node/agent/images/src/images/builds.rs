@@ -155,7 +155,8 @@ impl BuildStore {
         Ok(())
     }
 
-    async fn open(&self, image: &Image) -> Result<Base, ImageError> {
+    /// An image that the store has.
+    pub async fn open(&self, image: &Image) -> Result<Base, ImageError> {
         let resolved = self.images.0.read(&image.name, &image.digest).await?;
         let open = move |store: &local::Store| {
             let removed = || io::Error::other("the image was removed meanwhile");

@@ -52,6 +52,11 @@ use crate::duplex::Duplex;
 use crate::network::{Connection, NetworkFault, Networks};
 
 const CANNOT_BUILD: &str = "only the oci runtime can build images";
+const CANNOT_COMMIT: &str = "only the oci runtime can copy a container without a disk";
+/// The feature of a runtime that implements [`Runtime::resize`].
+const RESIZE: &str = "resize";
+/// The feature of a runtime that implements [`Runtime::save`] for containers.
+const SAVE_MEMORY: &str = "save-memory";
 const CANNOT_RUN_CASES: &str = "only the oci runtime can run cases";
 
 /// A failure of this host, not of a sandbox.
@@ -287,6 +292,21 @@ pub trait Runtime: Send + Sync + 'static {
         _log: Log,
     ) -> impl Future<Output = Result<BuildResult, String>> + Send {
         async { Err(CANNOT_BUILD.to_owned()) }
+    }
+
+    /// Uploads the image and the writable layer of a running container to a namespace, and returns the new image's
+    /// digest. Dropping the future interrupts it.
+    fn commit(
+        &self,
+        _sandbox_id: &str,
+        _namespace: &str,
+    ) -> impl Future<Output = Result<String, ExecError>> + Send {
+        async { Err(ExecError::NotSupported(CANNOT_COMMIT.to_owned())) }
+    }
+
+    /// Gives a running sandbox the CPU and memory limits of this spec. The leader asks only an agent that declares it.
+    fn resize(&self, _sandbox: &SandboxSpec) -> impl Future<Output = Result<(), RuntimeFault>> + Send {
+        async { Ok(()) }
     }
 
     /// A directory that is removed with the sandbox's generation. `None`: this runtime keeps none.

@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sandkeeper_agent_base::ended::Ended;
-use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::spec::{SandboxSpec, SavedMemory};
 use sandkeeper_agent_base::table::Order;
 use tokio::sync::mpsc;
 
@@ -16,8 +16,11 @@ use super::exec::ExecError;
 use super::shim_client::Guards;
 use super::supervisor::Channel;
 use super::waiting::Waiting;
-use super::{CreateError, Exited, Recovered, Runtime, RuntimeFault, SandboxVolumes};
+use super::{CreateError, Exited, RESIZE, Recovered, Runtime, RuntimeFault, SAVE_MEMORY, SandboxVolumes};
 use crate::config::{SimulatedConfig, VolumesConfig};
+
+/// The feature of the agents that can restore what a simulated one saves.
+const MACHINE: &str = "machine=simulated";
 
 /// A runtime that starts nothing. Its sandboxes exist only in this process's memory.
 #[derive(Debug)]
@@ -54,11 +57,27 @@ impl Simulated {
     fn running(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.running.lock()
     }
+
+    /// Ends a sandbox, unless it has ended.
+    async fn exit(&self, sandbox_id: &str, saved_memory: Option<SavedMemory>) {
+        if !self.running().remove(sandbox_id) {
+            return;
+        }
+        self.volumes.release(sandbox_id);
+        let reason = "exited with code 0".to_owned();
+        let exit = Ended { exit_code: Some(0), reason, saved_memory, ..Ended::default() };
+        // The receiver is closed only when the agent shuts down.
+        let _ = self.exits.send(Exited { sandbox_id: sandbox_id.to_owned(), exit }).await;
+    }
 }
 
 impl Runtime for Simulated {
     fn admit(&self, _spec: &SandboxSpec) -> Result<(), String> {
         Ok(())
+    }
+
+    fn features(&self) -> Vec<String> {
+        [RESIZE, SAVE_MEMORY, MACHINE].map(str::to_owned).into()
     }
 
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
@@ -112,14 +131,13 @@ impl Runtime for Simulated {
     }
 
     async fn end(&self, sandbox_id: &str, _grace: Duration) -> Result<(), RuntimeFault> {
-        if !self.running().remove(sandbox_id) {
-            return Ok(());
-        }
-        self.volumes.release(sandbox_id);
-        let reason = "exited with code 0".to_owned();
-        let exit = Ended { exit_code: Some(0), reason, ..Ended::default() };
-        // The receiver is closed only when the agent shuts down.
-        let _ = self.exits.send(Exited { sandbox_id: sandbox_id.to_owned(), exit }).await;
+        self.exit(sandbox_id, None).await;
+        Ok(())
+    }
+
+    async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        tokio::time::sleep(self.start_time).await;
+        self.exit(sandbox_id, Some(SavedMemory { machine: MACHINE.to_owned(), key: [0; 32] })).await;
         Ok(())
     }
 

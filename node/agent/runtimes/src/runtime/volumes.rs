@@ -25,6 +25,8 @@ use crate::config::VolumesConfig;
 
 /// The manager's directory, in the data directory.
 pub(super) const DIRECTORY: &str = "volumes";
+/// Begins the reason of a failure that is not the volume's fault.
+pub(super) const CANCELLED: &str = "the start was cancelled";
 
 /// Thaws and unmounts the volumes in an agent's data directory, and keeps their data. The agent and its sandboxes must
 /// have ended. Blocks.
@@ -94,7 +96,7 @@ impl Drop for Hold<'_> {
 /// Converts the result of waiting for a volume. `None` means that the start was given up.
 fn outcome<T>(volume: &VolumeSpec, result: Option<Result<T, MountError>>) -> Result<T, MountFailure> {
     let Some(result) = result else {
-        let reason = format!("the start was cancelled while waiting for {volume}");
+        let reason = format!("{CANCELLED} while waiting for {volume}");
         return Err(MountFailure { reason, elsewhere: false });
     };
     result.map_err(|error| MountFailure {

@@ -1,4 +1,4 @@
-//! Sends the result of a job or a build, or a part of a build's log, to a control node.
+//! Sends the result of a job, a build or a commit, or a part of a build's log, to a control node.
 
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -6,6 +6,7 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use super::{Failure, Tunnel};
 use crate::job::PendingResult;
+use crate::runtime::Runtime;
 
 /// Waits for the result. The job goes on if the leader disconnects.
 pub(super) async fn run(tunnel: &mut Tunnel, mut result: PendingResult) -> Result<(), Failure> {
@@ -20,6 +21,20 @@ pub(super) async fn read_log(tunnel: &mut Tunnel, log: &Log, task: &v1::BuildLog
     let read =
         async { Ok(v1::TaskResult { build_log: Some(log.read(task).await), ..v1::TaskResult::default() }) };
     respond(tunnel, read).await
+}
+
+/// The commit ends if its caller disconnects.
+pub(super) async fn commit(
+    tunnel: &mut Tunnel,
+    runtime: &impl Runtime,
+    sandbox_id: &str,
+    namespace: &str,
+) -> Result<(), Failure> {
+    let committed = async {
+        let image_digest = Box::pin(runtime.commit(sandbox_id, namespace)).await?;
+        Ok(v1::TaskResult { image_digest, ..v1::TaskResult::default() })
+    };
+    respond(tunnel, committed).await
 }
 
 async fn respond(

@@ -79,6 +79,8 @@ pub enum Purpose<R> {
     BuildLog(sandkeeper_builder::Log, v1::BuildLogTask),
     /// What the proxy has decided about a sandbox.
     EgressLog(Arc<R>, String),
+    /// An image of a container's files, for this namespace.
+    Commit(Arc<R>, String, String),
     /// A connection, statistics or a job, but the sandbox is not running.
     NotRunning,
     /// A request that this agent does not recognize.
@@ -99,7 +101,12 @@ impl<R> Purpose<R> {
                 Some(Task::Connect(_)) if sandbox.phase != Phase::Running => Self::NotRunning,
                 None
                 | Some(
-                    Task::Stats(_) | Task::Job(_) | Task::Build(_) | Task::BuildLog(_) | Task::EgressLog(_),
+                    Task::Stats(_)
+                    | Task::Job(_)
+                    | Task::Build(_)
+                    | Task::BuildLog(_)
+                    | Task::EgressLog(_)
+                    | Task::Commit(_),
                 ) => Self::Unknown,
                 Some(_) => Self::Open(runtime, Arc::clone(&sandbox.order.spec), Box::new(task), caller),
             },
@@ -287,6 +294,9 @@ pub async fn run<R: Runtime>(
                     .send_result(v1::TaskResult { egress_log: Some(log.into()), ..Default::default() })
                     .await;
                 Ok(())
+            }
+            Ok(Purpose::Commit(runtime, sandbox_id, namespace)) => {
+                job::commit(&mut tunnel, &*runtime, &sandbox_id, &namespace).await
             }
             Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
             Ok(Purpose::Unknown) => Err(Failure::too_old()),

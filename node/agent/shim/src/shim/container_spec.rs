@@ -43,6 +43,43 @@ pub struct ContainerSpec {
     /// Set if it may run containers of its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nesting: Option<Nesting>,
+    /// The store's name of its image.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub image: String,
+    /// The images that it mounts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub image_mounts: Vec<MountedImage>,
+    /// Set if CRIU restores it, in place of the OCI runtime.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restore: Option<Restore>,
+}
+
+/// An image whose files a container binds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountedImage {
+    /// Its layers, the uppermost first.
+    pub lower: Vec<PathBuf>,
+    /// See [`ContainerSpec::layers_lock`].
+    pub layers_lock: PathBuf,
+    /// The empty directory on which the launcher mounts it.
+    pub source: PathBuf,
+}
+
+/// How a container continues from saved memory. CRIU's files are in the sandbox's directory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Restore {
+    /// CRIU's path.
+    pub program: PathBuf,
+    /// Its arguments, without those for the launcher's own files and descriptors.
+    pub arguments: Vec<String>,
+    /// CRIU's name of the pipe that took the output.
+    pub output: String,
+    /// The inodes of the supervisor's connections to the agent that saved it.
+    pub connections: Vec<u64>,
+    /// The memory image on the machine volume.
+    pub memory_image: PathBuf,
+    /// Files of the host, each with the path at which it replaces a file of the container.
+    pub files: Vec<(PathBuf, PathBuf)>,
 }
 
 /// The size of the machine that a container sees.

@@ -94,6 +94,8 @@ const NAMESPACES: &str = "shim-namespaces";
 const REMOVE: &str = "shim-remove";
 /// The first argument of the OCI hook that sets a container's CPU affinity.
 const PIN: &str = "shim-pin";
+/// The first argument of CRIU's hook, which runs before a restored container continues.
+const RESUME: &str = "shim-resume";
 
 /// Set in the environment of every sandbox's processes.
 pub const ID_VARIABLE: &str = "SANDKEEPER_SANDBOX_ID";
@@ -139,7 +141,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
     let stage = args.next()?;
     let stages = [
         SHIM, GUARD, FORWARD, ENTER, GUEST, PROBE, SERVER, RELAY, STEP, RUNNER, MARKED, REMOVE, PIN,
-        NAMESPACES,
+        NAMESPACES, RESUME,
     ];
     let stage = stage.to_str().filter(|stage| stages.contains(stage))?;
     let result = match (stage, args.next(), args.next(), args.next()) {
@@ -153,6 +155,9 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         }
         (RELAY, Some(flag), Some(spec), None) if flag == "--spec" => {
             container::relay(Path::new(&spec)).map(|never| match never {})
+        }
+        (RESUME, Some(flag), Some(spec), None) if flag == "--spec" => {
+            container::restore::resume(Path::new(&spec)).map(|()| ExitCode::SUCCESS)
         }
         (STEP, Some(flag), Some(spec), None) if flag == "--spec" => {
             container::step::run(Path::new(&spec)).map(|()| ExitCode::SUCCESS)

@@ -324,7 +324,8 @@ impl Server {
                 | Task::Job(_)
                 | Task::Build(_)
                 | Task::BuildLog(_)
-                | Task::EgressLog(_),
+                | Task::EgressLog(_)
+                | Task::Commit(_),
             )
             | None => {
                 let reason = "the sandbox's supervisor does not support this request; restart the sandbox to upgrade it";

@@ -1,4 +1,4 @@
-//! The memory image: QEMU's migration stream, compressed and encrypted. See `docs/reference/formats.md`.
+//! The memory image: QEMU's migration stream or an archive of CRIU's files, compressed and encrypted. See `docs/reference/formats.md`.
 //!
 //! ```text
 //! image = "SKMEMORY" version:u32 chunk* end
@@ -58,10 +58,12 @@ impl fmt::Debug for Key {
 
 /// Why an image cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ReadError {
+#[non_exhaustive]
+pub enum ReadError {
     /// Reading it again would not help.
     #[error("the memory image is damaged: {0}")]
     Damaged(String),
+    /// The file cannot be read now.
     #[error("cannot read the memory image: {0}")]
     Io(#[from] io::Error),
 }
@@ -73,7 +75,10 @@ fn nonce(position: u64) -> Nonce {
 }
 
 /// Writes all of `stream` as an image, and returns the image's key.
-pub(crate) fn write(mut stream: impl Read, mut image: impl Write) -> io::Result<Key> {
+///
+/// # Errors
+/// If reading or writing fails.
+pub fn write(mut stream: impl Read, mut image: impl Write) -> io::Result<Key> {
     let mut key = Key([0; 32]);
     SystemRandom::new().fill(&mut key.0).map_err(|_| io::Error::other("cannot generate a key"))?;
     let cipher = key.cipher()?;
@@ -102,7 +107,10 @@ pub(crate) fn write(mut stream: impl Read, mut image: impl Write) -> io::Result<
 
 /// Passes the stream in `image` to `deliver`, chunk by chunk. Each chunk is authentic, but the stream is complete only
 /// if the result is `Ok`.
-pub(crate) fn read(mut image: impl Read, key: &Key, mut deliver: impl FnMut(&[u8])) -> Result<(), ReadError> {
+///
+/// # Errors
+/// If the image is damaged, has another key, or cannot be read.
+pub fn read(mut image: impl Read, key: &Key, mut deliver: impl FnMut(&[u8])) -> Result<(), ReadError> {
     let mut header = [0; HEADER.len()];
     fill(&mut image, &mut header)?;
     if header != HEADER {

@@ -99,7 +99,11 @@ impl Subject {
             }
             Task::Job(_) => "job",
             Task::Build(_) => "build",
-            Task::ListProcesses(_) | Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_) => return,
+            Task::ListProcesses(_)
+            | Task::Stats(_)
+            | Task::BuildLog(_)
+            | Task::EgressLog(_)
+            | Task::Commit(_) => return,
         });
     }
 

@@ -64,6 +64,12 @@ pub(super) fn create_command(
         restore,
         cluster_image: spec.template.cluster_image.as_deref().map(cluster_image).map(Box::new),
         build: spec.template.build.is_some(),
+        image_mounts: (spec.template.options().image_mounts().iter())
+            .map(|mount| v1::ImageMount {
+                image: mount.image.as_ref().map(cluster_image),
+                path: mount.path.clone(),
+            })
+            .collect(),
     }
 }
 

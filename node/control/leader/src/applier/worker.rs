@@ -403,7 +403,7 @@ impl Worker {
             {
                 let (generation, runs) = (*generation, *actual != Actual::Creating);
                 let egress = self.wanted_egress(state, sandbox);
-                self.send_update(state, sandbox, SentSettings::of(sandbox, generation, egress));
+                self.send_update(state, sandbox, self.wanted_settings(sandbox, generation, egress));
                 if runs && !(self.activity.has_terms(sandbox) && self.has_egress(sandbox, egress)) {
                     self.unconfirmed.insert(id.clone());
                 } else {

@@ -31,9 +31,11 @@ class Context:
     def describe(self) -> Json:
         return {"id": self.id, "language": self.language, "cwd": self.cwd}
 
-    async def start(self) -> None:
+    async def start(self, setup: str = "") -> None:
         async with self._turn:
-            await self._started()
+            kernel = await self._started()
+            if setup:
+                await kernel.run(Cell(setup, lambda _: None), silent=True)
 
     async def stop(self, remove: bool = False) -> None:
         self._removed |= remove
@@ -96,7 +98,11 @@ class Context:
     async def _assign(self, kernel: Kernel, wanted: dict[str, str]) -> None:
         changed = {name for name, _ in wanted.items() ^ self._variables.items()}
         if changed:
-            code = "\n".join(LANGUAGES[self.language].assign(name, wanted.get(name)) for name in changed)
+            language = LANGUAGES[self.language]
+            code = "\n".join(language.assign(name, wanted.get(name)) for name in changed)
+            # A clone has another id than the sandbox whose memory it continues from.
+            if "SANDKEEPER_SANDBOX_ID" in changed:
+                code += f"\n{language.seed}"
             assignment = Cell(code, lambda _: None)
             # A kernel that is stuck in a background task is ended like a cell that ignores interrupts.
             timer = asyncio.get_running_loop().call_later(ASSIGN_SECONDS, assignment.abandon)

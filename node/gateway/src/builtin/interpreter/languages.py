@@ -1,4 +1,4 @@
-"""The kernel of each language, and how its variables are set."""
+"""The kernel of each language, how its variables are set, and how it is seeded."""
 
 import json
 import sys
@@ -12,6 +12,8 @@ class Language:
     kernel: list[str]
     # Returns the statement that sets a variable, or removes it if the value is None.
     assign: Callable[[str, str | None], str]
+    # Seeds the default random number generators again.
+    seed: str
 
 
 def _kernel(module: str, *arguments: str) -> list[str]:
@@ -38,11 +40,19 @@ def _bash(name: str, value: str | None) -> str:
     return f"{'unset -v' if value is None else 'export'} -- '{quoted}' || :"
 
 
+_SEED_PYTHON = """(lambda loaded: [
+    loaded[name].seed() for name in ("random", "numpy.random", "torch") if name in loaded
+])(__import__("sys").modules)"""
+# V8's generator cannot be seeded again.
+_SEED_NODE = (
+    "Math.random = () => Number(require('crypto').randomBytes(8).readBigUInt64LE() >> 11n) / 2 ** 53;"
+)
+
 LANGUAGES = {
-    "python": Language(_kernel("python"), _python),
-    "javascript": Language(_kernel("node"), _javascript),
-    "typescript": Language(_kernel("node", "--NodeKernel.typescript=True"), _javascript),
-    "bash": Language(_kernel("bash"), _bash),
+    "python": Language(_kernel("python"), _python, _SEED_PYTHON),
+    "javascript": Language(_kernel("node"), _javascript, _SEED_NODE),
+    "typescript": Language(_kernel("node", "--NodeKernel.typescript=True"), _javascript, _SEED_NODE),
+    "bash": Language(_kernel("bash"), _bash, "RANDOM=${SRANDOM:-$(date +%N)}"),
 }
 
 

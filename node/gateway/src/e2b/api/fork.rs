@@ -1,4 +1,4 @@
-//! Creates sandboxes from the disk of another one, and from its memory if it is a virtual machine.
+//! Creates sandboxes from the files of another one, and from its memory if that can be saved.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
@@ -52,7 +52,7 @@ pub(super) async fn fork(
         return Err(ApiError::invalid("count", format_args!("must be from 1 to {MAX_FORKS}")));
     }
     let source = sandbox::enter(&caller, &id).await?;
-    sandbox::require_disk(&source, "fork")?;
+    require_files(&caller, &source, "fork").await?;
     let names: Vec<_> = (1..=count).map(|number| format!("{}-{number}", creation.name("e2b-"))).collect();
     let ttl = sandbox::first_lifetime(&gateway, &caller, request.timeout).await;
     let work = Box::pin(fork_all(caller.clone(), source, names.clone(), ttl, creation.repeatable));
@@ -71,11 +71,13 @@ async fn fork_all(
     repeatable: bool,
 ) -> Result<Vec<Result<v1::Sandbox, ApiError>>, ApiError> {
     let caller = &caller;
-    // The first fork makes the checkpoint, and the others use it. A virtual machine's memory is gone once it continues, so the
-    // first fork then waits until the others have copied it.
-    let stopped = names.len() > 1 && can_keep_memory(caller, &source).await?;
+    // The first fork makes the checkpoint, and the others use it. Only the first has the memory or the image of that
+    // moment, so it then waits until the others have copied it.
+    let stopped =
+        names.len() > 1 && (!sandbox::has_disk(&source) || can_keep_memory(caller, &source).await?);
     let request = |source: &v1::Sandbox, name: &str| request(source, name, ttl.try_into().ok());
-    let first = copy(caller, v1::ForkSandboxRequest { stopped, ..request(&source, &names[0]) }).await?;
+    let first = v1::ForkSandboxRequest { stopped, ..request(&source, &names[0]) };
+    let first = copy_files(caller, &source, first, true, "fork").await?;
     let origin = if stopped { &first } else { &source };
     let others = names[1..]
         .iter()
@@ -144,6 +146,37 @@ pub(super) fn request(
 
 pub(super) async fn copy(caller: &Caller, request: v1::ForkSandboxRequest) -> Result<v1::Sandbox, ApiError> {
     Ok(caller.client.fork(request).await.map_err(sandbox::in_e2b_terms)?.sandbox.unwrap_or_default())
+}
+
+/// Fails if no copy can get the root file system of `source`. `action` is what needs that.
+pub(super) async fn require_files(
+    caller: &Caller,
+    source: &v1::Sandbox,
+    action: &str,
+) -> Result<(), ApiError> {
+    if !source.image.is_empty() && caller.client.has_version(versions::RESIZES_AND_COMMITS).await? {
+        return Ok(());
+    }
+    sandbox::require_disk(source, action)
+}
+
+/// Like [`copy`], but the copy gets the root file system even if `source` has no disk.
+pub(super) async fn copy_files(
+    caller: &Caller,
+    source: &v1::Sandbox,
+    request: v1::ForkSandboxRequest,
+    with_memory: bool,
+    action: &str,
+) -> Result<v1::Sandbox, ApiError> {
+    let saves_memory = source.options.as_ref().is_some_and(|options| options.save_memory);
+    let files_only = if saves_memory { !with_memory } else { !sandbox::has_disk(source) };
+    copy(caller, v1::ForkSandboxRequest { files_only, ..request }).await.or_else(|error| {
+        // Only the decider knows whether the source's agent can do without a disk.
+        if error.message.contains("the capability \"commit\"") {
+            sandbox::require_disk(source, action)?;
+        }
+        Err(error)
+    })
 }
 
 /// Like [`copy`], but the copy gets other egress rules before it starts.

@@ -175,7 +175,7 @@ pub(super) fn expiry_policy(sandbox: &v1::Sandbox) -> Option<v1::SandboxOptions>
     (policy.on_expiry() != v1::ExpiryAction::Unspecified).then_some(policy)
 }
 
-/// Whether the sandbox is a virtual machine whose memory can be saved and copied.
+/// Whether the sandbox's memory can be saved and copied.
 pub(super) fn can_save_memory(sandbox: &v1::Sandbox) -> bool {
     sandbox.volumes.iter().any(|mount| mount.kind() == v1::VolumeKind::Machine)
 }
@@ -269,9 +269,13 @@ pub(super) fn conflict(message: impl Into<String>) -> ApiError {
     ApiError::new(StatusCode::CONFLICT, "FAILED_PRECONDITION", message)
 }
 
+pub(super) fn has_disk(sandbox: &v1::Sandbox) -> bool {
+    sandbox.volumes.iter().any(|mount| mount.kind() == v1::VolumeKind::Disk)
+}
+
 /// Fails unless the sandbox's root file system is on a volume. `action` is what needs that.
 pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), ApiError> {
-    if sandbox.volumes.iter().any(|mount| mount.kind() == v1::VolumeKind::Disk) {
+    if has_disk(sandbox) {
         return Ok(());
     }
     let template = Some(sandbox.template.as_str()).filter(|name| !name.is_empty()).unwrap_or("TEMPLATE");

@@ -2,7 +2,7 @@
 //!
 //! A disk is valid only with the image and specification of its sandbox, so a snapshot is a whole sandbox: a fork that is
 //! not running and expires only with the namespace's maximum lifetime.
-//! With a virtual machine's memory it is SUSPENDED, and otherwise STOPPED.
+//! With its source's memory it is SUSPENDED, and otherwise STOPPED.
 //! Sandboxes are created from it by forking it again.
 
 use std::collections::BTreeMap;
@@ -31,6 +31,7 @@ const SOURCE_LABEL: &str = "sandkeeper/snapshot-of";
 /// An unfinished snapshot expires after this time.
 const UNFINISHED_TTL: Duration = Duration::from_mins(10);
 const MAX_NAME_BYTES: usize = 128;
+const ACTION: &str = "take a snapshot of";
 
 #[derive(Serialize)]
 pub(super) struct Snapshot {
@@ -64,7 +65,7 @@ pub(super) async fn create(
 ) -> Result<(StatusCode, Json<Snapshot>), ApiError> {
     new.other.reject()?;
     let source = sandbox::enter(&caller, &id).await?;
-    sandbox::require_disk(&source, "take a snapshot of")?;
+    fork::require_files(&caller, &source, ACTION).await?;
     if new.memory == Some(true) {
         require_memory(&caller, &source).await?;
     }
@@ -82,8 +83,8 @@ pub(super) async fn create(
 
 async fn require_memory(caller: &Caller, source: &v1::Sandbox) -> Result<(), ApiError> {
     if !sandbox::can_save_memory(source) {
-        let advice = "only the memory of a virtual machine can be saved, so use the mode \"filesystem\", or a template \
-                      with `--runtime-class qemu`";
+        let advice = "this sandbox's memory cannot be saved, so use the mode \"filesystem\", or a template \
+                      with `--save-memory` or `--runtime-class qemu`";
         return Err(unsupported::option("memory", advice));
     }
     if matches!(source.phase(), v1::Phase::Stopping | v1::Phase::Stopped) {
@@ -127,7 +128,7 @@ async fn take(
         wait_for_capacity: true,
         ..fork::request(&source, &name, ttl.try_into().ok())
     };
-    let mut stopped = fork::copy(&caller, request).await?;
+    let mut stopped = fork::copy_files(&caller, &source, request, keeps_memory, ACTION).await?;
     if !keeps_memory {
         stopped = match sandbox::stop(client, &stopped.sandbox_id).await {
             Ok(stopped) => stopped,

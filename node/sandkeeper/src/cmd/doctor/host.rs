@@ -33,6 +33,7 @@ pub async fn check(installation: &Installation, is_client: bool, prober: Prober)
     if has_sandboxes {
         findings.extend(runtime(agent, is_root, prober).await);
         findings.push(volumes(prober.run(host::check_volumes).await, is_root));
+        findings.extend(criu(agent, is_root, prober).await);
         let is_on = agent.map(|_| network.nat);
         let probed =
             prober.run(move || host::check_egress(&network).map_err(|error| error.to_string())).await;
@@ -68,6 +69,28 @@ pub async fn check(installation: &Installation, is_client: bool, prober: Prober)
         }
     }
     findings
+}
+
+/// Tests CRIU if the agent needs it, or if root could allow it for `dev`.
+async fn criu(agent: Option<&AgentConfig>, is_root: bool, prober: Prober) -> Option<Finding> {
+    let is_needed =
+        agent.is_some_and(|it| matches!(&it.runtime, RuntimeConfig::Oci(oci) if oci.allow_save_memory));
+    if !is_root || (agent.is_some() && !is_needed) {
+        return None;
+    }
+    let Err(error) = prober.run(host::check_criu).await else {
+        return Some(Finding::ok(
+            "criu",
+            "CRIU has saved and restored a process, so --allow-save-memory works",
+        ));
+    };
+    let status = if is_needed { Status::Error } else { Status::Note };
+    Some(Finding::new(
+        "criu",
+        status,
+        format!("--allow-save-memory does not work: {error}"),
+        host::CRIU_ADVICE,
+    ))
 }
 
 /// `dir`, or the directory in which it would be created. Blocks.

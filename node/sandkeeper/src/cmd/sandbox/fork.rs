@@ -12,14 +12,16 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::parse;
 
-/// Create a sandbox from a checkpoint of another one's home and disk
+/// Create a sandbox from the files of another one
 ///
 /// The source keeps running. The new sandbox gets the source's specification, labels and failure policy, and its own
-/// copy of the files; its command starts from the beginning. The source must have a home or a disk, and no named
-/// volumes or fixed host ports. The cluster must have a volume store.
+/// copy of the home and disk; its command starts from the beginning. A container of the runtime `oci` needs neither:
+/// it is frozen briefly, and its files become an image. The source must have no named volumes or fixed host ports, and
+/// the cluster must have a volume store.
 ///
-/// The fork of a virtual machine also gets its memory, so the same processes continue in both. A running source is
-/// suspended and resumed for that, which ends the commands that are connected to it.
+/// The fork of a virtual machine, or of a container with --save-memory, also gets its memory, so the same processes
+/// continue in both. A running source is suspended and resumed for that, which ends the commands that are connected
+/// to it.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper fork dev experiment --wait\n  \
     sandkeeper fork dev try-1 --ttl 1h --from-last-checkpoint")]
@@ -42,6 +44,9 @@ pub struct ForkArgs {
     /// Use the last recorded checkpoints instead of making new ones
     #[arg(long)]
     from_last_checkpoint: bool,
+    /// Copy no memory, and copy the root file system even of a container that has a home but no disk
+    #[arg(long)]
+    files_only: bool,
     /// Idempotency key: repeating a request with the same ID returns the same sandbox [default: generated]
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     request_id: String,
@@ -61,14 +66,15 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
         stopped: false,
         envs: std::collections::BTreeMap::new(),
         queue_timeout: None,
+        files_only: args.files_only,
     };
     if !args.from_last_checkpoint {
         let source =
             context.client.get(source.clone(), v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
         let has = |kind| source.volumes.iter().any(|mount| mount.kind() == kind);
-        // Only the server can save memory and disks as one unit. It rejects a source with named volumes, so the
+        // Only the server can save memory and disks as one unit, or commit a container. It rejects a source with named volumes, so the
         // checkpoints of that would be wasted.
-        if has(v1::VolumeKind::Machine) {
+        if has(v1::VolumeKind::Machine) || source.volumes.is_empty() {
             request.from_last_checkpoint = false;
         } else if !has(v1::VolumeKind::Named) {
             checkpoints::make(&transfers::refs(&source, |_| true), context).await?;

@@ -19,7 +19,10 @@ use crate::error::CliError;
 use crate::output::{self, note};
 use crate::{human, parse, preview_origins, public_ports};
 
-/// Change a sandbox's expiry, labels, public ports, failure policy, environment or egress rules
+/// Change a sandbox's size, expiry, labels, ports, failure policy, environment or egress rules
+///
+/// A running container is resized in place, within its agent's free capacity and not below the memory that it uses. A
+/// stopped sandbox gets its new size at its next start.
 ///
 /// A change of the environment restarts a running sandbox as its next generation. The sandbox keeps its volumes, and
 /// files outside them are lost. A stopped sandbox gets the new environment at its next start.
@@ -31,6 +34,7 @@ use crate::{human, parse, preview_origins, public_ports};
 #[command(
     after_help = "Examples:\n  sandkeeper update web --ttl 1h\n  sandkeeper update web --no-expiry\n  \
     sandkeeper update web --env LEVEL=debug --unset-env TRACE --wait\n  \
+    sandkeeper update web --cpu 2 --memory 4GiB\n  \
     sandkeeper update web --label team=b --label tier=1\n  \
     sandkeeper update web --public-port 3000\n  \
     sandkeeper update web --egress-allow 'pypi.org,*.github.com' --unset-egress deny\n  \
@@ -39,13 +43,19 @@ use crate::{human, parse, preview_origins, public_ports};
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs",
         "secret_envs", "secret_env_files", "public_ports", "no_public_ports", "preview_origins", "no_preview_origins",
-        "no-egress", "egress-allow", "egress-deny", "egress-header", "egress-intercept", "unset_egress"]))]
+        "no-egress", "egress-allow", "egress-deny", "egress-header", "egress-intercept", "unset_egress", "cpu", "memory"]))]
 #[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs", "secret_envs", "secret_env_files"]))]
 #[command(group = ArgGroup::new("expiry").args(["ttl", "expire_time", "no_expiry"]))]
 #[command(mut_arg("egress-intercept", |arg| arg.hide(true)))]
 pub struct UpdateArgs {
     #[command(flatten)]
     target: Target,
+    /// New CPU limit, such as 2 or 500m
+    #[arg(long, value_name = "CPUS", value_parser = parse::cpu)]
+    cpu: Option<u64>,
+    /// New memory limit, such as 4GiB
+    #[arg(long, value_name = "SIZE", value_parser = parse::size)]
+    memory: Option<u64>,
     /// Expire the sandbox this long from now, by this machine's clock. To retry with the same request ID, use
     /// --expire-time
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
@@ -220,6 +230,10 @@ fn request(
     changes("egress", egress.is_some() || args.unsets(EgressList::Allow));
     changes("egress_deny", sets_deny);
     changes("egress_headers", sets_headers);
+    let signed = |amount: u64| i64::try_from(amount).unwrap_or(i64::MAX);
+    let resources = v1::Resources { cpu_millis: args.cpu.map(signed), memory_bytes: args.memory.map(signed) };
+    let resources = Some(resources).filter(|resources| *resources != v1::Resources::default());
+    changes("resources", resources.is_some());
     let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
     let expire_time = match (args.ttl, args.expire_time) {
         // The request carries a time, so the server cannot apply its limit for a TTL.
@@ -235,6 +249,7 @@ fn request(
         (None, None) => 0,
     };
     Ok(v1::UpdateSandboxRequest {
+        resources,
         options: (sets_deny || sets_headers).then_some(options),
         egress,
         request_id: args.guard.request_id,

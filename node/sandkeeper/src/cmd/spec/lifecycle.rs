@@ -32,6 +32,12 @@ pub struct LifecycleArgs {
     /// Make nproc, free and /proc/meminfo show the sandbox's CPU and memory limits; needs an image
     #[arg(long)]
     show_limits: bool,
+    /// Make a suspend save the container's processes and free its capacity; needs an agent with --allow-save-memory
+    #[arg(long)]
+    save_memory: bool,
+    /// Mount the files of a cluster image read-only at this path; repeatable
+    #[arg(long = "mount-image", value_name = "NAME:/PATH")]
+    mount_images: Vec<String>,
     /// Mount the root file system read-only (containers only)
     #[arg(long = "read-only")]
     read_only: bool,
@@ -77,6 +83,9 @@ pub struct LifecycleArgs {
         help_heading = "Startup and shutdown"
     )]
     idle_action: Option<IdleAction>,
+    /// With an idle timeout: the sandbox is not idle while it uses at least this much CPU, such as 0.1 or 100m
+    #[arg(long, value_name = "CPUS", value_parser = parse::cpu, help_heading = "Startup and shutdown")]
+    idle_cpu: Option<u64>,
     /// Pause the sandbox when it expires, instead of terminating it
     #[arg(long, value_enum, value_name = "ACTION", help_heading = "Startup and shutdown")]
     on_expiry: Option<IdleAction>,
@@ -159,6 +168,9 @@ impl LifecycleArgs {
             always_pull: self.always_pull,
             nesting: self.nesting,
             show_limits: self.show_limits,
+            save_memory: self.save_memory,
+            idle_cpu_millis: self.idle_cpu.map_or(0, |millis| u32::try_from(millis).unwrap_or(u32::MAX)),
+            mount_images: self.mount_images.clone(),
         };
         request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));
         Ok(())

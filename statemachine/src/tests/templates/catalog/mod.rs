@@ -1,6 +1,7 @@
 //! Blobs, cluster images and builds. A blob's digest and size both derive from one small number.
 
 mod builds;
+mod containers;
 mod images;
 mod jobs;
 

@@ -148,6 +148,7 @@ impl Script {
             "update" => {
                 let (sandbox_id, frozen) = (line.word(1), line.words.contains(&"frozen"));
                 Body::Update(Update {
+                    limits: None,
                     egress_plan: None,
                     sandbox_id,
                     generation,

@@ -10,6 +10,7 @@
 mod leftovers;
 mod recover;
 mod remove;
+pub(super) mod saved_container;
 mod virtual_machine;
 
 use std::collections::HashSet;
@@ -43,6 +44,8 @@ use crate::config::{AgentConfig, RuntimeConfig};
 
 /// How often the sizes of changing logs are checked. This is the precision of their timestamps.
 const LOOK_AT_LOGS: Duration = Duration::from_secs(1);
+/// How long CRIU may take to restore a container, under that container's CPU limit.
+const RESTORE_TIMEOUT: Duration = Duration::from_mins(10);
 /// The timeout of the check for namespaces at the agent's start.
 const PROBE_DEADLINE: Duration = Duration::from_secs(10);
 
@@ -154,6 +157,7 @@ impl Shims {
     pub(super) async fn start(self: &Arc<Self>, spec: ShimSpec) -> Result<Start, CreateError> {
         let dir = self.guards.dir(&spec.sandbox.sandbox_id);
         let (shims, written) = (Arc::clone(self), dir.clone());
+        let is_restore = spec.container.as_ref().is_some_and(|container| container.restore.is_some());
         let start = blocking(move || {
             written.write_spec(&spec)?;
             let path = written.spec();
@@ -165,7 +169,12 @@ impl Shims {
             Start::new(client, written, shim::SHIM, &path)
         });
         let mut start = start.await.map_err(|fault| CreateError::Here(with_causes(&fault)))?;
-        let Err(reason) = start.wait_for("started").await else { return Ok(start) };
+        let started = if is_restore {
+            start.wait_within(RESTORE_TIMEOUT, "started").await
+        } else {
+            start.wait_for("started").await
+        };
+        let Err(reason) = started else { return Ok(start) };
         // The shim records an exit only if the workload itself could not start. Anything else is the host's fault.
         let has_exit = blocking(move || dir.read_exit()).await.is_ok_and(|exit| exit.is_some());
         Err(if has_exit { CreateError::Start(reason) } else { CreateError::Here(reason) })
@@ -179,6 +188,10 @@ impl Shims {
 
     /// Adds what only the workload knows to the shim's account of its end.
     async fn complete(&self, sandbox_id: &str, ended: Ended) -> Result<Ended, RuntimeFault> {
+        if self.is_container(sandbox_id) {
+            let dir = self.guards.dir(sandbox_id);
+            return Ok(blocking(move || saved_container::with_record(&dir, ended)).await?);
+        }
         if !self.runs_virtual_machines {
             return Ok(ended);
         }
@@ -262,7 +275,7 @@ impl Guarded for Shims {
         let dir = self.guards.dir(sandbox_id);
         if let Some(ended) = shim_client::recorded_end(dir.clone()).await? {
             if self.is_container(sandbox_id) {
-                return Ok(Some(ended));
+                return self.complete(sandbox_id, ended).await.map(Some);
             }
             // It may have started and exited between two checks. Register its log, so that the next check trims it.
             let (clock, log) = (Arc::clone(&self.clock), self.guards.log(sandbox_id));

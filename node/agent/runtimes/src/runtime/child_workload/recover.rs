@@ -14,7 +14,7 @@ use sandkeeper_vm::runner::End;
 use tokio::net::unix::pipe;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Guarded, Recovered, RuntimeFault, Shims, remove, vm_record};
+use super::{Guarded, Recovered, RuntimeFault, Shims, remove, saved_container, vm_record};
 use crate::runtime::shim_client::{self, GuardHandle};
 
 /// How long recovery waits for all containers and virtual machines that are starting. Other leases run meanwhile.
@@ -96,11 +96,19 @@ async fn recover_one(
     if !shims.runtimes.contains(&spec.runtime()) {
         return Err(RuntimeFault::other_runtime(id, spec.runtime()));
     }
-    if spec.container.is_some() {
+    if let Some(container) = &spec.container {
         shims.note_container(id);
-        if let Some((_, shim)) = &alive
-            && is_still_launching(&dir, *shim, deadline).await
-        {
+        let is_launching = match &alive {
+            Some((_, shim)) => is_still_launching(&dir, *shim, deadline).await,
+            None => false,
+        };
+        // A restore that has consumed its memory image must complete.
+        let cancelled = dir.clone();
+        let is_undone = match container.restore {
+            Some(_) => blocking(move || saved_container::cancel_restore(&cancelled)).await?,
+            None => is_launching,
+        };
+        if is_undone {
             // It was never reported as running, so the leader repeats the create.
             shims.undo_start(id).await?;
             return Ok(None);
@@ -183,9 +191,13 @@ async fn recover_dead(
         remove::clear(shims, id).await?;
         return Ok(None);
     }
-    if shims.runs_virtual_machines
-        && matches!(vm_record(shims.guards.dir(id)).await?.end, Some(End::Saved(_)))
-    {
+    let dir = shims.guards.dir(id);
+    let is_saved = if shims.runs_virtual_machines {
+        matches!(vm_record(dir).await?.end, Some(End::Saved(_)))
+    } else {
+        blocking(move || saved_container::read(&dir)).await?.is_some()
+    };
+    if is_saved {
         // The planner would take a sandbox that is ending for a failed one.
         return Ok(shims.how_it_ended(id).await?.map(Dead::Surely));
     }

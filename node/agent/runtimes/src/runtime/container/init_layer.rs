@@ -128,6 +128,22 @@ pub(in crate::runtime) fn write_bundle(
     sandbox.write_trust(dir, BUNDLE, of_image, |path| read_bytes(layers, path))
 }
 
+/// Does [`write_bundle`] for a container.
+pub(in crate::runtime) async fn write_trust(
+    dir: &Path,
+    sandbox: &SandboxSpec,
+    image: &Image,
+    layers: Option<&Layers>,
+) -> Result<(), String> {
+    if sandbox.authority.is_none() {
+        return Ok(());
+    }
+    let (dir, sandbox, of_image) = (dir.to_owned(), sandbox.clone(), image_variables(&image.config));
+    let all: Vec<_> =
+        layers.iter().flat_map(|layers| [&layers.upper].into_iter().chain(&layers.lower)).cloned().collect();
+    blocking(move || write_bundle(&dir, &sandbox, &of_image, &all)).await.map_err(|fault| with_causes(&fault))
+}
+
 /// Writes the files and directories. `dir` is the sandbox's directory. `layers` is `None` if the agent cannot see them.
 pub(in crate::runtime) async fn write(
     dir: &Path,
@@ -136,16 +152,7 @@ pub(in crate::runtime) async fn write(
     network: &Attached,
     layers: Option<Layers>,
 ) -> Result<(), String> {
-    if sandbox.authority.is_some() {
-        let (dir, sandbox, of_image) = (dir.to_owned(), sandbox.clone(), image_variables(&image.config));
-        let all: Vec<_> = layers
-            .iter()
-            .flat_map(|layers| [&layers.upper].into_iter().chain(&layers.lower))
-            .cloned()
-            .collect();
-        let written = blocking(move || write_bundle(&dir, &sandbox, &of_image, &all));
-        written.await.map_err(|fault| with_causes(&fault))?;
-    }
+    write_trust(dir, sandbox, image, layers.as_ref()).await?;
     let resolv_conf = match sandbox.network {
         NetworkMode::Host => Some(PathBuf::from(RESOLV_CONF)),
         _ => network.resolv_conf.clone(),

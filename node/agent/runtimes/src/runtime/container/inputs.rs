@@ -6,22 +6,29 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind, VolumeSpec};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::images::{Image, Images};
 use sandkeeper_async::blocking;
 
-use super::disk::Disk;
+use super::disk::{self, Disk};
 use super::user::User;
 use crate::runtime::images::{StartError, ensure, ensure_pinned, pin};
-use crate::runtime::volumes::{MountFailure, MountedVolume, SandboxVolumes};
+use crate::runtime::volumes::{CANCELLED, MountFailure, MountedVolume, SandboxVolumes};
 use crate::runtime::waiting::Waiting;
+
+/// The directory of a machine volume that has the writable layer of a container without a disk.
+const ROOT: &str = "root";
 
 /// What a container is made from.
 #[derive(Debug)]
 pub(in crate::runtime) struct Inputs {
     pub(in crate::runtime) image: Arc<Image>,
+    /// Its disk, or else the directory of its machine volume that serves as one.
     pub(in crate::runtime) disk: Option<Disk>,
+    /// The top directory of its machine volume.
+    pub(in crate::runtime) machine: Option<PathBuf>,
     /// The other volumes, in mount order.
     pub(in crate::runtime) binds: Vec<MountedVolume>,
 }
@@ -41,18 +48,55 @@ pub(in crate::runtime) async fn obtain(
     spec: &SandboxSpec,
 ) -> Result<Inputs, StartError> {
     let hold = sources.volumes.hold(spec);
-    let binds = spec.volumes.iter().filter(|volume| volume.kind != VolumeKind::Disk);
+    let binds =
+        spec.volumes.iter().filter(|volume| !matches!(volume.kind, VolumeKind::Disk | VolumeKind::Machine));
     let binds = try_join_all(binds.map(|volume| mount(sources, spec, volume)));
     let root = async {
-        match spec.volume(VolumeKind::Disk) {
-            Some(disk) => Box::pin(image_of_disk(sources, spec, disk)).await,
-            None if spec.build => Ok((Arc::new(Image::scratch()), None)),
-            None => Ok((ensure(sources.waiting, sources.images, spec, spec.stored_image()).await?, None)),
-        }
+        let machine = match spec.volume(VolumeKind::Machine) {
+            Some(volume) => Some((volume, Box::pin(open_machine(sources, spec, volume)).await?)),
+            None => None,
+        };
+        let (image, disk) = match (spec.volume(VolumeKind::Disk), &machine) {
+            (Some(disk), _) => {
+                let dir = mount(sources, spec, disk).await?.source;
+                Box::pin(image_of_disk(sources, spec, disk, dir)).await?
+            }
+            (None, Some((volume, dir))) => {
+                Box::pin(image_of_disk(sources, spec, volume, dir.join(ROOT))).await?
+            }
+            (None, None) if spec.build => (Arc::new(Image::scratch()), None),
+            (None, None) => (ensure(sources.waiting, sources.images, spec, spec.stored_image()).await?, None),
+        };
+        Ok((image, disk, machine.map(|(_, dir)| dir)))
     };
-    let ((image, disk), binds) = tokio::try_join!(root, binds)?;
+    let ((image, disk, machine), binds) = tokio::try_join!(root, binds)?;
     hold.keep();
-    Ok(Inputs { image, disk, binds })
+    Ok(Inputs { image, disk, machine, binds })
+}
+
+/// Mounts a machine volume. Unless the container is restored, this removes what an earlier generation has left on it.
+async fn open_machine(
+    sources: Sources<'_>,
+    spec: &SandboxSpec,
+    volume: &VolumeSpec,
+) -> Result<PathBuf, StartError> {
+    let dir = match mount(sources, spec, volume).await {
+        Err(StartError::Permanent(why)) if spec.restore.is_some() && !why.starts_with(CANCELLED) => {
+            return Err(StartError::MemoryLost(format!("the saved memory is damaged or missing: {why}")));
+        }
+        mounted => mounted?.source,
+    };
+    let is_restored = spec.restore.is_some();
+    let opened = blocking(move || {
+        if !is_restored {
+            for entry in fs::read_dir(&dir).map_err(FileFault::of("read", &dir))?.flatten() {
+                files::remove(&entry.path())?;
+            }
+        }
+        disk::create_dir(&dir, ROOT).map_err(FileFault::of("create a directory in", &dir))?;
+        Ok::<_, FileFault>(dir)
+    });
+    Ok(opened.await?)
 }
 
 async fn mount(
@@ -67,7 +111,7 @@ async fn mount(
                 if elsewhere { StartError::Here(reason) } else { StartError::Permanent(reason) }
             },
         )?;
-    if !volume.read_only && volume.kind != VolumeKind::Disk {
+    if !volume.read_only && !matches!(volume.kind, VolumeKind::Disk | VolumeKind::Machine) {
         adopt(sources.ids, volume, mounted.source.clone()).await?;
     }
     Ok(mounted)
@@ -83,13 +127,13 @@ async fn adopt(ids: IdMap, volume: &VolumeSpec, top: PathBuf) -> Result<(), Star
     })
 }
 
-/// Mounts a disk, and then obtains the image that the disk names. The first start records that name.
+/// Obtains the image that the disk at `dir` names. The first start records that name.
 async fn image_of_disk(
     sources: Sources<'_>,
     spec: &SandboxSpec,
     volume: &VolumeSpec,
+    dir: PathBuf,
 ) -> Result<(Arc<Image>, Option<Disk>), StartError> {
-    let dir = mount(sources, spec, volume).await?.source;
     let disk = blocking(move || Disk::open(dir)).await?;
     adopt(sources.ids.of(spec), volume, disk.upper()).await?;
     let (waiting, images) = (sources.waiting, sources.images);

@@ -82,10 +82,12 @@ pub(super) async fn ensure_pinned(
             "{user} needs image {pinned}, on which it was first started; restore that image in its registry, or \
              import it with `sandkeeper agent image import`: {error}"
         )),
-other => match start_error(other) {
-StartError::Permanent(reason) | StartError::Here(reason) => StartError::Here(format!("{user} needs image {pinned}: {reason}")),
-transient @ StartError::Transient(_) => transient,
-},
+        other => match start_error(other) {
+            StartError::Permanent(reason) | StartError::Here(reason) => {
+                StartError::Here(format!("{user} needs image {pinned}: {reason}"))
+            }
+            other => other,
+        },
     })
 }
 

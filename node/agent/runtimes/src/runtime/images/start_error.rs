@@ -46,6 +46,8 @@ pub(in crate::runtime) enum StartError {
     Here(String),
     /// A retry may succeed: containerd restarted, or runc failed before it started anything.
     Transient(String),
+    /// See [`CreateError::MemoryLost`].
+    MemoryLost(String),
 }
 
 impl StartError {
@@ -99,6 +101,7 @@ impl From<StartError> for CreateError {
         match error {
             StartError::Permanent(reason) => Self::Start(reason),
             StartError::Here(reason) | StartError::Transient(reason) => Self::Here(reason),
+            StartError::MemoryLost(reason) => Self::MemoryLost(reason),
         }
     }
 }

@@ -4,6 +4,28 @@ use sandkeeper_agent_shim::shim::freezer;
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shims};
+use crate::runtime::child_workload::saved_container;
+use crate::runtime::oci::FreezerLock;
+
+/// Waits until no commit or save uses a container's freezer. One that is thawed then no longer counts as saved.
+pub(super) async fn take_turn(
+    shims: &Shims,
+    sandbox_id: &str,
+    frozen: bool,
+) -> Result<Option<FreezerLock>, RuntimeFault> {
+    if !shims.is_container(sandbox_id) || shims.guards.handle(sandbox_id).is_none() {
+        return Ok(None);
+    }
+    let dir = shims.guards.dir(sandbox_id);
+    blocking(move || {
+        let lock = FreezerLock::take(&dir)?;
+        if !frozen && dir.read_exit().is_ok_and(|exit| exit.is_none()) {
+            saved_container::forget(&dir)?;
+        }
+        Ok(Some(lock))
+    })
+    .await
+}
 
 /// A shim of release 0.1.0 never thaws its sandbox. It has no version 1 freezer either, so its SIGKILL still works.
 pub(super) async fn set_frozen(shims: &Shims, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {

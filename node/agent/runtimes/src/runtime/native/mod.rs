@@ -93,6 +93,10 @@ impl Runtime for NativeRuntime {
         super::validate_command(spec)
     }
 
+    fn features(&self) -> Vec<String> {
+        self.containers.as_ref().map(|containers| containers.features()).unwrap_or_default()
+    }
+
     async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
         if sandbox.network == NetworkMode::None {
             return self.dial_inside(sandbox, port).await;
@@ -156,6 +160,32 @@ impl Runtime for NativeRuntime {
         self.containers.as_ref().ok_or(super::CANNOT_BUILD)?.build(sandbox, task, log).await
     }
 
+    async fn commit(&self, sandbox_id: &str, namespace: &str) -> Result<String, ExecError> {
+        let containers = self
+            .containers
+            .as_ref()
+            .ok_or_else(|| ExecError::NotSupported(super::CANNOT_COMMIT.to_owned()))?;
+        let committed = containers.commit(sandbox_id, namespace).await;
+        committed.map_err(|why| ExecError::CanNotStart(format!("cannot copy the sandbox's files: {why}")))
+    }
+
+    async fn resize(&self, sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
+        let Some(containers) = &self.containers else { return Ok(()) };
+        containers.resize(sandbox).await
+    }
+
+    async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        let (containers, id) = (self.containers.clone(), sandbox_id.to_owned());
+        let saved = match containers {
+            Some(containers) => containers.save(id).await,
+            None => Err(io::ErrorKind::Unsupported.into()),
+        };
+        saved.map_err(|error| RuntimeFault::Processes {
+            sandbox_id: sandbox_id.to_owned(),
+            what: error.to_string(),
+        })
+    }
+
     fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
         Some(self.shims.guards.dir(sandbox_id).path().to_owned())
     }
@@ -217,6 +247,7 @@ impl Runtime for NativeRuntime {
     }
 
     async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+        let _turn = freeze::take_turn(&self.shims, sandbox_id, frozen).await?;
         let change = freeze::set_frozen(&self.shims, sandbox_id, frozen);
         self.shims.guards.set_frozen(sandbox_id, frozen, change).await
     }

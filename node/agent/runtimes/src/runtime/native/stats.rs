@@ -17,8 +17,11 @@ pub(super) async fn stats(shims: &Shims, sandbox: &SandboxSpec) -> Result<v1::Sa
             if sandbox.image.is_empty() { work.to_string_lossy().into_owned() } else { "/".to_owned() };
         let own = shims.scans.usage(sandbox_id, path, blocking(move || directory_bytes(work))).await;
         let mounted = volumes(&shims.volumes, sandbox).await;
-        // A disk takes the place of the writable layer.
-        own.filter(|_| sandbox.volume(VolumeKind::Disk).is_none()).into_iter().chain(mounted).collect()
+        // A disk or a machine volume takes the place of the writable layer.
+        own.filter(|_| sandbox.volume(VolumeKind::Disk).is_none() && !sandbox.saves_memory())
+            .into_iter()
+            .chain(mounted)
+            .collect()
     };
     measure(sandbox, subject, disks).await
 }

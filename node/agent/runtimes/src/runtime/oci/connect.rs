@@ -57,7 +57,14 @@ pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, id: &str) -> Result<
         blocking(move || {
             let _permit = permit;
             let ShimProcess { pid, start_ticks, .. } = dir.read_first_process().ok()??;
-            Some((open_socket(Host { pid, start_ticks }), OomKills::read(counters), dir))
+            let open = || open_socket(Host { pid, start_ticks });
+            // Both ends belong to the caller's network, and CRIU can save only those of the container's.
+            let socket = if super::memory::is_saveable(&dir) {
+                super::memory::in_network_of(pid, open)
+            } else {
+                open()
+            };
+            Some((socket, OomKills::read(counters), dir))
         })
         .await
     });

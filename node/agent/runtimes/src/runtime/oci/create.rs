@@ -55,6 +55,7 @@ impl Containers {
             let start = Box::pin(self.start(&order.spec, instructions.clone()));
             let started = if takes_lock { self.cgroup_lock.primed_for(start).await } else { start.await };
             let Err(error) = started else { break };
+            let error = self.after_failed_restore(&order.spec, error).await?;
             self.shims.undo_start(&order.spec.sandbox_id).await?;
             if attempt == ATTEMPTS || !matches!(error, StartError::Transient(_)) {
                 return Err(error.into());
@@ -75,14 +76,15 @@ impl Containers {
         let (shims, guards, id) = (&self.shims, &self.shims.guards, &sandbox.sandbox_id);
         let sources =
             Sources { images: &self.images, volumes: &shims.volumes, waiting: &shims.waiting, ids: self.ids };
-        let inputs = inputs::obtain(sources, sandbox).await?;
+        let (inputs, mounted) =
+            tokio::try_join!(inputs::obtain(sources, sandbox), Box::pin(self.obtain_image_mounts(sandbox)))?;
         let layers = self.images.layers(&inputs.image).await.map_err(|error| start_error(&error))?;
         let layers = Arc::new(layers.expect("this runtime has its own store"));
         architecture::check(&inputs.image, layers.lower.clone()).await?;
 
         let turn = self.starts.acquire().await;
         let (spec, attached) =
-            tokio::join!(self.prepare(sandbox, &inputs, &layers, &first), guards.attach(sandbox));
+            tokio::join!(self.prepare(sandbox, &inputs, (&layers, &mounted), &first), guards.attach(sandbox));
         let (spec, _) = (spec?, attached.map_err(StartError::Here)?);
         guards.networks.connect(sandbox).await.map_err(StartError::Here)?;
         // The pull may have outlasted the lease.
@@ -99,9 +101,9 @@ impl Containers {
             }
             Ok::<_, StartError>(start)
         };
-        let start = holding_briefly(turn, starting).await?;
+        let start = Box::pin(holding_briefly(turn, starting)).await?;
         // A nesting container's wider filter must never be reused for others.
-        if !sandbox.nesting() {
+        if !sandbox.nesting() && sandbox.restore.is_none() {
             self.remember_seccomp(guards.dir(id)).await;
         }
         start.watch(shims, id, first).map_err(StartError::Here)
@@ -112,7 +114,7 @@ impl Containers {
         &self,
         sandbox: &SandboxSpec,
         inputs: &Inputs,
-        layers: &Arc<Layers>,
+        (layers, mounted): (&Arc<Layers>, &[Layers]),
         first: &Instructions,
     ) -> Result<ShimSpec, StartError> {
         let (guards, id, image) = (&self.shims.guards, &sandbox.sandbox_id, &inputs.image);
@@ -124,10 +126,20 @@ impl Containers {
             lower: overlay.lower.clone(),
             root: ids.host(0),
         };
-        // A build's steps bind these files, which keeps them out of the layers.
-        init_layer::write(dir.path(), sandbox, image, &network, (!sandbox.build).then_some(files))
-            .await
-            .map_err(StartError::Here)?;
+        if sandbox.build || sandbox.saves_memory() {
+            // A build's steps bind these files, which keeps them out of the layers. A save records what the agent had written.
+            init_layer::write(dir.path(), sandbox, image, &network, None).await.map_err(StartError::Here)?;
+        }
+        if sandbox.restore.is_some() {
+            // Saved memory needs its files unchanged.
+            init_layer::write_trust(dir.path(), sandbox, image, Some(&files))
+                .await
+                .map_err(StartError::Here)?;
+        } else if !sandbox.build {
+            init_layer::write(dir.path(), sandbox, image, &network, Some(files))
+                .await
+                .map_err(StartError::Here)?;
+        }
 
         let (program, is_shifted) = (class_of(sandbox, &self.programs)?.clone(), ids == IdMap::Shifted);
         let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);
@@ -147,6 +159,9 @@ impl Containers {
                 (false, false) => work,
             },
             nesting: None,
+            image: image.name.to_string(),
+            image_mounts: Vec::new(),
+            restore: None,
             root: ids.host(0),
             supervisor,
             reports_start: false,
@@ -156,6 +171,11 @@ impl Containers {
             shown: self.affinities.assign(&self.shims, sandbox).await.map_err(StartError::Here)?,
         };
         let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
+        self.add_image_mounts(sandbox, mounted, &mut container, &mut config).await?;
+        if let Some(variables) = config["process"]["env"].as_array_mut().filter(|_| sandbox.saves_memory()) {
+            variables.push(format!("{}=1", supervisor::spec::SAVE_MEMORY_VARIABLE).into());
+        }
+        let environment = config["process"]["env"].clone();
         let (copy, own_network) = (&container.supervisor, sandbox.network != NetworkMode::Host);
         let workload_score = config["process"]["oomScoreAdj"].clone();
         container.reports_start = supervisor::spec::add(
@@ -172,6 +192,10 @@ impl Containers {
         shown_limits::add_to(&mut config, &dir, &container);
         if sandbox.nesting() {
             self.nest(sandbox, inputs, &mut container, &mut config, &groups).await?;
+        }
+        if sandbox.saves_memory() {
+            Box::pin(self.prepare_memory(sandbox, inputs, &mut container, (&config, &environment), &groups))
+                .await?;
         }
         let path = dir.oci_config();
         blocking(move || fs::write(&path, config.to_string()).map_err(FileFault::of("write", &path))).await?;

@@ -12,10 +12,15 @@
 mod affinity;
 mod build;
 mod bundle;
+mod commit;
 mod connect;
 mod create;
+mod freezer_lock;
 mod host;
+mod image_mounts;
+mod memory;
 mod nesting;
+mod resize;
 mod runner;
 
 use std::collections::BTreeMap;
@@ -33,7 +38,9 @@ use sandkeeper_async::blocking;
 use tokio::sync::Semaphore;
 
 pub(super) use self::connect::{connect, dial_loopback};
+pub(super) use self::freezer_lock::FreezerLock;
 pub use self::host::{ContainerSupport, check_containers};
+pub use self::memory::{CRIU_ADVICE, check_criu};
 pub use self::runner::RunnersSpec;
 pub(crate) use self::runner::{Clock, Delay, Measured, Outputs, Runner, Runners};
 use super::RuntimeFault;
@@ -70,6 +77,8 @@ pub(super) struct Containers {
     starts: Semaphore,
     cgroup_lock: CgroupLock,
     affinities: affinity::Affinities,
+    /// `None`: it may not save memory.
+    saver: Option<memory::Saver>,
 }
 
 impl Containers {
@@ -106,6 +115,11 @@ impl Containers {
                  not start. These need root, or cgroup v2 with delegation."
             );
         }
+        let saver = if config.allow_save_memory {
+            Some(memory::Saver::open(&shims, ids).await.map_err(RuntimeFault::Containers)?)
+        } else {
+            None
+        };
         let images = Images::local(&guards.data_dir, config.images.clone(), ids, agent.volumes.disk_reserve);
         images.sweep().await?;
         let data_dir = guards.data_dir.clone();
@@ -131,12 +145,22 @@ impl Containers {
             own_group,
             cgroup_lock,
             affinities: affinity::Affinities::default(),
+            saver,
         })
     }
 
-    /// Rejects a sandbox of an unknown runtime class, or one that may not nest.
+    /// See [`super::Runtime::features`].
+    pub(super) fn features(&self) -> Vec<String> {
+        let resize = self.own_group.is_some().then(|| super::RESIZE.to_owned());
+        resize.into_iter().chain(self.saver.iter().flat_map(memory::Saver::features)).collect()
+    }
+
+    /// Rejects a sandbox of an unknown runtime class, or one with an option that this agent cannot enforce.
     pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
         class_of(spec, &self.programs)?;
+        if spec.saves_memory() {
+            self.admit_saving(spec)?;
+        }
         if spec.nesting() { self.admit_nesting(spec) } else { Ok(()) }
     }
 

@@ -1,5 +1,6 @@
 //! Plans a container that can run containers. Its shim does the rest ([`sandkeeper_agent_shim::shim::nesting`]).
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -75,8 +76,12 @@ impl Containers {
         mounts.retain(|mount| !path(&mount["destination"]).starts_with(CGROUPS));
 
         let idmapped = ids != self.ids;
-        let layers = container.overlay.lower.iter().filter(|_| idmapped);
-        let layers = layers.map(|layer| Source { path: layer.clone(), read_only: true, idmapped });
+        let mounted = container.image_mounts.iter().flat_map(|image| &image.lower);
+        // A layer can be idmapped only once.
+        let layers: BTreeSet<_> =
+            container.overlay.lower.iter().chain(mounted).filter(|_| idmapped).collect();
+        let layers =
+            layers.into_iter().map(|layer| Source { path: layer.clone(), read_only: true, idmapped });
         let binds = mounts.iter().filter(|mount| mount["type"] == "bind").map(|mount| Source {
             path: path(&mount["source"]).to_owned(),
             read_only: mount["options"].as_array().is_some_and(|options| options.contains(&json!("ro"))),

@@ -65,6 +65,15 @@ impl Start {
 
     /// Waits until the guard sends `expected`. `Err`: why it did not. It has then exited.
     pub(in crate::runtime) async fn wait_for(&mut self, expected: &str) -> Result<(), String> {
+        self.wait_within(START_DEADLINE, expected).await
+    }
+
+    /// Like [`Self::wait_for`], with another timeout.
+    pub(in crate::runtime) async fn wait_within(
+        &mut self,
+        limit: Duration,
+        expected: &str,
+    ) -> Result<(), String> {
         if let Some(alive) = self.alive.take() {
             match pipe::Receiver::from_file(alive) {
                 Ok(receiver) => self.fifo = Some(BufReader::new(receiver)),
@@ -75,10 +84,10 @@ impl Start {
         }
         let Some(fifo) = &mut self.fifo else { return Err("the sandbox's guard has exited".to_owned()) };
         let mut line = String::new();
-        match tokio::time::timeout(START_DEADLINE, fifo.read_line(&mut line)).await {
-            Err(_) => Err(self
-                .abandon(format!("timed out after {START_DEADLINE:?} waiting for the process to start"))
-                .await),
+        match tokio::time::timeout(limit, fifo.read_line(&mut line)).await {
+            Err(_) => {
+                Err(self.abandon(format!("timed out after {limit:?} waiting for the process to start")).await)
+            }
             Ok(Err(error)) => {
                 Err(self.abandon(format!("cannot read from the sandbox's guard: {error}")).await)
             }

@@ -81,6 +81,9 @@ pub(in crate::runtime) async fn volumes(
         match volume.kind {
             VolumeKind::Disk => mounted.insert(0, ("/".to_owned(), source)),
             VolumeKind::Named | VolumeKind::Home => mounted.push((volume.path.clone(), source)),
+            VolumeKind::Machine if sandbox.saves_memory() && sandbox.volume(VolumeKind::Disk).is_none() => {
+                mounted.insert(0, ("/".to_owned(), source));
+            }
             VolumeKind::Machine => {}
         }
     }

@@ -1,4 +1,4 @@
-//! Prepares the calling process, which must have one thread, and replaces it with the OCI runtime.
+//! Prepares the calling process, which must have one thread, and replaces it with the OCI runtime or CRIU.
 //!
 //! The mounts are made in a namespace that ends with the OCI runtime. The host's mount table never has them, so no
 //! crash can leave one behind.
@@ -96,6 +96,12 @@ fn run(
             .map_err(StageError::of("cannot set the flags of the mounts"))?;
     }
     users.as_ref().map_or(Ok(()), mounts::lock).map_err(StageError::of("cannot lock the mounts"))?;
+    if let Some(restore) = &container.restore {
+        let prepared = super::restore::command(dir, container, restore, &dir.path().join(PID));
+        let (mut command, _inherited) = prepared.map_err(StageError::of("cannot prepare the restore"))?;
+        join_groups(&spec.groups, Group::join)?;
+        return exec(command.env("PATH", PATH).envs(spec.envs.iter()));
+    }
     // This comes first, so that the copy does not count towards the memory limit.
     let copy = (container.program.flavor == Flavor::Crun)
         .then(|| sealed_copy(&container.program.path).ok())
@@ -194,6 +200,9 @@ fn mount_root(container: &ContainerSpec) -> io::Result<()> {
     if let Some(sysfs) = &container.sysfs {
         fs::create_dir(sysfs)?;
         mount_read_only("sysfs", sysfs)?;
+    }
+    for image in &container.image_mounts {
+        overlay::mount_layers(&image.lower, container.overlay.rootless, &image.source)?;
     }
     fs::create_dir_all(&container.rootfs)?;
     // The mount needs space on a disk that may be full.

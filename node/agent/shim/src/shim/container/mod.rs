@@ -8,6 +8,7 @@
 
 mod launcher;
 mod probe;
+pub mod restore;
 pub(super) mod step;
 
 use std::fs::{self, File};
@@ -27,7 +28,9 @@ pub use self::probe::check_host;
 pub(super) use self::probe::probe;
 use super::cgroup::Group;
 use super::children::{clear, kill_children, next_ended};
-pub use super::container_spec::{ContainerSpec, Flavor, Nesting, OciProgram, ShownLimits, Source};
+pub use super::container_spec::{
+    ContainerSpec, Flavor, MountedImage, Nesting, OciProgram, Restore, ShownLimits, Source,
+};
 use super::guard::listens;
 use super::oom::OomWatch;
 use super::thawing::{self, Thawing};
@@ -44,7 +47,9 @@ pub(super) fn run(
     container: &ContainerSpec,
     watch: &mut Watch<'_>,
 ) -> Result<(Outcome, bool), StageError> {
-    let layers = File::open(&container.layers_lock).and_then(|layers| layers.lock_shared().map(|()| layers));
+    let locks = container.image_mounts.iter().map(|image| &image.layers_lock).chain([&container.layers_lock]);
+    let layers: io::Result<Vec<_>> =
+        locks.map(|path| File::open(path).and_then(|layers| layers.lock_shared().map(|()| layers))).collect();
     let _layers = layers.map_err(StageError::of("cannot lock the image's layers"))?;
     let meminfo = shown_limits::generate(dir, spec, container)
         .map_err(StageError::of("cannot generate the files for --show-limits"))?;
@@ -96,7 +101,9 @@ impl Launch {
     fn message(self, dir: &SandboxDir) -> Option<String> {
         let errors = self.errors.unwrap_or_else(|| OwnedFd::from(self.output).into());
         fcntl(&errors, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok()?;
-        launcher::last_line(errors).or_else(|| launcher::logged(dir))
+        restore::first_error(&dir.path().join(restore::LOG))
+            .or_else(|| launcher::last_line(errors))
+            .or_else(|| launcher::logged(dir))
     }
 }
 
@@ -188,6 +195,11 @@ impl Workload for Container<'_> {
                 return Ok(Some(Outcome::Failed(reason)));
             }
             self.adopt(launch)?;
+            if self.settings.restore.is_some() {
+                let files = self.dir.path().join(restore::FILES);
+                // A separate thread keeps a slow disk from delaying the deadlines.
+                std::thread::spawn(move || fs::remove_dir_all(files));
+            }
         }
         let Some(Running { pid, .. }) = self.running else { return Ok(None) };
         let outcome = match self.outcome_of(pid) {

@@ -55,7 +55,7 @@ impl Freezer {
     }
 
     /// Whether all processes are frozen.
-    pub(super) fn is_frozen(&self) -> io::Result<bool> {
+    pub fn is_frozen(&self) -> io::Result<bool> {
         let (file, frozen) = match self {
             Self::V1(path) => (path.join(FREEZER_STATE), "FROZEN"),
             Self::V2(path) => (path.join("cgroup.events"), "frozen 1"),

@@ -22,7 +22,7 @@ const DELEGATED: [&str; 5] =
 /// The most groups that a container may have. Version 1 has no such limit.
 const MAX_GROUPS: &str = "1000";
 /// systemd takes the parent of a group with this name for the root.
-pub(in crate::shim) const LEAF: &str = "init.scope";
+pub const LEAF: &str = "init.scope";
 const SUBTREE: &str = "cgroup.subtree_control";
 
 /// Creates a group, and gives it to the host id `owner`.

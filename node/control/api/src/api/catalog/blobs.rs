@@ -12,7 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{IDLE_TIMEOUT, take_turn};
+use super::{IDLE_TIMEOUT, commit, take_turn};
 use crate::access::{Caller, audit};
 use crate::api::Api;
 use crate::api::call::{Call, DEFAULT_DEADLINE};
@@ -30,8 +30,8 @@ pub(in crate::api) fn speaks_for(certificate: &CertificateInfo, agent: &AgentId)
 }
 
 impl Api {
-    /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace, or a job
-    /// whose result may be a blob.
+    /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace, a job
+    /// whose result may be a blob, or a container that is being committed.
     pub(super) async fn builder_or_user(
         &self,
         caller: &Caller,
@@ -44,8 +44,11 @@ impl Api {
         let jobs = state
             .placed_job_sandboxes(Some(namespace))
             .filter(|sandbox| sandbox.spec.template.job_needs.is_some());
+        let own =
+            state.agents().map(|agent| &agent.spec.agent_id).filter(|agent| speaks_for(certificate, agent));
         let agent = builds
             .chain(jobs)
+            .chain(commit::in_progress(&state, own, namespace))
             .filter_map(Sandbox::holder)
             .find(|agent| speaks_for(certificate, agent))
             .cloned();

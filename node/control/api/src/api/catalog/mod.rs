@@ -4,6 +4,7 @@
 
 mod blobs;
 mod builds;
+mod commit;
 mod download;
 mod images;
 mod manifest;

@@ -46,7 +46,11 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
         Task::Connect(connect) => _ = fields.port("start.task.connect.port", connect.port),
         Task::Job(_) => fields.refuse("start.task.job", "is reserved for the leader; use SubmitJob"),
         Task::Build(_) => fields.refuse("start.task.build", "is reserved for the leader; use StartBuild"),
-        Task::ListProcesses(_) | Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_) => {}
+        Task::ListProcesses(_)
+        | Task::Stats(_)
+        | Task::BuildLog(_)
+        | Task::EgressLog(_)
+        | Task::Commit(_) => {}
     })?;
     Ok(v1::ExecTask::from(task))
 }

@@ -2,7 +2,9 @@
 
 use sandkeeper_control_leader::wire::{NANOS_PER_SECOND, duration};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{EgressChange, ExpiryPolicy, IdleAction, IdlePolicy, SandboxOptions};
+use sandkeeper_statemachine::{
+    EgressChange, ExpiryPolicy, IdleAction, IdlePolicy, ImageMount, SandboxOptions,
+};
 
 use super::lifecycle::{nanos_of, time};
 use super::{Fields, egress};
@@ -25,6 +27,10 @@ pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) ->
     options.always_pull = newer.filter(|wire| wire.always_pull).map(drop);
     options.nesting = newer.filter(|wire| wire.nesting).map(drop);
     options.show_limits = newer.filter(|wire| wire.show_limits).map(drop);
+    options.save_memory = newer.filter(|wire| wire.save_memory).map(drop);
+    options.idle_cpu_millis = newer.map(|wire| wire.idle_cpu_millis).filter(|millis| *millis > 0);
+    options.image_mounts =
+        newer.map(|wire| image_mounts(fields, &wire.mount_images)).filter(|all| !all.is_empty());
     options.idle = wire.idle.and_then(|idle| idle_policy(fields, idle));
     let ttl = match &wire.expiry {
         Some(v1::create_sandbox_request::Expiry::Ttl(ttl)) => nanos_of(ttl).filter(|ttl| *ttl > 0),
@@ -52,6 +58,9 @@ pub(super) fn expiry_policy(
         always_pull: _,
         nesting: _,
         show_limits: _,
+        save_memory: _,
+        idle_cpu_millis: _,
+        mount_images: _,
     } = *wire;
     let action = match fields.enum_value("options.on_expiry", on_expiry)? {
         v1::ExpiryAction::Suspend => IdleAction::Suspend,
@@ -72,6 +81,13 @@ pub(super) fn expiry_policy(
         paused_retention.and_then(|wire| time(fields, "options.paused_retention", &wire));
     policy.auto_resume = auto_resume;
     Some(policy)
+}
+
+fn image_mounts(fields: &mut Fields, wire: &[String]) -> Vec<ImageMount> {
+    let parse = |text: &String| {
+        ImageMount::parse(text).map_err(|why| fields.refuse("options.mount_images", why)).ok()
+    };
+    wire.iter().filter_map(parse).collect()
 }
 
 fn idle_policy(fields: &mut Fields, wire: v1::IdlePolicy) -> Option<IdlePolicy> {

@@ -186,6 +186,7 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
         envs,
         on_expiry,
         egress: rules,
+        resources: size,
         labels,
         failure_policy,
         recovery_timeout_seconds,
@@ -208,6 +209,10 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
         changed.extend(rules.headers.as_ref().map(|_| "egress_headers".to_owned()));
     }
     (values.egress, values.options) = (egress(&options), wire_options(&options));
+    if let Some(size) = size {
+        values.resources = Some(resources(*size));
+        changed.push("resources".to_owned());
+    }
     if let Some(labels) = labels {
         values.labels = labels.into();
         changed.push("labels".to_owned());

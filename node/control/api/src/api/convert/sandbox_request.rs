@@ -3,8 +3,8 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{check_grace, check_update};
 use sandkeeper_statemachine::{
-    Actor, CallerId, Command, EgressChange, EnvChange, Fork, Rejection, Request, SandboxRef, SandboxUpdate,
-    StartMode, Timestamp,
+    Actor, CallerId, Command, EgressChange, EnvChange, Fork, Rejection, Request, Resources, SandboxRef,
+    SandboxUpdate, StartMode, Timestamp,
 };
 
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
@@ -30,7 +30,7 @@ pub(crate) fn update(
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
     let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry, egress, \
-                 egress_deny, egress_headers";
+                 egress_deny, egress_headers, resources";
     fields.require(
         !paths.is_empty(),
         "update_mask",
@@ -65,6 +65,9 @@ pub(crate) fn update(
             "on_expiry" => {
                 update.on_expiry = Some(options::expiry_policy(&mut fields, &new_options, None));
             }
+            "resources" => {
+                update.resources = Some(new_resources(&mut fields, wire.resources.unwrap_or_default()))
+            }
             "failure_policy" => {
                 update.failure_policy = Some(failure_policy(&mut fields, wire.failure_policy));
             }
@@ -79,6 +82,18 @@ pub(crate) fn update(
     }
     fields.check(check_update(&update));
     finish(fields, actor, caller, target.map(|target| Command::UpdateSandbox { target, update }))
+}
+
+fn new_resources(fields: &mut Fields, wire: v1::Resources) -> Resources {
+    fields.require(wire != v1::Resources::default(), "resources", "must set cpu_millis or memory_bytes");
+    let mut amount = |field, amount: Option<i64>| {
+        fields.require(amount.is_none_or(|amount| amount > 0), field, "must be more than 0");
+        amount.map_or(0, i64::unsigned_abs)
+    };
+    Resources {
+        cpu_millis: amount("resources.cpu_millis", wire.cpu_millis),
+        memory_bytes: amount("resources.memory_bytes", wire.memory_bytes),
+    }
 }
 
 fn new_expire_time(fields: &mut Fields, time: i64) -> Option<Timestamp> {
@@ -213,6 +228,8 @@ pub(crate) fn fork(
         name: fields.label("name", &wire.name),
         request_id: caller.id.clone(),
         memory: None,
+        files_only: wire.files_only.then_some(()),
+        image: None,
         stopped: wire.stopped.then_some(()),
         envs: (!wire.envs.is_empty()).then(|| wire.envs.clone().into()),
         ttl: wire.ttl.and_then(|ttl| create::duration(&mut fields, "ttl", &ttl)),

@@ -1,4 +1,4 @@
-//! Checks that an agent has received a sandbox's new expiry, lease and suspension.
+//! Checks that an agent has received a sandbox's new expiry, lease, suspension and size.
 //!
 //! Agents enforce these on their own, so a change that has not reached the agent may come too late.
 
@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use sandkeeper_async::Backoff;
 use sandkeeper_control_leader::sessions::Session;
-use sandkeeper_statemachine::{KEPT_SETTINGS_SINCE, Phase, Revision, Sandbox, SandboxId};
+use sandkeeper_control_leader::wire::resources;
+use sandkeeper_statemachine::{Capabilities, KEPT_SETTINGS_SINCE, Phase, Revision, Sandbox, SandboxId};
 use tokio::time::{Instant, sleep};
 
 use crate::api::Api;
@@ -45,7 +46,7 @@ impl Api {
             if session.is_none() || Instant::now() + backoff.peek() >= deadline {
                 return Some(format!(
                     "the change is recorded, but agent {agent} has not confirmed it; until it does, the previous expiry, \
-                     failure policy and suspension apply, and may stop {}",
+                     failure policy, size and suspension apply, and may stop {}",
                     sandbox.spec.name.name
                 ));
             }
@@ -64,7 +65,10 @@ async fn has_terms(session: &Session, sandbox: &Sandbox, can_ask: bool, deadline
     match pong.terms.filter(|terms| terms.generation == status.generation) {
         Some(terms) => {
             let lease = terms.lease.map(|lease| lease.length_millis / 1_000);
+            let limits = sandbox.spec.template.resources;
+            let resizes = session.spec.effective_capabilities().features.contains(Capabilities::RESIZE);
             !terms.ended
+                && (!resizes || terms.resources.unwrap_or_default() == resources(limits))
                 && terms.frozen == status.suspension.is_some()
                 && terms.expire_time == Some(sandbox.end_time().map_or(0, |time| time.0))
                 && lease == status.wanted_lease().map(u64::from)

@@ -1,4 +1,5 @@
-//! Forks. A virtual machine is saved first, so that its fork gets its memory.
+//! Forks. A source with a machine volume is saved first, so that its fork gets its memory. A container without a disk is
+//! committed as an image.
 
 use std::time::Duration;
 
@@ -19,18 +20,25 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 impl Api {
     pub(in crate::api) async fn fork(
         &self,
-        request: Request,
+        mut request: Request,
         from_last_checkpoint: bool,
         call: Call,
     ) -> Result<Outcome, Status> {
         let state = self.read(None, call.deadline).await?.state;
-        let source = match &request.command {
-            Command::ForkSandbox { target, .. } if !from_last_checkpoint => {
-                call.scope().find(&state, &target.sandbox).ok()
-            }
-            _ => None,
+        let Command::ForkSandbox { target, fork } = &mut request.command else {
+            return Err(fault("not a fork"));
         };
-        let source = source.filter(|source| source.spec.template.machine_mount().is_some());
+        let source = call.scope().find(&state, &target.sandbox).ok();
+        let started =
+            source.filter(|source| matches!(source.status.phase, Phase::Allocated | Phase::Running));
+        // No checkpoint has the files on the machine volume of a running container.
+        if from_last_checkpoint && started.is_some_and(|it| it.spec.template.options().save_memory.is_some())
+        {
+            fork.files_only = Some(());
+        }
+        let to_commit = started.filter(|source| fork.copies_root(&source.spec.template)).cloned();
+        let wants_memory = !from_last_checkpoint && fork.files_only.is_none();
+        let source = source.filter(|source| wants_memory && source.spec.template.machine_mount().is_some());
         let key = request
             .id
             .as_ref()
@@ -39,6 +47,13 @@ impl Api {
         let source = source.map(|source| (source.id.clone(), state.has_memory_outside_store(source)));
         // Holding a state forces copy-on-write.
         drop(state);
+        if let Some(source) = to_commit.filter(|_| !is_retry) {
+            self.try_copy(&request, &call).await?;
+            let image = Box::pin(self.commit(&source, &call)).await?;
+            if let Command::ForkSandbox { fork, .. } = &mut request.command {
+                fork.image = Some(image);
+            }
+        }
         let Some((id, must_save)) = source else {
             return self.submit_copy(request, from_last_checkpoint, &call).await;
         };

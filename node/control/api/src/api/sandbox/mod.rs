@@ -7,6 +7,7 @@ pub(super) mod explain;
 pub(super) mod fork;
 pub(super) mod list;
 pub(super) mod pages;
+mod resize;
 pub(super) mod wait;
 
 use std::sync::Arc;
@@ -231,10 +232,12 @@ impl SandboxService for Api {
     ) -> Answer<v1::UpdateSandboxResponse> {
         let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         self.seal_update(&mut wire, &call).await?;
-        let Call { actor, deadline, .. } = call;
-        let command = sandbox_request::update(wire, actor, &self.parts().retention).map_err(rejected)?;
+        let deadline = call.deadline;
+        let command =
+            sandbox_request::update(wire, call.actor.clone(), &self.parts().retention).map_err(rejected)?;
+        Box::pin(self.check_shrink(&command, &call)).await?;
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
-            if update.expire_time.is_some() || update.on_expiry.is_some()
+            if update.expire_time.is_some() || update.on_expiry.is_some() || update.resources.is_some()
                 || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
         let changes_egress =
             matches!(&command.command, Command::UpdateSandbox { update, .. } if update.egress.is_some());

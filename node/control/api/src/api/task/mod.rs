@@ -102,6 +102,7 @@ impl Api {
         audit::note(|subject| subject.task(sandbox.as_ref(), &task));
         sandbox.confine(&call.scope())?;
         let (enters, reads_egress_log) = (enters(&task), matches!(task, Task::EgressLog(_)));
+        let is_commit = matches!(task, Task::Commit(_));
         let task = &exec_task(Some(v1::ExecTask::from(task))).map_err(rejected)?;
         let wanted = &only_sandbox_ref(sandbox.as_ref()).map_err(rejected)?;
         let attempt = move || async move {
@@ -112,8 +113,11 @@ impl Api {
                     (Phase::Failed, Some(agent)) if reads_egress_log => agent,
                     _ => agent_of_running(&sandbox, enters)?,
                 };
-                if enters {
+                if enters || is_commit {
                     check_entry(call, &state, &sandbox)?;
+                }
+                if is_commit {
+                    Box::pin(self.check_commit(&sandbox, call)).await?;
                 }
                 // Its name is visible before its create returns. After a detour, the other node asks the agent.
                 // The claim's plan also clears the egress log.
@@ -209,7 +213,7 @@ impl Api {
 
 /// The agent serves the other tasks itself.
 fn enters(task: &Task) -> bool {
-    !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_))
+    !matches!(task, Task::Stats(_) | Task::BuildLog(_) | Task::EgressLog(_) | Task::Commit(_))
 }
 
 fn check_entry(call: &Call, state: &State, sandbox: &Sandbox) -> Result<(), Status> {

@@ -104,6 +104,9 @@ impl RunningTask {
                     if !result.watcher_id.is_empty() {
                         merged.watcher_id = result.watcher_id;
                     }
+                    if !result.image_digest.is_empty() {
+                        merged.image_digest = result.image_digest;
+                    }
                     merged.stats = result.stats.or(merged.stats);
                     merged.build_log = result.build_log.or(merged.build_log);
                     merged.egress_log = result.egress_log.or(merged.egress_log);

@@ -4,7 +4,6 @@ use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_statemachine::{Capabilities, Generation, ReportedState, Sandbox, SandboxId, State};
 
 use super::Worker;
-use super::sending::SentSettings;
 use crate::applier::reconcile::SentKind;
 use crate::applier::wire;
 use crate::traces;
@@ -64,7 +63,7 @@ impl Worker {
         if self.command(id, generation, SentKind::Create, Body::Create(create))
             && self.settings.get(id).is_none_or(|settings| settings.generation != generation)
         {
-            let settings = SentSettings::of(sandbox, generation, self.wanted_egress(state, sandbox));
+            let settings = self.wanted_settings(sandbox, generation, self.wanted_egress(state, sandbox));
             self.settings.insert(id.clone(), settings);
         }
     }
@@ -78,7 +77,7 @@ impl Worker {
         let secrets = template.secrets.as_ref().map(|_| Capabilities::SECRETS);
         let of_options =
             || template.options.as_ref().and_then(|_| capabilities.missing_for_options(&template.shape()));
-        let vms = template.machine_mount().map(|_| Capabilities::VIRTUAL_MACHINES);
+        let vms = template.has_vm_volumes().then_some(Capabilities::VIRTUAL_MACHINES);
         let machine = state.saved_memory(sandbox).map(|memory| memory.machine.as_str());
         let mut needed = [secrets, vms, machine].into_iter().flatten();
         needed

@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::Worker;
 use super::pending::Finished;
-use super::sending::{REPORT_DEADLINE, SentSettings};
+use super::sending::REPORT_DEADLINE;
 
 impl Worker {
     /// Whether the agent obeys plans, and the sandbox has a network to filter.
@@ -56,7 +56,7 @@ impl Worker {
     pub(super) fn update_stopping(&mut self, state: &State, sandbox: &Sandbox, generation: Generation) {
         let wanted = self.wanted_egress(state, sandbox);
         if wanted != self.sent_egress(sandbox) {
-            self.send_update(state, sandbox, SentSettings::of(sandbox, generation, wanted));
+            self.send_update(state, sandbox, self.wanted_settings(sandbox, generation, wanted));
         }
     }
 

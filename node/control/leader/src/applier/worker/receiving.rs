@@ -88,6 +88,7 @@ impl Worker {
                     suspension: SuspensionTerms::reported(&report),
                     keep_probing: report.keeps_probing,
                     egress_digest: report.egress_digest,
+                    resources: report.resources.filter(|_| self.can_resize()),
                 };
                 self.settings.entry(id).or_insert(settings);
             }

@@ -6,7 +6,8 @@ use sandkeeper_control_consensus::metrics::CallLabels;
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
-    Actor, Command, Generation, Report, ReportedState, Request, Sandbox, SandboxId, State, Timestamp,
+    Actor, Capabilities, Command, Generation, Report, ReportedState, Request, Resources, Sandbox, SandboxId,
+    State, Timestamp,
 };
 use tokio::time::Instant;
 use tracing::debug;
@@ -37,11 +38,22 @@ pub(super) struct SentSettings {
     pub(super) keep_probing: bool,
     /// 0 if it has no egress plan.
     pub(super) egress_digest: u64,
+    /// Unset if the agent cannot resize, or the sandbox has no limits.
+    pub(super) resources: Option<v1::Resources>,
 }
 
-impl SentSettings {
-    pub(super) fn of(sandbox: &Sandbox, generation: Generation, egress_digest: u64) -> Self {
-        Self {
+impl Worker {
+    /// The settings that the state wants a sandbox to have.
+    pub(super) fn wanted_settings(
+        &self,
+        sandbox: &Sandbox,
+        generation: Generation,
+        egress_digest: u64,
+    ) -> SentSettings {
+        let limits = sandbox.spec.template.resources;
+        SentSettings {
+            resources: (limits != Resources::default() && self.can_resize())
+                .then(|| crate::wire::resources(limits)),
             generation,
             expire_time: sandbox.end_time(),
             lease: wire::lease(sandbox),
@@ -50,9 +62,11 @@ impl SentSettings {
             egress_digest,
         }
     }
-}
 
-impl Worker {
+    pub(super) fn can_resize(&self) -> bool {
+        self.session.spec.effective_capabilities().features.contains(Capabilities::RESIZE)
+    }
+
     /// Sends an update if the settings differ from those last sent.
     pub(super) fn send_update(&mut self, state: &State, sandbox: &Sandbox, settings: SentSettings) {
         let (id, generation) = (&sandbox.id, settings.generation);
@@ -77,6 +91,7 @@ impl Worker {
             frozen,
             idle_timeout_millis,
             keep_probing: settings.keep_probing,
+            resources: settings.resources,
             egress_plan: self.changed_plan(state, sandbox, settings.egress_digest),
         };
         if self.send(Body::Update(update)).is_some() {

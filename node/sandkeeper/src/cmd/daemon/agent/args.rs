@@ -201,6 +201,9 @@ pub struct AgentArgs {
     /// Accept sandboxes with --nesting, which can run Docker. They reach more of the host's kernel
     #[arg(long, env = "SANDKEEPER_ALLOW_NESTING", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containers")]
     pub(super) allow_nesting: Option<bool>,
+    /// Accept containers with --save-memory. This needs root, and a `criu` in PATH that works on this kernel
+    #[arg(long, env = "SANDKEEPER_ALLOW_SAVE_MEMORY", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containers")]
+    pub(super) allow_save_memory: Option<bool>,
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
     #[command(flatten)]
@@ -310,6 +313,7 @@ impl AgentArgs {
         file.boolean(&mut self.userns, "userns");
         file.boolean(&mut self.allow_socketcall, "allow_socketcall");
         file.boolean(&mut self.allow_nesting, "allow_nesting");
+        file.boolean(&mut self.allow_save_memory, "allow_save_memory");
         self.registries.fill_from(file);
         file.path(&mut self.virtual_machines.qemu, "qemu");
         file.path(&mut self.virtual_machines.vm_kernel, "vm_kernel");

@@ -94,6 +94,9 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         Runtime::Process | Runtime::Containerd if args.allow_nesting == Some(true) => {
             return Err(origins.error("allow_nesting", "this runtime has no nesting; set --runtime oci"));
         }
+        Runtime::Process | Runtime::Containerd | Runtime::Qemu if args.allow_save_memory == Some(true) => {
+            return Err(origins.error("allow_save_memory", "only containers of --runtime oci need this"));
+        }
         Runtime::Process => RuntimeConfig::Process(ProcessConfig { processes, ..ProcessConfig::default() }),
         Runtime::Oci => {
             let mut config = OciConfig::default();
@@ -102,6 +105,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
             config.processes = processes;
             config.userns = userns;
             config.allow_nesting = args.allow_nesting.unwrap_or_default();
+            config.allow_save_memory = args.allow_save_memory.unwrap_or_default();
             config.allow_socketcall = args.allow_socketcall.unwrap_or_default();
             config.host_programs =
                 host_programs.then(|| ProcessConfig { processes, ..ProcessConfig::default() });

@@ -180,7 +180,11 @@ impl Layout {
         self.isolation.check(
             &self.root,
             &self.args.runtime_classes,
-            required || self.args.userns || self.args.allow_nesting || !self.args.runtime_classes.is_empty(),
+            required
+                || self.args.userns
+                || self.args.allow_nesting
+                || self.args.allow_save_memory
+                || !self.args.runtime_classes.is_empty(),
         )?;
         let has_store = self.root.join(images::DIRECTORY).exists();
         let is_new = || !self.agents.iter().any(|agent| self.root.join(agent).exists());

@@ -87,6 +87,9 @@ pub struct DevArgs {
     /// Accept sandboxes with --nesting, which can run Docker (sets the agents' --allow-nesting)
     #[arg(long)]
     allow_nesting: bool,
+    /// Accept containers with --save-memory; needs root and CRIU (sets the agents' --allow-save-memory)
+    #[arg(long)]
+    allow_save_memory: bool,
     /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
     #[arg(long)]
     network_nat: bool,
@@ -158,6 +161,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         containerd_address: None,
         userns: false,
         allow_nesting: false,
+        allow_save_memory: false,
         network_nat: false,
         network_subnet: Ipv4Net::default(),
         network_dns: Vec::new(),
@@ -255,6 +259,9 @@ fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
     let runtime = args.runtime.unwrap_or(Runtime::Oci);
     if !args.runtime_classes.is_empty() && !matches!(runtime, Runtime::Oci | Runtime::Containerd) {
         return Err(CliError::Usage("--runtime-class needs --runtime oci or containerd".to_owned()));
+    }
+    if args.allow_save_memory && !matches!(runtime, Runtime::Oci) {
+        return Err(CliError::Usage("--allow-save-memory needs --runtime oci".to_owned()));
     }
     if args.allow_nesting && !matches!(runtime, Runtime::Oci | Runtime::Qemu) {
         return Err(CliError::Usage("--allow-nesting needs --runtime oci".to_owned()));

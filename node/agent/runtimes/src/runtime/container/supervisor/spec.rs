@@ -11,6 +11,10 @@ use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::user::User as ImageUser;
 use crate::runtime::{images, oom_score};
 
+/// Set in a container whose memory can be saved.
+pub(in crate::runtime) const SAVE_MEMORY_VARIABLE: &str = "SANDKEEPER_SAVE_MEMORY";
+/// The environment of new commands after a restore.
+pub(in crate::runtime) const ENVS_FILE: &str = "/dev/.sandkeeper.env";
 /// The container's own counters of out-of-memory kills, in either version of control groups.
 const OOM_COUNTERS: [&str; 2] = ["/sys/fs/cgroup/memory.events", "/sys/fs/cgroup/memory/memory.oom_control"];
 
@@ -89,6 +93,7 @@ fn supervise(process: &mut Value, own_network: bool) {
             .last()
             .and_then(|limit| limit["hard"].as_u64());
     }
+    config.envs_file = config.envs.contains_key(SAVE_MEMORY_VARIABLE).then(|| ENVS_FILE.into());
     config.oom_counters = OOM_COUNTERS.map(Into::into).to_vec();
 
     process["env"] =

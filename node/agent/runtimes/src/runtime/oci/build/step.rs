@@ -151,7 +151,7 @@ impl<'a> Step<'a> {
         let (mut image, mut settings) = (Image::scratch(), Config::default());
         settings.set_user(Some(user.to_owned()));
         image.config.set_config(Some(settings));
-        let inputs = Inputs { image: Arc::new(image), disk: None, binds: Vec::new() };
+        let inputs = Inputs { image: Arc::new(image), disk: None, machine: None, binds: Vec::new() };
         let config = self.containers.config_json(&self.shim.sandbox, &inputs, &container, &self.shim.groups);
         let mut config =
             self.runtime.block_on(config).map_err(|error| io::Error::other(CreateError::from(error)))?;

@@ -63,6 +63,9 @@ impl Layout {
         for (class, runtime) in &self.args.runtime_classes {
             program.arg("--runtime-class", format!("{class}={runtime}"));
         }
+        if self.args.allow_save_memory {
+            program.flag("--allow-save-memory");
+        }
         if self.args.allow_nesting {
             program.flag("--allow-nesting");
         }

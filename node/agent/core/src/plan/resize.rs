@@ -1,0 +1,31 @@
+//! When a sandbox gets new CPU and memory limits. Admission counts them as soon as the leader has sent them.
+
+use std::sync::Arc;
+
+use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::table::{Phase, Sandbox};
+
+use super::{Action, State};
+
+/// Completes a plan: every sandbox that it changes gets the limits of its spec. One resize runs at a time.
+pub(super) fn reconcile(mut actions: Vec<Action>) -> Vec<Action> {
+    let begin = |action: &mut Action| {
+        let Action::Put(sandbox) = action else { return None };
+        let is_due = matches!(sandbox.phase, Phase::Probing | Phase::Running)
+            && !sandbox.is_resizing
+            && sandbox.size != sandbox.order.spec.needs();
+        sandbox.is_resizing |= is_due;
+        is_due.then(|| Action::Resize(Arc::clone(&sandbox.order.spec)))
+    };
+    let more: Vec<_> = actions.iter_mut().filter_map(begin).collect();
+    actions.extend(more);
+    actions
+}
+
+pub(super) fn ended(state: &State, id: &str, generation: u64, size: Option<Capacity>) -> Vec<Action> {
+    let found = state.table.get(id).filter(|sandbox| sandbox.order.spec.generation == generation);
+    // A failed attempt may have changed some limits, so it is repeated even for the old ones.
+    let ended =
+        |sandbox: &Sandbox| Sandbox { size: size.unwrap_or_default(), is_resizing: false, ..sandbox.clone() };
+    found.map(|sandbox| Action::Put(Box::new(ended(sandbox)))).into_iter().collect()
+}

@@ -1,0 +1,127 @@
+//! Saves and restores containers with CRIU (`docs/develop/decisions/079-saved-containers.md`).
+//!
+//! ```text
+//! MACHINE VOLUME/root/         the writable layer, unless the container has a disk
+//! MACHINE VOLUME/supervisor/   the copy of this program that its processes have mapped
+//! MACHINE VOLUME/memory.img    while it is saved: CRIU's files and a [`Manifest`], archived and encrypted
+//! ```
+//! A save leaves the container frozen and whole until the image is durable, and only then kills it. A restore is a start
+//! in which the shim runs CRIU in place of the OCI runtime.
+
+mod criu;
+mod image;
+mod mounts;
+mod restore;
+mod save;
+mod sockets;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::shim::SandboxDir;
+use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::shim::container::Flavor;
+use sandkeeper_async::blocking;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+
+pub use self::criu::{CRIU_ADVICE, check_criu};
+pub(super) use self::sockets::in_network_of;
+use super::Containers;
+use crate::runtime::SAVE_MEMORY;
+use crate::runtime::child_workload::Shims;
+use crate::runtime::container::class_of;
+
+const SUPERVISOR: &str = "supervisor";
+const MEMORY_IMAGE: &str = "memory.img";
+/// The name of the [`Manifest`] among CRIU's files.
+const MANIFEST: &str = "sandkeeper.json";
+/// Marks the directory of a container that can be saved.
+const SAVEABLE: &str = "saveable";
+/// The files that name a sandbox, in `/etc` and in its directory.
+const IDENTITY: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
+
+/// What a restore needs to know about the container that was saved. This is a stored format.
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Manifest {
+    version: u32,
+    /// CRIU's name of the pipe that took its output.
+    output: String,
+    /// The inodes of the supervisor's connections to the agent.
+    connections: Vec<u64>,
+    /// The mounts that came from its host.
+    mounts: Vec<mounts::External>,
+    /// The contents that its agent gave to the files of [`IDENTITY`].
+    identity: BTreeMap<String, String>,
+}
+
+/// What an agent with `--allow-save-memory` has found on its host.
+#[derive(Debug)]
+pub(super) struct Saver {
+    criu: PathBuf,
+    /// The feature of the agents that can restore what this one saves.
+    machine: String,
+    /// Bounds the saves and the decryptions. Each has a copy of a container's memory in the page cache.
+    turns: Arc<Semaphore>,
+}
+
+impl Saver {
+    /// Checks the host by a save and a restore.
+    pub(super) async fn open(shims: &Shims, ids: IdMap) -> Result<Self, String> {
+        let refused = |why: &str| format!("--allow-save-memory {why}");
+        if ids != IdMap::Identity {
+            return Err(refused("needs root, and cannot be combined with --userns"));
+        }
+        if shims.volumes.manager().is_none() || !shims.hierarchy.has_freezer() {
+            return Err(refused("needs volumes and the cgroup freezer; run `sandkeeper doctor`"));
+        }
+        let groups = if matches!(shims.hierarchy, Hierarchy::V2(_)) { "cgroup2" } else { "cgroup1" };
+        let probed = blocking(|| criu::probe().map(|criu| (criu, criu::cpu_name()))).await;
+        let (criu, cpu) = probed.map_err(|why| refused(&format!("does not work: {why}; {CRIU_ADVICE}")))?;
+        let turns = Semaphore::new(2 * std::thread::available_parallelism().map_or(1, usize::from));
+        Ok(Self { criu, machine: format!("machine=criu,{cpu},{groups}"), turns: Arc::new(turns) })
+    }
+
+    pub(super) fn features(&self) -> [String; 2] {
+        [SAVE_MEMORY.to_owned(), self.machine.clone()]
+    }
+}
+
+/// Whether the container in this directory can be saved. Blocks.
+pub(super) fn is_saveable(dir: &SandboxDir) -> bool {
+    dir.path().join(SAVEABLE).exists()
+}
+
+impl Containers {
+    fn saver(&self) -> Result<&Saver, String> {
+        self.saver.as_ref().ok_or_else(|| {
+            "saving memory needs an agent that was started with --allow-save-memory".to_owned()
+        })
+    }
+
+    /// Checks that the data directory can take this many more bytes of CRIU's files. The check blocks.
+    fn space_check(&self) -> impl Fn(u64) -> io::Result<()> + Send + Sync + use<> {
+        let store = self.images.for_builds();
+        move |bytes| store.as_ref().map_or(Ok(()), |store| store.check_space(bytes))
+    }
+
+    /// Rejects a sandbox that this agent could not save.
+    pub(super) fn admit_saving(&self, sandbox: &SandboxSpec) -> Result<(), String> {
+        self.saver()?;
+        if sandbox.network == NetworkMode::Host {
+            return Err(
+                "--save-memory cannot be combined with the host's network; use --network bridge".to_owned()
+            );
+        }
+        if class_of(sandbox, &self.programs)?.flavor == Flavor::Runsc {
+            return Err(
+                "--save-memory does not work under gVisor; use a runtime class with crun or runc".to_owned()
+            );
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,136 @@
+//! Prepares the start of a container that can be saved, and that may continue from saved memory.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::spec::{SandboxSpec, SavedMemory};
+use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::shim::container::restore::{FILES, PENDING};
+use sandkeeper_agent_shim::shim::container::{ContainerSpec, Restore};
+use sandkeeper_async::blocking;
+use sandkeeper_vm::memory::{Key, ReadError};
+use serde_json::Value;
+
+use super::{IDENTITY, MANIFEST, MEMORY_IMAGE, Manifest, SAVEABLE, SUPERVISOR, criu, image, mounts};
+use crate::runtime::child_workload::saved_container;
+use crate::runtime::container::inputs::Inputs;
+use crate::runtime::container::supervisor::program::MOUNT;
+use crate::runtime::container::supervisor::spec::ENVS_FILE;
+use crate::runtime::images::StartError;
+use crate::runtime::oci::{Containers, bundle};
+use crate::runtime::{CreateError, RuntimeFault};
+
+/// Begins the reason if a start failed after it had consumed an intact image. The leader keeps a golden snapshot then.
+const NOT_CONTINUED: &str = "the restored guest did not continue";
+
+impl Containers {
+    /// Completes the description of a container with `--save-memory`. `environment` is that of its workload.
+    pub(in crate::runtime::oci) async fn prepare_memory(
+        &self,
+        sandbox: &SandboxSpec,
+        inputs: &Inputs,
+        container: &mut ContainerSpec,
+        (config, environment): (&Value, &Value),
+        groups: &[Group],
+    ) -> Result<(), StartError> {
+        let (saver, dir) =
+            (self.saver().map_err(StartError::Here)?, self.shims.guards.dir(&sandbox.sandbox_id));
+        let machine = inputs.machine.clone().ok_or("--save-memory needs a machine volume".to_owned())?;
+        if !container.reports_start {
+            return Err("--save-memory cannot be combined with an image that has its own init"
+                .to_owned()
+                .into());
+        }
+        let mark = dir.path().join(SAVEABLE);
+        blocking(move || fs::write(&mark, "").map_err(FileFault::of("create", &mark))).await?;
+        let Some(SavedMemory { key, .. }) = &sandbox.restore else { return Ok(()) };
+
+        let depth = self.own_group.as_ref().map_or(0, |own| own.iter().count() + 1);
+        let of_groups = bundle::group_mounts(groups, depth);
+        let mut sources = mounts::binds(config["mounts"].as_array().into_iter().flatten().chain(&of_groups));
+        sources.insert(MOUNT.into(), machine.join(SUPERVISOR));
+        let variables = environment.as_array().into_iter().flatten().filter_map(Value::as_str);
+        let variables: String = variables.flat_map(|variable| [variable, "\0"]).collect();
+        let (key, program) = (Key::from_slice(key).expect("a key has 32 bytes"), saver.criu.clone());
+        let (_turn, check) = (saver.turns.acquire().await, self.space_check());
+        let prepared = blocking(move || {
+            let (files, memory_image) = (dir.path().join(FILES), machine.join(MEMORY_IMAGE));
+            DirBuilder::new().mode(0o700).create(&files)?;
+            image::open(&memory_image, &key, &files, check)?;
+            let manifest: Manifest =
+                serde_json::from_slice(&fs::read(files.join(MANIFEST))?).map_err(io::Error::from)?;
+            let empty = dir.path().join("empty");
+            fs::create_dir(&empty)?;
+            let mut arguments = mounts::restore_options(&manifest.mounts, &sources, &empty);
+            arguments.extend(criu::OPTIONS.map(str::to_owned));
+            let files = new_files(dir.path(), &manifest, &sources, &variables)?;
+            File::create(dir.path().join(PENDING))?;
+            let Manifest { output, connections, .. } = manifest;
+            Ok(Restore { program, arguments, output, connections, memory_image, files })
+        });
+        container.restore = Some(prepared.await.map_err(|error: ReadError| match error {
+            ReadError::Damaged(_) => StartError::MemoryLost(error.to_string()),
+            error => StartError::Here(error.to_string()),
+        })?);
+        container.reports_start = false;
+        Ok(())
+    }
+
+    /// What a failed start means for saved memory. Another agent may restore memory that this one has not consumed.
+    pub(in crate::runtime::oci) async fn after_failed_restore(
+        &self,
+        sandbox: &SandboxSpec,
+        error: StartError,
+    ) -> Result<StartError, RuntimeFault> {
+        if sandbox.restore.is_none() {
+            return Ok(error);
+        }
+        let dir = self.shims.guards.dir(&sandbox.sandbox_id);
+        let looked = blocking(move || {
+            let has_shim = dir.read_process().is_ok_and(|shim| shim.is_some());
+            saved_container::cancel_restore(&dir).map(|cancelled| has_shim.then_some(cancelled))
+        });
+        Ok(match looked.await? {
+            None => error,
+            Some(true) => StartError::Here(format!("cannot restore the saved memory: {}", reason_of(error))),
+            Some(false) => StartError::MemoryLost(format!("{NOT_CONTINUED}: {}", reason_of(error))),
+        })
+    }
+}
+
+fn reason_of(error: StartError) -> String {
+    CreateError::from(error).to_string()
+}
+
+/// The files in the sandbox's directory that replace those of the saved container. It keeps its edits to a file whose
+/// original is unchanged. Blocks.
+fn new_files(
+    dir: &Path,
+    saved: &Manifest,
+    sources: &BTreeMap<PathBuf, PathBuf>,
+    variables: &str,
+) -> io::Result<Vec<(PathBuf, PathBuf)>> {
+    // This copy has secrets, and goes with CRIU's files.
+    let environment = dir.join(FILES).join("environment");
+    File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(&environment)?
+        .write_all(variables.as_bytes())?;
+    let mut files = vec![(environment, PathBuf::from(ENVS_FILE))];
+    for name in IDENTITY {
+        if saved.identity.get(name) != Some(&fs::read_to_string(dir.join(name))?) {
+            files.push((dir.join(name), Path::new("/etc").join(name)));
+        }
+    }
+    // A clone may have to trust the proxy's authority although its source did not.
+    let is_new = |path: &Path| saved.mounts.iter().all(|mount| mount.destination != path);
+    let trusted = sources.iter().filter(|(path, _)| path.parent() == Some(Path::new("/dev")) && is_new(path));
+    files.extend(trusted.map(|(path, source)| (source.clone(), path.clone())));
+    Ok(files)
+}

@@ -1,0 +1,189 @@
+//! Saves a frozen container, and then kills it.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::Arc;
+use std::time::Duration;
+
+use procfs::process::Process;
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_base::files::{self, FileFault};
+use sandkeeper_agent_base::spec::{SavedMemory, VolumeKind, VolumeSpec};
+use sandkeeper_agent_shim::shim::container::restore::{FILES, LOG, NETWORK, among_files_of};
+use sandkeeper_agent_shim::shim::freezer::{self, Freezer};
+use sandkeeper_agent_shim::shim::{SandboxDir, ShimSpec};
+use sandkeeper_async::blocking;
+
+use super::{IDENTITY, MANIFEST, MEMORY_IMAGE, Manifest, SUPERVISOR, Saver, criu, image, mounts, sockets};
+use crate::runtime::child_workload::saved_container;
+use crate::runtime::oci::{Containers, FreezerLock};
+
+const DUMP_TIMEOUT: Duration = Duration::from_mins(10);
+/// The largest file that is open but deleted, and therefore goes into the image.
+const GHOST_LIMIT: &str = "--ghost-limit=1G";
+
+fn failed(fault: FileFault) -> io::Error {
+    let message = with_causes(&fault);
+    let FileFault { source, .. } = fault;
+    io::Error::new(source.kind(), message)
+}
+
+impl Containers {
+    /// See [`crate::runtime::Runtime::save`].
+    pub(in crate::runtime) async fn save(self: Arc<Self>, sandbox_id: String) -> io::Result<()> {
+        let turn = Arc::clone(&self.saver().map_err(io::Error::other)?.turns).acquire_owned().await;
+        blocking(move || {
+            let (_turn, dir) = (turn, self.shims.guards.dir(&sandbox_id));
+            let lock = FreezerLock::take(&dir).map_err(failed)?;
+            let spec = dir.read_spec()?.ok_or(ErrorKind::NotFound)?;
+            let freezer = Freezer::among(&spec.groups).ok_or(ErrorKind::NotFound)?;
+            // An earlier agent may have died just before the kill.
+            if saved_container::read(&dir).map_err(failed)?.is_none() {
+                self.write_image(&dir, &spec, &freezer, &lock)?;
+            }
+            freezer.kill_and_thaw()
+        })
+        .await
+    }
+
+    /// Writes the memory image, and records its key. After an error, the container is whole. Blocks.
+    fn write_image(
+        &self,
+        dir: &SandboxDir,
+        spec: &ShimSpec,
+        freezer: &Freezer,
+        lock: &FreezerLock,
+    ) -> io::Result<()> {
+        let saver = self.saver().map_err(io::Error::other)?;
+        let mounted_at = |volume: &VolumeSpec| {
+            let manager = self.shims.volumes.manager();
+            let dir = manager.and_then(|manager| manager.mounted_at(&volume.volume_id, volume.attachment));
+            dir.ok_or_else(|| io::Error::other(format!("{volume} is not mounted")))
+        };
+        let machine = mounted_at(spec.sandbox.volume(VolumeKind::Machine).ok_or(ErrorKind::NotFound)?)?;
+        let (files, memory_image) = (dir.path().join(FILES), machine.join(MEMORY_IMAGE));
+        let write = || {
+            let container = spec.container.as_ref().ok_or(ErrorKind::InvalidData)?;
+            // A restored container runs the copy on its volume.
+            if container.restore.is_none() {
+                copy_files(&self.supervisors.path(&container.supervisor), &machine.join(SUPERVISOR))?;
+            }
+            files::remove(&files).map_err(failed)?;
+            DirBuilder::new().mode(0o700).create(&files)?;
+            self.space_check()(private_bytes(spec)?)?;
+            let dumped = dump(saver, dir, spec, freezer, lock);
+            if dumped.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+                // CRIU has thawed the container, and was killed before it could freeze it again.
+                freezer::freeze(spec, dir.read_process()?.ok_or(ErrorKind::NotFound)?)?;
+            }
+            dumped?;
+            let key = image::seal(&files, &memory_image)?;
+            for volume in &spec.sandbox.volumes {
+                rustix::fs::syncfs(File::open(mounted_at(volume)?)?)?;
+            }
+            // Without `spec.json`, recovery after a power cut would remove the directory with the key.
+            File::open(dir.spec())?.sync_all()?;
+            files::sync_dir(&self.shims.guards.data_dir.join("sandboxes")).map_err(failed)?;
+            // A stop thaws the container, which may then have changed its files.
+            if !freezer.is_frozen()? {
+                return Err(io::Error::other("it was stopped meanwhile"));
+            }
+            saved_container::record(dir, SavedMemory { machine: saver.machine.clone(), key: *key.as_bytes() })
+                .map_err(failed)
+        };
+        let written = write();
+        let _ = files::remove(&files);
+        written.map_err(|error| {
+            // This only frees the space, because nobody has the key.
+            let _ = saved_container::forget(dir).and_then(|()| files::remove(&memory_image));
+            if error.kind() != ErrorKind::StorageFull {
+                return error;
+            }
+            io::Error::other(format!("{error}; delete files in the sandbox, or free space on its agent"))
+        })
+    }
+}
+
+/// An estimate of the memory that a dump writes. Pages that several processes share count for each, up to the limit.
+fn private_bytes(spec: &ShimSpec) -> io::Result<u64> {
+    let members = spec.groups.first().ok_or(ErrorKind::NotFound)?.members()?;
+    let all = members.iter().filter_map(|pid| Process::new(pid.as_raw()).and_then(|it| it.status()).ok());
+    let bytes =
+        all.map(|status| status.rssanon.unwrap_or(0) + status.rssshmem.unwrap_or(0)).sum::<u64>() << 10;
+    Ok(if spec.sandbox.memory_bytes == 0 { bytes } else { bytes.min(spec.sandbox.memory_bytes) })
+}
+
+/// Replaces the directory `to` with a copy of the files in `from`.
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    files::remove(to).map_err(failed)?;
+    fs::create_dir(to)?;
+    fs::set_permissions(to, from.metadata()?.permissions())?;
+    fs::read_dir(from)?.try_for_each(|entry| {
+        let entry = entry?;
+        fs::copy(entry.path(), to.join(entry.file_name())).map(drop)
+    })
+}
+
+/// Writes CRIU's files and the manifest. The container stays frozen.
+fn dump(
+    saver: &Saver,
+    dir: &SandboxDir,
+    spec: &ShimSpec,
+    freezer: &Freezer,
+    lock: &FreezerLock,
+) -> io::Result<()> {
+    let pid = dir.read_first_process()?.ok_or(ErrorKind::NotFound)?.pid;
+    let link =
+        |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).map(|target| target.display().to_string());
+    let (files, Freezer::V1(group) | Freezer::V2(group)) = (dir.path().join(FILES), freezer);
+    let mounts = mounts::find(pid, &serde_json::from_slice(&fs::read(dir.oci_config())?)?)?;
+    let read = |name: &str| Ok((name.to_owned(), fs::read_to_string(dir.path().join(name))?));
+    let mut manifest = Manifest {
+        version: 1,
+        output: link("fd/1")?,
+        connections: sockets::connections_to_agent(pid)?,
+        mounts: mounts.values().cloned().collect(),
+        identity: IDENTITY.into_iter().map(read).collect::<io::Result<_>>()?,
+    };
+    sockets::reset_outside(pid, &spec.groups.first().ok_or(ErrorKind::NotFound)?.members()?)?;
+
+    let mut command = Command::new(&saver.criu);
+    command.args([
+        "dump",
+        "--leave-running",
+        "--skip-in-flight",
+        "--force-irmap",
+        GHOST_LIMIT,
+        "--tree",
+        &pid.to_string(),
+    ]);
+    command.arg("--images-dir").arg(&files).arg("--freeze-cgroup").arg(group);
+    command.arg(format!("--external={}:{NETWORK}", link("ns/net")?.replace(':', "")));
+    command.args(manifest.connections.iter().map(|inode| format!("--external=unix[{inode}]")));
+    command.args(mounts::dump_options(&mounts));
+    for path in watchable(pid)? {
+        command.arg("--irmap-scan-path").arg(path);
+    }
+    criu::run(command.stdin(lock.0.try_clone()?), &dir.path().join(LOG), DUMP_TIMEOUT)?;
+    let connected = sockets::with_peer(&files)?;
+    manifest.connections.retain(|inode| connected.contains(inode));
+    fs::write(files.join(MANIFEST), serde_json::to_vec(&manifest)?)
+}
+
+/// Where CRIU searches for the files that inotify watches, because an overlay cannot open them by their handles.
+fn watchable(pid: i32) -> io::Result<Vec<PathBuf>> {
+    const MAX_PATHS: usize = 256;
+    among_files_of(&pid, || {
+        let tops = fs::read_dir("/")?
+            .flatten()
+            .filter(|entry| entry.file_type().is_ok_and(|kind| !kind.is_symlink()));
+        Ok(tops
+            .map(|entry| entry.path())
+            .filter(|path| !path.ends_with("proc") && !path.ends_with("sys"))
+            .take(MAX_PATHS)
+            .collect())
+    })
+}

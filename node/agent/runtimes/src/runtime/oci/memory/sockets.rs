@@ -1,0 +1,94 @@
+//! The sockets that connect a container with the outside. Their peers do not move with it. Everything here blocks.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use nix::unistd::Pid;
+use procfs::net::{TcpState, UnixState};
+use procfs::process::{FDTarget, Process};
+use prost::Message as _;
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_base::overlay::with_own_directory;
+use sandkeeper_agent_shim::shim::supervisor::SOCKET;
+
+/// Runs `work` in the network of a process.
+pub(in crate::runtime::oci) fn in_network_of<T: Send>(
+    pid: i32,
+    work: impl FnOnce() -> io::Result<T> + Send,
+) -> io::Result<T> {
+    let network = File::open(format!("/proc/{pid}/ns/net"))?;
+    with_own_directory(|| netns::enter_open(&network).and_then(|()| work()))
+}
+
+/// The inodes of the connections that the supervisor has accepted.
+pub(super) fn connections_to_agent(pid: i32) -> io::Result<Vec<u64>> {
+    let all = Process::new(pid).and_then(|process| process.unix()).map_err(io::Error::other)?;
+    let accepted = all.iter().filter(|socket| {
+        socket.state == UnixState::CONNECTED && socket.path.as_deref() == Some(Path::new(SOCKET))
+    });
+    Ok(accepted.map(|socket| socket.inode).collect())
+}
+
+/// The parts of an entry of CRIU's `files.img` that describe a Unix socket.
+#[derive(prost::Message)]
+struct FileEntry {
+    #[prost(message, tag = "16")]
+    socket: Option<UnixSocket>,
+}
+
+#[derive(prost::Message)]
+struct UnixSocket {
+    #[prost(uint64, tag = "2")]
+    inode: u64,
+    #[prost(uint64, tag = "8")]
+    peer: u64,
+}
+
+/// The inodes of the Unix sockets that have a peer in the dump in `files`. CRIU recreates one whose peer had closed, and
+/// its restore hangs if that socket is also inherited.
+pub(super) fn with_peer(files: &Path) -> io::Result<BTreeSet<u64>> {
+    const MAGIC_BYTES: usize = 8;
+    let (image, mut inodes) = (fs::read(files.join("files.img"))?, BTreeSet::new());
+    let mut rest = image.get(MAGIC_BYTES..).unwrap_or_default();
+    while let Some((length, after)) = rest.split_first_chunk() {
+        let (entry, after) = after
+            .split_at_checked(u32::from_le_bytes(*length) as usize)
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
+        inodes.extend(FileEntry::decode(entry)?.socket.filter(|socket| socket.peer != 0).map(|it| it.inode));
+        rest = after;
+    }
+    Ok(inodes)
+}
+
+/// Resets the TCP and UDP connections of these processes, except those over loopback. `pid` is in their network.
+pub(super) fn reset_outside(pid: i32, members: &[Pid]) -> io::Result<()> {
+    let first = Process::new(pid).map_err(io::Error::other)?;
+    // A host may lack IPv6.
+    let tcp = first.tcp().map_err(io::Error::other)?.into_iter().chain(first.tcp6().unwrap_or_default());
+    let udp = first.udp().map_err(io::Error::other)?.into_iter().chain(first.udp6().unwrap_or_default());
+    let tcp = tcp
+        .filter(|socket| socket.state != TcpState::Listen)
+        .map(|socket| (socket.remote_address, socket.inode));
+    let all = tcp.chain(udp.map(|socket| (socket.remote_address, socket.inode)));
+    let outside = all
+        .filter(|(peer, inode)| *inode != 0 && peer.port() != 0 && !peer.ip().to_canonical().is_loopback());
+    let mut inodes: BTreeSet<u64> = outside.map(|(_, inode)| inode).collect();
+    for member in members.iter().filter_map(|member| rustix::process::Pid::from_raw(member.as_raw())) {
+        if inodes.is_empty() {
+            break;
+        }
+        // A zombie has no descriptors.
+        let files = Process::new(member.as_raw_nonzero().get()).and_then(|process| process.fd());
+        for file in files.into_iter().flatten().flatten() {
+            if matches!(file.target, FDTarget::Socket(inode) if inodes.remove(&inode)) {
+                let socket =
+                    pidfd_getfd(pidfd_open(member, PidfdFlags::empty())?, file.fd, PidfdGetfdFlags::empty())?;
+                rustix::net::connect_unspec(socket)?;
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,170 @@
+//! Creating a sandbox from the files and memory of another.
+//!
+//! Volumes are copied from their checkpoints. The root file system of a container without a disk arrives as an image,
+//! which a control node has had the source's agent upload.
+
+use crate::capabilities::Capabilities;
+use crate::command::{CreateSandbox, Expiry, Target};
+use crate::context::DecisionContext;
+use crate::decide::Outcome;
+use crate::decide::stop::Queueing;
+use crate::draft::{Cause, Draft};
+use crate::event::{EnvChange, EventKind};
+use crate::ids::SandboxName;
+use crate::image_name::ClusterImage;
+use crate::rejection::Rejection;
+use crate::shared_spec::SharedSpec;
+use crate::spec::{Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
+use crate::state::{FORK_REASON, Phase, Sandbox};
+use crate::version::COMMITS_SINCE;
+use crate::volume::{Fork, ForkMemory, VolumeKind};
+
+const NO_VOLUME: &str = "it has no home or disk to copy; create it with --home or --disk";
+
+impl Fork {
+    /// Whether it gets the root file system of this source as an image, because no copied volume has it.
+    pub fn copies_root(&self, source: &SharedSpec) -> bool {
+        let has_disk = source.mounts().iter().any(|mount| mount.kind == VolumeKind::Disk);
+        !source.image.is_empty() && !has_disk && (source.mounts().is_empty() || self.files_only.is_some())
+    }
+}
+
+impl Draft {
+    pub(super) fn fork_sandbox(
+        &mut self,
+        cause: &mut Cause,
+        source: &Target,
+        fork: &Fork,
+        context: &mut dyn DecisionContext,
+    ) -> Result<Outcome, Rejection> {
+        let source = self.owned_target(source)?;
+        check_forkable(&source)?;
+        let refused =
+            |why| Err(Rejection::FailedPrecondition(format!("cannot fork {}: {why}", source.spec.name)));
+        let copies_root = fork.copies_root(&source.spec.template);
+        if copies_root
+            && fork.image.is_none()
+            && let Some(why) = self.obstacle_to_commit(&source)
+        {
+            return refused(why);
+        }
+        match fork.memory {
+            Some(_) if source.status.is_suspended() && !source.is_saving() => {
+                return refused(format!(
+                    "it is {}; fork it from its last checkpoint instead",
+                    source.status.reason
+                ));
+            }
+            Some(ForkMemory::Save) => {
+                if source.status.phase == Phase::Running && source.status.suspension.is_none() {
+                    self.push_sandbox(cause, &source, EventKind::SandboxSuspended, FORK_REASON);
+                }
+                return Ok(self.answer_about(&source, self.state().revision()));
+            }
+            Some(ForkMemory::Copy) if self.state().has_memory_outside_store(&source) => {
+                return refused("it was resumed before its memory was copied; try again".to_owned());
+            }
+            _ => {}
+        }
+        let (spec, status) = (&*source.spec, &source.status);
+        let name = SandboxName { namespace: spec.name.namespace.clone(), name: fork.name.clone() };
+        // A label that was changed after the source's creation must not give the fork another runtime class.
+        let has_class_label =
+            status.labels.get(RUNTIME_CLASS_LABEL).is_some() && !spec.template.image.is_empty();
+        let labels =
+            if has_class_label { self.state().labels_for_agent(&source) } else { status.labels.clone() };
+        let resume_ttl =
+            source.expiry_policy().filter(|_| status.is_paused()).map(|policy| policy.resume_ttl);
+        let mut create = CreateSandbox {
+            spec: SandboxSpec { name, mode: Mode::Fast, request_id: fork.request_id.clone(), ..spec.clone() },
+            volumes: None,
+            from_template: None,
+            labels,
+            expiry: fork.ttl.or(resume_ttl).map(Expiry::After).or(status.expire_time.map(Expiry::At)),
+            failure_policy: status.failure_policy,
+            recovery_timeout_seconds: status.recovery_timeout_seconds,
+            wait: fork.wait,
+            queue: fork.queue,
+        };
+        let template = create.spec.template_mut();
+        (template.origin, template.job, template.job_needs, template.lifetime_end) = (None, None, None, None);
+        template.run_limit = None;
+        if let Some(envs) = &fork.envs {
+            if let Some(principal) = &self.principal {
+                // Variables such as LD_PRELOAD decide what runs.
+                self.state().may_enter(principal, &source)?;
+            }
+            let change = EnvChange { set: envs.clone(), ..EnvChange::default() };
+            create.spec.template = change.applied_to(&create.spec.template).into();
+        }
+        let id = self.attempt(|draft| {
+            if let Some(content) = fork.image.as_ref().filter(|_| copies_root) {
+                let (namespace, digest) = (spec.name.namespace.clone(), content.digest);
+                draft.put_image(&mut cause.consequence(), &namespace, content, &[])?;
+                let template = create.spec.template_mut();
+                template.image = format!("{}@{digest}", template.image.split('@').next().unwrap_or_default());
+                template.cluster_image = Some(Box::new(ClusterImage { namespace, digest }));
+            }
+            let mounts =
+                draft.copy_volumes(cause, &source, &create.spec.name, fork.files_only.is_none(), context)?;
+            if fork.memory.is_some() && status.is_suspended_for_fork() {
+                draft.start(&mut cause.consequence(), &source, Queueing::ForCapacity, context)?;
+            }
+            if fork.stopped.is_some() {
+                return draft.make_stopped(cause, &create, mounts);
+            }
+            draft.make_with_mounts(cause, &create, mounts, context)
+        })?;
+        Ok(self.answer_created(&id))
+    }
+
+    /// Why a fork cannot get the root file system of a source without a disk.
+    fn obstacle_to_commit(&self, source: &Sandbox) -> Option<String> {
+        let (state, spec) = (self.state(), &source.spec.template);
+        let can_commit = || {
+            let agent = source.holder().and_then(|agent| state.agent(agent));
+            agent.is_some_and(|agent| {
+                agent.spec.effective_capabilities().offers(Capabilities::COMMIT, &spec.shape())
+            })
+        };
+        Some(match source.status.phase {
+            _ if state.cluster_version() < COMMITS_SINCE || spec.job.or(spec.build).is_some() => {
+                NO_VOLUME.to_owned()
+            }
+            _ if state.saved_memory(source).is_some() => {
+                "its files are saved with its memory; resume it first".to_owned()
+            }
+            // Its files are those of its image.
+            Phase::Pending | Phase::Stopped => return None,
+            Phase::Running if can_commit() => return None,
+            Phase::Allocated if can_commit() => "it is starting; wait until it is running".to_owned(),
+            Phase::Allocated | Phase::Running => format!(
+                "it has no disk, and its agent lacks the capability {:?}; use an agent with `--runtime oci`, or create \
+                 it with --disk",
+                Capabilities::COMMIT
+            ),
+            phase => format!("it is {}, and has no disk that keeps its files", phase.as_str()),
+        })
+    }
+}
+
+/// Checks that a sandbox can be forked, apart from its checkpoints.
+///
+/// # Errors
+/// If it cannot.
+pub fn check_forkable(source: &Sandbox) -> Result<(), Rejection> {
+    let template = &source.spec.template;
+    let why = match template.mounts().iter().find(|mount| mount.kind == VolumeKind::Named) {
+        _ if source.status.phase == Phase::Terminating => "it is being terminated".to_owned(),
+        _ if template.mounts().is_empty() && template.image.is_empty() => NO_VOLUME.to_owned(),
+        Some(named) => format!(
+            "it has the named volume {}, which only one sandbox can hold; create the new sandbox from snapshots instead",
+            named.base
+        ),
+        None if !template.network.host_ports.is_empty() => {
+            "it has fixed host ports, which the new sandbox would compete for".to_owned()
+        }
+        None => return Ok(()),
+    };
+    Err(Rejection::FailedPrecondition(format!("cannot fork {}: {why}", source.spec.name)))
+}

@@ -1,0 +1,89 @@
+//! Changing the CPU and memory of a sandbox without a restart.
+
+use crate::access::Amounts;
+use crate::capabilities::Capabilities;
+use crate::context::DecisionContext;
+use crate::draft::Draft;
+use crate::rejection::Rejection;
+use crate::resources::Resources;
+use crate::state::{Agent, Phase, Sandbox};
+use crate::volume::format_size;
+
+impl Draft {
+    /// The limits that a sandbox gets when a caller asks for these amounts. None: it has them.
+    pub(super) fn new_size(
+        &self,
+        sandbox: &Sandbox,
+        asked: Resources,
+        context: &dyn DecisionContext,
+    ) -> Result<Option<Resources>, Rejection> {
+        let (spec, status) = (&sandbox.spec.template, &sandbox.status);
+        let given = |amount: u64| (amount > 0).then_some(amount);
+        let (cpu_millis, memory_bytes) = (given(asked.cpu_millis), given(asked.memory_bytes));
+        let new = Resources {
+            cpu_millis: cpu_millis.unwrap_or(spec.resources.cpu_millis),
+            memory_bytes: memory_bytes.unwrap_or(spec.resources.memory_bytes),
+        };
+        if new == spec.resources {
+            return Ok(None);
+        }
+        self.check_ceilings(
+            &sandbox.spec.name.namespace,
+            Amounts { cpu_millis, memory_bytes, ..Amounts::default() },
+        )?;
+        let shrinks =
+            memory_bytes.is_some_and(|new| given(spec.resources.memory_bytes).is_none_or(|old| new < old));
+        let holder = sandbox.holder().and_then(|agent| self.state().agent(agent));
+        let obstacle = match (status.phase, holder) {
+            _ if spec.job.or(spec.build).is_some() => Some("it runs a job or a build".to_owned()),
+            _ if spec.has_vm_volumes() => Some("a virtual machine with volumes keeps its size".to_owned()),
+            _ if shrinks && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) => {
+                Some("its saved memory may not fit; resume it first".to_owned())
+            }
+            (Phase::Stopped | Phase::Failed, _) if status.held.is_empty() => None,
+            (Phase::Running, Some(agent)) if status.held.len() == 1 => {
+                obstacle_on(agent, sandbox, new, context)
+            }
+            (phase, _) => Some(format!("it is {}; wait until it is running or stopped", phase.as_str())),
+        };
+        let refused =
+            |why| Rejection::FailedPrecondition(format!("cannot resize {}: {why}", sandbox.spec.name));
+        obstacle.map_or(Ok(Some(new)), |why| Err(refused(why)))
+    }
+}
+
+/// Why a running sandbox cannot get the limits `new` on its agent.
+fn obstacle_on(
+    agent: &Agent,
+    sandbox: &Sandbox,
+    new: Resources,
+    context: &dyn DecisionContext,
+) -> Option<String> {
+    let (spec, id, free) = (&sandbox.spec.template, &agent.spec.agent_id, agent.free());
+    // A stop terminates a sandbox without volumes.
+    let advice = if spec.mounts().is_empty() {
+        "create another sandbox"
+    } else {
+        "stop it, resize it, and start it again"
+    };
+    let most = Resources {
+        cpu_millis: free.cpu_millis + spec.resources.cpu_millis,
+        memory_bytes: free.memory_bytes + spec.resources.memory_bytes,
+    };
+    Some(if !agent.spec.effective_capabilities().offers(Capabilities::RESIZE, &spec.shape()) {
+        format!(
+            "only a container of the runtime `oci` with control groups is resized while it runs; {advice}"
+        )
+    } else if spec.options().show_limits.is_some() {
+        format!("its programs have seen its size through --show-limits; {advice}")
+    } else if !context.is_connected(id) {
+        format!("its agent {id} is not connected; try again")
+    } else if new.cpu_millis > most.cpu_millis {
+        format!("its agent {id} has at most {}m of CPU for it; ask for less, or {advice}", most.cpu_millis)
+    } else if new.memory_bytes > most.memory_bytes {
+        let most = format_size(most.memory_bytes >> 20 << 20);
+        format!("its agent {id} has at most {most} of memory for it; ask for less, or {advice}")
+    } else {
+        return None;
+    })
+}
