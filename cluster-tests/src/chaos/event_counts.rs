@@ -39,6 +39,7 @@ impl EventCounts {
         }
         let cause = match event.r#type() {
             EventType::SandboxRemoved if self.failed == Some(event.previous_revision) => Some("rolled back"),
+            EventType::SandboxUpdated if event.changed == ["resources"] => Some("resized"),
             _ if event.reason.is_empty() => None,
             EventType::JobFinished => (event.reason == "failed").then_some("failed"),
             _ => CAUSES.iter().find(|(part, _)| event.reason.contains(*part)).map(|(_, label)| *label),

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use sandkeeper_client::v1::{self, EventType, Phase};
+use sandkeeper_client::v1::{self, EventType, Phase, Suspension};
 
 use super::versions::{At, Versions};
 use super::violation::{Breach, Invariant};
@@ -25,6 +25,8 @@ pub struct Record {
     asked: (i32, BTreeMap<i32, i32>),
     /// A suspension outlasts the loss of the agent, but not the generation.
     suspended: bool,
+    /// It is stopped, and continues from its memory.
+    saved: bool,
 }
 
 /// The resources allocated on an agent.
@@ -219,7 +221,7 @@ impl Fold {
         let named = self.take_name(event);
         let exclusive = self.volumes_are_free(event, &seen);
         let asked = (seen.network, seen.host_ports.clone());
-        let record = Record { seen, held: Vec::new(), asked, suspended: false };
+        let record = Record { seen, held: Vec::new(), asked, suspended: false, saved: false };
         self.spaces.entry(event.namespace.clone()).or_default().insert((u64::MAX, id.clone()));
         self.put(event.revision, &id, Some(record));
         self.count.push(event.revision, self.count.last().copied().unwrap_or(0) + 1);
@@ -283,6 +285,7 @@ impl Fold {
         record.seen.revision = event.revision;
         let done = self.transition(event, &mut record);
         record.suspended &= matches!(record.seen.phase(), Phase::Running | Phase::Lost);
+        record.saved &= record.seen.phase() == Phase::Stopped;
         if event.r#type() == EventType::SandboxRemoved {
             let left = std::mem::take(&mut record.held);
             self.free_name(event, &record);
@@ -319,8 +322,15 @@ impl Fold {
                 return self.release(event, record);
             }
             EventType::SandboxClaimed => return self.claim(event, record),
+            EventType::SandboxSuspended if record.seen.phase() == Phase::Stopped => record.saved = true,
             EventType::SandboxSuspended => record.suspended = true,
-            EventType::SandboxResumed => record.suspended = false,
+            // A save that has begun is finished first.
+            EventType::SandboxResumed => record.suspended &= record.saves_memory(),
+            EventType::SandboxSaved => {
+                record.seen.set_phase(Phase::Stopped);
+                record.saved = true;
+                return self.release(event, record);
+            }
             EventType::SandboxLost => record.seen.set_phase(Phase::Lost),
             EventType::SandboxReset | EventType::SandboxStarted => record.seen.set_phase(Phase::Pending),
             EventType::SandboxStopping => record.seen.set_phase(Phase::Stopping),
@@ -335,7 +345,7 @@ impl Fold {
                 self.free_name(event, record);
                 record.seen.set_phase(Phase::Terminating);
             }
-            EventType::SandboxUpdated => update(&mut record.seen, event),
+            EventType::SandboxUpdated => self.update(event, record),
             EventType::AllocationReleased => {
                 self.release(event, record)?;
                 let moves = matches!(record.seen.phase(), Phase::Allocated | Phase::Running | Phase::Lost);
@@ -347,6 +357,16 @@ impl Fold {
             _ => {}
         }
         Ok(())
+    }
+
+    /// A resize changes the sandbox's allocations too.
+    fn update(&mut self, event: &v1::Event, record: &mut Record) {
+        let old = record.seen.clone();
+        update(&mut record.seen, event);
+        for (_, agent) in record.held.iter().filter(|_| old.resources != record.seen.resources) {
+            self.weigh(event.revision, agent, &old, -1);
+            self.weigh(event.revision, agent, &record.seen, 1);
+        }
     }
 
     fn allocate(&mut self, event: &v1::Event, record: &mut Record) -> Result<(), Breach> {
@@ -425,6 +445,10 @@ impl Record {
         self.suspended || self.seen.phase() == Phase::Stopped
     }
 
+    fn saves_memory(&self) -> bool {
+        self.seen.options.as_ref().is_some_and(|options| options.save_memory)
+    }
+
     fn is_current(&self, event: &v1::Event) -> Result<(), Breach> {
         if event.generation == self.seen.generation {
             return Ok(());
@@ -442,11 +466,20 @@ impl Record {
         }
         if self.suspended && expected.phase() == Phase::Running {
             expected.set_phase(Phase::Suspended);
-            expected.set_suspension(v1::Suspension::Frozen);
+            expected.set_suspension(if self.saves_memory() {
+                Suspension::Saving
+            } else {
+                Suspension::Frozen
+            });
+        }
+        if self.saved {
+            expected.set_phase(Phase::Suspended);
+            expected.set_suspension(Suspension::Saved);
         }
         // The model does not track these.
         expected.endpoints.clone_from(&told.endpoints);
         expected.reason.clone_from(&told.reason);
+        expected.saved_on_machine.clone_from(&told.saved_on_machine);
         expected.exit_code = told.exit_code;
         expected.running_timestamp = told.running_timestamp;
         expected.restart_count = told.restart_count;
@@ -462,6 +495,7 @@ fn update(seen: &mut v1::Sandbox, event: &v1::Event) {
             "expire_time" => seen.expire_time = values.expire_time,
             "envs" => seen.envs.extend(values.envs.clone()),
             "labels" => seen.labels.clone_from(&values.labels),
+            "resources" => seen.resources = values.resources,
             "failure_policy" => seen.failure_policy = values.failure_policy,
             "recovery_timeout_seconds" => seen.recovery_timeout_seconds = values.recovery_timeout_seconds,
             _ => {}

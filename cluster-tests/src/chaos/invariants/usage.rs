@@ -64,7 +64,8 @@ impl UsageFold {
         holder.charge(&mut self.sums, event.time);
         holder.since = event.time;
         match kind {
-            E::SandboxCreated | E::SandboxClaimed => {
+            E::SandboxUpdated if !event.changed.iter().any(|field| field == "resources") => {}
+            E::SandboxCreated | E::SandboxClaimed | E::SandboxUpdated => {
                 let limits = event.sandbox.as_ref().and_then(|sandbox| sandbox.resources).unwrap_or_default();
                 holder.each = [1, limits.cpu_millis().into(), limits.memory_bytes().into(), 0];
                 holder.namespace.clone_from(&event.namespace);

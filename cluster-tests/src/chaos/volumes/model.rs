@@ -215,6 +215,11 @@ impl Model {
             EventType::VolumeDamaged => self.damage.reported(revision, id, &told.damage),
             EventType::VolumeRepaired => self.damage.repaired(revision, id, volume.head.clone(), replaced),
             EventType::VolumeResized => volume.size_bytes = told.size_bytes,
+            EventType::VolumeUpdated if event.changed == ["emptied"] => {
+                volume.pin = None;
+                self.unrefer(volume.head.take(), revision);
+                volume.steps.push((revision, Step::Based(None)));
+            }
             EventType::VolumeDeleted => {
                 volume.pin = None;
                 self.unrefer(volume.head.take(), revision);

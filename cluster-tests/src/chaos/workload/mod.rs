@@ -9,6 +9,7 @@ mod liar;
 mod missing_copies;
 mod mix;
 mod polls;
+mod sleepers;
 mod streams;
 mod tails;
 mod templates;
@@ -48,6 +49,8 @@ pub const LIES: &str = "lies";
 
 /// Clients whose sandboxes write to volumes.
 const WRITERS: usize = 3;
+/// The pool of each client that saves and resizes containers.
+const SLEEPERS: [&str; 3] = [ROOMY, TIGHT, TIGHT];
 /// The number of writes to each command, for each client of commands. Faults meet short commands as they start.
 const COMMAND_WRITES: [usize; 3] = [1, 1, 40];
 /// After the last fault, all pending outcomes are known within this time.
@@ -137,6 +140,9 @@ impl Workload {
             for index in 0..WRITERS {
                 let caller = caller(format!("v{index}"), 400 + index as u64);
                 workers.spawn(writers::work(caller, REAL, write_logs.clone()));
+            }
+            for (index, pool) in SLEEPERS.into_iter().enumerate() {
+                workers.spawn(sleepers::work(caller(format!("z{index}"), 450 + index as u64), pool));
             }
             workers.spawn(images::work(caller("images".to_owned(), 700), target.apis.clone()));
             observers.spawn(missing_copies::work(caller("unpinner".to_owned(), 501), target.apis.clone()));
