@@ -14,8 +14,8 @@ def cli(*arguments: str) -> str:
     return subprocess.check_output([os.environ["SANDKEEPER_TEST_BINARY"], *arguments], text=True)
 
 
-def eventually(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
+def eventually(condition: Callable[[], object], seconds: float = 60) -> None:
+    deadline = time.monotonic() + seconds
     while not condition():
         assert time.monotonic() < deadline, "the condition did not come true"
         time.sleep(0.05)

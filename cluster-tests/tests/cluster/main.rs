@@ -47,6 +47,7 @@ mod sandbox_files;
 mod scheduled_backups;
 mod security;
 mod simulator;
+mod steps;
 mod streams;
 mod suspend;
 mod teams;

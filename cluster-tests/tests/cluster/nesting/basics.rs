@@ -3,9 +3,9 @@
 use test_containerd::Archive;
 use test_networks::alone;
 
-use super::steps::step;
 use crate::builds::harness::{BASE, import, options, start};
 use crate::oci::rootless::Dev;
+use crate::steps::step;
 
 /// Runs all steps on an agent with these flags. The class `tested` has the OCI runtime.
 async fn check(flags: &[&str]) {
@@ -13,7 +13,7 @@ async fn check(flags: &[&str]) {
     options.agent_flags.extend(["--allow-nesting"].iter().chain(flags).map(ToString::to_string));
     let cluster = start(options).await;
     for name in ["root_manages_its_sandbox", "volumes_keep_their_owners", "volumes_keep_their_restrictions"] {
-        step(&cluster, "basics.sh", &[name]).await;
+        step(&cluster, "nesting/basics.sh", &[name]).await;
     }
 }
 
@@ -43,7 +43,7 @@ fn an_agent_without_root_allows_user_namespaces() {
             let mut dev = Dev::prepare(subordinate_ids).await;
             dev.start(&["--nodes=1", "--agents=1", "--allow-nesting"]).await;
             import(&dev.cluster, "default", &Archive::busybox().named(BASE)).await;
-            step(&dev.cluster, "basics.sh", &["only_nesting_allows_user_namespaces"]).await;
+            step(&dev.cluster, "nesting/basics.sh", &["only_nesting_allows_user_namespaces"]).await;
             dev.end().await;
         });
     }

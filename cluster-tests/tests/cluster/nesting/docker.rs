@@ -8,12 +8,12 @@ use std::process::Command;
 use cluster_tests::{Cluster, Process};
 use test_networks::alone;
 
-use super::steps::{SCRIPTS, step};
 use crate::builds::harness::{docker_root, options, pack};
 use crate::egress::world::World;
 use crate::gateway::harness::Gateways;
+use crate::steps::{SCRIPTS, step};
 
-const SCRIPT: &str = "docker.sh";
+const SCRIPT: &str = "nesting/docker.sh";
 
 #[test]
 #[ignore = "needs root, loop devices, crun, nft, iproute2, busybox, openssl, Node.js, zstd, docker-registry and debootstrap"]
@@ -29,7 +29,7 @@ fn the_installed_template_runs_docker() {
             .extend(["--allow-nesting", "--runtime-class=real-runc=runc"].map(str::to_owned));
         cluster.start_all().await;
         let gateways = Gateways::start(&cluster, 1).await;
-        let mut registry = Command::new(format!("{SCRIPTS}/registry.sh"));
+        let mut registry = Command::new(format!("{SCRIPTS}/nesting/registry.sh"));
         registry.arg(World::authority().parent().unwrap()).current_dir(cluster.folder());
         let _registry = Process::start(registry, &cluster.folder().join("registry.log"));
 

@@ -3,4 +3,3 @@
 mod basics;
 mod docker;
 mod refusals;
-mod steps;

@@ -3,14 +3,14 @@
 use cluster_tests::{Cluster, ClusterOptions};
 use test_networks::alone;
 
-use super::steps::step;
 use crate::builds::harness::{options, start};
+use crate::steps::step;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn processes_cannot_nest() {
     let cluster =
         Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..ClusterOptions::default() }).await;
-    step(&cluster, "refusals.sh", &["with_processes"]).await;
+    step(&cluster, "nesting/refusals.sh", &["with_processes"]).await;
 }
 
 #[test]
@@ -18,13 +18,13 @@ async fn processes_cannot_nest() {
 fn nesting_needs_the_flag_the_grant_and_a_network_of_its_own() {
     alone(async || {
         let mut cluster = start(options(1, 1)).await;
-        step(&cluster, "refusals.sh", &["without_the_flag"]).await;
+        step(&cluster, "nesting/refusals.sh", &["without_the_flag"]).await;
         cluster.stop_agent(0);
         cluster.agents[0]
             .flags
             .extend(["--allow-nesting", "--runtime-class=gvisor=runsc"].map(str::to_owned));
         cluster.start_agent(0);
         cluster.wait_ready().await;
-        step(&cluster, "refusals.sh", &["with_the_flag"]).await;
+        step(&cluster, "nesting/refusals.sh", &["with_the_flag"]).await;
     });
 }

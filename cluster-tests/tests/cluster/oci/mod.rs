@@ -1,7 +1,10 @@
-//! The runtime `oci`: crashes of its agent, and `dev` without root.
+//! The runtime `oci`: its options, forks and saved memory, crashes of its agent, and `dev` without root.
 
 mod crashes;
+mod forks;
+mod options;
 pub mod rootless;
+pub mod saved;
 mod shown_limits;
 
 use std::fs;

@@ -7,6 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::Cluster;
+use sandkeeper_client::v1;
 use serde_json::json;
 use test_networks::alone;
 
@@ -17,6 +18,7 @@ use crate::builds::mirror::Mirror;
 use crate::conformance::network::World;
 use crate::mcp::session::Session;
 use crate::oci::rootless::Dev;
+use crate::oci::saved;
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/code-interpreter.md");
 
@@ -35,6 +37,24 @@ fn cells_run_through_the_sdk_and_mcp() {
         Scripts::new(&cluster, &gateways)
             .within(Duration::from_mins(15))
             .pytest(&["test_interpreter.py", "test_interpreter_libraries.py"])
+            .await;
+    });
+}
+
+#[test]
+#[ignore = "needs root, loop devices, criu, crun, debootstrap and Python with the pinned packages"]
+fn an_interpreter_pauses_moves_and_forks_with_its_memory() {
+    let packages = Packages::download();
+    alone(move || async move {
+        let world = World::start();
+        let cluster = start(saved::options(1, 2)).await;
+        packages.install(&cluster, &world).await;
+        let gateways = Gateways::start(&cluster, 1).await;
+        Scripts::new(&cluster, &gateways)
+            .within(Duration::from_mins(20))
+            .env("SANDKEEPER_CA_FILE", cluster.ca_file())
+            .env("SANDKEEPER_TOKEN", cluster.create_token("scripts", v1::Role::Admin, "").await)
+            .pytest(&["test_saved_interpreter.py"])
             .await;
     });
 }

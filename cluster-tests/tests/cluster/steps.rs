@@ -1,9 +1,10 @@
-//! Runs the shell functions in `cluster-tests/nesting/`.
+//! Runs the shell functions in `cluster-tests/nesting/` and `cluster-tests/containers/`.
 
 use cluster_tests::Cluster;
 use tokio::process::Command;
 
-pub const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/nesting");
+/// The directory that the paths of scripts are relative to.
+pub const SCRIPTS: &str = env!("CARGO_MANIFEST_DIR");
 
 /// Calls a function of a script with an admin's credentials, and asserts that it succeeds. `call` has the function's name
 /// and arguments.
