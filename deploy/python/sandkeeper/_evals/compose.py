@@ -94,7 +94,8 @@ async def up(sandbox: Sandbox, spec: Spec, project: Project, cache: Cache) -> di
 def copy(source: str, target: str) -> list[str]:
     """A command like `docker compose cp` for a file or `DIR/.`, which uses the service's own programs.
 
-    Where the agent cannot filter devices, Docker 26 cannot copy to or from a container that has a read-only mount.
+    Where the agent cannot filter devices, Docker 26 cannot copy to or from a container that has a
+    read-only mount.
     """
 
     def at(place: str, script: str) -> str:
