@@ -237,6 +237,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("UpdateTemplateRequest", "keep_secret_envs")
         // These are new names, or have a meaning only within the request's namespace.
         | ("StartBuildRequest", "images" | "templates")
+        | ("SandboxOptions", "mount_images")
         | ("UploadBlobStart", "alias")
         | ("BuildRef", "build_id")
         | ("ListBuildsRequest" | "GetUsageRequest" | "ListNamespacesRequest", "page_token")
