@@ -35,7 +35,7 @@ const OF_CREATE: &[Alias] = &[
     ("idle_timeout", "idle.timeout", None),
     ("label", "labels", None),
     ("memory", "resources.memory_bytes", Some(size)),
-    ("mount_image", "options.mount_images", None),
+    ("mount_image", "options.mount_images", Some(image_mounts)),
     ("no_egress", "egress.allow", Some(no_networks)),
     ("pool", "pool_ref", None),
     ("port", "exposed_ports", None),
@@ -175,6 +175,11 @@ fn headers(node: &Node) -> Result<Node, Error> {
     };
     let rules = items(node).iter().map(|item| Ok(text(item, &item.parse(rule)?)));
     Ok(Node { line: node.line, value: Value::List(rules.collect::<Result<_, Error>>()?) })
+}
+
+fn image_mounts(node: &Node) -> Result<Node, Error> {
+    let mounts = items(node).iter().map(|item| Ok(text(item, item.text()?)));
+    Ok(Node { line: node.line, value: Value::List(mounts.collect::<Result<_, Error>>()?) })
 }
 
 /// `true` allows no network, and `false` sets nothing.

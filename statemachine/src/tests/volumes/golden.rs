@@ -112,6 +112,7 @@ fn version_5_matches_its_golden_file() {
         "run_limit",
         "on_expiry",
         "egress",
+        "resources",
     ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));
