@@ -227,7 +227,8 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // The server ignores this output field, and a cluster id belongs to no namespace.
         ("VolumeMount", "volume_id")
         | ("Egress", "allow")
-        | ("SandboxOptions", "egress_deny")
+        // The name of a mounted image is looked up like that of the sandbox's own.
+        | ("SandboxOptions", "egress_deny" | "mount_images")
         // The id is only compared with that of the named secret.
         | ("SetSecretRequest", "value" | "expected_secret_id")
         // A gateway may name any. The test checks separately that a user may not.
@@ -237,7 +238,6 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         | ("UpdateTemplateRequest", "keep_secret_envs")
         // These are new names, or have a meaning only within the request's namespace.
         | ("StartBuildRequest", "images" | "templates")
-        | ("SandboxOptions", "mount_images")
         | ("UploadBlobStart", "alias")
         | ("BuildRef", "build_id")
         | ("ListBuildsRequest" | "GetUsageRequest" | "ListNamespacesRequest", "page_token")
