@@ -70,7 +70,8 @@ impl Usage {
         self.frozen.send_replace(frozen);
     }
 
-    /// Counts each sampling interval as a use if the sandbox has averaged at least `cpu_millis` in it.
+    /// Counts the sandbox as in use until it has averaged less than `cpu_millis` between two samples. So slow samples never make
+    /// a working sandbox idle.
     pub async fn watch_cpu<T>(
         &self,
         idle_timeout: Duration,
@@ -80,13 +81,16 @@ impl Usage {
     where
         T: Future<Output = Option<Duration>>,
     {
+        let mut in_use = Some(self.enter());
         let mut last = (Instant::now(), cpu_time().await);
         loop {
             tokio::time::sleep(sample_interval(idle_timeout)).await;
             let sample = (Instant::now(), cpu_time().await);
             let used = sample.1.zip(last.1).map(|(new, old)| new.saturating_sub(old));
             if used.is_some_and(|used| used >= (sample.0 - last.0).saturating_mul(cpu_millis) / 1_000) {
-                drop(self.enter());
+                in_use.get_or_insert_with(|| self.enter());
+            } else {
+                in_use = None;
             }
             last = sample;
         }
