@@ -81,8 +81,7 @@ def test_life_cycle():
     assert 100 < seconds_left(first) <= 400
     assert process.pid in [running.pid for running in first.commands.list()]
 
-    with pytest.raises(Exception, match="template update base --disk"):
-        first.create_snapshot()
+    assert Sandbox.delete_snapshot(first.create_snapshot().snapshot_id)
     with pytest.raises(Exception, match="no disk"):
         first.pause(mode="filesystem")
 

@@ -14,6 +14,8 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_egress.py",
     "test_grants.py",
     "test_interpreter.py",
+    "test_interpreter_libraries.py",
+    "test_saved_interpreter.py",
     "test_judge0.py",
     "test_laptop.py",
     "test_previews.py",
