@@ -11,7 +11,7 @@ use crate::error::CliError;
 /// Start a stopped or exited sandbox as its next generation, with its volumes
 ///
 /// The sandbox may start on another agent, unless one of its volumes is pinned. Starting a sandbox that is already
-/// running has no effect. A virtual machine with saved memory continues from that, unless you give --cold.
+/// running has no effect. A sandbox with saved memory continues from that, unless you give --cold.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper start dev\n  sandkeeper start dev --wait\n  \
     sandkeeper start dev --wait-for-capacity\n  sandkeeper start box --cold")]
@@ -24,7 +24,7 @@ pub struct StartArgs {
     /// Queue the sandbox instead of failing when no agent has capacity
     #[arg(long)]
     wait_for_capacity: bool,
-    /// Discard a virtual machine's saved memory, and boot it with the files on its volumes
+    /// Discard the saved memory, and start the sandbox with the files on its volumes
     #[arg(long)]
     cold: bool,
     #[command(flatten)]

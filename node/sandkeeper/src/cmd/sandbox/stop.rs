@@ -18,7 +18,7 @@ use crate::output::{note, with_progress};
 ///
 /// A sandbox with a home, a disk or a named volume becomes STOPPED. It keeps its name, ID, specification and volumes,
 /// and releases its slot, CPU, memory and ports. Files outside its volumes are lost, and so is the saved memory of a
-/// suspended virtual machine. Run `sandkeeper start` to start it again.
+/// suspended sandbox. Run `sandkeeper start` to start it again.
 ///
 /// For a sandbox without volumes, this command is the same as `sandkeeper terminate`.
 #[derive(Args, Debug)]

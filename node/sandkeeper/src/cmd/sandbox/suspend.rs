@@ -18,13 +18,13 @@ use crate::output::{self, with_progress};
 /// The interval between queries while a sandbox is being saved.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Freeze running sandboxes, or save virtual machines to their volumes
+/// Freeze running sandboxes, or save them to their volumes
 ///
 /// A SUSPENDED sandbox uses no CPU time. It keeps its memory, files, slot and ports, and continues where it was when
 /// you run `sandkeeper resume`. It still expires, and it can be stopped, reset or terminated. Suspending a sandbox that
 /// is already suspended has no effect.
 ///
-/// A virtual machine with volumes is also saved to them. It then releases its slot and ports, and can be resumed on
+/// A container with --save-memory, or a virtual machine with volumes, is also saved. It then releases its slot and ports, and can be resumed on
 /// another agent. The command waits until it is saved, and exits with 1 if that fails.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper suspend dev\n  sandkeeper suspend web db\n  \
@@ -41,7 +41,7 @@ pub struct SuspendArgs {
 /// The processes continue where they were frozen, and the idle timeout starts again. Resuming a sandbox that is
 /// already running has no effect. For a STOPPED sandbox, use `sandkeeper start`.
 ///
-/// A saved virtual machine is restored on any agent with the same kind of machine. The command waits until it is
+/// A saved sandbox is restored on any agent with the same kind of machine. The command waits until it is
 /// running, and exits with 1 if that fails. `sandkeeper start --cold` boots it without its memory.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper resume dev\n  sandkeeper resume web db\n  \
@@ -49,7 +49,7 @@ pub struct SuspendArgs {
 pub struct ResumeArgs {
     #[command(flatten)]
     targets: Targets,
-    /// Queue a saved virtual machine instead of failing when no agent has capacity
+    /// Queue a saved sandbox instead of failing when no agent has capacity
     #[arg(long)]
     wait_for_capacity: bool,
     #[command(flatten)]

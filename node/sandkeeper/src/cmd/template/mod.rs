@@ -142,7 +142,7 @@ struct CreateArgs {
     /// Most warm instances to keep while claims are frequent, up to 1,000 [default: --warm-min]
     #[arg(long, value_name = "N")]
     warm_max: Option<u32>,
-    /// Boot every virtual machine of this template, instead of restoring it from a golden memory snapshot
+    /// Start every sandbox of this template, instead of restoring it from a golden memory snapshot
     #[arg(long)]
     no_memory_snapshot: bool,
     #[command(flatten)]

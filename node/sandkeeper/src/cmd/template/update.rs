@@ -39,7 +39,7 @@ pub struct UpdateArgs {
     /// Fail unless the template is still at this revision
     #[arg(long, value_name = "REVISION", conflicts_with = "build")]
     expected_revision: Option<u64>,
-    /// Boot every virtual machine of this template, instead of restoring it from a golden memory snapshot
+    /// Start every sandbox of this template, instead of restoring it from a golden memory snapshot
     #[arg(long)]
     no_memory_snapshot: bool,
     #[command(flatten)]
