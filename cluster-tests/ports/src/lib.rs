@@ -66,6 +66,11 @@ impl Ports {
         (Ipv4Addr::LOCALHOST, self.numbers[index]).into()
     }
 
+    /// Whether nothing listens on any of them.
+    pub fn are_free(&self) -> bool {
+        self.numbers.iter().copied().all(nobody_listens_at)
+    }
+
     /// `127.0.0.1:port` for each port.
     pub fn addresses(&self) -> Vec<String> {
         (0..self.numbers.len()).map(|index| self.socket(index).to_string()).collect()

@@ -175,7 +175,15 @@ impl Node {
     pub async fn kill(mut self) -> Ports {
         let runtime = self.runtime.take().unwrap();
         tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TIMEOUT)).await.unwrap();
-        self.ports.take().unwrap()
+        // A child that another test has forked holds a copy of the listener until it calls exec.
+        let ports = self.ports.take().unwrap();
+        let closed = async {
+            while !ports.are_free() {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        soon("the listener is closed", closed).await;
+        ports
     }
 }
 
