@@ -10,6 +10,7 @@ use super::harness::{Containers, Scripts};
 const RUN_ELSEWHERE: &[&str] = &[
     "test_failover.py",
     "test_console.py",
+    "test_console_jobs.py",
     "test_continuity.py",
     "test_egress.py",
     "test_grants.py",
