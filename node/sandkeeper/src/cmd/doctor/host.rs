@@ -9,6 +9,7 @@ use futures::future::join_all;
 use ipnet::Ipv4Net;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::geteuid;
+use rustix::thread::{CapabilitySet, capabilities};
 use sandkeeper_agent::host::{self, Blockage, Firewall, Remaining};
 use sandkeeper_agent::{AgentConfig, ContainerSupport, RuntimeConfig, check_containers, missing_for_qemu};
 
@@ -79,6 +80,14 @@ async fn criu(agent: Option<&AgentConfig>, is_root: bool, prober: Prober) -> Opt
         return None;
     }
     let Err(error) = prober.run(host::check_criu).await else {
+        if capabilities(None).is_ok_and(|held| !held.effective.contains(CapabilitySet::SYS_RESOURCE)) {
+            return Some(Finding::new(
+                "criu",
+                if is_needed { Status::Warning } else { Status::Note },
+                "root lacks CAP_SYS_RESOURCE here, so CRIU can save only processes that run as root",
+                "give the agent that capability, or use --save-memory only with templates whose user is root",
+            ));
+        }
         return Some(Finding::ok(
             "criu",
             "CRIU has saved and restored a process, so --allow-save-memory works",
