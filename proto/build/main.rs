@@ -48,13 +48,13 @@ const FILES: [&str; 31] = [
 /// Messages that were released with `Eq` and `Hash`, and those that they contain. prost does not derive these for a
 /// message with a map or a list of messages.
 const HASHABLE: &[&str] = &[
-    "CaseResult",
     "ConfirmRestoreResponse",
     "CopyOrder",
     "EgressPlan",
     "EgressSources",
     "ForkSandboxRequest",
     "GetJobResponse",
+    "GroupResult",
     "InterceptedHost",
     "Job",
     "JobResult",

@@ -25,3 +25,22 @@ macro_rules! hash_encoding {
 }
 
 hash_encoding!(v1::ExecOutput, v1::ExecSandboxResponse, v1::Heartbeat, v1::TunnelUp, v1::exec_output::Output);
+
+/// Points are finite too. They are optional, so the sign of a zero is encoded, and the hash must leave them out.
+macro_rules! with_points {
+    ($($message:ident: $($field:ident)*;)*) => {$(
+        impl Eq for v1::$message {}
+
+        impl Hash for v1::$message {
+            fn hash<H: Hasher>(&self, state: &mut H) {
+                $(self.$field.hash(state);)*
+            }
+        }
+    )*};
+}
+
+with_points! {
+    JobCase: stdin expected_output group checker_args;
+    CaseResult: status exit_code stdout stderr wall_time cpu_time message;
+    CaseSummary: verdict accepted total;
+}

@@ -98,6 +98,31 @@ impl v1::StartBuildRequest {
     }
 }
 
+impl v1::JobTask {
+    /// Names a field that needs cluster version 17, and an agent with the feature `job-scores`.
+    pub fn scoring_field(&self) -> Option<&'static str> {
+        let programs = || self.checker.iter().chain(&self.interactor);
+        let fields = [
+            ("comparison", self.comparison() == v1::Comparison::Icpc),
+            ("ignore_case", self.ignore_case),
+            ("groups", !self.groups.is_empty() || self.cases.iter().any(|case| !case.group.is_empty())),
+            ("input_file", !self.input_file.is_empty()),
+            ("output_file", !self.output_file.is_empty()),
+            ("points", self.cases.iter().any(|case| case.points.is_some())),
+            ("checker_args", self.cases.iter().any(|case| !case.checker_args.is_empty())),
+            ("style", programs().any(|program| program.style() > v1::CheckerStyle::Testlib)),
+            ("max_points", programs().any(|program| program.max_points.is_some())),
+            ("max_passes", programs().any(|program| program.max_passes > 0)),
+        ];
+        fields.into_iter().find_map(|(name, is_set)| is_set.then_some(name))
+    }
+
+    /// How often the command may run for one case.
+    pub fn max_passes(&self) -> u32 {
+        self.checker.iter().chain(&self.interactor).map(|program| program.max_passes).fold(1, u32::max)
+    }
+}
+
 impl v1::SandboxEnd {
     /// Continues the sentence "The command was killed because". `None` if the sandbox has not ended.
     pub fn cause(self) -> Option<&'static str> {

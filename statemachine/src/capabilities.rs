@@ -136,6 +136,8 @@ impl Capabilities {
     pub const JOB_LIMITS: &str = "job-limits";
     /// The agent runs a job's compiler and each of its cases in isolation from the others.
     pub const JOB_CASES: &str = "job-cases";
+    /// The agent scores cases, and knows the styles of checkers and the options that problem packages need.
+    pub const JOB_SCORES: &str = "job-scores";
     /// The agent fetches images from the cluster.
     pub const CLUSTER_IMAGES: &str = "cluster-images";
     /// The agent builds images.
@@ -266,8 +268,11 @@ impl Capabilities {
             _ if shape.isolation.is_some() && !has(Self::IMAGES) => Some(Missing::Isolation),
             _ if shape.secrets.is_some() && !has(Self::SECRETS) => Some(Missing::Secrets),
             _ if shape.job.is_some() && !has(Self::JOBS) => Some(Missing::Feature(Self::JOBS)),
-            _ if shape.job_needs == Some(JobNeeds::Cases) && !has(Self::JOB_CASES) => {
+            _ if shape.job_needs.is_some_and(JobNeeds::has_cases) && !has(Self::JOB_CASES) => {
                 Some(Missing::Feature(Self::JOB_CASES))
+            }
+            _ if shape.job_needs == Some(JobNeeds::Scores) && !has(Self::JOB_SCORES) => {
+                Some(Missing::Feature(Self::JOB_SCORES))
             }
             _ if shape.job_needs.is_some() && !has(Self::JOB_LIMITS) => {
                 Some(Missing::Feature(Self::JOB_LIMITS))

@@ -66,6 +66,9 @@ impl Payload {
 pub struct JobOptions {
     /// The task, without its command.
     pub task: Payload,
+    /// Set if it needs [`crate::Capabilities::JOB_SCORES`].
+    #[serde(with = "tags::JobScores")]
+    pub scores: Option<()>,
     /// The time limits of all its runs together, in nanoseconds.
     pub total_time: i64,
     /// The most [bytes](JobResult::bytes) of its result.
@@ -94,6 +97,14 @@ pub enum JobNeeds {
     Limits,
     /// See [`crate::Capabilities::JOB_CASES`].
     Cases,
+    /// Cases, and [`crate::Capabilities::JOB_SCORES`].
+    Scores,
+}
+
+impl JobNeeds {
+    pub(crate) fn has_cases(self) -> bool {
+        self != Self::Limits
+    }
 }
 
 /// What a caller stores with a job.

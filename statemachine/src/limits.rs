@@ -360,7 +360,7 @@ impl Checker {
             (class == Some("gvisor"), "is not supported with gVisor; choose the runtime class runc or qemu"),
             (spec.build.is_some(), "cannot be set for a build"),
             (
-                spec.job_needs == Some(JobNeeds::Cases),
+                spec.job_needs.is_some_and(JobNeeds::has_cases),
                 "cannot be set for a job with cases or a compiler, or for its template",
             ),
         ] {

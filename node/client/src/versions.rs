@@ -45,3 +45,5 @@ pub const KEY_ROTATION: u64 = 17;
 pub const NESTING: u64 = 17;
 /// Resizing a sandbox, and forking a container without volumes.
 pub const RESIZES_AND_COMMITS: u64 = 17;
+/// The points and groups of cases, the styles of checkers, `ignore_case`, and named input and output files.
+pub const SCORES: u64 = 17;

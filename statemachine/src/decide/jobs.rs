@@ -43,7 +43,11 @@ impl Draft {
                 let (mut create, mut input) = (one_off(sandbox, "job", time, context), Arc::clone(input));
                 create.spec.template_mut().job = Some(());
                 if let Some(options) = &input.options {
-                    let needs = options.memory.map_or(JobNeeds::Limits, |_| JobNeeds::Cases);
+                    let needs = match (options.memory, options.scores) {
+                        (None, _) => JobNeeds::Limits,
+                        (Some(_), None) => JobNeeds::Cases,
+                        (Some(_), Some(())) => JobNeeds::Scores,
+                    };
                     create.spec.template_mut().job_needs = Some(needs);
                     for memory in
                         Arc::make_mut(&mut input).options.iter_mut().flat_map(|options| &mut options.memory)
@@ -212,7 +216,7 @@ impl Draft {
 
 /// Cases run on the host's kernel, and see only the root file system of their sandbox.
 fn check_place(spec: &SharedSpec) -> Result<(), Rejection> {
-    if spec.job_needs != Some(JobNeeds::Cases) {
+    if !spec.job_needs.is_some_and(JobNeeds::has_cases) {
         return Ok(());
     }
     if spec.image.is_empty() {

@@ -144,6 +144,8 @@ pub(crate) type Resize = Tag<17, 103>;
 pub(crate) type ForkFilesOnly = Tag<17, 104>;
 /// [`crate::Fork::image`].
 pub(crate) type ForkImage = Tag<17, 105>;
+/// [`crate::JobOptions::scores`].
+pub(crate) type JobScores = Tag<17, 110>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

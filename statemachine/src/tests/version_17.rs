@@ -98,3 +98,9 @@ fn the_options_and_changes_of_containers_keep_their_bytes() {
     };
     assert_tail(&fork, &format!("ff1168 ff1169 {} 016d 00 00 00", "09".repeat(32)));
 }
+
+#[test]
+fn a_scored_job_keeps_its_bytes() {
+    assert_tail(&JobOptions { scores: Some(()), ..Default::default() }, "00 00 ff116e 00 00 00");
+    assert_eq!(encoding::encode(&JobNeeds::Scores), [2]);
+}

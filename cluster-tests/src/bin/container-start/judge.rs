@@ -110,7 +110,7 @@ fn warm() -> v1::CreateSandboxRequest {
 
 fn echo(cases: usize) -> v1::JobTask {
     let expected_output = Some(v1::JobData { content: "hello".into(), blob: None });
-    let cases = vec![v1::JobCase { stdin: None, expected_output }; cases];
+    let cases = vec![v1::JobCase { expected_output, ..Default::default() }; cases];
     v1::JobTask { command: vec!["echo".into(), "hello".into()], cases, ..Default::default() }
 }
 

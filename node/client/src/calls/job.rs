@@ -6,7 +6,7 @@ use super::access::IDEMPOTENT;
 use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::{CALLBACKS, JUDGE};
+use crate::versions::{CALLBACKS, JUDGE, SCORES};
 
 impl Client {
     /// Queues a job. The call does not wait for it to run. A large request needs [`Self::pack_job`] first.
@@ -16,6 +16,9 @@ impl Client {
     ) -> Result<v1::SubmitJobResponse, ClientError> {
         if let Some(feature) = job_feature(&request) {
             self.require_version(JUDGE, feature).await?;
+        }
+        if let Some(field) = request.task.as_ref().and_then(v1::JobTask::scoring_field) {
+            self.require_version(SCORES, field).await?;
         }
         if !request.callback_url.is_empty() {
             self.require_version(CALLBACKS, "a job with a callback").await?;

@@ -6,7 +6,7 @@ use std::num::NonZeroU32;
 use sandkeeper_client::{ClientError, FieldViolation, split_template, v1};
 use serde::Deserialize;
 
-use super::cases::{Comparison, JobCase, JobCompile, JobProgram};
+use super::cases::{CaseGroup, Comparison, JobCase, JobCompile, JobProgram};
 use super::values::{self, ByteSize, JobCommand, JobData};
 use crate::error::ApiError;
 use crate::extract::Seconds;
@@ -70,6 +70,14 @@ pub(super) struct JobRequest {
     comparison: Option<Comparison>,
     /// For `tokens`: two numbers are equal if their absolute or relative difference is at most this.
     tolerance: Option<f64>,
+    /// The comparison does not distinguish ASCII letters by their case.
+    ignore_case: Option<bool>,
+    /// Up to 256 groups of cases.
+    groups: Option<Vec<CaseGroup>>,
+    /// The name of a file in the working directory that has a case's input. Standard input is then empty.
+    input_file: Option<String>,
+    /// The name of a file there that is judged and returned as `stdout`. Standard output then goes to `stderr`.
+    output_file: Option<String>,
     /// Replaces the comparison.
     checker: Option<JobProgram>,
     /// Its standard input and output are joined to those of the command.
@@ -172,6 +180,10 @@ impl JobRequest {
             stop_on_failure: self.stop_on_failure.unwrap_or_default(),
             comparison: self.comparison.map(v1::Comparison::from).unwrap_or_default().into(),
             tolerance: self.tolerance,
+            ignore_case: self.ignore_case.unwrap_or_default(),
+            groups: self.groups.into_iter().flatten().map(Into::into).collect(),
+            input_file: self.input_file.unwrap_or_default(),
+            output_file: self.output_file.unwrap_or_default(),
             checker: program("checker", self.checker)?.map(Box::new),
             interactor: program("interactor", self.interactor)?.map(Box::new),
             ..v1::JobTask::default()

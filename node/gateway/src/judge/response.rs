@@ -25,6 +25,8 @@ pub(super) struct Job {
     /// One for each case of the request, unless the job has failed without reaching them.
     cases: Vec<CaseResult>,
     summary: Option<CaseSummary>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    groups: Vec<GroupResult>,
     create_time: Option<Time>,
     finish_time: Option<Time>,
     /// When the finished job will be deleted.
@@ -82,11 +84,15 @@ impl From<v1::Job> for Job {
             run: run.into(),
             compile: result.compile.map(|compile| (*compile).into()),
             cases: result.cases.into_iter().map(Into::into).collect(),
-            summary: result.summary.map(|summary| CaseSummary {
-                verdict: summary.verdict().into(),
-                accepted: summary.accepted,
-                total: summary.total,
-            }),
+            summary: result.summary.map(Into::into),
+            groups: result
+                .groups
+                .into_iter()
+                .map(|group| GroupResult {
+                    name: group.name,
+                    summary: group.summary.unwrap_or_default().into(),
+                })
+                .collect(),
             create_time: Time::of(job.create_time),
             finish_time: Time::of(job.finish_time),
             expire_time: Time::of(job.expire_time),
@@ -101,13 +107,21 @@ struct CaseResult {
     status: CaseStatus,
     /// The limit that was exceeded, the first difference, or a checker's comment. It may quote the expected output.
     message: String,
+    /// Present if the job has points or groups, or if its checker has awarded points.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    score: Option<f64>,
     #[serde(flatten)]
     run: JobRun,
 }
 
 impl From<v1::CaseResult> for CaseResult {
     fn from(mut case: v1::CaseResult) -> Self {
-        Self { status: case.status().into(), message: std::mem::take(&mut case.message), run: case.into() }
+        Self {
+            status: case.status().into(),
+            message: std::mem::take(&mut case.message),
+            score: case.score,
+            run: case.into(),
+        }
     }
 }
 
@@ -123,6 +137,7 @@ enum CaseStatus {
     OutputLimit,
     RuntimeError,
     Skipped,
+    PartiallyAccepted,
 }
 
 impl From<v1::CaseStatus> for CaseStatus {
@@ -134,6 +149,7 @@ impl From<v1::CaseStatus> for CaseStatus {
             v1::CaseStatus::MemoryLimit => Self::MemoryLimit,
             v1::CaseStatus::OutputLimit => Self::OutputLimit,
             v1::CaseStatus::RuntimeError => Self::RuntimeError,
+            v1::CaseStatus::PartiallyAccepted => Self::PartiallyAccepted,
             v1::CaseStatus::Skipped | v1::CaseStatus::Unspecified => Self::Skipped,
         }
     }
@@ -146,6 +162,26 @@ struct CaseSummary {
     verdict: CaseStatus,
     accepted: u32,
     total: u32,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    score: Option<f64>,
+    /// Absent if a checker may award any points for some case.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    max_score: Option<f64>,
+}
+
+impl From<v1::CaseSummary> for CaseSummary {
+    fn from(summary: v1::CaseSummary) -> Self {
+        let v1::CaseSummary { accepted, total, score, max_score, .. } = summary;
+        Self { verdict: summary.verdict().into(), accepted, total, score, max_score }
+    }
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct GroupResult {
+    name: String,
+    #[serde(flatten)]
+    summary: CaseSummary,
 }
 
 #[derive(Serialize)]

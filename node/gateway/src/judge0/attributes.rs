@@ -138,8 +138,8 @@ impl Attributes {
 
     pub(super) fn flag(&mut self, name: &'static str) -> bool {
         let parse = |text: &str| match text.to_ascii_lowercase().as_str() {
-            "true" | "1" => Ok(true),
-            "false" | "0" => Ok(false),
+            "true" | "1" | "t" | "on" => Ok(true),
+            "false" | "0" | "f" | "off" => Ok(false),
             _ => Err("must be true or false".to_owned()),
         };
         let flag = self.parse(name, parse).unwrap_or(false);

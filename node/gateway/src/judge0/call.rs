@@ -1,8 +1,11 @@
 //! Authenticates a request, and reads the parameters that the routes share.
 
+use std::collections::BTreeMap;
+
 use axum::extract::FromRequestParts;
 use axum::http::Uri;
 use axum::http::request::Parts;
+use serde_json::{Map, Value};
 
 use super::edition::Edition;
 use super::error::Error;
@@ -15,6 +18,10 @@ use crate::error::ApiError;
 use crate::gateway::Gateway;
 
 const TOKEN: &str = "X-Auth-Token";
+/// Applications for hosted Judge0 send their token in this.
+const HOSTED_TOKEN: &str = "X-RapidAPI-Key";
+/// The parameters that a body may have too.
+const OF_BODY: [&str; 3] = ["wait", "base64_encoded", "fields"];
 
 /// A request with a valid token.
 #[derive(Clone)]
@@ -24,6 +31,8 @@ pub(super) struct Call {
     pub edition: Edition,
     pub scratch: Scratch,
     uri: Uri,
+    /// The parameters from the headers and the body.
+    others: BTreeMap<&'static str, String>,
 }
 
 impl Call {
@@ -31,9 +40,18 @@ impl Call {
         &self.gateway.config().judge0
     }
 
-    /// A query parameter, unless it is empty.
+    /// Adds the parameters in a body. As in Judge0, only strings count, so JSON's `true` sets no flag.
+    pub(super) fn take_parameters(&mut self, body: &mut Map<String, Value>) {
+        for name in OF_BODY {
+            if let Some(Value::String(text)) = body.remove(name) {
+                self.others.insert(name, text);
+            }
+        }
+    }
+
+    /// A parameter, unless it is empty.
     pub(super) fn parameter(&self, name: &str) -> Option<String> {
-        parameter(&self.uri, name)
+        parameter(&self.uri, name).or_else(|| self.others.get(name).filter(|text| !text.is_empty()).cloned())
     }
 
     pub(super) fn flag(&self, name: &str) -> bool {
@@ -61,6 +79,7 @@ impl FromRequestParts<Gateway> for Call {
         let (uri, headers) = (parts.uri.clone(), &parts.headers);
         let in_query = parameter(&uri, TOKEN);
         let token = header(headers, TOKEN).or(in_query.as_deref()).or_else(|| presented_token(headers));
+        let token = token.filter(|token| !token.is_empty()).or_else(|| header(headers, HOSTED_TOKEN));
         let token = token.filter(|token| !token.is_empty()).ok_or_else(|| {
             ApiError::unauthenticated(format!(
                 "the request has no token; send a Sandkeeper token in `{TOKEN}`"
@@ -70,6 +89,7 @@ impl FromRequestParts<Gateway> for Call {
         let admission = Admission::of(&parts.extensions);
         admission.admit(claim_of(&caller.identity))?;
         let (edition, scratch) = (Edition::of(uri.path()), Scratch::new(admission));
-        Ok(Self { gateway: gateway.clone(), caller, edition, scratch, uri })
+        let others = header(headers, "tokens").map(|text| ("tokens", text.to_owned())).into_iter().collect();
+        Ok(Self { gateway: gateway.clone(), caller, edition, scratch, uri, others })
     }
 }

@@ -24,13 +24,14 @@ use crate::extract::IdempotencyKey;
 use crate::judge::wait::until_finished;
 
 pub(super) async fn one(
-    call: Call,
+    mut call: Call,
     Extension(callbacks): Extension<Arc<Callbacks>>,
     key: Result<IdempotencyKey, ApiError>,
     request: Request,
 ) -> Result<Response, Error> {
+    let given = body::read(&mut call, request).await?;
     let view = call.flag("wait").then(|| call.view()).transpose()?;
-    let job = submit(&call, &callbacks, &or_random(key?), 0, body::read(request).await?).await?;
+    let job = submit(&call, &callbacks, &or_random(key?), 0, given).await?;
     let (client, token) = (&call.caller.lasting_client(&call.gateway), job.job_id.clone());
     let Some(view) = view else {
         return Ok(call.scratch.respond(StatusCode::CREATED, json!({ "token": token }).to_string()));
@@ -48,13 +49,13 @@ pub(super) async fn one(
 }
 
 pub(super) async fn batch(
-    call: Call,
+    mut call: Call,
     Extension(callbacks): Extension<Arc<Callbacks>>,
     key: Result<IdempotencyKey, ApiError>,
     request: Request,
 ) -> Result<Response, Error> {
     let key = or_random(key?);
-    let submissions = body::read(request).await?.remove("submissions");
+    let submissions = body::read(&mut call, request).await?.remove("submissions");
     let submissions =
         if let Some(Value::Array(submissions)) = submissions { submissions } else { Vec::new() };
     let count = submissions.len();

@@ -134,6 +134,7 @@ fn read_task(data: &Attachment, attributes: &mut Attributes) -> v1::JobTask {
     let case = v1::JobCase {
         stdin: data.stdin.clone().map(inline),
         expected_output: data.expected_output.clone().map(inline),
+        ..v1::JobCase::default()
     };
     let runs = attributes.integer(RUNS) as usize;
     if runs * case.encoded_len() > body::MAX_BYTES {

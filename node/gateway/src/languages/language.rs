@@ -26,11 +26,37 @@ pub struct Language {
     pub extensions: Vec<String>,
     /// Where the commands expect the source, in the working directory.
     pub source_file: String,
+    /// The compiler takes all sources of a program, and not only its main file.
+    #[serde(default)]
+    pub compiles_all: bool,
     compile: Option<Vec<String>>,
+    check: Option<Vec<String>>,
     run: Vec<String>,
 }
 
 impl Language {
+    /// The same language for a program with these sources in place of `source_file`. The main file comes first.
+    pub fn with_sources(&self, sources: &[String]) -> Self {
+        let replace = |words: &Vec<String>, takes_all: bool| {
+            let files = if takes_all { sources } else { &sources[..sources.len().min(1)] };
+            let parts = words
+                .iter()
+                .map(|word| if *word == self.source_file { files } else { std::slice::from_ref(word) });
+            parts.flatten().cloned().collect()
+        };
+        Self {
+            compile: self.compile.as_ref().map(|words| replace(words, self.compiles_all)),
+            check: self.check.as_ref().map(|words| replace(words, true)),
+            run: replace(&self.run, false),
+            ..self.clone()
+        }
+    }
+
+    /// The command that checks the syntax of a solution in an interpreted language.
+    pub fn check_command(&self) -> Option<Vec<String>> {
+        self.check.clone()
+    }
+
     /// The compiler's command with the caller's `options`, or `None` for an interpreted language.
     pub fn compile_command(&self, options: &[String]) -> Option<Vec<String>> {
         let words = self.compile.as_ref()?;
@@ -60,6 +86,9 @@ impl Language {
         }
         if self.compile.iter().chain([&self.run]).any(|words| words.first().is_none_or(String::is_empty)) {
             return Err("run and compile must begin with a program".to_owned());
+        }
+        if self.check.as_ref().is_some_and(|words| words.is_empty() || self.compile.is_some()) {
+            return Err("check must begin with a program, and excludes compile".to_owned());
         }
         let is_misplaced =
             |word: &&String| word.contains(MEMORY) || (word.contains(OPTIONS) && *word != OPTIONS);

@@ -24,7 +24,7 @@ fn a_file_from_windows_gives_the_same_commands() {
 fn a_file_takes_over_extensions_and_ids() {
     let languages = load(&format!("{RUBY}run = ['ruby']\nextensions = ['.cc']\njudge0_ids = [52]")).unwrap();
     assert_eq!(languages.by_extension("CC").unwrap().name, "ruby");
-    assert_eq!(languages.by_extension("C").unwrap().judge0_ids, [54, 53]);
+    assert_eq!(languages.by_extension("C").unwrap().judge0_ids, [54, 53, 76, 105]);
 }
 
 #[test]

@@ -139,7 +139,8 @@ fn seconds_until(now: Timestamp, time: Timestamp) -> u64 {
 
 /// The steps of a build write to layers of their own, and the cases of a job to memory.
 fn can_have_disk(spec: &SandboxSpec) -> bool {
-    let writes_elsewhere = spec.template.build.is_some() || spec.template.job_needs == Some(JobNeeds::Cases);
+    let writes_elsewhere =
+        spec.template.build.is_some() || spec.template.job_needs.is_some_and(JobNeeds::has_cases);
     !(spec.template.image.is_empty() || spec.read_only_root || writes_elsewhere)
 }
 

@@ -9,7 +9,7 @@ use test_networks::alone;
 use super::workspace::Workspace;
 use crate::builds::harness::{BASE, options, start};
 
-async fn workspace() -> Workspace {
+pub(super) async fn workspace() -> Workspace {
     let flags = format!("--image {BASE} --languages-file languages.toml --time-limit 4m");
     let work = Workspace { cluster: start(options(1, 1)).await, flags };
     work.write("languages.toml", "[ash]\nextensions = ['sh']\nsource_file = 'a'\nrun = ['sh', 'a']");

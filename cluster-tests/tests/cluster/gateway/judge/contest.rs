@@ -34,6 +34,7 @@ fn the_installed_template_judges_a_contest() {
         assert_eq!(work.cluster.cli(&format!("run --template judge -- {privileges}")).await, "judge\n");
         work.cluster.cli("template update judge --warm-min 1").await;
         every_language_runs(&work).await;
+        old_code_and_several_files_compile(&work).await;
         habits_get_their_verdicts(&work).await;
         a_language_can_be_added(&work).await;
         compile_errors_are_shown(&work).await;
@@ -49,6 +50,34 @@ fn solution(work: &Workspace, extension: &str, behavior: &str) -> String {
     let name = format!("{behavior}.{extension}");
     work.write(&name, source.replace("BEHAVIOR", behavior));
     name
+}
+
+async fn old_code_and_several_files_compile(work: &Workspace) {
+    let files = [
+        ("c/a.c", "int shared; main() { hello(); }"),
+        ("c/b.c", "int shared; hello() { puts(\"hello\"); }"),
+        ("cpp/a.cc", "#include <cstdio>\nuint64_t requires; int main() throw(int) { puts(\"hello\"); }"),
+        ("go/a.go", "package main\nconst text = \"hello\""),
+        ("go/b.go", "package main\nimport \"fmt\"\nfunc main() { fmt.Println(text) }"),
+        ("java/p/A.java", "package p;\npublic class A { static String text = \"hello\"; }"),
+        (
+            "java/p/B.java",
+            "package p; class B { public static void main(String[] a) { System.out.println(A.text); } }",
+        ),
+        ("js/a.mjs", "console.log('hello')"),
+        ("js/main.mjs", "import './a.mjs'"),
+        ("py/a.py", "text = 'hello'"),
+        ("py/main.py", "import a; print(a.text)"),
+        ("rs/a.rs", "pub const TEXT: &str = \"hello\";"),
+        ("rs/main.rs", "mod a; fn main() { println!(\"{}\", a::TEXT); }"),
+    ];
+    for (name, source) in files {
+        work.write(name, source);
+    }
+    let ended = work.judge("c cpp go java js py rs --tests hello --cpu-time-limit 30s").await;
+    assert!(ended.stdout.ends_with("7 of 7 as expected\n"), "{ended:?}");
+    work.write("py/a.py", "print(");
+    work.expect("py --tests hello", "compile_error").await;
 }
 
 async fn every_language_runs(work: &Workspace) {

@@ -80,7 +80,11 @@ async fn submissions_with_the_same_cases_share_one_blob() {
     let cluster = start_with_store(0).await;
     let client = cluster.client();
     let data = |number: usize| v1::JobData { content: format!("{number:400}").into(), blob: None };
-    let case = |number| v1::JobCase { stdin: Some(data(number)), expected_output: Some(data(number * 2)) };
+    let case = |number| v1::JobCase {
+        stdin: Some(data(number)),
+        expected_output: Some(data(number * 2)),
+        ..Default::default()
+    };
     let pack = async |source: &str, cases: usize| {
         let files = vec![v1::JobFile { content: source.repeat(20_000).into(), ..Default::default() }];
         let task = v1::JobTask { files, cases: (0..cases).map(case).collect(), ..Default::default() };

@@ -2,6 +2,7 @@
 
 mod callbacks;
 mod client;
+mod front_ends;
 mod requests;
 mod results;
 

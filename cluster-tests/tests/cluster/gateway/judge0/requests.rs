@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use super::{BATCH, SUBMISSIONS, bash, submit, zip};
 use crate::gateway::harness::{Gateways, IMAGE, Reply};
 
-async fn start(nodes: usize) -> (Gateways, Cluster) {
+pub(super) async fn start(nodes: usize) -> (Gateways, Cluster) {
     let cluster = Cluster::start_with(ClusterOptions { nodes, agents: 0, ..ClusterOptions::default() }).await;
     cluster.cli(&format!("template create judge --image {IMAGE} -- :pause")).await;
     (Gateways::start(&cluster, 2).await, cluster)

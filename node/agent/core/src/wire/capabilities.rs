@@ -38,6 +38,8 @@ const JOB_LIMITS: &str = "job-limits";
 const CLAIM_NAMESPACE: &str = "claim-namespace";
 /// The agent runs the compilers and cases of jobs.
 const JOB_CASES: &str = "job-cases";
+/// The agent scores cases, and knows the styles of checkers.
+const JOB_SCORES: &str = "job-scores";
 /// The agent fetches images from the cluster.
 const CLUSTER_IMAGES: &str = "cluster-images";
 /// The agent builds images.
@@ -98,7 +100,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
     features.extend(features.contains(&CLUSTER_IMAGES).then_some(ALWAYS_PULL));
     if matches!(runtime, RuntimeConfig::Oci(_)) {
-        features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK, IMAGE_MOUNTS, COMMIT]);
+        features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK, IMAGE_MOUNTS, COMMIT, JOB_SCORES]);
         features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }

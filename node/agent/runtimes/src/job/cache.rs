@@ -1,5 +1,5 @@
 //! Keeps the blobs of jobs in `DATA/job-data/`, which starts empty. The shim of jobs has a cache of its own, with links to
-//! the blobs in use and the temporary files of runs.
+//! the blobs in use, the compiled checkers, and the temporary files of runs.
 
 use std::collections::HashMap;
 use std::fs::{File, Permissions};
@@ -71,6 +71,15 @@ impl Cache {
         }
     }
 
+    /// Finds or adds an entry, and marks it as used.
+    pub(super) fn entry(&self, namespace: &str, digest: &str) -> Entry {
+        let (mut entries, now) = (self.entries.lock(), Instant::now());
+        let found =
+            entries.entry((namespace.to_owned(), digest.to_owned())).or_insert((Entry::default(), now));
+        found.1 = now;
+        Arc::clone(&found.0)
+    }
+
     /// Concurrent callers share one download.
     pub(super) async fn fetch(
         self: &Arc<Self>,
@@ -78,13 +87,7 @@ impl Cache {
         namespace: &str,
         digest: &str,
     ) -> io::Result<Entry> {
-        let entry = {
-            let (mut entries, now) = (self.entries.lock(), Instant::now());
-            let found =
-                entries.entry((namespace.to_owned(), digest.to_owned())).or_insert((Entry::default(), now));
-            found.1 = now;
-            Arc::clone(&found.0)
-        };
+        let entry = self.entry(namespace, digest);
         entry.get_or_try_init(|| self.download(cluster, namespace, digest)).await?;
         Ok(entry)
     }

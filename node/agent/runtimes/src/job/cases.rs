@@ -5,28 +5,39 @@ use std::io::{self, BufReader, Read as _, Seek as _};
 use std::os::fd::AsFd as _;
 
 use futures::executor::block_on;
+use sandkeeper_agent_shim::shim::runner::protocol::FILES_BYTES;
 use sandkeeper_proto::v1::{self, CaseStatus, JobStatus};
 
+use super::compare::Rules;
 use super::cpus::Cpus;
 use super::inputs::stdin_of;
 use super::interactive::interact;
+use super::jury::{self, Jury, Ruling};
 use super::outputs::{Budget, Capture, MAX_MESSAGE, cut_text};
-use super::program::{Context, JURY_KEPT, Program, Streams};
-use super::{compare, jury, verdict};
+use super::program::{Context, Program, Streams};
+use super::scores::{self, Award, Scores};
+use super::{testlib, verdict};
 
 /// A job that fails keeps the cases that it has judged.
 pub(super) fn run(context: Context<'_>, cpus: &Cpus) -> v1::JobResult {
     let mut result = v1::JobResult { status: JobStatus::Exited.into(), ..v1::JobResult::default() };
-    if let Err(error) = fill(context, cpus, &mut result) {
+    let mut scores = Scores::new(context.task);
+    if let Err(error) = fill(context, cpus, &mut scores, &mut result) {
         (result.status, result.error) = (JobStatus::Failed.into(), error.to_string());
     }
     if !context.task.cases.is_empty() {
-        verdict::sum_up(&mut result, context.task.cases.len());
+        scores.sum_up(&mut result);
+        verdict::add_peaks(&mut result);
     }
     result
 }
 
-fn fill(context: Context<'_>, cpus: &Cpus, result: &mut v1::JobResult) -> io::Result<()> {
+fn fill<'a>(
+    context: Context<'a>,
+    cpus: &Cpus,
+    scores: &mut Scores<'a>,
+    result: &mut v1::JobResult,
+) -> io::Result<()> {
     let (task, (submission, compiled)) = (context.task, context.submission()?);
     result.compile = compiled.map(Box::new);
     if let Some(failed) = result.compile.as_mut().filter(|run| run.status() != CaseStatus::Accepted) {
@@ -44,10 +55,11 @@ fn fill(context: Context<'_>, cpus: &Cpus, result: &mut v1::JobResult) -> io::Re
         result.set_status(JobStatus::CompileError);
         return Ok(());
     }
-    let checker = context.jury("checker", task.checker.as_deref())?;
-    let mut interactor = context.jury("interactor", task.interactor.as_deref())?;
+    let checker = task.checker.as_ref().map(|spec| Jury::start(context, "checker", spec)).transpose()?;
+    let mut interactor =
+        task.interactor.as_ref().map(|spec| Jury::start(context, "interactor", spec)).transpose()?;
     if let Some(interactor) = &mut interactor {
-        interactor.run.limits.wall_time += submission.run.limits.wall_time;
+        interactor.program.run.limits.wall_time += submission.run.limits.wall_time;
     }
     let mut judge = Judge {
         context,
@@ -59,11 +71,13 @@ fn fill(context: Context<'_>, cpus: &Cpus, result: &mut v1::JobResult) -> io::Re
         has_accepted: false,
     };
     if task.cases.is_empty() {
-        let run = judge.case(&v1::JobCase { stdin: Some(stdin_of(task)), expected_output: None })?;
+        let (run, _) = judge.case(&v1::JobCase { stdin: Some(stdin_of(task)), ..v1::JobCase::default() })?;
         *result = v1::JobResult { compile: result.compile.take(), ..verdict::of_only_run(run) };
     }
     for (number, case) in (1..).zip(&task.cases) {
-        let run = judge.case(case).map_err(|error| io::Error::other(format!("case {number}: {error}")))?;
+        let judged = if scores.skips(case) { Ok((scores::skipped(), None)) } else { judge.case(case) };
+        let (mut run, award) = judged.map_err(|error| io::Error::other(format!("case {number}: {error}")))?;
+        scores.record(case, &mut run, award);
         let stops = task.stop_on_failure && run.status() != CaseStatus::Accepted;
         result.cases.push(run);
         if stops {
@@ -77,15 +91,50 @@ struct Judge<'a> {
     context: Context<'a>,
     cpus: &'a Cpus,
     submission: Program<'a>,
-    checker: Option<Program<'a>>,
-    interactor: Option<Program<'a>>,
+    checker: Option<Jury<'a>>,
+    interactor: Option<Jury<'a>>,
     budget: Budget,
     /// An earlier case was accepted, so the checker works.
     has_accepted: bool,
 }
 
 impl Judge<'_> {
-    fn case(&mut self, case: &v1::JobCase) -> io::Result<v1::CaseResult> {
+    /// The result is that of the last pass, with the highest measurements of any.
+    fn case(&mut self, case: &v1::JobCase) -> io::Result<(v1::CaseResult, Option<Award>)> {
+        let Context { task, inputs, .. } = self.context;
+        let (mut input, mut passes) = (inputs.expose(case.stdin.as_ref())?, v1::JobResult::default());
+        for pass in 0..task.max_passes() {
+            self.checker.iter_mut().chain(&mut self.interactor).for_each(|jury| jury.prepare(case, pass));
+            let budget = self.budget.0;
+            let (mut run, ruling) = self.pass(case, &input)?;
+            let v1::CaseResult { wall_time, cpu_time, peak_memory_bytes, .. } = run;
+            passes.cases.push(v1::CaseResult {
+                wall_time,
+                cpu_time,
+                peak_memory_bytes,
+                ..Default::default()
+            });
+            let Some(next) = ruling.next_input else {
+                verdict::add_peaks(&mut passes);
+                (run.wall_time, run.cpu_time) = (passes.wall_time, passes.cpu_time);
+                (run.status, run.message) = (ruling.status.into(), ruling.message);
+                run.peak_memory_bytes = passes.peak_memory_bytes;
+                self.has_accepted |= scores::passes(&run);
+                cut_text(&mut run.message, MAX_MESSAGE);
+                return Ok((run, ruling.award));
+            };
+            let size = next.metadata()?.len().min(FILES_BYTES);
+            let mut copy = inputs.cache.temporary(size)?;
+            io::copy(&mut next.take(size), &mut copy)?;
+            (input, self.budget.0) = (inputs.cache.expose(copy.path())?, budget);
+        }
+        Err(io::Error::other(format!(
+            "the validator asks for more passes than the limit of {}",
+            task.max_passes()
+        )))
+    }
+
+    fn pass(&mut self, case: &v1::JobCase, input: &File) -> io::Result<(v1::CaseResult, Ruling)> {
         let Context { task, inputs, cancelled, .. } = self.context;
         let is_checked =
             self.checker.is_some() || (case.expected_output.is_some() && self.interactor.is_none());
@@ -95,31 +144,32 @@ impl Judge<'_> {
             space => space?,
         };
         let output = space.as_ref().map(|_| inputs.cache.temporary(0)).transpose()?;
-        let (input, spool) = (inputs.expose(case.stdin.as_ref())?, output.as_ref());
+        let spool = output.as_ref();
 
         let cpu = block_on(cancelled.run_until_cancelled(self.cpus.take_if(task.pin_cpu, &inputs.namespace)));
         let cpu = cpu.ok_or_else(|| io::Error::other("the job was cancelled"))?;
         // They take turns, which is fastest on one CPU.
-        for program in self.interactor.iter_mut().chain([&mut self.submission]) {
+        for program in self.interactor.iter_mut().map(|jury| &mut jury.program).chain([&mut self.submission])
+        {
             program.run.cpu = cpu.as_ref().map(|cpu| cpu.number);
         }
-        let (mut result, files) = if let Some(interactor) = &self.interactor {
+        let ((mut result, files), ruling) = if let Some(interactor) = &self.interactor {
             let answer = inputs.expose(case.expected_output.as_ref())?;
             let jury = &[Some(input.as_fd()), None, Some(answer.as_fd())];
             // An interactor works if it gets as far as reading from the submission.
             let works = || {
                 let mut line = inputs.expose(Some(&v1::JobData { content: "\n".into(), blob: None }))?;
-                interactor.run(Streams { jury, ..Streams::reading(line.as_fd()) })?;
+                interactor.program.run(Streams { jury, ..Streams::reading(line.as_fd()) })?;
                 Ok(line.stream_position()? > 0)
             };
             interact(&self.submission, interactor, jury, spool, works)?
         } else {
-            self.submission.run(Streams { spool, ..Streams::reading(input.as_fd()) })?
+            (self.submission.run(Streams { spool, ..Streams::reading(input.as_fd()) })?, None)
         };
         drop(cpu);
+        let mut ruling = ruling.unwrap_or_else(|| Ruling::new(result.status(), result.message.clone()));
         // Only through a compiler can the submission decide whether its command exists.
-        if result.status() == CaseStatus::RuntimeError && result.exit_code.is_none() && task.compile.is_none()
-        {
+        if ruling.status == CaseStatus::RuntimeError && result.exit_code.is_none() && task.compile.is_none() {
             return Err(io::Error::other(result.message));
         }
 
@@ -129,42 +179,34 @@ impl Judge<'_> {
             io::copy(&mut file.take(self.budget.0 as u64 + 1), &mut content)?;
             result.files.extend(self.budget.keep_file(path, content));
         }
-        if let Some(output) = output.filter(|_| is_checked && result.status() == CaseStatus::Accepted) {
-            let (status, message) = self.check(case, &input, &inputs.cache.expose(output.path())?)?;
-            (result.status, result.message) = (status.into(), message);
+        if let Some(output) = output.filter(|_| is_checked && ruling.status == CaseStatus::Accepted) {
+            ruling = self.check(case, input, &inputs.cache.expose(output.path())?)?;
         }
-        self.has_accepted |= result.status() == CaseStatus::Accepted;
-        cut_text(&mut result.message, MAX_MESSAGE);
-        Ok(result)
+        Ok((result, ruling))
     }
 
-    fn check(&self, case: &v1::JobCase, input: &File, mut output: &File) -> io::Result<(CaseStatus, String)> {
+    fn check(&self, case: &v1::JobCase, input: &File, mut output: &File) -> io::Result<Ruling> {
         let Context { task, inputs, .. } = self.context;
         let Some(checker) = &self.checker else {
             let mut expected = inputs.read(&case.expected_output.clone().unwrap_or_default())?;
-            let found = compare::difference(
-                task.comparison(),
-                task.tolerance,
-                &mut expected,
-                &mut BufReader::new(output),
-            )?;
-            return Ok(
-                found.map_or((CaseStatus::Accepted, String::new()), |text| (CaseStatus::WrongAnswer, text))
-            );
+            let found = Rules::of(task, case)?.difference(&mut expected, &mut BufReader::new(output))?;
+            let status = if found.is_some() { CaseStatus::WrongAnswer } else { CaseStatus::Accepted };
+            return Ok(Ruling::new(status, found.unwrap_or_default()));
         };
         let answer = inputs.expose(case.expected_output.as_ref())?;
         let run_on = |output: &File| {
             let jury = &[input, output, &answer].map(|file| Some(file.as_fd()));
-            checker.run(Streams { jury, ..Streams::reading(output.as_fd()) }).map(|(run, _)| run)
+            checker.program.run(Streams { jury, ..Streams::reading(output.as_fd()) })
         };
         let (run, mut start) = (run_on(output)?, Vec::new());
         output.rewind()?;
-        output.take(JURY_KEPT as u64).read_to_end(&mut start)?;
-        jury::verdict("checker", &run, &start, || {
+        output.take(jury::KEPT as u64).read_to_end(&mut start)?;
+        let comment = run.0.clone();
+        checker.ruling(run, &start, || {
             let lacks_answer = answer.metadata()?.len() == 0;
             Ok(self.has_accepted
-                || (lacks_answer && jury::has_parse_error(&run))
-                || jury::has_decided(&run_on(&answer)?, &[]))
+                || (lacks_answer && testlib::has_parse_error(&comment))
+                || testlib::has_decided(&run_on(&answer)?.0, &[]))
         })
     }
 }

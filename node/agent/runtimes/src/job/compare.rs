@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead};
 
-use sandkeeper_proto::v1::Comparison;
+use sandkeeper_proto::v1::{self, Comparison};
 
 /// A longer token is compared in parts, and is never a number.
 const MAX_TOKEN: usize = 1_024;
@@ -11,29 +11,76 @@ const QUOTED: usize = 40;
 /// Keeps a difference of exactly the tolerance acceptable, although neither number is exact in binary.
 const ROUNDING: f64 = 1e-15;
 
-/// Describes the first difference, if there is one.
-pub(super) fn difference(
+/// How the output of one case is compared.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Rules {
     comparison: Comparison,
-    tolerance: Option<f64>,
-    expected: &mut dyn BufRead,
-    found: &mut dyn BufRead,
-) -> io::Result<Option<String>> {
-    match comparison {
-        Comparison::Unspecified | Comparison::Tokens => by_tokens(tolerance, expected, found),
-        Comparison::Exact | Comparison::Lines => by_lines(comparison == Comparison::Exact, expected, found),
+    ignores_case: bool,
+    /// The white space between tokens must be the same too.
+    compares_space: bool,
+    /// Two numbers are equal if they are within either tolerance.
+    absolute: Option<f64>,
+    relative: Option<f64>,
+}
+
+impl Rules {
+    pub(super) fn of(task: &v1::JobTask, case: &v1::JobCase) -> io::Result<Self> {
+        let (comparison, mut flags) = (task.comparison(), case.checker_args.iter());
+        let mut rules = Self {
+            comparison,
+            ignores_case: task.ignore_case || comparison == Comparison::Icpc,
+            compares_space: false,
+            absolute: task.tolerance,
+            relative: task.tolerance,
+        };
+        while let Some(flag) = flags.next() {
+            let mut tolerance = || {
+                let number =
+                    flags.next().and_then(|word| word.parse::<f64>().ok()).filter(|number| *number >= 0.0);
+                number
+                    .map(Some)
+                    .ok_or_else(|| io::Error::other(format!("the validator flag {flag} needs a number")))
+            };
+            match flag.as_str() {
+                "case_sensitive" => rules.ignores_case = false,
+                "space_change_sensitive" => rules.compares_space = true,
+                "float_absolute_tolerance" => rules.absolute = tolerance()?,
+                "float_relative_tolerance" => rules.relative = tolerance()?,
+                "float_tolerance" => [rules.absolute, rules.relative] = [tolerance()?; 2],
+                _ => return Err(io::Error::other(format!("the default validator has no flag {flag:?}"))),
+            }
+        }
+        Ok(rules)
+    }
+
+    /// Describes the first difference, if there is one.
+    pub(super) fn difference(
+        self,
+        expected: &mut dyn BufRead,
+        found: &mut dyn BufRead,
+    ) -> io::Result<Option<String>> {
+        match self.comparison {
+            Comparison::Unspecified | Comparison::Tokens | Comparison::Icpc => {
+                by_tokens(self, expected, found)
+            }
+            Comparison::Exact | Comparison::Lines => by_lines(self, expected, found),
+        }
+    }
+
+    /// ICPC's white space includes the vertical tab.
+    fn is_space(self, byte: u8) -> bool {
+        byte.is_ascii_whitespace() || (byte == 0x0b && self.comparison == Comparison::Icpc)
     }
 }
 
-fn by_lines(
-    is_exact: bool,
-    expected: &mut dyn BufRead,
-    found: &mut dyn BufRead,
-) -> io::Result<Option<String>> {
-    let mut line = 1_u64;
+fn by_lines(rules: Rules, expected: &mut dyn BufRead, found: &mut dyn BufRead) -> io::Result<Option<String>> {
+    let (mut line, is_exact) = (1_u64, rules.comparison == Comparison::Exact);
     loop {
         let pairs = expected.fill_buf()?.iter().zip(found.fill_buf()?);
-        let same =
-            pairs.take_while(|(a, b)| a == b).inspect(|(byte, _)| line += u64::from(**byte == b'\n')).count();
+        let same = pairs
+            .take_while(|(a, b)| a == b || (rules.ignores_case && a.eq_ignore_ascii_case(b)))
+            .inspect(|(byte, _)| line += u64::from(**byte == b'\n'))
+            .count();
         expected.consume(same);
         found.consume(same);
         if same > 0 {
@@ -51,7 +98,7 @@ fn by_lines(
 }
 
 fn by_tokens(
-    tolerance: Option<f64>,
+    rules: Rules,
     expected: &mut dyn BufRead,
     found: &mut dyn BufRead,
 ) -> io::Result<Option<String>> {
@@ -59,11 +106,13 @@ fn by_tokens(
     loop {
         let is_new = wanted.len() < MAX_TOKEN;
         number += u64::from(is_new);
-        read_token(expected, &mut wanted)?;
-        read_token(found, &mut given)?;
-        if wanted != given
-            && !(is_new && tolerance.is_some_and(|tolerance| are_close(&wanted, &given, tolerance)))
-        {
+        if is_new && rules.compares_space && !skip_same_space(rules, expected, found)? {
+            return Ok(Some(format!("the white space before token {number} differs")));
+        }
+        read_token(rules, expected, &mut wanted)?;
+        read_token(rules, found, &mut given)?;
+        let are_same = wanted == given || (rules.ignores_case && wanted.eq_ignore_ascii_case(&given));
+        if !(are_same || (is_new && are_close(&wanted, &given, rules))) {
             return Ok(Some(if is_new {
                 format!("token {number}: expected {}, found {}", quote(&wanted), quote(&given))
             } else {
@@ -76,16 +125,29 @@ fn by_tokens(
     }
 }
 
+/// Returns whether both texts continue with the same white space.
+fn skip_same_space(rules: Rules, expected: &mut dyn BufRead, found: &mut dyn BufRead) -> io::Result<bool> {
+    loop {
+        let space = |text: &[u8]| text.first().copied().filter(|byte| rules.is_space(*byte));
+        let (wanted, given) = (space(expected.fill_buf()?), space(found.fill_buf()?));
+        if wanted.is_none() || wanted != given {
+            return Ok(wanted == given);
+        }
+        expected.consume(1);
+        found.consume(1);
+    }
+}
+
 /// Replaces `token` with the next one, or with its own next part.
-fn read_token(text: &mut dyn BufRead, token: &mut Vec<u8>) -> io::Result<()> {
+fn read_token(rules: Rules, text: &mut dyn BufRead, token: &mut Vec<u8>) -> io::Result<()> {
     if token.len() < MAX_TOKEN {
-        skip(text, |byte| byte.is_ascii_whitespace())?;
+        skip(text, |byte| rules.is_space(byte))?;
     }
     token.clear();
     loop {
         let buffer = text.fill_buf()?;
         let part = &buffer[..buffer.len().min(MAX_TOKEN - token.len())];
-        let end = part.iter().position(u8::is_ascii_whitespace);
+        let end = part.iter().position(|byte| rules.is_space(*byte));
         let length = end.unwrap_or(part.len());
         token.extend_from_slice(&part[..length]);
         text.consume(length);
@@ -108,7 +170,7 @@ fn skip(text: &mut dyn BufRead, is_skipped: impl Fn(u8) -> bool) -> io::Result<O
     }
 }
 
-fn are_close(expected: &[u8], found: &[u8], tolerance: f64) -> bool {
+fn are_close(expected: &[u8], found: &[u8], rules: Rules) -> bool {
     let number = |token: &[u8]| {
         str::from_utf8(token)
             .ok()?
@@ -117,7 +179,9 @@ fn are_close(expected: &[u8], found: &[u8], tolerance: f64) -> bool {
             .filter(|number| number.is_finite() && token.len() < MAX_TOKEN)
     };
     number(expected).zip(number(found)).is_some_and(|(expected, found)| {
-        (expected - found).abs() <= (tolerance + ROUNDING) * expected.abs().max(1.0)
+        let is_within =
+            |scale: f64| move |tolerance| (expected - found).abs() <= (tolerance + ROUNDING) * scale;
+        rules.absolute.is_some_and(is_within(1.0)) || rules.relative.is_some_and(is_within(expected.abs()))
     })
 }
 
@@ -142,7 +206,8 @@ mod tests {
         found: &str,
     ) -> Option<String> {
         let mut expected = BufReader::with_capacity(2, expected.as_bytes());
-        difference(comparison, tolerance, &mut expected, &mut BufReader::with_capacity(3, found.as_bytes()))
+        Rules { comparison, absolute: tolerance, relative: tolerance, ..Rules::default() }
+            .difference(&mut expected, &mut BufReader::with_capacity(3, found.as_bytes()))
             .unwrap()
     }
 
@@ -182,6 +247,29 @@ mod tests {
     }
 
     #[test]
+    fn icpc_flags_have_their_specified_meaning() {
+        let task = v1::JobTask { comparison: Comparison::Icpc.into(), ..Default::default() };
+        let rules = |flags: &str| {
+            let checker_args = flags.split_whitespace().map(Into::into).collect();
+            Rules::of(&task, &v1::JobCase { checker_args, ..Default::default() })
+        };
+        for (flags, expected, right, wrong) in [
+            ("", "Yes 1", "YES\x0b1\n", "Yes 1.0"),
+            ("case_sensitive", "Yes", " Yes", "YES"),
+            ("space_change_sensitive float_tolerance 0", "a  1\n", "A  1.0\n", "a  1"),
+            ("float_absolute_tolerance 0.1", "100", "100.09", "101"),
+            ("float_relative_tolerance 0.1", "100 0.1", "109 0.1", "100 0.12"),
+            ("float_tolerance 1E-1", "100 0.1", "109 0.19", "111 0.1"),
+        ] {
+            let differs = |found: &str| {
+                rules(flags).unwrap().difference(&mut expected.as_bytes(), &mut found.as_bytes())
+            };
+            assert!(differs(right).unwrap().is_none() && differs(wrong).unwrap().is_some(), "{flags}");
+        }
+        assert!(rules("float_tolerance").is_err() && rules("other").is_err());
+    }
+
+    #[test]
     fn long_tokens_keep_their_boundaries() {
         let long = "7".repeat(MAX_TOKEN);
         let same = |a: &str, b: &str| {
@@ -209,7 +297,8 @@ mod tests {
                 ] {
                     let found = compare(by, None, a, b);
                     assert_eq!(found.is_none(), same, "{by:?} {text:?}");
-                    assert_eq!(found, difference(by, None, &mut a.as_bytes(), &mut b.as_bytes()).unwrap());
+                    let rules = Rules { comparison: by, ..Rules::default() };
+                    assert_eq!(found, rules.difference(&mut a.as_bytes(), &mut b.as_bytes()).unwrap());
                 }
                 assert!(compare(Comparison::Tokens, Some(1e-3), a, b).is_none() || !same_tokens, "{text:?}");
                 true

@@ -10,7 +10,7 @@ use sandkeeper_proto::v1::CaseStatus;
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
 
-use super::jury;
+use super::jury::{Jury, Ruling};
 use super::program::{Finished, Program, Streams, pipe};
 use crate::runtime::oci::{Clock, Delay};
 
@@ -22,14 +22,14 @@ const FLOOD_BYTES: u64 = 32 << 10;
 const PIPE_BYTES: i32 = 1 << 20;
 
 /// The interactor's verdict counts, unless the submission fails before the interactor rejects it. For `works`, see
-/// [`jury::verdict`].
+/// [`Jury::ruling`].
 pub(super) fn interact(
     submission: &Program<'_>,
-    interactor: &Program<'_>,
+    interactor: &Jury<'_>,
     jury: &[Option<BorrowedFd<'_>>],
     spool: Option<&NamedTempFile>,
     works: impl FnOnce() -> io::Result<bool>,
-) -> io::Result<Finished> {
+) -> io::Result<(Finished, Option<Ruling>)> {
     let (stop, most) = (&CancellationToken::new(), submission.run.limits.output.unwrap_or(u64::MAX));
     let status = |finished: &io::Result<Finished>| finished.as_ref().ok().map(|(run, _)| run.status());
     let ((questions, to_submission), (answers, to_interactor), (ending, ended)) =
@@ -41,7 +41,7 @@ pub(super) fn interact(
     let held = to_interactor.try_clone()?;
     let (of_submission, of_interactor) = (&Delay::default(), &Delay::default());
     let judge = move || {
-        let judged = interactor.run(Streams {
+        let judged = interactor.program.run(Streams {
             stdin: answers.as_fd(),
             stdout: Some(to_submission),
             jury,
@@ -49,13 +49,13 @@ pub(super) fn interact(
             clock: Clock::with_peer(of_interactor, of_submission),
             stop: Some(stop),
         });
-        if status(&judged) != Some(CaseStatus::Accepted) {
+        if !judged.as_ref().is_ok_and(|(run, _)| interactor.is_satisfied(run)) {
             stop.cancel();
         }
         drop(ending);
         let unread = drain(answers, most.saturating_add(1));
         stop.cancel();
-        io::Result::Ok((judged?.0, unread?))
+        io::Result::Ok((judged?, unread?))
     };
     std::thread::scope(|scope| {
         let judging = std::thread::Builder::new().spawn_scoped(scope, judge)?;
@@ -79,15 +79,14 @@ pub(super) fn interact(
         drain(questions, u64::MAX)?;
         let (judged, unread) =
             judging.join().map_err(|_| io::Error::other("the interactor's thread panicked"))??;
-        let (mut result, files) = submitted?;
-        if unread > most || (unread >= FLOOD_BYTES && judged.status() == CaseStatus::MemoryLimit) {
-            (result.status, result.message) =
-                (CaseStatus::OutputLimit.into(), "the output floods the interactor".to_owned());
-        } else if !failed_first {
-            let (status, message) = jury::verdict("interactor", &judged, &[], works)?;
-            (result.status, result.message) = (status.into(), message);
-        }
-        Ok((result, files))
+        let submitted = submitted?;
+        let ruling =
+            if unread > most || (unread >= FLOOD_BYTES && judged.0.status() == CaseStatus::MemoryLimit) {
+                Some(Ruling::new(CaseStatus::OutputLimit, "the output floods the interactor".to_owned()))
+            } else {
+                (!failed_first).then(|| interactor.ruling(judged, &[], works)).transpose()?
+            };
+        Ok((submitted, ruling))
     })
 }
 

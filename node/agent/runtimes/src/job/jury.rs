@@ -1,101 +1,168 @@
-//! Interprets the run of a checker or an interactor by testlib's exit codes.
-//!
-//! Interpreters also exit with 1 or 2 when a program cannot start or crashes. Only their messages tell that from a
-//! rejection. A crash fails the job, unless a program that otherwise works has crashed on the submission's output.
+//! Calls a checker or an interactor in its style, and reads its ruling. Everything here blocks.
 
-use std::io;
-use std::sync::LazyLock;
+use std::fs::File;
+use std::io::{self, Read as _};
 
-use regex::bytes::Regex;
-use sandkeeper_proto::v1::{self, CaseStatus};
+use sandkeeper_agent_shim::shim::runner::protocol::{FEEDBACK, JURY_PATHS, NEXT_PASS, Run};
+use sandkeeper_proto::v1::{self, CaseStatus, CheckerStyle};
 
-/// How much of each end of a long comment an error quotes.
-const QUOTED: usize = 400;
+use super::program::{Context, Finished, Program, tool_limits};
+use super::scores::Award;
+use super::{compiled, testlib};
 
-/// The lines with which runtimes report a crash.
-static CRASH: LazyLock<Regex> = LazyLock::new(|| {
-    any_of(&[
-        // Python
-        r#"^  File ".*", line \d+"#,
-        r"^\S+: (can't open file '|No module named )",
-        // Java
-        r#"^Exception in thread ""#,
-        r"^Error: (Could not (find or load|create the)|Unable to (access|initialize)|LinkageError|Main method)",
-        r"^Error occurred during initialization",
-        // Node.js
-        r"^    at .*:\d+:\d+\)?$",
-        // Go
-        r"^goroutine \d+ .*\]:$",
-        // Shells, and the dynamic linker
-        r"^\S+: (-c: )?(line )?\d+: .*([Ss]yntax error|unexpected EOF while|: (command )?not found|unbound variable|parameter not set)",
-        r"^\S*sh: (\d+: )?(syntax error|([Cc]an't|cannot) open |\S+: not found)",
-        r"^\S+: \S+: version .* not found \(required by ",
-    ])
-});
+/// How much of each of its streams and feedback files is kept, and the least that it may write.
+pub(super) const KEPT: usize = 64 << 10;
+const MIN_OUTPUT: u64 = 128 << 20;
+/// The exit codes of the style ICPC, and its feedback files.
+const ACCEPTS: i32 = 42;
+const REJECTS: i32 = 43;
+const TEXTS: [&str; 5] =
+    ["judgeerror.txt", "judgemessage.txt", "teammessage.txt", "score.txt", "score_multiplier.txt"];
+/// Keeps every sum finite.
+const MAX_AWARD: f64 = 1e100;
 
-/// The errors that no output can be blamed for.
-static DEFECT: LazyLock<Regex> = LazyLock::new(|| {
-    any_of(&[
-        r"^(Name|Import|ModuleNotFound|FileNotFound|Recursion|Memory|Reference)Error\b",
-        r"^Exception in thread .*(NoClassDefFoundError|FileNotFoundException|OutOfMemoryError)",
-        r"^Error: Cannot find module|: (command )?not found$",
-    ])
-});
-
-/// The errors that malformed or missing data causes.
-static PARSE_ERROR: LazyLock<Regex> = LazyLock::new(|| {
-    any_of(&[
-        r"\b(Value|Index|Key|EOF|Assertion|UnicodeDecode|JSONDecode)Error\b|\bStopIteration\b",
-        r"(NumberFormat|NoSuchElement|InputMismatch|IndexOutOfBounds|EOF)Exception\b",
-        r"^panic: (runtime error: index out of range|strconv\.|(unexpected )?EOF)",
-    ])
-});
-
-fn any_of(patterns: &[&str]) -> Regex {
-    Regex::new(&format!("(?m-u){}", patterns.join("|"))).expect("the patterns are valid")
+/// A checker or an interactor.
+pub(super) struct Jury<'a> {
+    pub(super) program: Program<'a>,
+    role: &'static str,
+    spec: &'a v1::JobProgram,
 }
 
-fn comment(run: &v1::CaseResult) -> &[u8] {
-    if run.stderr.is_empty() { &run.stdout } else { &run.stderr }
+/// The decision on one run of the submission.
+pub(super) struct Ruling {
+    pub(super) status: CaseStatus,
+    pub(super) message: String,
+    pub(super) award: Option<Award>,
+    /// The submission must run again, on this.
+    pub(super) next_input: Option<File>,
 }
 
-/// Whether a run has ended with a verdict. `output` is the start of what it has judged, which its comment may quote.
-pub(super) fn has_decided(run: &v1::CaseResult, output: &[u8]) -> bool {
-    let is_quoted = |line: &[u8]| output.windows(line.len()).any(|part| part == line);
-    let crash = CRASH.find(comment(run)).filter(|_| matches!(run.exit_code, Some(1 | 2)));
-    run.status() == CaseStatus::Accepted
-        || (rejects(run) && crash.is_none_or(|line| is_quoted(line.as_bytes())))
-}
-
-pub(super) fn has_parse_error(run: &v1::CaseResult) -> bool {
-    PARSE_ERROR.is_match(comment(run))
-}
-
-/// Wrong answer, presentation error, extra output, partial points, and unexpected end of file.
-fn rejects(run: &v1::CaseResult) -> bool {
-    run.status() == CaseStatus::RuntimeError && matches!(run.exit_code, Some(1 | 2 | 4 | 7 | 8))
-}
-
-/// Returns the verdict and the comment. After a crash, `works` tries the program without the submission's output.
-pub(super) fn verdict(
-    role: &str,
-    run: &v1::CaseResult,
-    output: &[u8],
-    works: impl FnOnce() -> io::Result<bool>,
-) -> io::Result<(CaseStatus, String)> {
-    let mut text = String::from_utf8_lossy(comment(run)).trim().to_owned();
-    if has_decided(run, output) {
-        return Ok((if rejects(run) { CaseStatus::WrongAnswer } else { CaseStatus::Accepted }, text));
+impl Ruling {
+    pub(super) fn new(status: CaseStatus, message: String) -> Self {
+        Self { status, message, award: None, next_input: None }
     }
-    if rejects(run) && !DEFECT.is_match(comment(run)) && works()? {
-        let error =
-            text.lines().rfind(|line| line.contains("Error") || line.contains("Exception")).unwrap_or(&text);
-        return Ok((CaseStatus::WrongAnswer, format!("the {role} has crashed on this output: {error}")));
+}
+
+impl<'a> Jury<'a> {
+    pub(super) fn start(
+        context: Context<'a>,
+        role: &'static str,
+        spec: &'a v1::JobProgram,
+    ) -> io::Result<Self> {
+        let limits = tool_limits(spec.time_limit, spec.memory_limit, context.task.max_output.max(MIN_OUTPUT));
+        let mut run = Run { limits, keeps_files: spec.max_passes > 1, ..Run::default() };
+        if spec.style() == CheckerStyle::Icpc {
+            run.collect =
+                TEXTS.iter().map(|name| format!("{FEEDBACK}{name}")).chain([NEXT_PASS.into()]).collect();
+        }
+        Ok(Self {
+            program: Program { runner: compiled::start(context, role, spec)?, run, kept: KEPT },
+            role,
+            spec,
+        })
     }
-    if text.len() > 2 * QUOTED {
-        let middle = text.floor_char_boundary(QUOTED)..text.floor_char_boundary(text.len() - QUOTED);
-        text.replace_range(middle, " ... ");
+
+    /// Sets up the runs for one pass of a case.
+    pub(super) fn prepare(&mut self, case: &v1::JobCase, pass: u32) {
+        let ([input, output, answer], style) = (JURY_PATHS, self.spec.style());
+        let paths = match style {
+            CheckerStyle::Unspecified | CheckerStyle::Testlib => [input, output, answer],
+            CheckerStyle::Icpc => [input, answer, FEEDBACK],
+            CheckerStyle::Cms => [input, answer, output],
+        };
+        self.program.run.command =
+            [&self.spec.command[..], &paths.map(str::to_owned), &case.checker_args].concat();
+        self.program.run.pass = (style == CheckerStyle::Icpc).then_some(pass);
     }
-    let separator = if text.is_empty() { "" } else { ": " };
-    Err(io::Error::other(format!("the {role} failed: {}{separator}{text}", run.message)))
+
+    /// Whether an interactor has ended without rejecting the submission.
+    pub(super) fn is_satisfied(&self, run: &v1::CaseResult) -> bool {
+        if self.spec.style() == CheckerStyle::Icpc {
+            exit_code(run) == Some(ACCEPTS)
+        } else {
+            exit_code(run) == Some(0) || testlib::points(run).is_some()
+        }
+    }
+
+    /// For `output` and `works`, see [`testlib::verdict`].
+    pub(super) fn ruling(
+        &self,
+        (run, files): Finished,
+        output: &[u8],
+        works: impl FnOnce() -> io::Result<bool>,
+    ) -> io::Result<Ruling> {
+        match self.spec.style() {
+            CheckerStyle::Unspecified | CheckerStyle::Testlib => {
+                if let Some(points) = exit_code(&run).and(testlib::points(&run)).and_then(number) {
+                    let ruling = Ruling::new(CaseStatus::PartiallyAccepted, text(testlib::comment(&run)));
+                    return Ok(Ruling { award: Some(self.award(points)), ..ruling });
+                }
+                testlib::verdict(self.role, &run, output, works)
+                    .map(|(status, text)| Ruling::new(status, text))
+            }
+            CheckerStyle::Cms if exit_code(&run) == Some(0) => {
+                let award = Some(Award::Share(self.score("its output", &run.stdout, 1.0)?));
+                Ok(Ruling { award, ..Ruling::new(CaseStatus::PartiallyAccepted, text(&run.stderr)) })
+            }
+            CheckerStyle::Cms => Err(testlib::failure(self.role, &run.message, text(&run.stderr))),
+            CheckerStyle::Icpc => self.read_feedback(&run, files),
+        }
+    }
+
+    fn read_feedback(&self, run: &v1::CaseResult, mut files: Vec<(String, File)>) -> io::Result<Ruling> {
+        let next_input = files.pop_if(|(path, _)| path == NEXT_PASS).map(|(_, file)| file);
+        let mut texts = TEXTS.map(|_| Vec::new());
+        for (name, content) in TEXTS.into_iter().zip(&mut texts) {
+            if let Some((_, file)) = files.iter().find(|(path, _)| path.strip_prefix(FEEDBACK) == Some(name))
+            {
+                file.take(KEPT as u64).read_to_end(content)?;
+            }
+        }
+        let [error, for_judge, for_team, points, share] = texts.each_ref().map(Vec::as_slice);
+        let comments = [for_judge, for_team, &run.stderr, &run.stdout];
+        let message = comments.into_iter().map(text).find(|text| !text.is_empty()).unwrap_or_default();
+        let cause = match exit_code(run) {
+            Some(REJECTS) => return Ok(Ruling::new(CaseStatus::WrongAnswer, message)),
+            Some(ACCEPTS) => {
+                let award = match (points, share) {
+                    ([], []) => None,
+                    (_, []) => Some(self.award(self.score("score.txt", points, MAX_AWARD)?)),
+                    _ => Some(Award::Share(self.score("score_multiplier.txt", share, 1.0)?)),
+                };
+                return Ok(Ruling { status: CaseStatus::Accepted, message, award, next_input });
+            }
+            Some(code) => format!("exited with code {code}, not {ACCEPTS} or {REJECTS}"),
+            None => run.message.clone(),
+        };
+        Err(testlib::failure(self.role, &cause, text(&[error, for_judge, &run.stderr].concat())))
+    }
+
+    fn score(&self, source: &str, content: &[u8], most: f64) -> io::Result<f64> {
+        number(content).filter(|score| *score <= most).ok_or_else(|| {
+            testlib::failure(
+                self.role,
+                &format!("{source} is not a number from 0 to {most:?}"),
+                text(content),
+            )
+        })
+    }
+
+    fn award(&self, points: f64) -> Award {
+        self.spec.max_points.map_or(Award::Points(points), |most| Award::Share(points / most))
+    }
+}
+
+/// `None`: it was killed, or has exceeded a limit.
+fn exit_code(run: &v1::CaseResult) -> Option<i32> {
+    let is_within_limits = matches!(run.status(), CaseStatus::Accepted | CaseStatus::RuntimeError);
+    run.exit_code.filter(|_| is_within_limits && run.signal.is_none())
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).trim().to_owned()
+}
+
+/// The first word, if it can be a score.
+fn number(bytes: &[u8]) -> Option<f64> {
+    text(bytes).split_whitespace().next()?.parse().ok().filter(|score| (0.0..=MAX_AWARD).contains(score))
 }

@@ -8,6 +8,7 @@ mod cache;
 mod cases;
 mod command;
 mod compare;
+mod compiled;
 mod cpus;
 mod exchange;
 mod files;
@@ -17,7 +18,9 @@ mod jury;
 mod outputs;
 mod program;
 mod record;
+mod scores;
 pub(crate) mod shim;
+mod testlib;
 mod verdict;
 
 use std::fs::{File, TryLockError};

@@ -1,12 +1,12 @@
 //! One program of a job with cases: the submission, the checker or the interactor. Everything here blocks.
 
 use std::fs::File;
-use std::io::{self, PipeReader, PipeWriter, Read as _};
+use std::io::{self, PipeReader, PipeWriter, Read as _, Seek as _};
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use rustix::fs::{Mode, fchmod};
-use sandkeeper_agent_shim::shim::runner::protocol::{JURY_PATHS, Limits, NewFile, Run};
+use sandkeeper_agent_shim::shim::runner::protocol::{Limits, NewFile, Run};
 use sandkeeper_proto::v1;
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;
@@ -19,19 +19,16 @@ use crate::runtime::oci::{Clock, Outputs, Runner, Runners};
 /// How much of each stream of a compiler is kept, and how much it may write.
 const COMPILER_KEPT: usize = 64 << 10;
 const COMPILER_OUTPUT: u64 = 16 << 20;
-/// How much of each stream of a checker or an interactor is kept, and the least that it may write.
-pub(super) const JURY_KEPT: usize = 64 << 10;
-const JURY_OUTPUT: u64 = 128 << 20;
-/// The processes and threads of all three.
+/// The processes and threads of a compiler, a checker or an interactor.
 const TOOL_PROCESSES: u64 = 512;
 /// Lets any user of a run reopen a stream, for example as `/dev/stdout`.
 const ANY_USER: Mode = Mode::from_raw_mode(0o666);
 
 pub(super) struct Program<'a> {
-    runner: Runner<'a>,
+    pub(super) runner: Runner<'a>,
     pub(super) run: Run,
     /// How much of each stream is kept.
-    kept: usize,
+    pub(super) kept: usize,
 }
 
 /// The files of one run.
@@ -39,7 +36,7 @@ pub(super) struct Streams<'a> {
     pub(super) stdin: BorrowedFd<'a>,
     /// `None`: it is captured.
     pub(super) stdout: Option<PipeWriter>,
-    /// The files of [`JURY_PATHS`]. One that is `None` is captured.
+    /// The files of `JURY_PATHS`. One that is `None` is captured.
     pub(super) jury: &'a [Option<BorrowedFd<'a>>],
     /// Gets all that is captured.
     pub(super) spool: Option<&'a NamedTempFile>,
@@ -72,34 +69,19 @@ impl<'a> Context<'a> {
         let task = self.task;
         let (runner, compiled) = self.prepare(&task.files, task.compile.as_deref())?;
         let limits = verdict::limits(task, task.run_memory_limit);
-        let run =
-            Run { command: task.command.clone(), limits, collect: task.collect.clone(), ..Run::default() };
+        let run = Run {
+            command: task.command.clone(),
+            limits,
+            collect: task.collect.clone(),
+            input_file: task.input_file.clone(),
+            output_file: task.output_file.clone(),
+            ..Run::default()
+        };
         Ok((Program { runner, run, kept: task.output_limit as usize }, compiled))
     }
 
-    pub(super) fn jury(
-        self,
-        role: &str,
-        program: Option<&v1::JobProgram>,
-    ) -> io::Result<Option<Program<'a>>> {
-        let Some(program) = program else { return Ok(None) };
-        let (runner, compiled) = self.prepare(&program.files, program.compile.as_ref())?;
-        if let Some(failed) = compiled.filter(|run| run.status() != v1::CaseStatus::Accepted) {
-            let output = [failed.stderr, failed.stdout].concat();
-            let output = String::from_utf8_lossy(&output);
-            return Err(io::Error::other(format!(
-                "the {role} does not compile: {}\n{output}",
-                failed.message
-            )));
-        }
-        let limits =
-            tool_limits(program.time_limit, program.memory_limit, self.task.max_output.max(JURY_OUTPUT));
-        let command = program.command.iter().cloned().chain(JURY_PATHS.map(str::to_owned)).collect();
-        Ok(Some(Program { runner, run: Run { command, limits, ..Run::default() }, kept: JURY_KEPT }))
-    }
-
     /// Writes the files, and runs the compiler.
-    fn prepare(
+    pub(super) fn prepare(
         self,
         files: &[v1::JobFile],
         compile: Option<&v1::JobCompile>,
@@ -108,7 +90,7 @@ impl<'a> Context<'a> {
             let content = self.inputs.expose(Some(&content_of(file)))?;
             Ok((NewFile { path: file.path.clone(), executable: file.executable }, content))
         };
-        let runner = self.runners.start(files.iter().map(open), self.cancelled)?;
+        let runner = self.runners.start(None, files.iter().map(open), self.cancelled)?;
         let Some(compile) = compile else { return Ok((runner, None)) };
         let limits = tool_limits(compile.time_limit, compile.memory_limit, COMPILER_OUTPUT);
         let run = Run { command: compile.command.clone(), limits, keeps_files: true, ..Run::default() };
@@ -118,7 +100,7 @@ impl<'a> Context<'a> {
     }
 }
 
-fn tool_limits(time: Option<prost_types::Duration>, memory: u64, output: u64) -> Limits {
+pub(super) fn tool_limits(time: Option<prost_types::Duration>, memory: u64, output: u64) -> Limits {
     Limits {
         wall_time: verdict::time(time).unwrap_or_default(),
         cpu_time: None,
@@ -157,11 +139,22 @@ impl Program<'_> {
         let spool = streams.spool.filter(|_| file.is_none()).map(NamedTempFile::as_file);
         let (mut stdout, mut stderr) = (Capture::new(kept, spool), Capture::new(self.kept, None));
         let outputs = Outputs { pipes: [(output, &mut stdout), (errors, &mut stderr)], file };
-        let (measured, collected) = self.runner.run(&run, files, outputs, streams.clock, streams.stop)?;
+        run.collect.extend((!run.output_file.is_empty()).then(|| run.output_file.clone()));
+        let (mut measured, mut collected) =
+            self.runner.run(&run, files, outputs, streams.clock, streams.stop)?;
+        // The output file is a link, and is collected only if the command has replaced it.
+        let replaced = collected.pop_if(|(path, _)| *path == run.output_file);
         if let Some(file) = file {
             // A command that runs as root may have changed the mode.
             fchmod(file, ANY_USER)?;
             io::copy(&mut file.take(kept as u64 + 1), &mut stdout)?;
+        }
+        if let Some((_, file)) = replaced {
+            let spool = streams.spool.map(NamedTempFile::as_file);
+            spool.map_or(Ok(()), |mut spool| spool.set_len(0).and_then(|()| spool.rewind()))?;
+            stdout = Capture::new(kept, spool);
+            let most = run.limits.output.map_or(u64::MAX, |bytes| bytes + 1);
+            measured.output_bytes += io::copy(&mut file.take(most), &mut stdout)?;
         }
         let mut result = verdict::of_run(&measured, &self.run.limits);
         (result.stdout, result.stdout_truncated) = stdout.finish();

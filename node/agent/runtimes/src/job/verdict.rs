@@ -98,18 +98,9 @@ pub(super) fn of_only_run(run: v1::CaseResult) -> v1::JobResult {
     }
 }
 
-/// Adds the cases that were not reached, and the summary.
-pub(super) fn sum_up(result: &mut v1::JobResult, total: usize) {
-    result
-        .cases
-        .resize(total, v1::CaseResult { status: CaseStatus::Skipped.into(), ..v1::CaseResult::default() });
+/// Gives a job the highest measurements of its cases.
+pub(super) fn add_peaks(result: &mut v1::JobResult) {
     let cases = || result.cases.iter();
-    let failed = || cases().map(v1::CaseResult::status).filter(|status| *status != CaseStatus::Accepted);
-    result.summary = Some(v1::CaseSummary {
-        verdict: failed().next().unwrap_or(CaseStatus::Accepted).into(),
-        accepted: (total - failed().count()) as u32,
-        total: total as u32,
-    });
     result.wall_time = cases().map(|case| case.wall_time).max_by_key(|wire| time(*wire)).flatten();
     result.cpu_time = cases().map(|case| case.cpu_time).max_by_key(|wire| time(*wire)).flatten();
     result.peak_memory_bytes = cases().filter_map(|case| case.peak_memory_bytes).max();

@@ -125,7 +125,7 @@ export interface Job extends JobRun {
     tag: string;
     compile: JobCase | null;
     cases: JobCase[];
-    summary: { verdict: string; accepted: number; total: number } | null;
+    summary: { verdict: string; accepted: number; total: number; score?: number; max_score?: number } | null;
     create_time: string;
     finish_time: string | null;
     expire_time: string | null;

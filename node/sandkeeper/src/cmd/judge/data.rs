@@ -6,7 +6,6 @@ use std::fs::File;
 use std::io::{BufWriter, Seek as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
-use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
@@ -14,7 +13,7 @@ use ring::digest::SHA256;
 use sandkeeper_agent::images::SavedBlob;
 use sandkeeper_client::v1;
 
-use super::layout::Test;
+use super::problem::Test;
 use super::text;
 use crate::human;
 use crate::output::note;
@@ -29,16 +28,12 @@ const MAX_TOTAL_BYTES: u64 = 8 << 30;
 const READ_BYTES: u64 = 1 << 20;
 
 /// Returns the cases, and the blobs that they refer to by digest. The same tests give the same blobs. This blocks.
-pub fn load(
-    directory: &Path,
-    tests: &[Test],
-    convert: bool,
-) -> Result<(Vec<v1::JobCase>, BTreeMap<String, SavedBlob>)> {
+pub fn load(tests: &[Test], convert: bool) -> Result<(Vec<v1::JobCase>, BTreeMap<String, SavedBlob>)> {
     let file = Arc::new(tempfile::tempfile().context("cannot create a temporary file; set TMPDIR")?);
     let mut out = BufWriter::new(&*file);
     let (mut groups, mut total, mut converted) = (Vec::<Vec<Range<u64>>>::new(), 0, false);
     for path in tests.iter().flat_map(|test| [&test.input].into_iter().chain(&test.answer)) {
-        converted |= text::copy(&directory.join(path), MAX_FILE_BYTES, convert, &mut out)?;
+        converted |= text::copy(path, MAX_FILE_BYTES, convert, &mut out)?;
         let range = total..out.stream_position()?;
         total = range.end;
         ensure!(total <= MAX_TOTAL_BYTES, "the tests exceed the limit of {}", human::bytes(MAX_TOTAL_BYTES));
@@ -76,6 +71,7 @@ pub fn load(
     let case = |test: &Test| v1::JobCase {
         stdin: data.next(),
         expected_output: test.answer.as_ref().and_then(|_| data.next()),
+        ..test.case.clone()
     };
     Ok((tests.iter().map(case).collect(), blobs))
 }

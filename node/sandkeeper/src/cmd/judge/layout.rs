@@ -6,24 +6,24 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
+use super::problem::MAX_TESTS;
+use super::tree::{MAX_ENTRIES, base_name, extension};
 use crate::output::warning;
 
-/// The most cases of a job.
-const MAX_TESTS: usize = 1000;
-/// The most directory entries that are examined.
-const MAX_ENTRIES: usize = 100_000;
 /// Kattis keeps the tests of its validators in these directories.
 const OF_VALIDATORS: [&str; 3] = ["invalid_input", "invalid_output", "valid_output"];
 /// The beginnings of names that are ignored without a warning.
 const METADATA: [&str; 5] = ["._", ".DS_Store", ".git", "__MACOSX", "README"];
 /// The extensions of files that describe tests. They cause no warning either.
 const DESCRIPTIONS: [&str; 3] = ["desc", "hint", "yaml"];
+/// The extensions that say nothing about the role of a file.
+const OF_DATA: [&str; 6] = ["txt", "dat", "json", "csv", "tsv", "xml"];
 /// The most files that the warning names.
 const MAX_NAMED: usize = 50;
 
 /// The files of a test, relative to the directory.
 #[derive(Debug)]
-pub struct Test {
+pub struct Pair {
     pub input: PathBuf,
     pub answer: Option<PathBuf>,
 }
@@ -39,7 +39,7 @@ enum Role {
 }
 
 /// Returns the tests in natural order, and warns of the other files. This blocks.
-pub fn find(directory: &Path, needs_answers: bool) -> Result<Vec<Test>> {
+pub fn find(directory: &Path, needs_answers: bool) -> Result<Vec<Pair>> {
     let context = || format!("cannot use the tests in {}", directory.display());
     let (files, mut unused) = list(directory).with_context(context)?;
     unused.extend(files.iter().cloned());
@@ -89,14 +89,40 @@ fn list(root: &Path) -> Result<(Vec<PathBuf>, BTreeSet<PathBuf>)> {
     Ok((files, skipped))
 }
 
-fn pair(files: Vec<PathBuf>, needs_answers: bool) -> Result<Vec<Test>> {
-    let mut groups = BTreeMap::<String, BTreeMap<Role, Vec<PathBuf>>>::new();
+type Groups = BTreeMap<String, BTreeMap<Role, Vec<PathBuf>>>;
+
+/// Groups files by their exact names, and those that find no partner by the words in their names.
+fn group(files: Vec<PathBuf>) -> Groups {
+    let (mut groups, mut loose) = (Groups::new(), Groups::new());
     for file in files {
         let (key, role) = classify(&file.to_string_lossy());
         groups.entry(key).or_default().entry(role).or_default().push(file);
     }
+    let sizes = |group: &BTreeMap<Role, Vec<PathBuf>>| {
+        [(Role::Input, Role::Unmarked), (Role::Answer, Role::Output)]
+            .map(|(best, other)| group.get(&best).or(group.get(&other)).map_or(0, Vec::len))
+    };
+    for file in groups.values().filter(|group| sizes(group).contains(&0)).flat_map(BTreeMap::values).flatten()
+    {
+        if let Some((key, role)) = classify_loosely(&file.to_string_lossy()) {
+            loose.entry(key).or_default().entry(role).or_default().push(file.clone());
+        }
+    }
+    loose.retain(|_, group| sizes(group) == [1, 1]);
+    let paired: BTreeSet<_> = loose.values().flat_map(BTreeMap::values).flatten().collect();
+    for group in groups.values_mut() {
+        group.retain(|_, files| {
+            files.retain(|file| !paired.contains(file));
+            !files.is_empty()
+        });
+    }
+    groups.extend(loose);
+    groups
+}
+
+fn pair(files: Vec<PathBuf>, needs_answers: bool) -> Result<Vec<Pair>> {
     let mut tests = Vec::new();
-    for (key, group) in groups {
+    for (key, group) in group(files) {
         let answer = only(group.get(&Role::Answer).or(group.get(&Role::Output)))?;
         let is_number = key.rsplit('/').next().is_some_and(|name| name.parse::<u64>().is_ok());
         let unmarked = group.get(&Role::Unmarked).filter(|_| is_number || answer.is_some());
@@ -104,7 +130,7 @@ fn pair(files: Vec<PathBuf>, needs_answers: bool) -> Result<Vec<Test>> {
             (Some(input), None) if needs_answers => {
                 bail!("{} has no answer file; add one, or pass --checker or --interactor", input.display())
             }
-            (Some(input), answer) => tests.push(Test { input, answer }),
+            (Some(input), answer) => tests.push(Pair { input, answer }),
             (None, _) => {}
         }
     }
@@ -153,6 +179,32 @@ fn classify(path: &str) -> (String, Role) {
     (parts.join("/"), role.unwrap_or(Role::Unmarked))
 }
 
+/// Like [`classify`], for names such as `test1_out.txt`, `sum.in1` and `I.1`. No key is one of that function's.
+fn classify_loosely(path: &str) -> Option<(String, Role)> {
+    let path = path.to_lowercase();
+    let is_initial = |word: &str| {
+        base_name(&path).strip_prefix(word).is_some_and(|rest| !rest.starts_with(char::is_alphabetic))
+    };
+    let marker = |word: &str| match word {
+        "stdin" => Some(Role::Input),
+        "stdout" => Some(Role::Output),
+        "i" if is_initial(word) => Some(Role::Input),
+        "o" if is_initial(word) => Some(Role::Output),
+        "exp" | "expectedoutput" => Some(Role::Answer),
+        _ => role_of(word),
+    };
+    let kind = extension(&path).trim_end_matches(char::is_numeric);
+    let stem = if OF_DATA.contains(&kind) { path.strip_suffix(kind)? } else { &path };
+    if !(kind.is_empty() || OF_DATA.contains(&kind) || marker(kind).is_some()) {
+        return None;
+    }
+    let parts = stem.split(|letter: char| !letter.is_alphanumeric());
+    let (markers, words): (Vec<_>, Vec<_>) =
+        parts.flat_map(|part| runs(part, u8::is_ascii_digit)).partition(|word| marker(word).is_some());
+    let role = markers.iter().filter_map(|word| marker(word)).min().unwrap_or(Role::Unmarked);
+    Some((format!("/{}", words.join("/")), role))
+}
+
 fn role_of(word: &str) -> Option<Role> {
     match word.to_lowercase().as_str() {
         "in" | "inp" | "input" | "inputs" => Some(Role::Input),
@@ -172,4 +224,34 @@ fn natural(name: &str) -> String {
 fn runs(text: &str, class: fn(&u8) -> bool) -> Vec<String> {
     let runs = text.as_bytes().chunk_by(|a, b| class(a) == class(b));
     runs.map(|run| String::from_utf8_lossy(run).into_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_names_of_teachers_and_archives_pair() {
+        for (input, answer) in [
+            ("input#.txt", "expected_output#.txt"),
+            ("#/input.txt", "#/expectedOutput.txt"),
+            ("inputs/#.txt", "expected_outputs/#.txt"),
+            ("test#.txt", "test#_out.txt"),
+            ("00#.dat", "00#.ans"),
+            ("I.#", "O.#"),
+            ("sum.in#", "sum.out#"),
+            ("input/#.json", "output/#.json"),
+            ("input#.csv", "output#.csv"),
+            ("#.stdin", "#.stdout"),
+        ] {
+            let expected = ["2", "10"]
+                .map(|number| [input, answer].map(|name| PathBuf::from(name.replace('#', number))));
+            let others = ["input.py", "output.py", "a.cpp", "a.out"].map(PathBuf::from);
+            let found = pair([expected.as_flattened(), &others].concat(), true).unwrap();
+            assert_eq!(
+                found.into_iter().map(|pair| [pair.input, pair.answer.unwrap()]).collect::<Vec<_>>(),
+                expected
+            );
+        }
+    }
 }

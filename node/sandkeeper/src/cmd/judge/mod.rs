@@ -1,118 +1,86 @@
 //! `sandkeeper judge`.
+//!
+//! A [`package`] or a [`directory`] of tests becomes a [`problem`], and that becomes a [`plan`] with one job for each
+//! solution. The agents compare and score.
 
 mod args;
 mod data;
+mod directory;
+mod expectation;
+mod jobs;
 mod layout;
-mod request;
+mod overview;
+mod package;
+mod plan;
+mod problem;
+mod source;
 mod text;
+mod tree;
 mod view;
 
-use std::cell::RefCell;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use anyhow::anyhow;
+use anyhow::Context as _;
 pub use args::JudgeArgs;
-use sandkeeper_client::v1::{self, JobStatus};
-use sandkeeper_client::{Client, Code};
-use tokio::time::{Instant, sleep, timeout};
+use sandkeeper_client::v1;
 
+use self::plan::{Plan, TimeLimit};
+use self::problem::DerivedTime;
 use super::blocking::blocking;
 use super::image::upload::upload;
 use crate::context::Context;
 use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{note, warning, with_progress, with_steps};
+use crate::output::{note, with_progress};
 
-/// The longest wait in one call. The progress message is this old at most.
-const CALL_DEADLINE: Duration = Duration::from_secs(5);
-/// The wait for a result fails if the cluster is unavailable for this long.
-const MAX_OUTAGE: Duration = Duration::from_mins(1);
-/// The pause after a failed call.
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// The CPU time of the solutions from which a limit is derived.
+const MEASURING_TIME: Duration = Duration::from_mins(1);
+
+/// Finished jobs, by the index of their entry.
+type Jobs = BTreeMap<usize, v1::Job>;
 
 pub async fn run(args: Box<JudgeArgs>, context: &Context) -> Result<(), CliError> {
-    let (client, namespace, sandbox) = (&context.client, context.namespace(), request::sandbox(&args));
-    let is_builtin = sandbox.template == "judge" && sandbox.template_namespace.is_empty();
-    let reading = blocking(move || {
-        let task = request::task(&args)?;
-        let tests = layout::find(&args.tests, task.checker.is_none() && task.interactor.is_none())?;
-        let (cases, blobs) = data::load(&args.tests, &tests, !args.binary)?;
-        let names: Vec<_> = tests.iter().map(|test| test.input.display().to_string()).collect();
-        Ok((v1::JobTask { cases, ..task }, names, blobs))
-    });
-    let (task, names, blobs) = with_progress("reading the tests", reading).await?;
-    Box::pin(upload(client, &namespace, "uploading the tests", blobs)).await?;
-    let mut request =
-        v1::SubmitJobRequest { namespace, sandbox: Some(sandbox), task: Some(task), ..Default::default() };
-    with_progress("uploading the sources", client.pack_job(&mut request)).await?;
-
-    // A signal during the submission takes effect after it, when the job's id is known.
-    let interrupt = Interrupt::listen()?;
-    let job = match Box::pin(client.submit_job(request)).await {
-        Err(error) if is_builtin && error.reason() == Some("TEMPLATE_NOT_FOUND") => {
-            return Err(anyhow!(
-                "{error}\nBuild it with `sandkeeper template install judge`, or name a shared one with \
-                 --template NAMESPACE/judge."
-            )
-            .into());
-        }
-        submitted => submitted?.job.unwrap_or_default(),
+    let shows_tests = args.solutions.len() == 1 && (args.problem.is_none() || context.output.is_table());
+    let mut plan = with_progress("reading the tests", blocking(move || plan::load(&args))).await?;
+    let blobs = std::mem::take(&mut plan.blobs);
+    Box::pin(upload(&context.client, &context.namespace(), "uploading the tests", blobs)).await?;
+    let (limit, mut jobs) = match plan.time {
+        TimeLimit::Fixed(limit) => (limit, Jobs::new()),
+        TimeLimit::Derived(rule) => Box::pin(derive_limit(context, &plan, rule)).await?,
     };
-    let mut job = Box::pin(finish_or_delete(job, interrupt, context)).await?;
-    if let Err(error) = Box::pin(client.load_full_result(&mut job)).await {
-        warning(&format!("the outputs are incomplete: {error}"));
+    let shown = || (0..plan.entries.len()).filter(|index| plan.entries[*index].is_shown);
+    let pending: Vec<_> = shown().filter(|index| !jobs.contains_key(index)).collect();
+    jobs.extend(Box::pin(jobs::judge(context, &plan, &pending, limit)).await?);
+    let judged: Vec<_> = shown().map(|index| (&plan.entries[index], jobs.remove(&index))).collect();
+    match &judged[..] {
+        [(_, Some(job))] if shows_tests => view::report(job, &plan.tests, context.output),
+        _ => overview::report(&judged, &plan.tests, limit, context.output),
     }
-    view::report(&job, &names, context.output)
 }
 
-/// Waits for a job, which its own limits bound. Deletes it if the wait ends early.
-async fn finish_or_delete(
-    job: v1::Job,
-    mut interrupt: Interrupt,
+/// Measures the package's correct solutions. Also returns their jobs.
+async fn derive_limit(
     context: &Context,
-) -> Result<v1::Job, CliError> {
-    let (job_id, namespace) = (job.job_id.clone(), job.namespace.clone());
-    let (client, step) = (context.client.with_deadline(CALL_DEADLINE), RefCell::default());
-    let waiting = async {
-        tokio::select! {
-            waited = timeout(context.chosen_deadline().unwrap_or(Duration::MAX), wait(&client, job, &step)) => {
-                waited.map_err(|_| anyhow!("the job did not finish within --deadline; raise it to wait longer"))?
-            }
-            signal = interrupt.received() => Err(CliError::Exit(128 + signal)),
+    plan: &Plan,
+    rule: DerivedTime,
+) -> Result<(Duration, Jobs), CliError> {
+    let correct: Vec<_> =
+        (0..plan.entries.len()).filter(|index| plan.entries[*index].expected.bounds_time()).collect();
+    let jobs = Jobs::from_iter(jobs::judge(context, plan, &correct, MEASURING_TIME).await?);
+    let times = jobs.iter().filter_map(|(index, job)| {
+        let (entry, result) = (&plan.entries[*index], job.result.as_ref()?);
+        let time = Duration::try_from(result.cpu_time?).ok()?;
+        (entry.expected.is_met(result, &plan.tests) != Some(false)).then_some((time, &entry.name))
+    });
+    let (slowest, name) = times.max().with_context(|| {
+        for (index, job) in jobs.iter().take(1) {
+            note(format!("{}: {} {}", plan.entries[*index].name, view::verdict(job), job.reason));
         }
-    };
-    let finished = with_steps(|| (step.borrow().clone(), (0, 0)), Box::pin(waiting)).await;
-    if finished.is_err() {
-        let delete = v1::DeleteJobRequest { namespace, job_id: job_id.clone(), ..Default::default() };
-        match client.delete_job(delete).await {
-            Ok(_) => note(format!("Deleted job {job_id}.")),
-            Err(error) if error.code() == Some(Code::NotFound) => {}
-            Err(error) => warning(&format!("cannot delete job {job_id}: {error}")),
-        }
-    }
-    finished
-}
-
-/// Returns the finished job. Until then, `step` describes its state.
-async fn wait(client: &Client, mut job: v1::Job, step: &RefCell<String>) -> Result<v1::Job, CliError> {
-    let mut last_response = Instant::now();
-    loop {
-        step.replace(match job.status() {
-            JobStatus::Waiting => format!("waiting for an agent: {}", job.reason),
-            JobStatus::Running => "judging".to_owned(),
-            _ => return Ok(job),
-        });
-        match client.get_job(v1::GetJobRequest { job_id: job.job_id.clone(), wait: true, read: None }).await {
-            Ok(found) => (job, last_response) = (found.job.unwrap_or_default(), Instant::now()),
-            Err(error) => match error.code() {
-                Some(Code::NotFound) => return Err(anyhow!("job {} was deleted", job.job_id).into()),
-                Some(Code::Unauthenticated | Code::PermissionDenied) => return Err(error.into()),
-                _ if last_response.elapsed() > MAX_OUTAGE => {
-                    note(format!("The cluster has been unavailable for {} s.", MAX_OUTAGE.as_secs()));
-                    return Err(error.into());
-                }
-                _ => sleep(RETRY_AFTER).await,
-            },
-        }
-    }
+        "the package has no time limit, and no accepted solution from which to derive one; pass --cpu-time-limit"
+    })?;
+    let limit = rule.of(slowest);
+    note(format!(
+        "The time limit is {limit:?}, because {name} takes {slowest:.0?}. --cpu-time-limit sets another."
+    ));
+    Ok((limit, jobs))
 }

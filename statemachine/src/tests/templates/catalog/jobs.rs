@@ -22,6 +22,7 @@ fn submit(mut sandbox: CreateSandbox, memory_mib: u64) -> Command {
     sandbox.wait = Some(60 * SECOND);
     let options = JobOptions {
         task: Payload::new(b"cases".into(), vec![digest(1)]),
+        scores: None,
         total_time: 9 * HOURS * SECOND,
         result_bytes: 100,
         memory: Some(RunMemory { command: 0, compiler: 512 * MIB, jury: 64 * MIB }),
@@ -141,4 +142,26 @@ fn version_15_matches_its_golden_file() {
     let jobs: Vec<_> = state.jobs_in(&namespace).collect();
     let blobs: Vec<_> = jobs.into_iter().rev().flat_map(Job::blobs).map(|digest| digest.0[0]).collect();
     assert_eq!(blobs, [3, 2, 1, 2]);
+}
+
+#[test]
+fn a_scored_job_avoids_agents_that_would_ignore_its_scoring() {
+    let mut world = with_store();
+    world.must(judge("a2", &ALL));
+    world.must(judge("a3", &[&ALL[..], &[Capabilities::JOB_SCORES]].concat()));
+    world.upload_blobs(&[1, 2]);
+    for _ in 0..3 {
+        let Command::Job(mut job) = submit(of_image("job", "gcc"), 0) else { panic!("no job") };
+        let JobCommand::Submit { input, .. } = &mut *job else { panic!("no submit") };
+        Arc::make_mut(input).options.as_mut().unwrap().scores = Some(());
+        world.must(Command::Job(job));
+    }
+    let has_job = |agent| {
+        world.state.agent_needs_blob(
+            &world.state.agent(&agent_id(agent)).unwrap().spec,
+            &label("default"),
+            digest(1),
+        )
+    };
+    assert!(has_job("a3") && !has_job("a2"));
 }

@@ -1,9 +1,9 @@
 //! Starts the command of a run, with its limits and without privileges.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::os::fd::{AsRawFd as _, OwnedFd};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{lchown, symlink};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Command, exit};
 
@@ -12,12 +12,13 @@ use nix::sched::{CloneFlags, CpuSet, sched_setaffinity, unshare};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::SigSet;
 use nix::unistd::{Pid, dup2_stderr, dup2_stdin, dup2_stdout, setsid};
+use rustix::fs::fstat;
 use rustix::io::{FdFlags, fcntl_dupfd_cloexec, fcntl_setfd};
 use rustix::thread::{CapabilitySet, CapabilitySets, set_capabilities};
 use sandkeeper_agent_base::boottime::BootTime;
 
 use super::filter::RunFilter;
-use super::protocol::{JURY_PATHS, Run, Setup};
+use super::protocol::{FILES_BYTES, JURY_PATHS, Run, Setup};
 use crate::shim::timers_of_sandboxes;
 
 /// The first descriptor of a checker's files. Shell scripts use the low numbers themselves.
@@ -45,7 +46,9 @@ pub(super) fn start(
     let (reader, mut writer) = io::pipe()?;
     let Fork::Parent(pid) = fork()? else {
         // The first line is the time of the start. It excludes the set-up, and any delay of the parent.
-        let _ = match redirect(&files).and_then(|open| confine(setup, filter, run, groups).map(|()| open)) {
+        let _ = match redirect(setup, run, &files)
+            .and_then(|open| confine(setup, filter, run, groups).map(|()| open))
+        {
             Ok(_open) => writeln!(writer, "{}", BootTime::now().0).and_then(|()| {
                 let error = command.exec();
                 write!(writer, "cannot start the command: {program}: {error}")
@@ -67,18 +70,28 @@ pub(super) fn start(
 }
 
 /// Returns the descriptors that must stay open.
-fn redirect(files: &[OwnedFd]) -> io::Result<Vec<OwnedFd>> {
+fn redirect(setup: &Setup, run: &Run, files: &[OwnedFd]) -> io::Result<Vec<OwnedFd>> {
     let [stdin, stdout, stderr, jury @ ..] = files else { return Err(io::ErrorKind::InvalidInput.into()) };
-    dup2_stdin(stdin)?;
-    dup2_stdout(stdout)?;
+    if run.input_file.is_empty() { dup2_stdin(stdin) } else { dup2_stdin(File::open("/dev/null")?) }?;
+    dup2_stdout(if run.output_file.is_empty() { stdout } else { stderr })?;
     dup2_stderr(stderr)?;
-    let link = |(file, path): (&OwnedFd, &str)| {
-        let inherited = fcntl_dupfd_cloexec(file, JURY_DESCRIPTOR)?;
+    let link = |(file, name): (&OwnedFd, &str)| {
+        let (inherited, path) = (fcntl_dupfd_cloexec(file, JURY_DESCRIPTOR)?, setup.working_dir.join(name));
         fcntl_setfd(&inherited, FdFlags::empty())?;
-        symlink(format!("/proc/{}/fd/{}", Pid::this(), inherited.as_raw_fd()), path)?;
+        // A submission may bring a file of that name.
+        let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        // Many programs open their input for writing too, which needs a copy.
+        if name == run.input_file && fstat(file)?.st_size as u64 <= FILES_BYTES.min(run.limits.memory / 2) {
+            io::copy(&mut File::from(file.try_clone()?), &mut File::create_new(&path)?)?;
+        } else {
+            symlink(format!("/proc/{}/fd/{}", Pid::this(), inherited.as_raw_fd()), &path)?;
+        }
+        // In a sticky directory, a user cannot follow the links of others.
+        lchown(&path, Some(setup.user.uid), Some(setup.user.gid))?;
         Ok(inherited)
     };
-    jury.iter().zip(JURY_PATHS).map(link).collect()
+    let named = [(stdin, run.input_file.as_str()), (stdout, &run.output_file)];
+    jury.iter().zip(JURY_PATHS).chain(named).filter(|(_, name)| !name.is_empty()).map(link).collect()
 }
 
 fn confine(setup: &Setup, filter: &RunFilter, run: &Run, groups: &[File]) -> io::Result<()> {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use nix::unistd::{Gid, Uid, setfsgid, setfsuid};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, openat2};
 
-use super::protocol::{FILES_BYTES, NewFile, Setup};
+use super::protocol::{FEEDBACK, FILES_BYTES, NEXT_PASS, NewFile, Setup};
 use crate::shim::StageError;
 use crate::shim::socket::{receive_any, send};
 
@@ -40,6 +40,14 @@ fn write(setup: &Setup, new: &NewFile, mut content: Vec<OwnedFd>) -> io::Result<
     io::copy(&mut File::from(content.pop().ok_or(ErrorKind::InvalidData)?), &mut file)?;
     file.set_permissions(Permissions::from_mode(if new.executable { 0o755 } else { 0o644 }))?;
     give(setup, &file)
+}
+
+/// See [`super::protocol::Run::pass`].
+pub(super) fn prepare_feedback(setup: &Setup, pass: u32) -> io::Result<()> {
+    match if pass == 0 { fs::remove_dir_all(FEEDBACK) } else { fs::remove_file(NEXT_PASS) } {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+        _ => create_directories(setup, Path::new(FEEDBACK)),
+    }
 }
 
 /// Sends those of `paths` that are regular files, and that the job's user may read.

@@ -21,7 +21,7 @@ use super::command::{self, Started};
 use super::filter::RunFilter;
 use super::protocol::{Action, FILES_BYTES, Limits, Report, Setup};
 use super::sample::Sample;
-use super::{files, root};
+use super::{files, root, saved};
 use crate::shim::children::next_ended;
 use crate::shim::socket::send;
 use crate::shim::{Outcome, StageError};
@@ -51,13 +51,30 @@ pub(super) fn run(
         unshare(CloneFlags::CLONE_NEWNS).map_err(StageError::of("cannot create a mount namespace"))?;
         root::enter(setup, keeps_files, memory).map_err(StageError::of("cannot mount the root file system"))
     };
-    let Action::Run(run) = action else {
-        enter(true, FILES_BYTES)?;
-        command::join(groups).map_err(StageError::of("cannot join the control groups"))?;
-        files::write_all(setup, socket)?;
-        return respond(Report::default());
+    let join = || command::join(groups).map_err(StageError::of("cannot join the control groups"));
+    let run = match action {
+        Action::Run(run) => run,
+        Action::Write => {
+            enter(true, FILES_BYTES)?;
+            join()?;
+            files::write_all(setup, socket)?;
+            return respond(Report::default());
+        }
+        Action::Save => {
+            saved::save(streams).map_err(StageError::of("cannot save the compiled program"))?;
+            return respond(Report::default());
+        }
+        Action::Restore => {
+            join()?;
+            saved::restore(streams).map_err(StageError::of("cannot restore the compiled program"))?;
+            return respond(Report::default());
+        }
     };
     enter(run.keeps_files, run.limits.memory)?;
+    if let Some(pass) = run.pass {
+        files::prepare_feedback(setup, pass)
+            .map_err(StageError::of("cannot create the feedback directory"))?;
+    }
     isolate(setup).map_err(StageError::of("cannot create namespaces"))?;
     let started = command::start(setup, filter, run, groups, streams)
         .map_err(StageError::of("cannot confine the command"))?;

@@ -16,6 +16,7 @@ mod init;
 pub mod protocol;
 mod root;
 mod sample;
+mod saved;
 
 use std::fs::{self, File};
 use std::io;

@@ -19,6 +19,11 @@ use crate::shim::enter::Host;
 pub const FILES_BYTES: u64 = 256 << 20;
 /// The paths at which a checker or an interactor finds the files that follow its standard streams.
 pub const JURY_PATHS: [&str; 3] = ["/dev/shm/input", "/dev/shm/output", "/dev/shm/answer"];
+/// The feedback directory of an ICPC validator, and the file in it that asks for another pass.
+pub const FEEDBACK: &str = "/tmp/feedback/";
+pub const NEXT_PASS: &str = "/tmp/feedback/nextpass.in";
+/// The most data that [`Action::Save`] saves.
+pub const SAVED_BYTES: u64 = 64 << 20;
 
 /// What all runs of a runner share.
 #[derive(Serialize, Deserialize)]
@@ -60,7 +65,11 @@ pub enum Action {
     Write,
     /// Its files are the standard streams, and optionally those of [`JURY_PATHS`]. It is killed when the agent shuts the
     /// socket down. After the report, each file to collect that exists is sent with its path.
-    Run(Run),
+    Run(Box<Run>),
+    /// Archives the runner's files into its one file. That stays empty if an archive cannot reproduce them.
+    Save,
+    /// Unpacks such an archive. It must be the first action.
+    Restore,
 }
 
 /// It is sent with its content.
@@ -81,6 +90,11 @@ pub struct Run {
     pub is_interactive: bool,
     pub cpu: Option<usize>,
     pub collect: Vec<String>,
+    /// Unless empty, these names in the working directory take the places of standard input and output.
+    pub input_file: String,
+    pub output_file: String,
+    /// If set, it gets [`FEEDBACK`]. That is empty in pass 0, and later lacks only [`NEXT_PASS`].
+    pub pass: Option<u32>,
 }
 
 /// Sizes are in bytes.

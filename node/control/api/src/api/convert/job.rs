@@ -211,7 +211,8 @@ pub(crate) fn job(job: &Job, state: &State) -> v1::Job {
 pub(crate) fn listed(found: &Job, state: &State) -> v1::Job {
     let mut wire = v1::Job { attachment: None, ..job(found, state) };
     if let Some(result) = &mut wire.result {
-        (result.stdout, result.stderr, result.files, result.cases, result.compile) = Default::default();
+        (result.stdout, result.stderr, result.files, result.cases, result.compile, result.groups) =
+            Default::default();
     }
     wire
 }

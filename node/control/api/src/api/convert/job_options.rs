@@ -13,6 +13,7 @@ use sandkeeper_statemachine::{
 };
 
 use super::Fields;
+use super::job_judging::{self, MAX_CASES, MAX_PASSES};
 use super::lifecycle::nanos_of;
 
 const SECOND: i64 = 1_000_000_000;
@@ -20,7 +21,6 @@ const MIB: u64 = 1 << 20;
 const MAX_TIME: i64 = 3_600 * SECOND;
 /// Other pinned runs wait for the CPU meanwhile.
 const MAX_PINNED_TIME: i64 = 300 * SECOND;
-const MAX_CASES: usize = 1_000;
 const MAX_FILES: usize = 1_024;
 const MAX_COLLECTED: usize = 64;
 /// An agent keeps the output of a case on its disk until it is checked.
@@ -77,7 +77,7 @@ pub(super) fn decode(fields: &mut Fields, mut task: v1::JobTask) -> JobOptions {
     }
     let time_limit = task.time_limit.as_ref().and_then(nanos_of).unwrap_or(0).clamp(0, MAX_TIME);
     check_limits(fields, &task, time_limit);
-    check_judging(fields, &task);
+    job_judging::check(fields, &task);
 
     let mut checker = Checker::new(fields);
     checker.blob("task.stdin_blob", &task.stdin, task.stdin_blob.as_ref());
@@ -101,7 +101,9 @@ pub(super) fn decode(fields: &mut Fields, mut task: v1::JobTask) -> JobOptions {
     let mut options = JobOptions::default();
     options.result_bytes =
         RESULT_BYTES + outputs + if is_isolated || !task.collect.is_empty() { DETAIL_BYTES } else { 0 };
-    options.total_time = checker.compile_time + i64::from(cases.max(1)) * case_time;
+    options.total_time =
+        checker.compile_time + i64::from(cases.max(1) * task.max_passes().min(MAX_PASSES)) * case_time;
+    options.scores = task.scoring_field().map(drop);
     options.memory = is_isolated.then_some(checker.memory);
     options.task = Payload::new(task.encode_to_vec(), checker.blobs);
     options
@@ -131,36 +133,6 @@ fn check_limits(fields: &mut Fields, task: &v1::JobTask, time_limit: i64) {
     );
     fields.require(task.run_memory_limit == 0, "task.run_memory_limit", "is reserved for the leader");
     fields.require(task.max_result_bytes == 0, "task.max_result_bytes", "is reserved for the leader");
-}
-
-/// Rejects settings that would be ignored.
-fn check_judging(fields: &mut Fields, task: &v1::JobTask) {
-    fields.require(
-        task.cases.len() <= MAX_CASES,
-        "task.cases",
-        format!("must have at most {MAX_CASES} cases"),
-    );
-    let has_stdin = !task.stdin.is_empty() || task.stdin_blob.is_some();
-    fields.require(task.cases.is_empty() || !has_stdin, "task.stdin", "cannot be combined with cases");
-    let comparing = [("task.comparison", task.comparison != 0), ("task.tolerance", task.tolerance.is_some())];
-    let programs = [("task.checker", task.checker.is_some()), ("task.interactor", task.interactor.is_some())];
-    for (field, is_set) in comparing.into_iter().chain(programs) {
-        fields.require(!is_set || !task.cases.is_empty(), field, "needs cases");
-    }
-    let has_program = programs.iter().any(|(_, is_set)| *is_set);
-    for (field, is_set) in comparing {
-        fields.require(!is_set || !has_program, field, "cannot be combined with a checker or an interactor");
-    }
-    let comparison = fields.enum_value("task.comparison", task.comparison);
-    if let Some(tolerance) = task.tolerance {
-        fields.require(
-            tolerance.is_finite() && tolerance >= 0.0,
-            "task.tolerance",
-            "must be a number of at least 0",
-        );
-        let by_tokens = !matches!(comparison, Some(v1::Comparison::Exact | v1::Comparison::Lines));
-        fields.require(by_tokens, "task.tolerance", "needs the comparison by tokens");
-    }
 }
 
 /// Checks the parts of a task, and adds up what they need.

@@ -17,6 +17,7 @@ mod fields;
 pub mod fleet;
 pub(crate) mod image;
 pub(crate) mod job;
+mod job_judging;
 mod job_options;
 pub(crate) mod lifecycle;
 pub(crate) mod list;

@@ -15,7 +15,14 @@ const ROUTES = "../sandbox";
 const LOADED_JOBS = 500;
 
 /** Other outcomes are bad. @type {Record<string, Tone>} */
-const TONES = { waiting: "warning", running: "busy", exited: "neutral", accepted: "good", skipped: "neutral" };
+const TONES = {
+    waiting: "warning",
+    running: "busy",
+    exited: "neutral",
+    accepted: "good",
+    partially_accepted: "warning",
+    skipped: "neutral",
+};
 
 /** @param {string} status */
 const statusBadge = (status) => badge(TONES[status] ?? "bad", words(status));
@@ -118,6 +125,7 @@ function detailsOf(job) {
         ["Namespace", job.namespace],
         ["Tag", job.tag],
         ["Accepted", scoreOf(job)],
+        ["Score", [job.summary?.score, job.summary?.max_score].filter((points) => points !== undefined).join(" of ")],
         ["Exit", exitOf(job)],
         ["Compile time", job.compile && seconds(job.compile.wall_time)],
         ["CPU time", seconds(job.cpu_time)],

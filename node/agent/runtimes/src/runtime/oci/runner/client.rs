@@ -75,10 +75,20 @@ impl<'a> Runner<'a> {
         Ok(socket)
     }
 
+    /// The file system must be full before their memory is, because its error names the limit.
+    fn groups_for_files(&self) -> io::Result<RunGroups> {
+        self.groups.create(&Limits { memory: 2 * FILES_BYTES, processes: 1, ..Limits::default() })
+    }
+
+    /// Performs [`Action::Save`] or [`Action::Restore`].
+    pub(crate) fn transfer(&self, action: Action, archive: File) -> io::Result<()> {
+        let groups = self.groups_for_files()?;
+        let socket = self.request(action, &groups, &[archive.into()])?;
+        response::<Report>(&socket).and_then(|_| until_closed(&socket)).map(drop)
+    }
+
     pub(super) fn write(&self, files: impl Iterator<Item = io::Result<(NewFile, File)>>) -> io::Result<()> {
-        // The file system must be full first, because its error names the limit.
-        let groups =
-            self.groups.create(&Limits { memory: 2 * FILES_BYTES, processes: 1, ..Limits::default() })?;
+        let groups = self.groups_for_files()?;
         let socket = self.request(Action::Write, &groups, &[])?;
         for file in files {
             let (file, content) = file?;
@@ -104,7 +114,7 @@ impl<'a> Runner<'a> {
         let (limits, groups) = (&run.limits, self.groups.create(&run.limits)?);
         // The command could reopen a pipe, and take the data that `poll` has announced.
         pipes.iter().try_for_each(|(pipe, _)| rustix::io::ioctl_fionbio(pipe, true))?;
-        let socket = self.request(Action::Run(run.clone()), &groups, &files)?;
+        let socket = self.request(Action::Run(run.clone().into()), &groups, &files)?;
         drop(files);
         let (began, mut checked) = (Instant::now(), Instant::now());
         let (counters, most) = (&groups.counters, limits.output.unwrap_or(u64::MAX));

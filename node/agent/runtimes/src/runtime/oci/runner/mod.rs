@@ -21,7 +21,7 @@ use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_shim::shim::cgroup::Group;
 use sandkeeper_agent_shim::shim::container::Flavor;
 use sandkeeper_agent_shim::shim::enter::Host;
-use sandkeeper_agent_shim::shim::runner::protocol::{NewFile, Setup};
+use sandkeeper_agent_shim::shim::runner::protocol::{Action, NewFile, Setup};
 use sandkeeper_agent_shim::shim::{self, supervisor};
 use sandkeeper_supervisor::program::PROGRAM;
 use serde::{Deserialize, Serialize};
@@ -61,6 +61,7 @@ pub struct RunnersSpec {
     setup: Setup,
     groups: Vec<Group>,
     bound: Vec<(PathBuf, String)>,
+    environment: Vec<u8>,
 }
 
 /// What the runners of one sandbox share.
@@ -70,6 +71,8 @@ pub(crate) struct Runners {
     groups: Parents,
     /// The files in `/etc` that the sandbox has as mounts, and their paths there.
     bound: Vec<(PathBuf, String)>,
+    /// Encodes what a compiler's result depends on, apart from its command and sources.
+    pub(crate) environment: Vec<u8>,
 }
 
 impl Containers {
@@ -141,7 +144,11 @@ impl Containers {
         let bound = bound.into_iter().map(|(source, path)| (source, path.to_owned())).collect();
         let copy = self.supervisors.current().map_err(|fault| io::Error::other(with_causes(&fault)))?;
         let (copy, data_dir) = (self.supervisors.path(&copy), self.shims.guards.data_dir.clone());
-        Ok(RunnersSpec { copy, data_dir, setup, groups: spec.groups, bound })
+        let mut shared = setup.envs.clone();
+        shared.retain(|name, _| name != "HOSTNAME" && !name.starts_with("SANDKEEPER_"));
+        let root = (&container.overlay.lower, &spec.sandbox.command, &spec.sandbox.args);
+        let environment = serde_json::to_vec(&(root, &setup.user, &setup.working_dir, shared))?;
+        Ok(RunnersSpec { copy, data_dir, setup, groups: spec.groups, bound, environment })
     }
 }
 
@@ -159,13 +166,21 @@ impl Server {
 }
 
 impl Runners {
-    pub(crate) fn new(RunnersSpec { copy, data_dir, setup, groups, bound }: RunnersSpec) -> io::Result<Self> {
-        Ok(Self { server: Server::get(&copy, data_dir)?, setup, groups: Parents::prepare(groups)?, bound })
+    pub(crate) fn new(spec: RunnersSpec) -> io::Result<Self> {
+        let RunnersSpec { copy, data_dir, setup, groups, bound, environment } = spec;
+        Ok(Self {
+            server: Server::get(&copy, data_dir)?,
+            setup,
+            groups: Parents::prepare(groups)?,
+            bound,
+            environment,
+        })
     }
 
-    /// Starts a runner that has these files. Its runs fail once `cancelled` is.
+    /// Starts a runner that has these files, on top of `saved` ones. Its runs fail once `cancelled` is.
     pub(crate) fn start<'a>(
         &'a self,
+        saved: Option<File>,
         files: impl Iterator<Item = io::Result<(NewFile, File)>>,
         cancelled: &'a CancellationToken,
     ) -> io::Result<Runner<'a>> {
@@ -174,6 +189,7 @@ impl Runners {
         self.server.client.start(&arguments, [theirs.as_fd(), null.as_fd(), null.as_fd()])?;
         drop(theirs);
         let runner = Runner::connect(socket, &self.setup, &self.groups, cancelled)?;
+        saved.map_or(Ok(()), |archive| runner.transfer(Action::Restore, archive))?;
         let bound = self.bound.iter().map(|(source, path)| {
             Ok((NewFile { path: path.clone(), executable: false }, File::open(source)?))
         });

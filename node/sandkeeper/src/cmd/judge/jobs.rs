@@ -1,0 +1,163 @@
+//! Submits a job for each solution, and waits for the results.
+
+use std::cell::{Cell, RefCell};
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use futures::{StreamExt as _, stream};
+use sandkeeper_client::v1::{self, JobStatus};
+use sandkeeper_client::{Client, Code};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::plan::Plan;
+use crate::context::Context;
+use crate::error::CliError;
+use crate::interrupt::Interrupt;
+use crate::output::{note, warning, with_steps};
+
+/// How many jobs are submitted at once.
+const PARALLEL_JOBS: usize = 8;
+/// The longest wait in one call. The progress message is this old at most.
+const CALL_DEADLINE: Duration = Duration::from_secs(5);
+/// The wait for a result fails if the cluster is unavailable for this long.
+const MAX_OUTAGE: Duration = Duration::from_mins(1);
+/// The pause after a failed call.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+
+/// Judges these entries of the plan, and returns each index with its finished job. After a signal or an error, it deletes
+/// the unfinished jobs.
+pub async fn judge(
+    context: &Context,
+    plan: &Plan,
+    indexes: &[usize],
+    cpu_time: Duration,
+) -> Result<Vec<(usize, v1::Job)>, CliError> {
+    let batch = &Batch { context, plan, cpu_time, stop: CancellationToken::new(), step: RefCell::default() };
+    let programs: Vec<_> = indexes
+        .iter()
+        .filter_map(|&index| Some((index, plan.entries[index].program.as_ref().ok()?)))
+        .collect();
+    let (mut interrupt, done, total) = (Interrupt::listen()?, Cell::new(0), programs.len());
+    let runs = stream::iter(programs)
+        .map(|(index, program)| Box::pin(async move { (index, batch.run(program).await) }));
+    let all = async {
+        let (mut runs, mut jobs, mut failure) = (runs.buffer_unordered(PARALLEL_JOBS), Vec::new(), None);
+        loop {
+            let error = tokio::select! {
+                signal = interrupt.received() => CliError::Exit(128 + signal),
+                next = runs.next() => match next {
+                    None => return failure.map_or(Ok(jobs), Err),
+                    Some((_, Err(error))) => error,
+                    Some((index, Ok(job))) => {
+                        jobs.push((index, job));
+                        done.set(jobs.len());
+                        continue;
+                    }
+                },
+            };
+            failure.get_or_insert(error);
+            batch.stop.cancel();
+        }
+    };
+    let count =
+        || if total > 1 { format!(" ({} of {total} solutions done)", done.get()) } else { String::new() };
+    with_steps(|| (batch.step.borrow().clone() + &count(), (0, 0)), Box::pin(all)).await
+}
+
+struct Batch<'a> {
+    context: &'a Context,
+    plan: &'a Plan,
+    cpu_time: Duration,
+    stop: CancellationToken,
+    /// For the progress message.
+    step: RefCell<String>,
+}
+
+impl Batch<'_> {
+    async fn run(&self, program: &v1::JobProgram) -> Result<v1::Job, CliError> {
+        let (client, sandbox) = (&self.context.client, self.plan.sandbox.clone());
+        let is_builtin = sandbox.template == "judge" && sandbox.template_namespace.is_empty();
+        let v1::JobProgram { command, files, compile, .. } = program.clone();
+        let cpu_time_limit = Some(self.cpu_time.try_into().context("invalid --cpu-time-limit")?);
+        let task = v1::JobTask {
+            command,
+            files,
+            compile: compile.map(Box::new),
+            cpu_time_limit,
+            ..self.plan.task.clone()
+        };
+        let (namespace, sandbox, task) = (self.context.namespace(), Some(sandbox), Some(task));
+        let mut request = v1::SubmitJobRequest { namespace, sandbox, task, ..Default::default() };
+        self.step.replace("uploading the sources".to_owned());
+        self.stop
+            .run_until_cancelled(Box::pin(client.pack_job(&mut request)))
+            .await
+            .ok_or(CliError::Shown)??;
+
+        // A signal during the submission takes effect after it, when the job's id is known.
+        let job = match Box::pin(client.submit_job(request)).await {
+            Err(error) if is_builtin && error.reason() == Some("TEMPLATE_NOT_FOUND") => {
+                return Err(anyhow!(
+                    "{error}\nBuild it with `sandkeeper template install judge`, or name a shared one with \
+                 --template NAMESPACE/judge."
+                )
+                .into());
+            }
+            submitted => submitted?.job.unwrap_or_default(),
+        };
+        let mut job = Box::pin(self.finish_or_delete(job)).await?;
+        if let Err(error) = Box::pin(client.load_full_result(&mut job)).await {
+            warning(&format!("the outputs are incomplete: {error}"));
+        }
+        Ok(job)
+    }
+
+    /// Waits for a job, which its own limits bound. Deletes it if the wait ends early.
+    async fn finish_or_delete(&self, job: v1::Job) -> Result<v1::Job, CliError> {
+        let (job_id, namespace) = (job.job_id.clone(), job.namespace.clone());
+        let client = self.context.client.with_deadline(CALL_DEADLINE);
+        let waiting =
+            timeout(self.context.chosen_deadline().unwrap_or(Duration::MAX), wait(&client, job, &self.step));
+        let finished = match self.stop.run_until_cancelled(Box::pin(waiting)).await {
+            Some(Ok(finished)) => finished,
+            Some(Err(_)) => {
+                Err(anyhow!("the job did not finish within --deadline; raise it to wait longer").into())
+            }
+            None => Err(CliError::Shown),
+        };
+        if finished.is_err() {
+            let delete = v1::DeleteJobRequest { namespace, job_id: job_id.clone(), ..Default::default() };
+            match client.delete_job(delete).await {
+                Ok(_) => note(format!("Deleted job {job_id}.")),
+                Err(error) if error.code() == Some(Code::NotFound) => {}
+                Err(error) => warning(&format!("cannot delete job {job_id}: {error}")),
+            }
+        }
+        finished
+    }
+}
+
+/// Returns the finished job. Until then, `step` describes its state.
+async fn wait(client: &Client, mut job: v1::Job, step: &RefCell<String>) -> Result<v1::Job, CliError> {
+    let mut last_response = Instant::now();
+    loop {
+        step.replace(match job.status() {
+            JobStatus::Waiting => format!("waiting for an agent: {}", job.reason),
+            JobStatus::Running => "judging".to_owned(),
+            _ => return Ok(job),
+        });
+        match client.get_job(v1::GetJobRequest { job_id: job.job_id.clone(), wait: true, read: None }).await {
+            Ok(found) => (job, last_response) = (found.job.unwrap_or_default(), Instant::now()),
+            Err(error) => match error.code() {
+                Some(Code::NotFound) => return Err(anyhow!("job {} was deleted", job.job_id).into()),
+                Some(Code::Unauthenticated | Code::PermissionDenied) => return Err(error.into()),
+                _ if last_response.elapsed() > MAX_OUTAGE => {
+                    note(format!("The cluster has been unavailable for {} s.", MAX_OUTAGE.as_secs()));
+                    return Err(error.into());
+                }
+                _ => sleep(RETRY_AFTER).await,
+            },
+        }
+    }
+}

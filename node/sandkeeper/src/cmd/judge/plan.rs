@@ -1,0 +1,204 @@
+//! Reads what the flags name, and builds a job for each solution. Everything here blocks.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use sandkeeper_agent::images::SavedBlob;
+use sandkeeper_client::v1;
+use sandkeeper_gateway::languages::Languages;
+
+use super::args::JudgeArgs;
+use super::expectation::{ACCEPTED, Expectation, Rule};
+use super::problem::{DerivedTime, Jury, Problem, Solution};
+use super::source::Source;
+use super::{data, directory, package};
+
+const DEFAULT_CPU_TIME: Duration = Duration::from_secs(2);
+const DEFAULT_MEMORY: u64 = 256 << 20;
+const COMPILER_MEMORY: u64 = 512 << 20;
+
+pub struct Plan {
+    /// The name of each case.
+    pub tests: Vec<String>,
+    pub blobs: BTreeMap<String, SavedBlob>,
+    pub sandbox: v1::CreateSandboxRequest,
+    /// What all jobs share.
+    pub task: v1::JobTask,
+    pub time: TimeLimit,
+    pub entries: Vec<Entry>,
+}
+
+#[derive(Clone, Copy)]
+pub enum TimeLimit {
+    Fixed(Duration),
+    Derived(DerivedTime),
+}
+
+/// One solution.
+pub struct Entry {
+    pub name: String,
+    pub expected: Expectation,
+    /// Its files and commands, or why it cannot run.
+    pub program: Result<v1::JobProgram, String>,
+    /// Otherwise it serves only to derive the time limit.
+    pub is_shown: bool,
+}
+
+pub fn load(args: &JudgeArgs) -> Result<Plan> {
+    let languages = args.languages_file.as_deref().map(Languages::with_file).transpose();
+    let languages = languages.map_err(anyhow::Error::msg)?.unwrap_or_default();
+    let given =
+        args.solutions.iter().map(|path| given(args, path, &languages)).collect::<Result<Vec<_>>>()?;
+    let scratch = tempfile::tempdir().context("cannot create a temporary directory; set TMPDIR")?;
+    let mut problem = match &args.problem {
+        Some(path) => package::read(path, scratch.path())?,
+        None => directory::read(args, &languages)?,
+    };
+    let (own, limits) = (std::mem::take(&mut problem.solutions), &args.limits);
+    let memory = limits.memory_limit.or(problem.limits.memory).unwrap_or(DEFAULT_MEMORY);
+    let builder = Builder { args, languages, problem: &problem, memory };
+    let mut entries = Vec::new();
+    for Solution { source, expected } in own {
+        let name = source.name.clone();
+        let program = match source.language(&builder.languages) {
+            Ok(_) => builder.solution(source, &[]).map_err(|error| format!("{error:#}")),
+            Err(_) => Err("its language is not supported, or is ambiguous".to_owned()),
+        };
+        entries.push(Entry { name, expected, program, is_shown: given.is_empty() });
+    }
+    for source in given {
+        let (name, expected) =
+            (source.name.clone(), Expectation::new("accepted", Some(Rule::new(ACCEPTED, ACCEPTED))));
+        let program = Ok(builder.solution(source, &args.compiler_option)?);
+        entries.push(Entry {
+            name,
+            expected: Expectation { sets_time: Some(false), ..expected },
+            program,
+            is_shown: true,
+        });
+    }
+    ensure!(
+        entries.iter().any(|entry| entry.program.is_ok()),
+        "the package has no solution in a supported language; name one, or pass --languages-file"
+    );
+    let time = match (limits.cpu_time_limit.or(problem.limits.cpu_time), problem.limits.derived_time) {
+        (None, Some(derived)) => TimeLimit::Derived(derived),
+        (fixed, _) => TimeLimit::Fixed(fixed.unwrap_or(DEFAULT_CPU_TIME)),
+    };
+    let task = builder.task()?;
+    let (cases, blobs) = data::load(&problem.tests, !args.binary)?;
+    let tests = problem.tests.into_iter().map(|test| test.name).collect();
+    Ok(Plan {
+        tests,
+        blobs,
+        sandbox: sandbox(args, memory),
+        task: v1::JobTask { cases, ..task },
+        time,
+        entries,
+    })
+}
+
+fn given(args: &JudgeArgs, path: &Path, languages: &Languages) -> Result<Source> {
+    let source =
+        Source { language: args.language.clone(), main_file: args.main_file.clone(), ..Source::read(path)? };
+    source.language(languages)?;
+    Ok(source)
+}
+
+/// Where the jobs run.
+fn sandbox(args: &JudgeArgs, memory: u64) -> v1::CreateSandboxRequest {
+    let memory_bytes = Some(i64::try_from(memory).unwrap_or(i64::MAX));
+    let resources = Some(v1::Resources { cpu_millis: None, memory_bytes });
+    let mut sandbox = v1::CreateSandboxRequest { resources, ..Default::default() };
+    if let Some(image) = &args.image {
+        sandbox.image.clone_from(image);
+        sandbox.set_network(v1::NetworkMode::None);
+    } else {
+        (sandbox.template_namespace, sandbox.template) = args.template.clone();
+    }
+    sandbox
+}
+
+/// Flags take precedence over a package's limits.
+struct Builder<'a> {
+    args: &'a JudgeArgs,
+    languages: Languages,
+    problem: &'a Problem,
+    memory: u64,
+}
+
+impl Builder<'_> {
+    /// The task without a solution, cases and a limit on CPU time.
+    fn task(&self) -> Result<v1::JobTask> {
+        let (limits, Problem { task, checker, interactor, .. }) = (&self.args.limits, self.problem);
+        Ok(v1::JobTask {
+            time_limit: limits
+                .time_limit
+                .map(TryInto::try_into)
+                .transpose()
+                .context("invalid --time-limit")?,
+            stack_limit: limits.stack_limit.unwrap_or(0),
+            process_limit: limits.process_limit.unwrap_or(0),
+            file_size_limit: limits.file_size_limit.unwrap_or(0),
+            max_output: limits.max_output.unwrap_or(task.max_output),
+            pin_cpu: !limits.no_pin_cpu,
+            stop_on_failure: self.args.stop_on_failure,
+            checker: checker.as_ref().map(|jury| self.jury(jury)).transpose()?.map(Box::new),
+            interactor: interactor.as_ref().map(|jury| self.jury(jury)).transpose()?.map(Box::new),
+            ..task.clone()
+        })
+    }
+
+    fn compile(&self, command: Vec<String>) -> v1::JobCompile {
+        let limits = &self.problem.limits;
+        // The job reserves the solution's memory anyway.
+        let default = if self.args.problem.is_some() { self.memory.max(COMPILER_MEMORY) } else { 0 };
+        v1::JobCompile {
+            command,
+            memory_limit: self.args.limits.compile_memory_limit.or(limits.compile_memory).unwrap_or(default),
+            time_limit: limits.compile_time.and_then(|time| time.try_into().ok()),
+        }
+    }
+
+    fn solution(&self, source: Source, options: &[String]) -> Result<v1::JobProgram> {
+        let (language, all) = (source.language(&self.languages)?, &self.problem.included);
+        let is_own = |other: &&Source| {
+            other.language.is_some() && other.language(&self.languages).ok() == Some(language)
+        };
+        let included = all.iter().find(is_own).or_else(|| all.iter().find(|other| other.language.is_none()));
+        let (files, language) = source.arrange(language, included)?;
+        let compile = language.compile_command(options);
+        ensure!(
+            compile.is_some() || options.is_empty(),
+            "{} has no compiler; remove --compiler-option",
+            language.name
+        );
+        Ok(v1::JobProgram {
+            command: language.run_command(self.memory, &[]),
+            compile: compile.or_else(|| language.check_command()).map(|command| self.compile(command)),
+            files,
+            ..Default::default()
+        })
+    }
+
+    fn jury(&self, Jury { source, program }: &Jury) -> Result<v1::JobProgram> {
+        let of_package = Some(program.memory_limit).filter(|bytes| *bytes > 0);
+        let memory_limit = self.args.limits.checker_memory_limit.or(of_package).unwrap_or(DEFAULT_MEMORY);
+        let (files, compile, command) = if source.is_directory && (source.has("build") || source.has("run")) {
+            // Archives often lose the permission to execute.
+            let files = source.files.iter().map(|file| v1::JobFile { executable: true, ..file.clone() });
+            (
+                files.collect(),
+                source.has("build").then(|| vec!["./build".to_owned()]),
+                vec!["./run".to_owned()],
+            )
+        } else {
+            let (files, language) = source.clone().arrange(source.language(&self.languages)?, None)?;
+            (files, language.compile_command(&[]), language.run_command(memory_limit, &[]))
+        };
+        let compile = compile.map(|command| v1::JobCompile { time_limit: None, ..self.compile(command) });
+        Ok(v1::JobProgram { command, files, compile, memory_limit, ..program.clone() })
+    }
+}

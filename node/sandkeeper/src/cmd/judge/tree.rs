@@ -1,0 +1,137 @@
+//! Reads a directory that somebody else has made, and nothing outside it. Everything here blocks.
+
+use std::cell::Cell;
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use sandkeeper_client::v1;
+
+use super::text;
+use crate::{human, text_file};
+
+/// The most directory entries that are examined. Links can lead to one directory many times.
+pub const MAX_ENTRIES: usize = 100_000;
+const MAX_DEPTH: usize = 16;
+/// The size limits of a file with settings, of a source file, and of all that are read.
+const MAX_SETTINGS_BYTES: u64 = 4 << 20;
+pub const MAX_SOURCE_BYTES: u64 = 4 << 20;
+const MAX_LOADED_BYTES: u64 = 256 << 20;
+
+/// Names are relative to its root, and have `/` between their parts.
+pub struct Tree {
+    root: PathBuf,
+    listed: Cell<usize>,
+    loaded: Cell<u64>,
+}
+
+impl Tree {
+    pub fn open(root: &Path) -> Result<Self> {
+        Ok(Self { root: root.canonicalize()?, listed: Cell::default(), loaded: Cell::default() })
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.root.join(name).symlink_metadata().is_ok()
+    }
+
+    pub fn is_directory(&self, name: &str) -> bool {
+        self.root.join(name).is_dir()
+    }
+
+    /// The real path of a regular file or a directory.
+    pub fn resolve(&self, name: &str) -> Result<PathBuf> {
+        let is_relative = !name.starts_with('/') && name.split('/').all(|part| part != "..");
+        ensure!(is_relative, "{name} must be a relative path without `..`");
+        ensure!(self.has(name), "{name} is missing");
+        let path =
+            self.root.join(name).canonicalize().with_context(|| format!("cannot follow the link {name}"))?;
+        ensure!(path.starts_with(&self.root), "{name} is a link to the outside; replace it by a copy");
+        ensure!(path.is_file() || path.is_dir(), "{name} is not a regular file");
+        Ok(path)
+    }
+
+    /// The sorted entries of a directory, without hidden ones. A missing directory has none.
+    pub fn children(&self, directory: &str) -> Result<Vec<String>> {
+        if !self.has(directory) {
+            return Ok(Vec::new());
+        }
+        ensure!(
+            directory.split('/').count() <= MAX_DEPTH,
+            "{directory} exceeds the limit of {MAX_DEPTH} levels, or is a loop of links"
+        );
+        let mut names = Vec::new();
+        for entry in
+            fs::read_dir(self.resolve(directory)?).with_context(|| format!("cannot list {directory}"))?
+        {
+            self.listed.update(|count| count + 1);
+            ensure!(self.listed.get() <= MAX_ENTRIES, "{directory} exceeds the limit of {MAX_ENTRIES} files");
+            let name = entry?.file_name().into_string();
+            let name =
+                name.map_err(|name| anyhow!("the name {directory}/{} is not UTF-8", name.display()))?;
+            if !name.starts_with('.') && !["__MACOSX", "__pycache__"].contains(&name.as_str()) {
+                names.push(if directory.is_empty() { name } else { format!("{directory}/{name}") });
+            }
+        }
+        names.sort();
+        Ok(names)
+    }
+
+    /// The files in and below a directory.
+    pub fn files(&self, directory: &str) -> Result<Vec<String>> {
+        let mut files = Vec::new();
+        for name in self.children(directory)? {
+            files.extend(if self.is_directory(&name) { self.files(&name)? } else { vec![name] });
+        }
+        Ok(files)
+    }
+
+    /// The text of a file with settings. A missing one is empty.
+    pub fn text(&self, name: &str) -> Result<String> {
+        if !self.has(name) {
+            return Ok(String::new());
+        }
+        let file = File::open(self.admit(name)?).with_context(|| format!("cannot read {name}"))?;
+        text_file::read_from(file, name, MAX_SETTINGS_BYTES)
+    }
+
+    /// A source file, which a job gets as `target`.
+    pub fn load(&self, name: &str, target: &str) -> Result<v1::JobFile> {
+        load(&self.admit(name)?, target)
+    }
+
+    fn admit(&self, name: &str) -> Result<PathBuf> {
+        let path = self.resolve(name)?;
+        self.charge(name, path.metadata()?.len()).map(|()| path)
+    }
+
+    /// Counts bytes that are read into memory for `name`.
+    pub fn charge(&self, name: &str, bytes: u64) -> Result<()> {
+        self.loaded.update(|before| before.saturating_add(bytes));
+        let limit = human::bytes(MAX_LOADED_BYTES);
+        ensure!(self.loaded.get() <= MAX_LOADED_BYTES, "{name} exceeds the limit of {limit} for all sources");
+        Ok(())
+    }
+}
+
+/// Like [`Tree::load`], for any path.
+pub fn load(path: &Path, target: &str) -> Result<v1::JobFile> {
+    let mut content = Vec::new();
+    text::copy(path, MAX_SOURCE_BYTES, true, &mut content)?;
+    let executable = path.metadata()?.permissions().mode() & 0o100 != 0;
+    Ok(v1::JobFile { path: target.to_owned(), content: content.into(), executable, blob: None })
+}
+
+/// The last part of a name.
+pub fn base_name(name: &str) -> &str {
+    name.rsplit_once('/').map_or(name, |(_, base)| base)
+}
+
+/// All but the last part of a name.
+pub fn parent(name: &str) -> &str {
+    name.rsplit_once('/').map_or("", |(parent, _)| parent)
+}
+
+pub fn extension(name: &str) -> &str {
+    base_name(name).rsplit_once('.').map_or("", |(_, extension)| extension)
+}
