@@ -12,6 +12,7 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
 use sandkeeper_control_ingress::ingress::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
 use sandkeeper_control_log::raft_types::TypeConfig;
+use sandkeeper_proto::internal::change_membership_request::Change;
 use sandkeeper_proto::internal::page_service_server::PageServiceServer;
 use sandkeeper_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use sandkeeper_proto::internal::{
@@ -418,6 +419,11 @@ impl PeerService for PeerApi {
             // The forwarding node retries.
             self.node.attempt(&change, deadline, true).await?;
         } else {
+            // There may be no leader until this node has found the sender at its new address.
+            let _announced = match &change {
+                Change::Add(address) => Some(self.node.peers().announce(address)),
+                Change::Remove(_) | Change::Transfer(_) => None,
+            };
             self.node.change(change, deadline).await?;
         }
         let leader_id = self.node.leader().map_or(0, |(id, _)| id);

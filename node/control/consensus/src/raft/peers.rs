@@ -5,7 +5,7 @@
 //! copied configuration cannot mix two histories.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -69,6 +69,8 @@ pub struct Peers {
     addresses: Mutex<HashMap<NodeId, String>>,
     /// Members that were found at an address that the membership does not record yet.
     moves: Mutex<HashMap<NodeId, Move>>,
+    /// The addresses that nodes are asking this one to add to the membership.
+    announced: Mutex<Vec<Weak<str>>>,
 }
 
 /// A change of a member's peer address.
@@ -89,6 +91,7 @@ impl Peers {
             channels: Mutex::default(),
             addresses: Mutex::default(),
             moves: Mutex::default(),
+            announced: Mutex::default(),
             dialer: Dialer::default(),
         }
     }
@@ -155,6 +158,21 @@ impl Peers {
         self.moves
             .lock()
             .retain(|id, moved| members.get(id).is_some_and(|member| member.peer_address == moved.recorded));
+    }
+
+    /// Lists an address in [`Self::announced`] until the result is dropped.
+    pub(super) fn announce(&self, address: &str) -> Arc<str> {
+        let (address, mut all) = (Arc::from(address), self.announced.lock());
+        all.retain(|other| other.strong_count() > 0);
+        if all.len() < MAX_CHANNELS {
+            all.push(Arc::downgrade(&address));
+        }
+        address
+    }
+
+    /// The addresses of the nodes whose requests to join, or to move, are waiting at this one.
+    pub(super) fn announced(&self) -> Vec<String> {
+        self.announced.lock().iter().filter_map(|address| Some(address.upgrade()?.to_string())).collect()
     }
 
     /// Records a member's address.

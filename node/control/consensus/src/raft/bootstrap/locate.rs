@@ -1,7 +1,8 @@
 //! Finds members that do not respond at their recorded addresses (decision 058).
 //!
 //! Recording a new address needs a leader, and electing one needs a majority that can reach each other. So each node looks for
-//! missing members at its `--join` addresses, and sends their messages to where it finds them until the membership catches up.
+//! missing members at its `--join` addresses and at those that nodes announce to it. It sends their messages to where it finds
+//! them until the membership catches up.
 //!
 //! Safety does not depend on this: every message names its cluster and its recipient, and any other node rejects it.
 
@@ -57,7 +58,7 @@ async fn locate(
     }
     // Nodes of other clusters reject the call, so they make no claim.
     let mut claims = Claims::new();
-    for (_, described) in describe_all(node, join).await {
+    for (_, described) in describe_all(node, &[join, &node.peers().announced()].concat()).await {
         if let Some(other) = described.ok().filter(|other| other.initialized) {
             claims.entry(other.node_id).or_default().insert(other.peer_address);
         }

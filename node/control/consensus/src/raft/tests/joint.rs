@@ -6,7 +6,6 @@ use openraft::{EntryPayload, Membership};
 use sandkeeper_control_log::raft_types::{NodeId, StoredMembership};
 
 use super::rig::{Running, Site, add_learner, cluster, eventually, leader, soon};
-use crate::raft::bootstrap::announce_addresses;
 
 fn id_of(running: &Running) -> NodeId {
     running.node.local().node_id
@@ -51,7 +50,7 @@ async fn an_address_change_completes_an_interrupted_removal() {
     nodes.remove(moving).stop().await;
     sites[moving].move_elsewhere();
     let moved = sites[moving].start().await;
-    announce_addresses(&moved.node).await.unwrap();
+    moved.announce().await;
     let member = &moved.node.local().member;
     let membership = applied(&moved, |now| now.get_node(&id_of(&moved)) == Some(member)).await;
     assert_eq!(membership.get_node(&leaving), None, "the removed voter is still a member");

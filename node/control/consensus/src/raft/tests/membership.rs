@@ -11,7 +11,7 @@ use tokio::join;
 use tonic::Code;
 
 use super::rig::{Running, Site, all_equal, cluster, cluster_with, eventually, leader, soon, write};
-use crate::raft::bootstrap::{Entered, announce_addresses, enter, locate_members};
+use crate::raft::bootstrap::{Entered, enter, locate_members};
 use crate::raft::{MembershipError, ReadError};
 
 fn name_of(node: &Running) -> String {
@@ -118,7 +118,7 @@ async fn a_node_comes_back_under_another_address() {
     let written = write(&nodes, 5).await;
     sites[moving].move_elsewhere();
     nodes.insert(moving, sites[moving].start().await);
-    announce_addresses(&nodes[moving].node).await.unwrap();
+    nodes[moving].announce().await;
     all_equal(&nodes, written).await;
     let (id, address) = (nodes[moving].node.local().node_id, sites[moving].address().to_string());
     let at = leader(&nodes).await;
@@ -277,24 +277,41 @@ async fn a_node_comes_back_at_the_address_of_a_dead_one() {
     let [dead, moving] = sites.get_disjoint_mut([dead, moving]).unwrap();
     moving.changes_place_with(dead);
     nodes.push(moving.start().await);
-    announce_addresses(&nodes[3].node).await.unwrap();
+    nodes[3].announce().await;
     all_equal(&nodes, written).await;
 }
 
-/// No other node can reach its new address, so none can tell it that it leads.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_has_moved_and_leads_announces_itself() {
-    let (mut sites, nodes) = cluster(3, |_| {}).await;
-    let written = write(&nodes, 5).await;
-    all_equal(&nodes, written).await;
+/// Restarts two of three nodes, the first at a new address. The one at `behind` has the shorter log, so only the other can lead.
+async fn restart_with_one_moved(behind: usize) -> (Vec<Site>, [Running; 2]) {
+    let (mut sites, mut nodes) = cluster(3, |_| {}).await;
+    all_equal(&nodes, write(&nodes, 5).await).await;
+    nodes.remove(behind).crash().await;
+    all_equal(&nodes, write(&nodes, 1).await).await;
     for node in nodes {
         node.crash().await;
     }
     sites[0].move_elsewhere();
     let nodes = [sites[0].start().await, sites[1].start().await];
-    announce_addresses(&nodes[0].node).await.unwrap();
-    let written = write(&nodes, 1).await;
-    all_equal(&nodes, written).await;
+    (sites, nodes)
+}
+
+/// No other node can reach its new address, so none can tell it that it leads.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_moved_and_leads_announces_itself() {
+    let (_sites, nodes) = restart_with_one_moved(1).await;
+    nodes[0].announce().await;
+    all_equal(&nodes, write(&nodes, 1).await).await;
+}
+
+/// The other node needs its vote, and does not have its new address in `--join`.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_has_moved_and_cannot_lead_is_found() {
+    let (sites, nodes) = restart_with_one_moved(0).await;
+    tokio::select! {
+        error = locate_members(&nodes[1].node, &sites[1].config.join) => panic!("{error}"),
+        () = nodes[0].announce() => {}
+    }
+    all_equal(&nodes, write(&nodes, 1).await).await;
 }
 
 /// No original responds at a recorded address, so only `--join` can reveal the copy.
@@ -344,7 +361,7 @@ async fn a_node_removed_while_down_does_not_rejoin_at_a_new_address() {
     nodes[leader(&nodes).await].node.remove_member(&name, soon()).await.unwrap();
     sites[at].move_elsewhere();
     let removed = sites[at].start().await;
-    announce_addresses(&removed.node).await.unwrap();
+    removed.announce().await;
     assert_eq!(nodes[leader(&nodes).await].node.members().len(), 3);
 }
 

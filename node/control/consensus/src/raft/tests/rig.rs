@@ -30,7 +30,7 @@ use tonic::{Status, Streaming};
 
 use crate::config::Config;
 use crate::raft::RaftNode;
-use crate::raft::bootstrap::{BootstrapError, Entered, enter};
+use crate::raft::bootstrap::{BootstrapError, Entered, announce_addresses, enter};
 use crate::raft::node::{Disk, ProposeError, StartError};
 use crate::raft::peer_service::{EventFinder, Forwarder, PeerApi};
 
@@ -170,6 +170,11 @@ impl Running {
         self.server.abort();
         let _ = self.server.await;
         self.node.crash().await;
+    }
+
+    /// Waits until the cluster has recorded its addresses.
+    pub(super) async fn announce(&self) {
+        tokio::time::timeout(TIMEOUT, announce_addresses(&self.node)).await.expect("it is heard").unwrap();
     }
 
     pub(super) fn revision(&self) -> Revision {
