@@ -11,7 +11,7 @@ use prost::Message;
 use prost_types::field_descriptor_proto::Type;
 use prost_types::{EnumDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 31] = [
+const FILES: [&str; 32] = [
     "sandkeeper/v1/options.proto",
     "sandkeeper/v1/common.proto",
     "sandkeeper/v1/task.proto",
@@ -22,6 +22,7 @@ const FILES: [&str; 31] = [
     "sandkeeper/v1/volume.proto",
     "sandkeeper/v1/sandbox.proto",
     "sandkeeper/v1/process.proto",
+    "sandkeeper/v1/activity.proto",
     "sandkeeper/v1/file.proto",
     "sandkeeper/v1/resume.proto",
     "sandkeeper/v1/multiplex.proto",

@@ -61,6 +61,15 @@ fn escape_where(text: &str, needs_escape: fn(char) -> bool) -> Cow<'_, str> {
     plain.into()
 }
 
+/// Quotes `text` as one word of a POSIX shell.
+pub fn shell_word(text: &str) -> String {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=+@%".contains(c);
+    if !text.is_empty() && text.chars().all(is_plain) {
+        return text.to_owned();
+    }
+    format!("'{}'", text.replace('\'', "'\\''"))
+}
+
 /// Keeps `max_bytes` of a text, and replaces its middle with `…`. An error has its advice at the end.
 pub fn shorten(text: &str, max_bytes: usize) -> Cow<'_, str> {
     if text.len() <= max_bytes {

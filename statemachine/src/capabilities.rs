@@ -130,6 +130,8 @@ impl Capabilities {
     pub const FREEZE: &str = "freeze";
     /// The agent reports sandboxes that nobody is connected to.
     pub const IDLE_TIMEOUT: &str = "idle-timeout";
+    /// The agent records what is done in its sandboxes, and keeps the end of their logs.
+    pub const ACTIVITY: &str = "activity";
     /// The agent runs jobs.
     pub const JOBS: &str = "jobs";
     /// The agent enforces a job's further limits, and transfers its blobs.

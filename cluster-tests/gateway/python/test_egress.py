@@ -205,6 +205,18 @@ def test_a_job_has_rules():
     assert (exit_code("api.test"), exit_code("forbidden.test")) == (0, 6)
 
 
+def test_refusals_stay_in_the_activity():
+    def refused():
+        entries = api("GET", f"sandboxes/{sandbox.sandbox_id}/activity")["entries"]
+        return [entry["subject"] for entry in entries if entry["kind"] == "connection"]
+
+    with Sandbox.create(network=only("api.test")) as sandbox:
+        assert reaches(sandbox, "api.test") and not reaches(sandbox, "forbidden.test")
+        assert refused() == ["forbidden.test"]
+    eventually(lambda: api("GET", f"sandboxes/{sandbox.sandbox_id}/explain")["sandbox"]["phase"] == "gone")
+    assert refused() == ["forbidden.test"]
+
+
 def test_rest_and_the_console(page):
     assert api("PUT", "secrets/KEY", value="rest-value", labels={"a": "b"})["version"] == 1
     assert api("PUT", "secrets/KEY", 400, value="a\nb")["field"] == "value"

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from e2b import NotFoundException, SandboxException, Template, TimeoutException
 from e2b_code_interpreter import Sandbox
+from sandbox_helpers import cli, eventually
 
 AWKWARD = "a'b\"c\\n\n\t$(id) é!"
 PRINT_VARIABLE = {
@@ -44,6 +45,20 @@ def test_python_keeps_state_and_reports_errors(box):
     assert box.run_code("%no_such_magic").error.name == "UsageError"
     assert output(box, "!id -un; pwd").split() == ["root", "/home/user"]
     assert box.commands.run("id -un").stdout == "user\n"
+
+
+def test_cells_are_in_the_activity(box):
+    box.run_code("print('a' * 3); 6 * 7")
+    box.run_code("1 / 0")
+
+    def last():
+        return json.loads(cli("activity", "--id", box.sandbox_id, "--tail", "2", "-o", "json"))["entries"]
+
+    states = ["ACTIVITY_STATUS_SUCCEEDED", "ACTIVITY_STATUS_FAILED"]
+    eventually(lambda: [entry["status"] for entry in last()] == states and last()[1]["subject"] == "1 / 0")
+    good, bad = last()
+    assert (good["kind"], good["output"]) == ("ACTIVITY_KIND_CELL", "aaa\n42\n")
+    assert bad["error"] == "ZeroDivisionError: division by zero" and "Traceback" in bad["output"]
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import httpx
 import pytest
-from e2b import Sandbox
+from e2b import CommandExitException, Sandbox
 from sandbox_helpers import eventually, template
 
 
@@ -52,7 +52,18 @@ def test_logs_are_paged_by_time_and_filtered(api: httpx.Client) -> None:
             assert error["code"] == 400 and next(iter(filters)) in error["message"]
         sandbox.pause()
         assert messages() == expected
-    assert api.get(route).status_code == 404
+    eventually(lambda: messages() == expected)
+    assert api.get("/sandboxes/6f1c0d52-8a3e-4b7f-9c21-5d4e7a90b1c3/logs").status_code == 404
+
+
+def test_logs_have_the_commands_of_a_killed_sandbox(api: httpx.Client) -> None:
+    with Sandbox.create("base") as sandbox, pytest.raises(CommandExitException):
+        sandbox.commands.run("echo broken-$((6 * 7)); exit 3")
+    route = f"/v2/sandboxes/{sandbox.sandbox_id}/logs"
+    eventually(lambda: api.get(route, params={"level": "error"}).json()["logs"])
+    start, end = api.get(route).json()["logs"]
+    assert (start["level"], start["message"]) == ("info", "command: echo broken-$((6 * 7)); exit 3")
+    assert end["message"].startswith("command exited with code 3") and end["message"].endswith("\nbroken-42")
 
 
 def test_a_silent_or_stopped_sandbox_has_an_empty_log(api: httpx.Client) -> None:

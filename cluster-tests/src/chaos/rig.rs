@@ -449,7 +449,11 @@ fn fleet(seed: u64, containers: bool) -> Vec<AgentOptions> {
         // Control groups are named after their agent, and the process id tells these from others on the host.
         let real = (0..REAL_AGENTS).map(|index| {
             let name = format!("soak{}-{index}", std::process::id());
-            agent(&name, "default", format!("{flags} --network-subnet 10.213.{index}.0/24"))
+            agent(
+                &name,
+                "default",
+                format!("{flags} --network-subnet 10.213.{index}.0/24 --activity-retention 1s"),
+            )
         });
         return real.chain([quiet]).collect();
     }

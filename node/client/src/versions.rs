@@ -47,3 +47,5 @@ pub const NESTING: u64 = 17;
 pub const RESIZES_AND_COMMITS: u64 = 17;
 /// The points and groups of cases, the styles of checkers, `ignore_case`, and named input and output files.
 pub const SCORES: u64 = 17;
+/// The activity of sandboxes.
+pub const ACTIVITY: u64 = 17;

@@ -18,7 +18,7 @@ use crate::cmd::version_check::{
     explain_no_access_service, explain_no_egress, explain_no_ssh_keys, explain_no_tasks,
     explain_no_templates, explain_unimplemented,
 };
-use crate::cmd::workload::{attach, cp, exec, files, logs, port_forward, process, run, stats};
+use crate::cmd::workload::{activity, attach, cp, exec, files, logs, port_forward, process, run, stats};
 use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
@@ -158,6 +158,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
                 .map_err(|error| explain_no_egress("secret", error)),
             Command::Terminate(args) => terminate::run(&args, &context).await,
             Command::Wait(args) => wait::run(&args, &context).await,
+            Command::Activity(args) => activity::run(&args, &context).await,
             Command::Logs(args) => logs::run(&args, &context).await,
             Command::Attach(args) => attach::run(&args, &context).await,
             Command::Explain(args) => explain::run(&args, &context).await,

@@ -62,9 +62,16 @@ fn a_secret_reaches_its_server_and_nothing_else() {
         );
         assert_eq!(files_with(inside.path(), &format!("{first}\n{second}")), "");
 
-        for line in
-            ["get box", "list", "history box", "history", "explain box", "secret list", "egress log box"]
-        {
+        for line in [
+            "get box",
+            "list",
+            "history box",
+            "history",
+            "explain box",
+            "secret list",
+            "egress log box",
+            "activity box",
+        ] {
             printed += &rig.cli(&format!("{line} -o json")).await;
         }
         assert!(

@@ -1,5 +1,6 @@
 //! Commands in sandboxes, through the command line and any control node.
 
+mod activity;
 mod breaks;
 mod detached;
 mod files;

@@ -11,6 +11,7 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_failover.py",
     "test_console.py",
     "test_console_jobs.py",
+    "test_console_sandbox.py",
     "test_continuity.py",
     "test_egress.py",
     "test_grants.py",

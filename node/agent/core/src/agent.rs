@@ -11,6 +11,7 @@ use sandkeeper_agent_base::ledger::Ledger;
 use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
 use sandkeeper_agent_base::table::{Phase, Sandbox, Table};
 use sandkeeper_agent_images::cluster_client::ClusterClient;
+use sandkeeper_agent_runtimes::activity::Activity;
 use sandkeeper_agent_runtimes::config::{AgentConfig, OnPressure, StoreAccess};
 use sandkeeper_agent_runtimes::job::Jobs;
 use sandkeeper_agent_runtimes::pressure::Gauge;
@@ -88,6 +89,7 @@ pub async fn drive<R: Runtime>(
         volumes.relay_through(Arc::new(StoreRelay::new(config.agent_id.clone(), cluster.clone())));
     }
     let jobs = Arc::new(Jobs::open(&config, cluster).await);
+    let activity = Activity::open(&config, &*runtime).await;
     let (sender, mailbox) = mpsc::channel(mailbox::CAPACITY);
     let sessions = Arc::new(Sessions::new(
         &config,
@@ -109,6 +111,7 @@ pub async fn drive<R: Runtime>(
         grace: config.terminate_grace,
         max_tunnels: config.max_tunnels,
         marks,
+        activity,
         jobs: Arc::clone(&jobs),
     });
     executor.perform(probed).await?;

@@ -23,6 +23,7 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::ledger::{Ledger, LedgerError};
 use sandkeeper_agent_base::table::Phase;
+use sandkeeper_agent_runtimes::activity::Activity;
 use sandkeeper_agent_runtimes::history::Histories;
 use sandkeeper_agent_runtimes::job::Jobs;
 use sandkeeper_agent_runtimes::readiness::Marks;
@@ -99,6 +100,7 @@ pub(crate) struct Executor<R> {
     job_host: Arc<Jobs>,
     build_logs: HashMap<String, sandkeeper_builder::Log>,
     histories: Histories,
+    activity: Option<Activity>,
     marks: Marks,
     meter: Meter,
     volumes: Option<VolumeSync>,
@@ -126,6 +128,7 @@ pub(crate) struct Parts<R> {
     pub(crate) max_tunnels: usize,
     pub(crate) marks: Marks,
     pub(crate) jobs: Arc<Jobs>,
+    pub(crate) activity: Option<Activity>,
 }
 
 impl<R: Runtime> Executor<R> {
@@ -138,6 +141,14 @@ impl<R: Runtime> Executor<R> {
             let (histories, runtime, token) =
                 (histories.clone(), Arc::clone(&parts.runtime), parts.token.clone());
             tasks.spawn(async move { token.run_until_cancelled(histories.record(&*runtime)).await });
+        }
+        if let Some(activity) = parts.activity.clone() {
+            tasks.spawn(
+                parts
+                    .token
+                    .clone()
+                    .run_until_cancelled_owned(activity.keep_sweeping(Arc::clone(&parts.runtime))),
+            );
         }
         Self {
             meter: Meter::new(&parts.state, parts.runtime.volumes().manager()),
@@ -160,6 +171,7 @@ impl<R: Runtime> Executor<R> {
             job_host: parts.jobs,
             build_logs: HashMap::new(),
             histories,
+            activity: parts.activity,
             marks: parts.marks,
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
@@ -259,7 +271,7 @@ impl<R: Runtime> Executor<R> {
                     .is_none_or(|sandbox| sandbox.order.spec.readiness.is_some());
                 let marks = probed.then(|| self.marks.clone());
                 let save = self.saves.remove(&sandbox_id).filter(|returned| !returned.is_cancelled());
-                let discards = self.discards.remove(&sandbox_id);
+                let (discards, activity) = (self.discards.remove(&sandbox_id), self.activity.clone());
                 self.spawn(async move {
                     // The next generation has its files in the same place.
                     if let Some(discards) = discards {
@@ -271,7 +283,13 @@ impl<R: Runtime> Executor<R> {
                         retry("stop a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;
                         returned.cancelled().await;
                     }
-                    retry("remove a sandbox", &sandbox_id, || runtime.remove(&sandbox_id, grace)).await;
+                    let removal = Box::pin(retry("remove a sandbox", &sandbox_id, || {
+                        runtime.remove(&sandbox_id, grace)
+                    }));
+                    match activity {
+                        Some(activity) => activity.retain(&*runtime, &sandbox_id, removal).await,
+                        None => removal.await,
+                    }
                     if let Some(marks) = marks {
                         let id = sandbox_id.clone();
                         update_marks(move || marks.clear(&id)).await;

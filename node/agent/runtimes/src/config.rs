@@ -54,6 +54,8 @@ pub struct AgentConfig {
     pub terminate_grace: Duration,
     /// The most commands, forwarded connections and log streams at once. Each namespace gets a share.
     pub max_tunnels: usize,
+    /// How long a sandbox's activity and the end of its log are kept after it has left this agent. Zero records nothing.
+    pub activity_retention: Duration,
     /// Whether the control nodes that the cluster advertises are kept for the next start.
     pub remember_servers: bool,
     /// What it does when memory, disk space or inodes are nearly exhausted.
@@ -83,6 +85,7 @@ impl AgentConfig {
             heartbeat_interval: DEFAULT_HEARTBEAT_INTERVAL,
             terminate_grace: DEFAULT_TERMINATE_GRACE,
             max_tunnels: sandkeeper_transport::shares::DEFAULT_MAX_TUNNELS,
+            activity_retention: Duration::from_hours(24),
             remember_servers: false,
             on_pressure: OnPressure::default(),
             volumes: VolumesConfig::default(),

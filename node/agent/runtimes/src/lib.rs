@@ -11,6 +11,7 @@
     reason = "only sibling crates use what is not re-exported"
 )]
 
+pub mod activity;
 pub mod config;
 mod duplex;
 pub mod history;

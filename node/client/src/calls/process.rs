@@ -1,4 +1,4 @@
-//! `ProcessService`, and the statistics of a sandbox. [`Client::attach_process`] is in `exec.rs`.
+//! `ProcessService`, and the statistics and activity of a sandbox. [`Client::attach_process`] is in `exec.rs`.
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
@@ -8,6 +8,15 @@ use crate::error::ClientError;
 use crate::task::{Rpc, task_in};
 
 impl Client {
+    /// Returns what was done in a sandbox, which may have stopped or ended.
+    pub async fn activity(
+        &self,
+        request: v1::GetActivityRequest,
+    ) -> Result<v1::GetActivityResponse, ClientError> {
+        self.require_version(crate::versions::ACTIVITY, "activity").await?;
+        self.unary(Kind::LONG, &request).await
+    }
+
     /// Starts a process that outlives this client. It never starts twice: if the outcome is unknown, the call fails.
     /// A named process can be started again safely, because that fails with `EXISTS_IN_SANDBOX` while it runs.
     pub async fn start_process(

@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::{Method, StatusCode};
+use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 
@@ -28,8 +28,13 @@ use self::pool::{Pool, Pools};
 use self::sharing::Sender;
 use crate::config::Config;
 use crate::error::ApiError;
+use crate::extract::read_body_within;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, INTERPRETER_PORT};
+
+/// A form that is posted here opens a preview as its link does, without a token in any URL.
+const SIGN_IN_PATH: &str = "/.sandkeeper/sign-in";
+const MAX_FORM_BYTES: usize = 1024;
 
 /// The link with which a browser opens a preview. `None`: the gateway has no domain.
 pub(crate) fn url(config: &Config, sandbox_id: &str, port: u16, token: &str) -> Option<String> {
@@ -85,6 +90,17 @@ impl Previews {
         let origin = Origin::of(&head, self.gateway.config().https, addressed.by_host)?;
         let mut credentials = Credentials::take(&mut head, &origin)?;
         credentials.is_cross_origin &= *sender == Sender::Other;
+        if head.method == Method::POST && head.uri.path() == SIGN_IN_PATH && origin.is_own {
+            let form =
+                read_body_within(Request::from_parts(head, body), MAX_FORM_BYTES, "send only the token")
+                    .await?;
+            let token = url::form_urlencoded::parse(&form).find(|(name, _)| name == "token");
+            credentials.link = token.map(|(_, token)| token.into_owned());
+            let token = self.gatekeeper.valid_link(&addressed, &credentials).await?;
+            let token =
+                token.ok_or_else(|| ApiError::unauthenticated("the form has no valid preview token"))?;
+            return Ok(credentials::exchange_for_cookie(token, &origin, &Uri::from_static("/"), sender));
+        }
         let upgrade = headers::take_websocket_upgrade(&mut head);
         if let Some(token) = self.gatekeeper.valid_link(&addressed, &credentials).await?
             && origin.is_own

@@ -85,6 +85,25 @@ struct Stats {
     tasks: Option<u64>,
     oom_kills: Option<u64>,
     disks: Vec<DiskUsage>,
+    /// If requested: up to 720 earlier samples, the oldest first.
+    history: Vec<UsageSample>,
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct UsageSample {
+    time: Time,
+    cpu_millis: u64,
+    memory_bytes: Option<u64>,
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+struct StatsQuery {
+    /// Also return earlier samples. The agent takes one every 5 seconds, or every minute while the sandbox is idle.
+    history: bool,
 }
 
 #[derive(Serialize)]
@@ -96,10 +115,17 @@ struct DiskUsage {
 }
 
 /// Measure a running or suspended sandbox
-#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/stats", tag = "sandboxes", params(Namespace),
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/stats", tag = "sandboxes", params(Namespace, StatsQuery),
     responses((status = 200, body = Stats))))]
-async fn get_stats(call: Call, Path(sandbox): Path<String>) -> Result<Json<Stats>, ApiError> {
-    let stats = call.client().stats(call.sandbox(sandbox)).await?.stats.unwrap_or_default();
+async fn get_stats(call: Call<StatsQuery>, Path(sandbox): Path<String>) -> Result<Json<Stats>, ApiError> {
+    let request =
+        v1::GetSandboxStatsRequest { r#ref: Some(call.sandbox(sandbox)), history: call.query.history };
+    let sample = |v1::UsageSample { time, cpu_millis, memory_bytes }| UsageSample {
+        time: Time(time),
+        cpu_millis,
+        memory_bytes,
+    };
+    let stats = call.client().stats_with(request).await?.stats.unwrap_or_default();
     let disk = |v1::DiskUsage { path, used_bytes, size_bytes }| DiskUsage { path, used_bytes, size_bytes };
     Ok(Json(Stats {
         time: Time::of(stats.time),
@@ -111,6 +137,7 @@ async fn get_stats(call: Call, Path(sandbox): Path<String>) -> Result<Json<Stats
         tasks: stats.tasks,
         oom_kills: stats.oom_kills,
         disks: stats.disks.into_iter().map(disk).collect(),
+        history: stats.history.into_iter().map(sample).collect(),
     }))
 }
 

@@ -1,18 +1,24 @@
-//! Terminates, stops, starts, suspends and resumes sandboxes. No call waits for the next phase.
+//! Terminates, stops, starts, suspends, resumes and forks sandboxes. No call waits for the next phase.
 
+use std::time::Duration;
+
+use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::Deserialize;
 
-use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::call::{Call, is_id};
 use super::operation::{Operation, operations};
 use super::sandbox::Sandbox;
 use crate::error::ApiError;
 use crate::extract::{IdempotencyKey, Json, Path, Seconds};
 
+/// A fork waits until its source's files and memory are stored.
+const FORK_DEADLINE: Duration = Duration::from_mins(10);
+
 pub(super) fn routes() -> Vec<Operation> {
-    operations![terminate_sandbox, stop_sandbox, start_sandbox, suspend_sandbox, resume_sandbox]
+    operations![terminate_sandbox, stop_sandbox, start_sandbox, suspend_sandbox, resume_sandbox, fork_sandbox]
 }
 
 #[derive(Default, Deserialize)]
@@ -160,4 +166,36 @@ async fn resume_sandbox(
         })
         .await?;
     Ok(Sandbox::with_warning(response.sandbox, response.warning))
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct ForkOptions {
+    /// The name of the new sandbox, in the source's namespace.
+    name: String,
+    /// Copy all files, and no memory.
+    #[serde(default)]
+    files_only: bool,
+    /// Defaults to the source's expiry time.
+    ttl: Option<Seconds>,
+}
+
+/// Create a copy of a sandbox
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/fork", tag = "sandboxes", params(Namespace, IdempotencyKey),
+    responses((status = 201, body = Sandbox))))]
+async fn fork_sandbox(
+    call: Call,
+    Path(sandbox): Path<String>,
+    IdempotencyKey(request_id): IdempotencyKey,
+    Json(options): Json<ForkOptions>,
+) -> Result<(StatusCode, Json<Sandbox>), ApiError> {
+    let ForkOptions { name, files_only, ttl } = options;
+    if is_id(&name) {
+        return Err(ApiError::invalid("name", "must not have the form of a sandbox id"));
+    }
+    let (r#ref, ttl) = (Some(call.sandbox(sandbox)), ttl.map(Into::into));
+    let request = v1::ForkSandboxRequest { request_id, r#ref, name, ttl, files_only, ..Default::default() };
+    let forked = call.client().with_deadline(FORK_DEADLINE).fork(request).await?;
+    Ok((StatusCode::CREATED, Sandbox::json(forked.sandbox)))
 }

@@ -4,6 +4,7 @@
 
 #![allow(unused_qualifications, reason = "`utoipa::path` generates them for its parameters")]
 
+mod activity;
 mod blobs;
 mod builds;
 mod call;
@@ -30,6 +31,7 @@ mod secrets;
 mod spec;
 mod sse;
 mod templates;
+mod tokens;
 mod values;
 mod volumes;
 
@@ -51,6 +53,8 @@ fn operations(others: Vec<Operation>) -> Vec<Operation> {
         sandboxes::routes(),
         lifecycle::routes(),
         inspect::routes(),
+        activity::routes(),
+        tokens::routes(),
         previews::routes(),
         commands::routes(),
         processes::routes(),

@@ -25,7 +25,7 @@ const ERRORS: [(&str, &str, &str); 8] = [
 ];
 
 /// The name, description and example of each path parameter.
-const PATH_PARAMETERS: [(&str, &str, &str); 10] = [
+const PATH_PARAMETERS: [(&str, &str, &str); 11] = [
     ("sandbox", "The sandbox's name or id.", "web"),
     ("process", "The process's id or name.", "1"),
     ("volume", "The volume's name.", "data"),
@@ -39,6 +39,7 @@ const PATH_PARAMETERS: [(&str, &str, &str); 10] = [
         "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
     ),
     ("build", "The build's id.", "6f1c0d52-8a3e-4b7f-9c21-5d4e7a90b1c3"),
+    ("name", "The token's name.", "ci"),
     ("agent", "The agent's id.", "agent-1"),
 ];
 

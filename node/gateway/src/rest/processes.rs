@@ -1,12 +1,14 @@
 //! Detached processes, which outlive their request.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use sandkeeper_client::v1;
+use sandkeeper_client::v1::exec_input::Input;
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -22,9 +24,11 @@ use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
 
 const SIGTERM: i32 = 15;
+/// How long a process may take to read its input. This outlasts an election or a restart of the agent.
+const INPUT_TIMEOUT: Duration = Duration::from_mins(1);
 
 pub(super) fn routes() -> Vec<Operation> {
-    operations![start_process, list_processes, signal_process, get_process_output]
+    operations![start_process, list_processes, signal_process, send_process_input, get_process_output]
 }
 
 /// A process that was started through the API.
@@ -77,6 +81,22 @@ struct NewProcess {
     user: String,
     /// Kills the process and its descendants after this time.
     timeout: Option<Seconds>,
+    /// Gives it a terminal, which takes input. All of its output is then `stdout`.
+    terminal: Option<TerminalSize>,
+}
+
+#[derive(Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema, Serialize))]
+#[serde(deny_unknown_fields)]
+struct TerminalSize {
+    rows: u16,
+    columns: u16,
+}
+
+impl From<TerminalSize> for v1::TerminalSize {
+    fn from(size: TerminalSize) -> Self {
+        Self { rows: size.rows.into(), columns: size.columns.into() }
+    }
 }
 
 /// Start a detached process
@@ -88,8 +108,10 @@ async fn start_process(
     _key: NoIdempotencyKey,
     Json(request): Json<NewProcess>,
 ) -> Result<(StatusCode, Json<Process>), ApiError> {
-    let NewProcess { command, name, envs, working_dir, user, timeout } = request;
-    let command = Some(v1::ExecCommand { command, envs, working_dir, user, ..Default::default() });
+    let NewProcess { command, name, envs, working_dir, user, timeout, terminal } = request;
+    let (stdin, terminal) = (terminal.is_some(), terminal.map(Into::into));
+    let command =
+        Some(v1::ExecCommand { command, envs, working_dir, user, stdin, terminal, ..Default::default() });
     let task =
         v1::StartTask { command, detach: true, timeout: timeout.map(Into::into), name, job_setup: None };
     let started = call.client().start_process(call.sandbox(sandbox), task).await?;
@@ -136,6 +158,45 @@ async fn signal_process(
     let task = v1::SignalTask { process, signal, tree: request.tree };
     let signalled = call.client().signal_process(call.sandbox(sandbox), task).await?;
     Ok(Json(signalled.process.unwrap_or_default().into()))
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default, deny_unknown_fields)]
+struct ProcessInput {
+    /// The terminal's new size.
+    terminal: Option<TerminalSize>,
+    data: String,
+    encoding: Encoding,
+}
+
+/// Write to a detached process, or resize its terminal
+///
+/// The response follows the delivery, so requests that are sent one after the other keep their order.
+#[cfg_attr(test, utoipa::path(post, path = "/v1/sandboxes/{sandbox}/processes/{process}/input", tag = "commands", params(Namespace),
+    responses((status = 204))))]
+async fn send_process_input(
+    call: Call,
+    Path((sandbox, process)): Path<(String, String)>,
+    _key: NoIdempotencyKey,
+    Json(request): Json<ProcessInput>,
+) -> Result<StatusCode, ApiError> {
+    let data = request.encoding.decode(request.data);
+    let data = data.map_err(|error| ApiError::invalid("data", format!("is not base64: {error}")))?;
+    let resize = request.terminal.map(|size| Input::Resize(size.into()));
+    let conflict = |message: &str| ApiError::new(StatusCode::CONFLICT, "INVALID_OPERATION", message);
+    let task = v1::AttachTask { process: Some(process_ref(process)), offset: None };
+    for input in resize.into_iter().chain((!data.is_empty()).then(|| Input::Stdin(data.into()))) {
+        let exec = call.client().attach_process(call.sandbox(sandbox.clone()), task.clone()).await?;
+        if exec.process().is_some_and(|process| !process.stdin || process.exit_code.is_some()) {
+            return Err(conflict("the process has exited, or takes no input"));
+        }
+        let delivered = tokio::time::timeout(INPUT_TIMEOUT, Box::pin(exec.deliver(input))).await;
+        delivered.map_err(|_| {
+            conflict("the process has not read its input within a minute; it may still do so")
+        })??;
+    }
+    Ok(StatusCode::NO_CONTENT)
 }
 
 #[derive(Default, Deserialize)]

@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 11] = [
         "Sandbox lifecycle",
         &["update", "stop", "start", "suspend", "resume", "reset", "fork", "wait", "explain"],
     ),
-    ("Inside a sandbox", &["attach", "process", "cp", "files", "port-forward", "stats"]),
+    ("Inside a sandbox", &["activity", "attach", "process", "cp", "files", "port-forward", "stats"]),
     ("Images, templates, volumes and events", &["image", "template", "volume", "history", "watch"]),
     ("Jobs", &["judge"]),
     ("Network access", &["egress", "secret"]),

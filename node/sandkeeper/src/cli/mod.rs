@@ -137,6 +137,7 @@ pub enum Command {
     Terminate(cmd::sandbox::terminate::TerminateArgs),
     Wait(cmd::sandbox::wait::WaitArgs),
     Logs(cmd::workload::logs::LogsArgs),
+    Activity(cmd::workload::activity::ActivityArgs),
     Explain(cmd::sandbox::explain::ExplainArgs),
     Attach(cmd::workload::attach::AttachArgs),
     Exec(cmd::workload::exec::ExecArgs),

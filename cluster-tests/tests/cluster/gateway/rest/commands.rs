@@ -104,6 +104,17 @@ async fn processes(http: &Http) {
     assert_eq!(json!([list["processes"][0]["id"], list["processes"][0]["exit_code"]]), json!([id, null]));
     http.post(&format!("{PROCESSES}/{id}/signal"), &json!({"signal": 9})).await.json(200);
     assert_eq!(resumed.event().await.data["exit_code"], 137);
+
+    let size = |rows| json!({"rows": rows, "columns": 80});
+    let script = r#"read code; [ "$(stty size)" = "30 80" ] && exit $code"#;
+    http.post(PROCESSES, &json!({"name": "tty", "command": shell(script), "terminal": size(24)}))
+        .await
+        .json(201);
+    let (input, body) = (format!("{PROCESSES}/tty/input"), json!({"data": "7\n", "terminal": size(30)}));
+    http.post(&input, &body).await.json(204);
+    let output = http.get(&format!("{PROCESSES}/tty/output")).await.text;
+    assert!(output.contains(r#""exit_code":7"#), "{output}");
+    assert_eq!(http.post(&input, &body).await.json(409)["reason"], "INVALID_OPERATION");
 }
 
 async fn files(http: &Http) {

@@ -48,6 +48,7 @@ pub fn valid(prefix: &str) -> Vec<(&'static str, Effect, Vec<Value>)> {
         ("GetVolume", Reads, one(json!({"ref": data}))),
         ("ListVolumes", Reads, one(json!({}))),
         ("ListVolumeSnapshots", Reads, one(json!({}))),
+        ("GetActivity", Enters, one(json!({"ref": job}))),
         ("StreamLogs", Enters, one(json!({"ref": job}))),
         (
             "ExecSandbox",

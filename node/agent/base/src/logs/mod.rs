@@ -12,6 +12,7 @@ mod clock;
 mod part;
 mod position;
 mod reader;
+mod tail;
 mod times;
 
 use std::path::{Path, PathBuf};
@@ -20,6 +21,7 @@ pub use change::Change;
 pub use clock::Clock;
 pub use position::Position;
 pub use reader::{Reader, Wanted};
+pub use tail::Tail;
 pub use times::{Entry, RESOLUTION};
 
 /// The timestamp file of a log.

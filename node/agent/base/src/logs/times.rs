@@ -72,6 +72,20 @@ impl Times {
         Entry::parse(&bytes)
     }
 
+    /// The entries for the output from `start` on, with offsets from there.
+    pub(crate) fn starting_at(&self, start: u64) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        for index in (0..self.count()?).rev() {
+            let Entry { millis, offset } = self.entry(index)?;
+            entries.push(Entry { millis, offset: offset.saturating_sub(start) });
+            if offset <= start {
+                break;
+            }
+        }
+        entries.reverse();
+        Ok(entries)
+    }
+
     /// The newest entry.
     pub(crate) fn last(&self) -> io::Result<Option<Entry>> {
         self.count()?.checked_sub(1).map(|last| self.entry(last)).transpose()

@@ -97,6 +97,7 @@ impl<R: Runtime> Executor<R> {
     ) -> Option<InUse> {
         match kind? {
             v1::open_tunnel::Kind::Logs(_)
+            | v1::open_tunnel::Kind::Activity(_)
             | v1::open_tunnel::Kind::Exec(v1::ExecTask {
                 task: Some(Task::Stats(_) | Task::EgressLog(_) | Task::Commit(_)),
                 ..

@@ -49,7 +49,11 @@ impl<R: Runtime> Executor<R> {
         );
         let permit = (!is_job && !is_resume).then(|| self.tunnels.take(&claim)).transpose();
         let buffer = tunnel::input::InputBuffer::new(self.tunnel_input.clone(), claim);
+        let journal = self.activity.as_ref().map(|activity| activity.journal(&sandbox_id));
         let purpose = match kind {
+            Some(Kind::Activity(request)) => self.activity.clone().map_or(Purpose::Unknown, |activity| {
+                Purpose::Activity(Arc::clone(&self.runtime), activity, sandbox_id, request)
+            }),
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::Job(task)), .. })) => {
                 self.job(&sandbox_id, namespace, task).map_or(Purpose::NotRunning, Purpose::Job)
@@ -78,10 +82,16 @@ impl<R: Runtime> Executor<R> {
                 sandbox_id,
                 task,
                 history,
+                journal,
             ),
             Some(Kind::Resumable(v1::RunTaskRequest { message, owner })) => {
-                let caller =
-                    Caller { owner, namespace, is_operator: for_operator, max_tunnels: self.max_tunnels };
+                let caller = Caller {
+                    owner,
+                    namespace,
+                    is_operator: for_operator,
+                    max_tunnels: self.max_tunnels,
+                    journal,
+                };
                 Purpose::of_resumable(
                     Arc::clone(&self.runtime),
                     self.state.table.get(&sandbox_id),

@@ -19,6 +19,7 @@ use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseFlusher;
 use sandkeeper_agent_base::ledger::Incarnation;
 use sandkeeper_agent_images::images::ImageList;
+use sandkeeper_agent_runtimes::activity::{self, Activity};
 use sandkeeper_agent_runtimes::config::AgentConfig;
 use sandkeeper_agent_runtimes::network::{Networks, Refusals};
 use sandkeeper_agent_runtimes::runtime::Runtime;
@@ -107,6 +108,7 @@ impl Sessions {
         let declared = wire::capabilities(&config.runtime, volumes.is_some());
         let mut capabilities = wire::with_suspension(declared, runtime.can_freeze());
         capabilities.features.extend(runtime.features());
+        capabilities.features.extend(Activity::of(config, runtime).map(|_| activity::FEATURE.to_owned()));
         let hello = v1::Hello {
             agent_id: config.agent_id.clone(),
             incarnation: Some(wire::incarnation(incarnation)),

@@ -97,11 +97,15 @@ impl Networks {
 
     /// What the proxy has decided about a sandbox.
     pub async fn egress_log(&self, id: &str) -> v1::EgressLog {
-        // The address cannot pass to another sandbox under this lock.
-        let mut proxies = self.proxied.proxies.lock().await;
-        let address = self.addresses().of(id);
-        let live = if let Some(address) = address { proxies.log(address).await } else { None };
-        live.or_else(|| self.proxied.logs.lock().get(id).cloned()).unwrap_or_default()
+        let live = async {
+            // Each removal asks, and must not wait for the lock.
+            self.addresses().of(id)?;
+            // The address cannot pass to another sandbox under this lock.
+            let mut proxies = self.proxied.proxies.lock().await;
+            let address = self.addresses().of(id)?;
+            proxies.log(address).await
+        };
+        live.await.or_else(|| self.proxied.logs.lock().get(id).cloned()).unwrap_or_default()
     }
 
     /// The queue of refusals for the audit log.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
+use parking_lot::Mutex;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
@@ -17,6 +18,7 @@ use tokio::time::timeout;
 
 use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Gone, Tunnel, Up};
+use crate::activity::{Cells, Journal};
 use crate::duplex::Duplex;
 use crate::runtime::Runtime;
 
@@ -66,8 +68,11 @@ pub(super) async fn run(
     buffer: &InputBuffer,
     mut socket: Duplex,
     port: i32,
+    journal: Option<Journal>,
 ) -> Result<(), Failure> {
-    let Err(broken) = relay(tunnel, buffer, &mut socket).await else { return Ok(()) };
+    let cells =
+        journal.and_then(|journal| Cells::of(&journal, port)).map(|cells| Box::new(Mutex::new(cells)));
+    let Err(broken) = relay(tunnel, buffer, &mut socket, cells.as_deref()).await else { return Ok(()) };
     // A reset tells the program that its input is incomplete. If the socket has failed, it knows already.
     if let Duplex::Tcp(socket) = &socket {
         let _ = socket.set_zero_linger();
@@ -95,7 +100,12 @@ fn reachable_port(sandbox: &SandboxSpec, port: i32) -> Result<u16, Failure> {
     })
 }
 
-async fn relay(tunnel: &mut Tunnel, buffer: &InputBuffer, socket: &mut Duplex) -> Result<(), Broken> {
+async fn relay(
+    tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
+    socket: &mut Duplex,
+    cells: Option<&Mutex<Cells>>,
+) -> Result<(), Broken> {
     let Tunnel { up, down } = tunnel;
     if let Duplex::Tcp(socket) = socket {
         socket.set_nodelay(true).map_err(Broken::Port)?;
@@ -106,8 +116,8 @@ async fn relay(tunnel: &mut Tunnel, buffer: &InputBuffer, socket: &mut Duplex) -
     let (queue, queued) = mpsc::unbounded_channel();
     let both = async {
         // A port that stops reading may have sent a response, so a failed write does not end the reading.
-        let written = async { Ok(write(queued, to_port, up).await) };
-        tokio::try_join!(written, read(from_port, up))?.0
+        let written = async { Ok(write(queued, to_port, up, cells).await) };
+        tokio::try_join!(written, read(from_port, up, cells))?.0
     };
     tokio::select! {
         relayed = both => relayed?,
@@ -144,8 +154,10 @@ async fn write(
     mut queued: mpsc::UnboundedReceiver<Queued>,
     mut port: impl AsyncWrite + Unpin,
     up: &Up,
+    cells: Option<&Mutex<Cells>>,
 ) -> Result<(), Broken> {
     while let Some((bytes, share)) = queued.recv().await {
+        cells.inspect(|cells| cells.lock().sent(&bytes));
         port.write_all(&bytes).await.map_err(Broken::Port)?;
         drop(share);
         up.send(Output::StdinTaken(bytes.len() as u64)).await?;
@@ -155,7 +167,7 @@ async fn write(
     Ok(())
 }
 
-async fn read(mut port: impl AsyncRead + Unpin, up: &Up) -> Result<(), Broken> {
+async fn read(mut port: impl AsyncRead + Unpin, up: &Up, cells: Option<&Mutex<Cells>>) -> Result<(), Broken> {
     let mut buffer = BytesMut::new();
     loop {
         // Small reads share one allocation.
@@ -165,6 +177,7 @@ async fn read(mut port: impl AsyncRead + Unpin, up: &Up) -> Result<(), Broken> {
         if port.read_buf(&mut buffer).await.map_err(Broken::Port)? == 0 {
             return Ok(up.send(Output::EndOfStdout(v1::EndOfOutput {})).await?);
         }
+        cells.inspect(|cells| cells.lock().received(&buffer));
         up.send(Output::Stdout(buffer.split().freeze())).await?;
     }
 }

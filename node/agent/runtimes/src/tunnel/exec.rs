@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 
 use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Tunnel, Up, legacy};
+use crate::activity::{Journal, Recording};
 use crate::runtime::Runtime;
 use crate::runtime::supervisor::{Channel, Inputs, Outputs, Task};
 
@@ -23,6 +24,7 @@ pub(super) async fn run<R: Runtime>(
     runtime: &R,
     sandbox_id: &str,
     task: v1::ExecTask,
+    journal: Option<Journal>,
 ) -> Result<(), Failure> {
     if task.task.is_none() {
         return Err(Failure::too_old());
@@ -30,7 +32,7 @@ pub(super) async fn run<R: Runtime>(
     let Some(connection) = runtime.connect(sandbox_id).await? else {
         return legacy::run(tunnel, buffer, runtime, sandbox_id, task).await;
     };
-    relay(tunnel, buffer, connection, &task).await
+    relay(tunnel, buffer, connection, &task, journal).await
 }
 
 /// Like [`run`], on a connection to the supervisor.
@@ -39,6 +41,22 @@ pub(super) async fn relay(
     buffer: &InputBuffer,
     connection: Channel,
     task: &v1::ExecTask,
+    journal: Option<Journal>,
+) -> Result<(), Failure> {
+    let mut recording = journal.and_then(|journal| Recording::of(&journal, task));
+    let result = forward(tunnel, buffer, connection, task, &mut recording).await;
+    if let (Some(recording), Err(failure)) = (&mut recording, &result) {
+        recording.break_off(&failure.reason);
+    }
+    result
+}
+
+async fn forward(
+    tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
+    connection: Channel,
+    task: &v1::ExecTask,
+    recording: &mut Option<Recording>,
 ) -> Result<(), Failure> {
     let Task { started, inputs, outputs } = connection.start(task).await?;
     let Tunnel { up, down } = tunnel;
@@ -48,7 +66,7 @@ pub(super) async fn relay(
         never = forward_input(queued, inputs) => match never {},
         result = read_input(down, buffer, &queue) => result,
         () = up.0.closed() => Ok(()),
-        result = forward_output(started, outputs, up) => result,
+        result = forward_output(started, outputs, up, recording) => result,
     }
 }
 
@@ -77,9 +95,17 @@ async fn forward_input(mut queued: mpsc::UnboundedReceiver<Queued>, mut inputs: 
     std::future::pending().await
 }
 
-async fn forward_output(started: v1::ExecStarted, mut outputs: Outputs, up: &Up) -> Result<(), Failure> {
+async fn forward_output(
+    started: v1::ExecStarted,
+    mut outputs: Outputs,
+    up: &Up,
+    recording: &mut Option<Recording>,
+) -> Result<(), Failure> {
     let mut output = Output::Started(started);
     loop {
+        if let Some(recording) = recording {
+            recording.observe(&output);
+        }
         let is_last = matches!(output, Output::Exited(_));
         if up.send(output).await.is_err() || is_last {
             return Ok(());

@@ -3,6 +3,7 @@
 //! Each has its own connection. Streams of one HTTP/2 connection share its window, so a caller that stops reading would
 //! block all others, including heartbeats.
 
+mod activity;
 mod claim;
 mod connect;
 mod exec;
@@ -38,6 +39,7 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
+use crate::activity::{Activity, Journal};
 use crate::history::History;
 use crate::job::PendingResult;
 use crate::runtime::Runtime;
@@ -64,9 +66,9 @@ pub enum Purpose<R> {
     /// The output of a sandbox, or why there is none.
     Logs(Result<Source, String>, v1::LogsRequest),
     /// A command in a sandbox, or files.
-    Exec(Arc<R>, String, Box<v1::ExecTask>),
+    Exec(Arc<R>, String, Box<v1::ExecTask>, Option<Journal>),
     /// A connection to a port of a sandbox, and the variables of the sandbox's claim.
-    Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>),
+    Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>, Option<Journal>),
     /// A command, files or a connection that can be resumed.
     Open(Arc<R>, Arc<SandboxSpec>, Box<v1::ExecTask>, Caller),
     /// The resume of such a task, for an owner.
@@ -79,6 +81,8 @@ pub enum Purpose<R> {
     BuildLog(sandkeeper_builder::Log, v1::BuildLogTask),
     /// What the proxy has decided about a sandbox.
     EgressLog(Arc<R>, String),
+    /// The activity of a sandbox, which may be gone.
+    Activity(Arc<R>, Activity, String, v1::ActivityRequest),
     /// An image of a container's files, for this namespace.
     Commit(Arc<R>, String, String),
     /// A connection, statistics or a job, but the sandbox is not running.
@@ -122,17 +126,18 @@ impl<R> Purpose<R> {
         sandbox_id: String,
         task: v1::ExecTask,
         history: Option<Arc<History>>,
+        journal: Option<Journal>,
     ) -> Self {
         let running = sandbox.filter(|sandbox| sandbox.phase == Phase::Running);
         match (&task.task, running.map(|sandbox| Arc::clone(&sandbox.order.spec))) {
             (Some(Task::Connect(connect)), Some(spec)) => {
-                Self::Connect(runtime, spec, *connect, task.claim_envs)
+                Self::Connect(runtime, spec, *connect, task.claim_envs, journal)
             }
             (Some(Task::Stats(stats)), Some(spec)) => {
                 Self::Stats(runtime, spec, history.filter(|_| stats.history))
             }
             (Some(Task::Connect(_) | Task::Stats(_)), None) => Self::NotRunning,
-            _ => Self::Exec(runtime, sandbox_id, Box::new(task)),
+            _ => Self::Exec(runtime, sandbox_id, Box::new(task), journal),
         }
     }
 }
@@ -260,15 +265,15 @@ pub async fn run<R: Runtime>(
         }
         match purpose {
             Ok(Purpose::Logs(source, request)) => logs::show(&mut tunnel, source, &request).await,
-            Ok(Purpose::Exec(runtime, sandbox_id, task)) => {
-                exec::run(&mut tunnel, &buffer, &*runtime, &sandbox_id, *task).await
+            Ok(Purpose::Exec(runtime, sandbox_id, task, journal)) => {
+                exec::run(&mut tunnel, &buffer, &*runtime, &sandbox_id, *task, journal).await
             }
-            Ok(Purpose::Connect(runtime, sandbox, task, claim_envs)) => {
+            Ok(Purpose::Connect(runtime, sandbox, task, claim_envs, journal)) => {
                 if let Some(in_use) = &in_use {
                     claim::deliver(&*runtime, &sandbox, in_use, claim_envs).await;
                 }
                 let socket = connect::dial(&*runtime, &sandbox, task).await?;
-                connect::run(&mut tunnel, &buffer, socket, task.port).await
+                connect::run(&mut tunnel, &buffer, socket, task.port, journal).await
             }
             Ok(Purpose::Open(runtime, sandbox, task, caller)) => {
                 let shim =
@@ -294,6 +299,9 @@ pub async fn run<R: Runtime>(
                     .send_result(v1::TaskResult { egress_log: Some(log.into()), ..Default::default() })
                     .await;
                 Ok(())
+            }
+            Ok(Purpose::Activity(runtime, kept, sandbox_id, request)) => {
+                Box::pin(activity::send(&tunnel.up, &*runtime, &kept, &sandbox_id, request)).await
             }
             Ok(Purpose::Commit(runtime, sandbox_id, namespace)) => {
                 job::commit(&mut tunnel, &*runtime, &sandbox_id, &namespace).await

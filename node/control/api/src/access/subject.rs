@@ -29,6 +29,7 @@ impl Subject {
             "SubmitJob" => "job",
             "StartBuild" => "build",
             "StreamLogs" => "logs",
+            "GetActivity" => "activity",
             "UploadBlob" => "blob.upload",
             "DownloadBlob" => "blob.download",
             "PutImage" => "image.put",

@@ -1,4 +1,4 @@
-//! Returns the output of a sandbox's main command as E2B's log entries.
+//! Returns the output of a sandbox's main command, and its activity, as E2B's log entries.
 //!
 //! Clients page by the time in milliseconds, but a log has only seconds. The milliseconds therefore number the lines of
 //! a second.
@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use jiff::{SignedDuration, Timestamp};
-use sandkeeper_client::v1;
-use serde::Deserialize;
+use sandkeeper_client::{Code, v1};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::sandbox;
 use crate::admission::Transfer;
@@ -28,6 +28,8 @@ const MAX_MESSAGE_BYTES: usize = 2048;
 const PREFIX_BYTES: usize = 21;
 /// How much earlier than the cursor the log is read, so that the numbering starts with a whole second.
 const LEAD: SignedDuration = SignedDuration::from_secs(5);
+/// After this time, no new line of the log can get an earlier time than an entry of the activity.
+const SETTLING: SignedDuration = SignedDuration::from_secs(2);
 /// It outlasts a short outage, and is below the SDKs' request timeout.
 const READ_TIMEOUT: Duration = Duration::from_secs(50);
 
@@ -39,7 +41,7 @@ enum Direction {
     Backward,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Level {
     Debug,
@@ -56,24 +58,25 @@ pub(super) struct Filter {
     cursor: Option<i64>,
     limit: Option<usize>,
     direction: Direction,
-    /// The lowest level. Every entry has the level `info`.
+    /// The lowest level. A failure has the level `error`, and every other entry `info`.
     level: Option<Level>,
     search: String,
 }
 
 struct Entry {
     time: Timestamp,
+    level: Level,
     message: String,
 }
 
 impl Entry {
     fn structured(&self) -> Value {
-        json!({ "timestamp": self.time, "level": "info", "message": self.message, "fields": {} })
+        json!({ "timestamp": self.time, "level": self.level, "message": self.message, "fields": {} })
     }
 
     /// E2B's command line parses `line` as JSON.
     fn plain(&self) -> Value {
-        let line = json!({ "level": "info", "logger": "process", "message": self.message });
+        let line = json!({ "level": self.level, "logger": "process", "message": self.message });
         json!({ "timestamp": self.time, "line": line.to_string() })
     }
 }
@@ -102,10 +105,51 @@ pub(super) async fn lines(
 
 async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entry>, ApiError> {
     let mut page = Page::new(filter)?;
-    // The agent may already have removed the sandbox with its log, while it still saves the disk.
-    if sandbox::find(caller, id).await?.sandbox.is_some_and(|found| found.phase() == v1::Phase::Stopping) {
-        return Ok(page.entries);
+    let (found, now) = (sandbox::find(caller, id).await, Timestamp::now());
+    let request = v1::GetActivityRequest { r#ref: Some(by_id(id)), ..Default::default() };
+    let activity = match caller.client.activity(request).await {
+        // An older cluster has no activity, and `found` has the error for a wrong id.
+        Err(error)
+            if matches!(
+                error.code(),
+                Some(Code::FailedPrecondition | Code::Unimplemented | Code::NotFound | Code::InvalidArgument)
+            ) =>
+        {
+            v1::GetActivityResponse::default()
+        }
+        activity => activity?,
+    };
+    let phase = match found {
+        Err(error) if error.status == StatusCode::NOT_FOUND && activity.namespace == caller.namespace() => {
+            v1::Phase::Gone
+        }
+        found => found?.sandbox.unwrap_or_default().phase(),
+    };
+    let more: Vec<_> =
+        activity.entries.iter().flat_map(of_activity).filter(|entry| page.selects(entry)).collect();
+    // A follower continues after the last entry of a page, so nothing earlier may appear later.
+    let newest = more.iter().map(|entry| entry.time).max();
+    let unsettled = newest.filter(|time| phase == v1::Phase::Running && now.duration_since(*time) < SETTLING);
+    if unsettled.is_some() {
+        sleep(SETTLING.unsigned_abs()).await;
     }
+    // The agent may be removing the sandbox with its log.
+    let read = Box::pin(read_log(caller, id, &mut page)).await;
+    read.or_else(
+        |error| if matches!(phase, v1::Phase::Stopping | v1::Phase::Gone) { Ok(()) } else { Err(error) },
+    )?;
+    let Page { mut entries, limit, filter, .. } = page;
+    entries.retain(|entry| unsettled.is_none_or(|newest| entry.time <= now.max(newest)));
+    entries.extend(more);
+    entries.make_contiguous().sort_by(|a, b| match filter.direction {
+        Direction::Forward => a.time.cmp(&b.time),
+        Direction::Backward => b.time.cmp(&a.time),
+    });
+    entries.truncate(limit);
+    Ok(entries)
+}
+
+async fn read_log(caller: &Caller, id: &str, page: &mut Page) -> Result<(), ApiError> {
     let first = page.cursor.filter(|_| page.filter.direction == Direction::Forward);
     let age = first.map(|first| (Timestamp::now().duration_since(first) + LEAD).max(LEAD).unsigned_abs());
     let request = v1::StreamLogsRequest {
@@ -116,8 +160,12 @@ async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entr
     };
     let fill = async {
         let mut stream = match caller.client.logs(request).await {
-            // A stopped or saved sandbox keeps no log.
-            Err(error) if matches!(error.reason(), Some("NOT_RUNNING" | "NOT_ALLOCATED")) => return Ok(()),
+            // The sandbox does not run, and no log is kept.
+            Err(error)
+                if matches!(error.reason(), Some("NOT_RUNNING" | "NOT_ALLOCATED" | "SANDBOX_NOT_FOUND")) =>
+            {
+                return Ok(());
+            }
             opened => opened?,
         };
         while !page.is_complete
@@ -132,7 +180,28 @@ async fn read(caller: &Caller, id: &str, filter: Filter) -> Result<VecDeque<Entr
         ApiError::new(StatusCode::GATEWAY_TIMEOUT, "DEADLINE_EXCEEDED", message)
     })??;
     page.end_line();
-    Ok(page.entries)
+    Ok(())
+}
+
+/// One entry for the start of a command, cell or transfer, and one for its end.
+fn of_activity(entry: &v1::ActivityEntry) -> Vec<Entry> {
+    let word = |name: &str| name.rsplit('_').next().unwrap_or_default().to_lowercase();
+    let (kind, status) = (word(entry.kind().as_str_name()), entry.status());
+    let at = |millis: i64| {
+        Timestamp::from_millisecond(millis.saturating_add(entry.start_time / 1_000_000)).unwrap_or_default()
+    };
+    let start = Entry { time: at(0), level: Level::Info, message: format!("{kind}: {}", entry.subject) };
+    if matches!(status, v1::ActivityStatus::Running | v1::ActivityStatus::Detached) {
+        return vec![start];
+    }
+    let took = entry.duration.and_then(|time| Duration::try_from(time).ok()).unwrap_or_default();
+    let result =
+        entry.exit_code.map_or_else(|| word(status.as_str_name()), |code| format!("exited with code {code}"));
+    let heading = format!("{kind} {result} after {took:.0?}: {:.100}", entry.subject);
+    let parts = [&heading, &entry.output, &entry.error].map(|part| part.trim_end());
+    let message = parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n");
+    let level = if status == v1::ActivityStatus::Failed { Level::Error } else { Level::Info };
+    vec![start, Entry { time: at((took.as_millis() as i64).max(1)), level, message }]
 }
 
 /// Selects the entries of one response from a log.
@@ -169,6 +238,13 @@ impl Page {
         })
     }
 
+    fn selects(&self, entry: &Entry) -> bool {
+        let is_forward = self.filter.direction == Direction::Forward;
+        self.cursor.is_none_or(|cursor| if is_forward { entry.time >= cursor } else { entry.time <= cursor })
+            && self.filter.level <= Some(entry.level)
+            && entry.message.contains(&self.filter.search)
+    }
+
     fn add(&mut self, chunk: &[u8]) {
         for piece in chunk.split_inclusive(|byte| *byte == b'\n') {
             let space = PREFIX_BYTES + MAX_MESSAGE_BYTES - self.line.len();
@@ -195,12 +271,12 @@ impl Page {
         let matches = message.contains(&self.filter.search);
         match self.filter.direction {
             Direction::Forward if matches && self.cursor.is_none_or(|cursor| time >= cursor) => {
-                self.entries.push_back(Entry { time, message });
+                self.entries.push_back(Entry { time, level: Level::Info, message });
                 self.is_complete = self.entries.len() == self.limit;
             }
             Direction::Backward if self.cursor.is_some_and(|cursor| time > cursor) => self.is_complete = true,
             Direction::Backward if matches => {
-                self.entries.push_front(Entry { time, message });
+                self.entries.push_front(Entry { time, level: Level::Info, message });
                 self.entries.truncate(self.limit);
             }
             Direction::Forward | Direction::Backward => {}

@@ -78,7 +78,7 @@ pub async fn follow(
     let shown = async { copy(stream.insert(context.client.logs(logs).await?)).await }.await;
     let (mut is_whole, report) = match shown {
         Ok(()) => (true, REPORT),
-        // A sandbox that never started, or is gone, has no log. The reason is reported below.
+        // A sandbox that never started, or is gone, may have no log. The reason is reported below.
         Err(_) if matches!(begun.phase(), Phase::Gone | Phase::Stopped) => (true, REPORT),
         Err(_) if begun.phase() == Phase::Failed && begun.exit_code.is_none() => (true, REPORT),
         // The stream could not be resumed in time. The sandbox may still be running.

@@ -15,7 +15,8 @@ use crate::parse;
 /// Show a sandbox's standard output and standard error
 ///
 /// If a control node fails or the agent restarts, the output resumes where it stopped. If output is rotated away before
-/// it can be shown, the command prints a warning, continues, and exits with 1.
+/// it can be shown, the command prints a warning, continues, and exits with 1. After a sandbox has stopped or ended, its
+/// last 64 KiB are kept, by default for a day.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper logs web\n  sandkeeper logs web -f --tail 20\n  \
     sandkeeper logs web --since 10m --timestamps\n  sandkeeper logs web --since 2026-12-17T09:30:00Z")]

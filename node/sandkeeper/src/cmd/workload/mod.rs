@@ -1,5 +1,6 @@
 //! The commands that work with a sandbox's processes, output, ports and files.
 
+pub mod activity;
 pub mod attach;
 pub mod cp;
 pub mod exec;

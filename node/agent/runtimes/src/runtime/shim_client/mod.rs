@@ -191,6 +191,11 @@ impl Guards {
         self.data_dir.join("logs").join(format!("{sandbox_id}.log"))
     }
 
+    /// A directory that exists for as long as the sandbox is on this agent.
+    pub(crate) fn path(&self, sandbox_id: &str) -> PathBuf {
+        self.dir(sandbox_id).path().to_owned()
+    }
+
     fn handles(&self) -> MutexGuard<'_, HashMap<String, Arc<GuardHandle>>> {
         self.handles.lock()
     }

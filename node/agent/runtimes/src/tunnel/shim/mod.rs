@@ -25,6 +25,7 @@ use tokio::sync::mpsc;
 use self::session::{Resume, Session, refuse};
 use super::input::{self, InputBuffer};
 use super::{Failure, connect, exec};
+use crate::activity::{self, Journal};
 use crate::duplex::Duplex;
 use crate::runtime::supervisor::{Channel, Checks};
 use crate::shared_shim::{self, message};
@@ -54,6 +55,8 @@ pub struct Caller {
     pub is_operator: bool,
     /// The agent's setting, which is the same for all tasks of a shim.
     pub max_tunnels: usize,
+    /// Where the task is recorded.
+    pub journal: Option<Journal>,
 }
 
 #[derive(Default)]
@@ -82,7 +85,9 @@ pub(super) fn unknown_task() -> Failure {
 
 pub(crate) async fn serve() -> io::Result<()> {
     let shim = Arc::new(Shim::default());
-    shared_shim::serve(move |socket| Box::pin(Arc::clone(&shim).handle(socket))).await
+    let served = shared_shim::serve(move |socket| Box::pin(Arc::clone(&shim).handle(socket))).await;
+    activity::flush().await;
+    served
 }
 
 impl Shim {
@@ -117,7 +122,7 @@ impl Shim {
         files: Vec<OwnedFd>,
     ) -> io::Result<()> {
         let Open { sandbox_id, task_id, caller, checks } = open;
-        let Caller { owner, namespace, is_operator, max_tunnels } = caller;
+        let Caller { owner, namespace, is_operator, max_tunnels, journal } = caller;
         let claim =
             if is_operator { Claim::operator(Some(&namespace)) } else { Claim::namespace(&namespace) };
         let [tasks, inputs, outputs] = self
@@ -143,8 +148,10 @@ impl Shim {
             let Ok(mut tunnel) = started.await else { return };
             let buffer = InputBuffer::new(inputs.clone(), claim);
             let result = match target {
-                Target::Supervisor(channel) => exec::relay(&mut tunnel, &buffer, channel, &task).await,
-                Target::Port(socket, port) => connect::run(&mut tunnel, &buffer, socket, port).await,
+                Target::Supervisor(channel) => {
+                    exec::relay(&mut tunnel, &buffer, channel, &task, journal).await
+                }
+                Target::Port(socket, port) => connect::run(&mut tunnel, &buffer, socket, port, journal).await,
             };
             tunnel.finish(result).await;
         };

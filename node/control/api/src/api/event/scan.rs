@@ -173,7 +173,7 @@ impl Searcher {
     }
 
     /// Lets a namespace run one scan at a time. Searches of all namespaces do not take turns.
-    fn turn(&self, namespace: Option<&Label>) -> Arc<Semaphore> {
+    pub(in crate::api) fn turn(&self, namespace: Option<&Label>) -> Arc<Semaphore> {
         let fresh = Arc::new(Semaphore::new(1));
         let Some(namespace) = namespace else { return fresh };
         let mut turns = self.turns.lock();

@@ -62,6 +62,7 @@ namespaced! {
     WaitSandboxRequest: r#ref;
     ExplainSandboxRequest: r#ref;
     StreamLogsRequest: r#ref;
+    GetActivityRequest: r#ref;
 
     GetUsageRequest: namespace;
 

@@ -29,7 +29,7 @@ pub const PUBLIC_SERVICES: [&str; 13] = [
     "sandkeeper.v1.SshKeyService",
 ];
 /// The public services that were added later.
-const LATER_SERVICES: [&str; 9] = [
+const LATER_SERVICES: [&str; 10] = [
     "sandkeeper.v1.BlobService",
     "sandkeeper.v1.ImageService",
     "sandkeeper.v1.BuildService",
@@ -39,6 +39,7 @@ const LATER_SERVICES: [&str; 9] = [
     "sandkeeper.v1.TaskService",
     "sandkeeper.v1.MultiplexService",
     "sandkeeper.v1.StoreRelayService",
+    "sandkeeper.v1.ActivityService",
 ];
 
 /// The peer protocol, which reflection omits.

@@ -16,6 +16,7 @@ use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
 use sandkeeper_proto::multiplex::MAX_REQUEST_BYTES;
 use sandkeeper_proto::v1::access_service_server::AccessServiceServer;
+use sandkeeper_proto::v1::activity_service_server::ActivityServiceServer;
 use sandkeeper_proto::v1::agent_service_server::{AgentService, AgentServiceServer};
 use sandkeeper_proto::v1::blob_service_server::BlobServiceServer;
 use sandkeeper_proto::v1::build_service_server::BuildServiceServer;
@@ -137,6 +138,7 @@ pub async fn serve_with_runtime<A: AgentService>(
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(ProcessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(ActivityServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(TaskServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(FileServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(EventServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

@@ -11,6 +11,7 @@ use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use sandkeeper_control_leader::sessions::{Relayed, Tunnel};
 use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::activity_service_client::ActivityServiceClient;
 use sandkeeper_proto::v1::exec_sandbox_request::Message;
 use sandkeeper_proto::v1::fleet_service_client::FleetServiceClient;
 use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
@@ -146,6 +147,15 @@ impl Detour {
                 Ok(next.map_err(failed)?.map(|response| (response, (responses, stop, detour))))
             });
         Ok(relayed.boxed())
+    }
+
+    pub(in crate::api) async fn activity(
+        self,
+        request: v1::GetActivityRequest,
+    ) -> Result<v1::GetActivityResponse, Status> {
+        let response =
+            ActivityServiceClient::new(self.channel.clone()).get_activity(self.request(request)).await;
+        Ok(response.map_err(|status| passed_on(status, unavailable))?.into_inner())
     }
 
     /// Starts a task through the other node, and presents the call as a tunnel. `broken` builds the error for a

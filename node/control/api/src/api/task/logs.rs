@@ -61,9 +61,27 @@ impl Api {
             // Another sandbox may have taken the name since the first request.
             wire.r#ref = Some(v1::SandboxRef { sandbox_id: from.sandbox_id.clone(), ..Default::default() });
         }
+        let since = wire.since.map(Duration::try_from).transpose();
+        let since = since.map_err(|_| rejected(invalid("since", "must not be negative")))?;
+        let request = v1::LogsRequest {
+            follow: wire.follow,
+            tail_lines: wire.tail_lines,
+            since_millis: since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
+            timestamps: wire.timestamps,
+            positions: true,
+            heartbeat_backoff: wire.heartbeat_backoff,
+            position: from.as_ref().map(|from| from.in_log.clone()).unwrap_or_default(),
+        };
         let wanted = only_sandbox_ref(wire.r#ref.as_ref()).map_err(rejected)?;
         let read = self.read(None, call.deadline).await?;
-        let sandbox = call.scope().find(&read.state, &wanted).map_err(rejected)?;
+        let found = call.scope().find(&read.state, &wanted);
+        if from.is_none()
+            && found.as_ref().ok().is_none_or(|sandbox| sandbox.status.phase == Phase::Stopped)
+            && let Some(kept) = Box::pin(self.kept_log(wire.clone(), request.clone(), call)).await?
+        {
+            return Ok(kept);
+        }
+        let sandbox = found.map_err(rejected)?;
         let generation = sandbox.status.generation;
         if from.as_ref().is_some_and(|from| from.generation != generation) {
             let text = format!(
@@ -74,7 +92,7 @@ impl Api {
         }
         if sandbox.status.phase == Phase::Stopped {
             let text = format!(
-                "sandbox {} is STOPPED, and a stopped sandbox keeps no log; start it with `sandkeeper start`",
+                "sandbox {} is STOPPED, and its log was empty, has expired, or is on an unreachable agent; start it with `sandkeeper start`",
                 sandbox.spec.name
             );
             let problem = Problem::new(Code::FailedPrecondition, "NOT_RUNNING", text);
@@ -85,19 +103,15 @@ impl Api {
                 format!("sandbox {} has not been assigned to an agent yet, so it has no output", sandbox.id);
             return Err(Problem::new(Code::FailedPrecondition, "NOT_ALLOCATED", text).status());
         };
-        let since = wire.since.map(Duration::try_from).transpose();
-        let since = since.map_err(|_| rejected(invalid("since", "must not be negative")))?;
-        let kind = Kind::Logs(v1::LogsRequest {
-            follow: wire.follow,
-            tail_lines: wire.tail_lines,
-            since_millis: since.map(|since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX)),
-            timestamps: wire.timestamps,
-            positions: true,
-            heartbeat_backoff: wire.heartbeat_backoff,
-            position: from.map(|from| from.in_log).unwrap_or_default(),
-        });
         let (sandbox_id, stop) = (sandbox.id.to_string(), self.parts().stop.clone());
-        let route = self.route(&read.state, agent, sandbox, kind, call, "the sandbox's log");
+        let route = self.route(
+            &read.state,
+            agent,
+            (&sandbox.id, &sandbox.spec.name.namespace),
+            Kind::Logs(request),
+            call,
+            "the sandbox's log",
+        );
         let tunnel = match route.await? {
             Route::Direct(tunnel) => tunnel,
             Route::Detour(detour) => {

@@ -1,5 +1,6 @@
 //! Starts a task in a sandbox, on behalf of any RPC: finds the sandbox, checks the caller, and opens a tunnel.
 
+mod activity;
 mod claimed;
 pub(super) mod detour;
 pub(super) mod exec;
@@ -171,7 +172,7 @@ impl Api {
     ) -> Result<(Relayed, Tunnel), Status> {
         // The start has its own deadline once the sandbox runs.
         let call = Call { deadline: Instant::now() + DEFAULT_DEADLINE, ..call.clone() };
-        let sandbox_id = sandbox.id.to_string();
+        let (sandbox_id, target) = (sandbox.id.to_string(), (&sandbox.id, &sandbox.spec.name.namespace));
         // After a detour, the other node adds the variables.
         let direct =
             claimed::with_variables(&task, &sandbox.spec, &self.parts().secrets).map(session::marked);
@@ -187,13 +188,12 @@ impl Api {
                 })),
                 owner: owner.to_owned(),
             };
-            let route = self
-                .route(state, agent, sandbox, Kind::Resumable(open(direct)), &call, "the sandbox")
-                .await?;
+            let route =
+                self.route(state, agent, target, Kind::Resumable(open(direct)), &call, "the sandbox").await?;
             return self.attach(route, open(task)).await;
         }
         let kind = Kind::Exec(direct);
-        let mut tunnel = match self.route(state, agent, sandbox, kind, &call, "the sandbox").await? {
+        let mut tunnel = match self.route(state, agent, target, kind, &call, "the sandbox").await? {
             Route::Direct(tunnel) => tunnel,
             Route::Detour(detour) => {
                 let opened =

@@ -110,7 +110,14 @@ impl Api {
         let request =
             v1::RunTaskRequest { message: Some(Message::Resume(resume.clone())), owner: owner.to_owned() };
         let route = self
-            .route(&state, agent, &sandbox, Kind::Resumable(request.clone()), call, "the sandbox")
+            .route(
+                &state,
+                agent,
+                (&sandbox.id, &sandbox.spec.name.namespace),
+                Kind::Resumable(request.clone()),
+                call,
+                "the sandbox",
+            )
             .await?;
         let (first, tunnel) = self.attach(route, request).await?;
         // A restarted agent does not count a waiting task as use.

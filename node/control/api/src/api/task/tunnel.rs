@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use sandkeeper_async::Backoff;
 use sandkeeper_control_leader::sessions::{FromAgent, NotOpened, Relayed, Tunnel};
 use sandkeeper_proto::v1::open_tunnel;
-use sandkeeper_statemachine::{AgentId, AgentStatus, Sandbox, State};
+use sandkeeper_statemachine::{AgentId, AgentStatus, Label, SandboxId, State};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -71,19 +71,19 @@ impl Api {
         &self,
         state: &State,
         agent: &AgentId,
-        sandbox: &Sandbox,
+        (id, namespace): (&SandboxId, &Label),
         kind: open_tunnel::Kind,
         call: &Call,
         missed: &str,
     ) -> Result<Route, Status> {
         // The tunnel may stay open for hours, but the agent must dial sooner.
         let deadline = call.deadline.min(Instant::now() + DEFAULT_DEADLINE);
-        let claim = call.share_in(&sandbox.spec.name.namespace);
+        let claim = call.share_in(namespace);
         let open = |deadline| {
             let sessions = &self.parts().sessions;
             self.unless_stopped(Box::pin(sessions.open_tunnel(
                 agent,
-                sandbox.id.to_string(),
+                id.to_string(),
                 kind.clone(),
                 &claim,
                 deadline,

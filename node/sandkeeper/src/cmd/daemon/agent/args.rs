@@ -152,6 +152,10 @@ pub struct AgentArgs {
     /// [default: 8192]
     #[arg(long, env = "SANDKEEPER_MAX_TUNNELS", value_name = "N", hide_env_values = true)]
     pub(super) max_tunnels: Option<std::num::NonZeroUsize>,
+    /// How long a sandbox's activity and the end of its log are kept after it stops or ends; 0s records nothing
+    /// [default: 24h]
+    #[arg(long, env = "SANDKEEPER_ACTIVITY_RETENTION", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
+    pub(super) activity_retention: Option<Duration>,
     /// Save the addresses of all control nodes, and use them at the next start unless --servers has changed
     #[arg(
         long,
@@ -340,6 +344,7 @@ impl AgentArgs {
         file.value(&mut self.terminate_grace, "terminate_grace", parse::duration);
         file.boolean(&mut self.remember_servers, "remember_servers");
         file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
+        file.value(&mut self.activity_retention, "activity_retention", parse::duration);
     }
 }
 

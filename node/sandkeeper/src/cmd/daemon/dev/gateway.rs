@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use anyhow::{Error, anyhow};
 use sandkeeper_client::{Client, Code, text, v1};
 use sandkeeper_pki::files;
+use sandkeeper_proto::text::shell_word;
 use sandkeeper_transport::http::get_status;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
 use super::https;
-use super::launcher::{Program, quoted};
+use super::launcher::Program;
 use super::layout::Layout;
 use super::ports::is_free;
 use crate::cmd::daemon::gateway::OPEN_SIGNUP_WARNING;
@@ -151,7 +152,8 @@ fn exports(layout: &Layout, api_key: &str, indent: &str) -> String {
         ("E2B_DOMAIN", domain(layout)),
     ];
     let trust = layout.args.https.then(|| https::variables(&dir(layout))).into_iter().flatten();
-    let line = |(name, value): (&str, String)| [indent, "export ", name, "=", &quoted(&value), "\n"].concat();
+    let line =
+        |(name, value): (&str, String)| [indent, "export ", name, "=", &shell_word(&value), "\n"].concat();
     variables.into_iter().chain(trust).map(line).collect()
 }
 

@@ -13,6 +13,7 @@ use anyhow::Context;
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use sandkeeper_proto::text::shell_word;
 use tokio::process::Command;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -63,17 +64,8 @@ impl Program {
         let children_only = self.args.windows(2).position(|pair| pair[0] == EXIT_WITH_PARENT);
         let typed = children_only.map_or(self.args.as_slice(), |at| &self.args[..at]);
         let secrets = self.secrets.iter().map(|(flag, variable, _)| format!("{flag} \"${variable}\""));
-        typed.iter().map(|argument| quoted(argument)).chain(secrets).collect::<Vec<_>>().join(" ")
+        typed.iter().map(|argument| shell_word(argument)).chain(secrets).collect::<Vec<_>>().join(" ")
     }
-}
-
-/// Quotes `text` as one word of a POSIX shell.
-pub fn quoted(text: &str) -> String {
-    let is_plain = |c: char| c.is_ascii_alphanumeric() || "_-./:,=+@%".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) {
-        return text.to_owned();
-    }
-    format!("'{}'", text.replace('\'', "'\\''"))
 }
 
 /// A child that has exited.

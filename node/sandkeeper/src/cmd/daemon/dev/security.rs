@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Error;
 use sandkeeper_client::{Client, ClientBuilder, v1};
 use sandkeeper_pki::{Authority, Identity, Kind, Profile, files, generate_secrets_key};
+use sandkeeper_proto::text::shell_word;
 
-use super::launcher::quoted;
 use crate::cmd::daemon::kept_token::kept_token;
 use crate::error::CliError;
 
@@ -116,7 +116,7 @@ impl SecurityFiles {
             ("SANDKEEPER_CA_FILE", self.ca_file().to_string_lossy().into_owned()),
             ("SANDKEEPER_TOKEN", token.clone()),
         ];
-        let lines = variables.map(|(name, value)| format!("export {name}={}\n", quoted(&value)));
+        let lines = variables.map(|(name, value)| format!("export {name}={}\n", shell_word(&value)));
         files::write(&self.root, CLIENT_ENV, &lines.concat()).map_err(Error::new)?;
         Ok(Some(token))
     }
@@ -133,7 +133,7 @@ impl SecurityFiles {
             let _ = writeln!(lines, "  unset {}", stale.join(" "));
         }
         if self.secure {
-            let _ = writeln!(lines, "  . {}", quoted(&self.root.join(CLIENT_ENV).to_string_lossy()));
+            let _ = writeln!(lines, "  . {}", shell_word(&self.root.join(CLIENT_ENV).to_string_lossy()));
         } else if !servers[0].ends_with(":7600") || is_set(&"SANDKEEPER_SERVERS") {
             let _ = writeln!(lines, "  export SANDKEEPER_SERVERS={}", servers.join(","));
         }

@@ -1,0 +1,123 @@
+//! What was done in a sandbox, and the end of its log, while it runs and afterwards.
+
+use cluster_tests::{Cluster, ClusterOptions, by_name, eventually};
+use sandkeeper_client::v1::{self, ActivityKind as Kind, ActivityStatus as Status, Role};
+
+use super::sandbox;
+
+/// Waits until the entries of `web` have these states. They are written in the background.
+async fn entries(cluster: &Cluster, states: &[Status]) -> Vec<v1::ActivityEntry> {
+    eventually("the activity is complete", || async {
+        let request = v1::GetActivityRequest { r#ref: Some(by_name("web")), ..Default::default() };
+        let found = cluster.client().activity(request).await.map_err(|error| error.to_string())?;
+        let matches = found.entries.iter().map(v1::ActivityEntry::status).eq(states.iter().copied());
+        if matches && found.warnings.is_empty() { Ok(found.entries) } else { Err(format!("{found:?}")) }
+    })
+    .await
+}
+
+async fn wait_for_log(cluster: &Cluster) {
+    eventually("the sandbox has printed", || async {
+        let log = cluster.cli("logs web").await;
+        if log == "begun\n" { Ok(()) } else { Err(log) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activity_outlives_a_move_the_sandbox_its_agents_and_the_leader() {
+    let mut cluster = Cluster::start().await;
+    let web = sandbox(&cluster, "web").await;
+    let script = r"seq 100000; printf '\033[31mbroken\033[0m\n'; exit 3";
+    assert_eq!(cluster.try_cli(&format!("exec web -e KEY=hidden -- {script}")).await.code, Some(3));
+    let file = cluster.folder().join("notes");
+    std::fs::write(&file, "hidden").unwrap();
+    cluster.cli(&format!("cp {} web:notes", file.display())).await;
+    cluster.cli(&format!("cp web:notes {}", file.display())).await;
+    wait_for_log(&cluster).await;
+
+    let stop = v1::StopSandboxRequest { r#ref: Some(by_name("web")), ..Default::default() };
+    cluster.client().stop(stop).await.unwrap();
+    cluster.wait_phase(&web.sandbox_id, v1::Phase::Stopped).await;
+    assert_eq!(cluster.cli("logs web").await, "begun\n");
+    cluster.cli(&format!("agents cordon {}", web.agent_id)).await;
+    cluster.cli("start web").await;
+    assert_ne!(cluster.wait_phase(&web.sandbox_id, v1::Phase::Running).await.agent_id, web.agent_id);
+    cluster.cli("exec web -- echo moved").await;
+    wait_for_log(&cluster).await;
+    cluster.cli("terminate web --wait").await;
+
+    let states = [Status::Failed, Status::Succeeded, Status::Succeeded, Status::Succeeded];
+    let all = entries(&cluster, &states).await;
+    assert!(
+        all.iter().map(v1::ActivityEntry::kind).eq([
+            Kind::Command,
+            Kind::Upload,
+            Kind::Download,
+            Kind::Command
+        ]),
+        "{all:?}"
+    );
+    let failed = &all[0];
+    assert_eq!((failed.subject.as_str(), failed.exit_code, failed.output_truncated), (script, Some(3), true));
+    assert!(failed.output.ends_with("100000\nbroken\n") && failed.output.len() <= 4096, "{failed:?}");
+    assert!(
+        all.iter().all(|entry| entry.duration.is_some()) && !format!("{all:?}").contains("hidden"),
+        "{all:?}"
+    );
+
+    cluster.kill_node(cluster.wait_leader().await);
+    for agent in 0..2 {
+        cluster.kill_agent(agent);
+        cluster.start_agent(agent);
+    }
+    assert_eq!(entries(&cluster, &states).await, all);
+    let by_id = format!("--id {}", web.sandbox_id);
+    let text = cluster.cli(&format!("activity {by_id} --failed")).await;
+    assert!(text.contains("exit 3") && text.contains("  | broken") && !text.contains("moved"), "{text}");
+    assert_eq!(cluster.cli("logs web").await, "begun\n");
+
+    sandbox(&cluster, "web").await;
+    entries(&cluster, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activity_needs_the_right_to_read_logs() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    let id = sandbox(&cluster, "web").await.sandbox_id;
+    cluster.cli("exec web -- echo begun").await;
+    wait_for_log(&cluster).await;
+    entries(&cluster, &[Status::Succeeded]).await;
+    let owner = cluster.create_token("owner", Role::User, "default").await;
+    let viewer = cluster.create_token("viewer", Role::Viewer, "default").await;
+    let other = cluster.create_token("other", Role::User, "other").await;
+    for change in ["get web", "terminate web --wait"] {
+        cluster.cli(change).await;
+        for line in [format!("activity --id {id}"), format!("logs --id {id}")] {
+            assert!(cluster.cli_with_token(&owner, &line).await.contains("begun"));
+            cluster.try_cli_with_token(&viewer, &line).await.failed_saying(&["viewer"]);
+            cluster.try_cli_with_token(&other, &line).await.failed_saying(&["SANDBOX_NOT_FOUND"]);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activity_expires_and_can_be_turned_off() {
+    let mut cluster = Cluster::prepare(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    cluster.agents[0].flags.push("--activity-retention=1s".to_owned());
+    cluster.start_all().await;
+    sandbox(&cluster, "web").await;
+    cluster.cli("exec web -- true").await;
+    entries(&cluster, &[Status::Succeeded]).await;
+    cluster.cli("terminate web --wait").await;
+    entries(&cluster, &[]).await;
+    cluster.try_cli("logs web").await.failed_saying(&["SANDBOX_NOT_FOUND"]);
+
+    cluster.kill_agent(0);
+    *cluster.agents[0].flags.last_mut().unwrap() = "--activity-retention=0s".to_owned();
+    cluster.start_agent(0);
+    sandbox(&cluster, "web").await;
+    cluster.cli("exec web -- true").await;
+    let ended = cluster.try_cli("activity web").await;
+    assert!(ended.stdout == "No activity.\n" && ended.stderr.contains("activity_retention"), "{ended:?}");
+}

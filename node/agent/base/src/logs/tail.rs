@@ -1,0 +1,94 @@
+//! Copies the end of a log with its timestamps. Everything here blocks.
+
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::Path;
+
+use super::times::{Entry, Times};
+use super::{older, times};
+use crate::files::{self, Durability};
+
+/// The first line of a copy that lacks the start.
+const OMITTED: &[u8] = b"[sandkeeper: earlier output is not kept]\n";
+
+/// The open files of a log, the newest first. They stay readable when the log is deleted.
+#[derive(Debug)]
+pub struct Tail(Vec<(File, Option<Times>)>);
+
+impl Tail {
+    /// `None`: there is no log.
+    pub fn open(log: &Path) -> io::Result<Option<Self>> {
+        let mut parts = Vec::new();
+        for (data, stamps) in [(log.to_owned(), times(log)), (older(log), older(&times(log)))] {
+            match File::open(data) {
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                opened => parts.push((opened?, Times::open(&stamps)?)),
+            }
+        }
+        Ok((!parts.is_empty()).then_some(Self(parts)))
+    }
+
+    /// Replaces the log `target` by the last `bytes` of this one. An empty log leaves no file.
+    pub fn copy_to(self, target: &Path, bytes: u64) -> io::Result<()> {
+        let (mut data, mut entries, mut is_cut) = (Vec::new(), Vec::<Entry>::new(), false);
+        for (file, stamps) in self.0 {
+            let found = file.metadata()?;
+            let length = found.len().min(bytes - data.len() as u64);
+            let (start, mut part) = (found.len() - length, vec![0; length as usize]);
+            file.read_exact_at(&mut part, start)?;
+            is_cut |= start > 0;
+            let mut own = stamps.map(|stamps| stamps.starting_at(start)).transpose()?.unwrap_or_default();
+            if own.is_empty() {
+                own.push(Entry { millis: found.mtime() as u64 * 1000, offset: 0 });
+            }
+            own.retain(|entry| entry.offset < length);
+            own.extend(entries.into_iter().map(|entry| Entry { offset: entry.offset + length, ..entry }));
+            (data, entries) = ([part, data].concat(), own);
+        }
+        if is_cut {
+            data = [OMITTED, &data].concat();
+            for entry in entries.iter_mut().skip(1) {
+                entry.offset += OMITTED.len() as u64;
+            }
+        }
+        let stamps: String = entries.into_iter().map(Entry::line).collect();
+        for (path, content) in [(&*times(target), stamps.as_bytes()), (target, &data)] {
+            if data.is_empty() {
+                files::remove(path)
+            } else {
+                files::replace(path, content, Durability::UntilReboot)
+            }
+            .map_err(|fault| fault.source)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn the_end_spans_a_rotation_and_keeps_its_times() {
+        let dir = tempfile::tempdir().unwrap();
+        let (log, target) = (dir.path().join("a.log"), dir.path().join("b.log"));
+        let lines = |entries: &[(u64, u64)]| -> String {
+            entries.iter().map(|&(millis, offset)| Entry { millis, offset }.line()).collect()
+        };
+        fs::write(older(&log), "one\ntwo\n").unwrap();
+        fs::write(older(&times(&log)), lines(&[(1000, 0), (2000, 4)])).unwrap();
+        fs::write(&log, "three\n").unwrap();
+        fs::write(times(&log), lines(&[(3000, 0)])).unwrap();
+        let tail = Tail::open(&log).unwrap().unwrap();
+        fs::remove_file(&log).unwrap();
+        tail.copy_to(&target, 9).unwrap();
+        assert_eq!(fs::read(&target).unwrap(), [OMITTED, b"wo\nthree\n"].concat());
+        assert_eq!(
+            fs::read_to_string(times(&target)).unwrap(),
+            lines(&[(2000, 0), (3000, OMITTED.len() as u64 + 3)])
+        );
+    }
+}

@@ -1,0 +1,187 @@
+//! The file with a sandbox's activity. The agent and its shims append to it.
+//!
+//! Each line is an `ActivityEntry` in base64, so a torn write damages no other. A later line replaces the one with its id.
+//! A line without a kind has the exit of a detached process, or marks the end of a generation.
+
+use std::collections::HashMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::PathBuf;
+use std::sync::LazyLock;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prost::Message as _;
+use sandkeeper_agent_base::{files, logs};
+use sandkeeper_proto::v1::{self, ActivityKind, ActivityStatus};
+use serde::{Deserialize, Serialize};
+use tokio::sync::oneshot;
+
+/// A file is rotated at this size.
+const FILE_BYTES: u64 = 1 << 20;
+/// The entries that wait for the disk. Further ones are dropped, because a slow disk must not delay commands.
+const QUEUED: usize = 4096;
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The queue of the thread that writes this process's entries.
+static WRITES: LazyLock<SyncSender<Box<dyn FnOnce() + Send>>> = LazyLock::new(|| {
+    let (queue, writes) = sync_channel::<Box<dyn FnOnce() + Send>>(QUEUED);
+    let started = std::thread::Builder::new()
+        .name("activity".into())
+        .spawn(|| writes.into_iter().for_each(|write| write()));
+    if let Err(error) = started {
+        tracing::warn!(%error, "cannot start a thread, so no activity is recorded");
+    }
+    queue
+});
+
+/// Waits briefly until the queued entries are written.
+pub(crate) async fn flush() {
+    let (written, done) = oneshot::channel::<()>();
+    drop(WRITES.try_send(Box::new(|| drop(written))));
+    let _ = tokio::time::timeout(FLUSH_TIMEOUT, done).await;
+}
+
+/// In Unix nanoseconds.
+pub(super) fn now() -> i64 {
+    SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_nanos() as i64)
+}
+
+/// The path of one sandbox's journal.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Journal(pub(super) PathBuf);
+
+impl Journal {
+    /// Appends an entry in the background.
+    pub(super) fn record(&self, entry: v1::ActivityEntry) {
+        let journal = self.clone();
+        let write = move || {
+            if let Err(error) = journal.append(&entry) {
+                tracing::debug!(%error, ?journal, "cannot record activity");
+            }
+        };
+        if WRITES.try_send(Box::new(write)).is_err() {
+            tracing::debug!(journal = ?self, "cannot record activity: the disk is too slow");
+        }
+    }
+
+    /// Blocks.
+    pub(super) fn append(&self, entry: &v1::ActivityEntry) -> io::Result<()> {
+        let mut file = File::options().append(true).create(true).mode(0o600).open(&self.0)?;
+        file.write_all(format!("\n{}", STANDARD.encode(entry.encode_to_vec())).as_bytes())?;
+        // Another writer may be rotating this file, or may have done so.
+        let own = file.metadata()?;
+        if own.len() >= FILE_BYTES
+            && file.try_lock().is_ok()
+            && self.0.metadata().is_ok_and(|now| now.ino() == own.ino())
+        {
+            fs::rename(&self.0, logs::older(&self.0))?;
+        }
+        Ok(())
+    }
+
+    /// Sets its time of change, if it exists. Blocks.
+    pub(super) fn touch(&self) {
+        let file = File::open(&self.0).or_else(|_| File::open(logs::older(&self.0)));
+        let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
+    }
+
+    /// Marks the end of a generation, if anything is recorded. Blocks.
+    pub(super) fn end_generation(&self) -> io::Result<()> {
+        if !self.0.exists() && !logs::older(&self.0).exists() {
+            return Ok(());
+        }
+        self.append(&v1::ActivityEntry {
+            status: ActivityStatus::Interrupted.into(),
+            start_time: now(),
+            ..Default::default()
+        })
+    }
+
+    /// Returns its entries and `more` by their start, and whether it was rotated. Blocks.
+    pub(super) fn read(&self, more: Vec<v1::ActivityEntry>) -> io::Result<(Vec<v1::ActivityEntry>, bool)> {
+        let read = |path: &PathBuf| files::read_if_there(path).map_err(|fault| fault.source);
+        let (newer, older) = (read(&self.0)?, read(&logs::older(&self.0))?);
+        let lines = older.iter().chain(&newer).flat_map(|text| text.split(|byte| *byte == b'\n'));
+        let stored = lines.filter_map(|line| v1::ActivityEntry::decode(&*STANDARD.decode(line).ok()?).ok());
+        let (mut entries, mut processes) = (HashMap::<String, v1::ActivityEntry>::new(), HashMap::new());
+        let mut last_end = 0;
+        for mut entry in stored.chain(more) {
+            if entry.kind() == ActivityKind::Connection {
+                // Each generation counts its own refusals.
+                entry.id = format!("{}-{last_end:x}", entry.id);
+            }
+            if entry.kind() != ActivityKind::Unspecified {
+                processes.insert(entry.process_id, entry.id.clone());
+                entries.insert(entry.id.clone(), entry);
+            } else if entry.status() == ActivityStatus::Interrupted {
+                last_end = entry.start_time;
+            } else if let Some(started) = processes.get(&entry.process_id).and_then(|id| entries.get_mut(id))
+                && started.status() == ActivityStatus::Detached
+            {
+                // A caller that has attached later has seen the exit.
+                let v1::ActivityEntry { status, duration, exit_code, .. } = entry;
+                (started.status, started.duration, started.exit_code) = (status, duration, exit_code);
+                if !entry.output.is_empty() {
+                    (started.output, started.output_truncated) = (entry.output, entry.output_truncated);
+                }
+                (started.size_bytes, started.error) = (entry.size_bytes, entry.error);
+            }
+        }
+        let mut entries: Vec<_> = entries.into_values().collect();
+        for entry in &mut entries {
+            // Whoever relayed it was killed.
+            if entry.status() == ActivityStatus::Running && entry.start_time < last_end {
+                entry.set_status(ActivityStatus::Interrupted);
+            }
+        }
+        entries.sort_by_key(|entry| entry.start_time);
+        Ok((entries, older.is_some()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_generation_interrupts_what_was_running() {
+        let dir = tempfile::tempdir().unwrap();
+        let (journal, kind, status) =
+            (Journal(dir.path().join("a")), ActivityKind::Command.into(), ActivityStatus::Running.into());
+        let entry = |start_time: i64| v1::ActivityEntry {
+            id: start_time.to_string(),
+            kind,
+            status,
+            start_time,
+            ..Default::default()
+        };
+        journal.append(&entry(1)).and_then(|()| journal.end_generation()).unwrap();
+        let (entries, _) = journal.read(vec![entry(i64::MAX)]).unwrap();
+        assert!(
+            entries
+                .iter()
+                .map(v1::ActivityEntry::status)
+                .eq([ActivityStatus::Interrupted, ActivityStatus::Running])
+        );
+    }
+
+    #[test]
+    fn it_keeps_the_newest_entries_despite_a_torn_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let journal = Journal(dir.path().join("a"));
+        for start_time in 0..40 {
+            let (id, output, kind) =
+                (start_time.to_string(), "x".repeat(60_000), ActivityKind::Command.into());
+            journal
+                .append(&v1::ActivityEntry { id, kind, start_time, output, ..Default::default() })
+                .unwrap();
+            File::options().append(true).create(true).open(&journal.0).unwrap().write_all(b"\nCgQ").unwrap();
+        }
+        let (entries, was_rotated) = journal.read(Vec::new()).unwrap();
+        assert!(was_rotated && entries.iter().map(|entry| entry.start_time).eq(14..40));
+    }
+}

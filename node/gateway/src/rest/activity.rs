@@ -1,0 +1,109 @@
+//! What was done in a sandbox.
+
+use sandkeeper_client::v1;
+use serde::{Deserialize, Serialize};
+
+use super::call::Call;
+#[cfg(test)]
+use super::call::Namespace;
+use super::operation::{Operation, operations};
+use super::values::{Time, all, enumeration};
+use crate::admission::Transfer;
+use crate::error::ApiError;
+use crate::extract::{Json, Path, Seconds};
+
+pub(super) fn routes() -> Vec<Operation> {
+    operations![get_activity]
+}
+
+enumeration! {
+    /// A `connection` is one that the egress proxy has refused.
+    ActivityKind { Command, Terminal, Cell, Upload, Download, Sftp, Connection }
+}
+
+enumeration! {
+    /// `interrupted`: its caller went away before it ended. `detached`: it has continued without a caller.
+    ActivityStatus { Running, Succeeded, Failed, Interrupted, Detached }
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct ActivityEntry {
+    /// Stays the same while the entry changes.
+    id: String,
+    kind: Option<ActivityKind>,
+    status: Option<ActivityStatus>,
+    start_time: Time,
+    duration: Option<Seconds>,
+    /// The command line, the code, the path or the destination.
+    subject: String,
+    exit_code: Option<i32>,
+    /// The last 4 KiB of stdout and stderr together.
+    output: String,
+    output_truncated: bool,
+    /// The size of the whole output, or of what was transferred.
+    size_bytes: u64,
+    error: String,
+}
+
+impl From<v1::ActivityEntry> for ActivityEntry {
+    fn from(wire: v1::ActivityEntry) -> Self {
+        let (kind, status) = (ActivityKind::of(wire.kind()), ActivityStatus::of(wire.status()));
+        let (start_time, duration) = (Time(wire.start_time), Seconds::from_wire(wire.duration));
+        let v1::ActivityEntry { id, subject, exit_code, output, output_truncated, size_bytes, error, .. } =
+            wire;
+        Self {
+            id,
+            kind,
+            status,
+            start_time,
+            duration,
+            subject,
+            exit_code,
+            output,
+            output_truncated,
+            size_bytes,
+            error,
+        }
+    }
+}
+
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct Activity {
+    /// In the order of their start.
+    entries: Vec<ActivityEntry>,
+    /// Older entries may be missing.
+    truncated: bool,
+    /// Names each of the sandbox's agents that records nothing or was not reached.
+    warnings: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+struct ActivityQuery {
+    /// How many of the newest entries are returned. Defaults to the maximum.
+    #[cfg_attr(test, param(maximum = 1000))]
+    limit: u32,
+}
+
+/// List a sandbox's commands, cells, file transfers and refused connections
+///
+/// This also works for a while after the sandbox has stopped or ended.
+#[cfg_attr(test, utoipa::path(get, path = "/v1/sandboxes/{sandbox}/activity", tag = "sandboxes", params(Namespace, ActivityQuery),
+    responses((status = 200, body = Activity))))]
+async fn get_activity(
+    call: Call<ActivityQuery>,
+    _transfer: Transfer,
+    Path(sandbox): Path<String>,
+) -> Result<Json<Activity>, ApiError> {
+    let request = v1::GetActivityRequest {
+        r#ref: Some(call.sandbox(sandbox)),
+        limit: call.query.limit,
+        ..Default::default()
+    };
+    let found = call.client().activity(request).await?;
+    Ok(Json(Activity { entries: all(found.entries), truncated: found.truncated, warnings: found.warnings }))
+}
