@@ -13,6 +13,7 @@ LICENSE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice)(?!.*\.(rs|py|s
 HEADING = """\
 Sandkeeper is built from the Rust standard library (MIT OR Apache-2.0) and these unmodified crates.
 The source of each is at https://crates.io/crates/NAME/VERSION. Their license files follow the list.
+The console includes xterm.js (MIT), from the npm packages @xterm/xterm and @xterm/addon-fit.
 """
 
 
@@ -44,6 +45,8 @@ def main() -> None:
         authors = ", ".join(crate["authors"]) or crate["repository"] or "not named"
         for text in texts or [f"Published under {crate['license']} without a file. Authors: {authors}"]:
             users[text].add(f"{name} {version}")
+    for text in license_texts(ROOT / "node/gateway/src/console/assets/xterm"):
+        users[text].add("xterm.js")
     for text, crates in users.items():
         print("", "=" * 80, *sorted(crates), "-" * 80, text, sep="\n")
 

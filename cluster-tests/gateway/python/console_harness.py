@@ -1,7 +1,9 @@
 """The fixtures and steps that the tests of the console share. PYTEST_DONT_REWRITE"""
 
 import os
+import re
 import shutil
+import signal
 import subprocess
 
 import pytest
@@ -62,3 +64,12 @@ def click(page, name, role="button"):
 
 def names(page):
     return page.locator("tbody td:first-child")
+
+
+def kill(name):
+    pids = dict(entry.split("=") for entry in os.environ["SANDKEEPER_TEST_PIDS"].split(","))
+    os.kill(int(pids[name]), signal.SIGKILL)
+
+
+def forgive(errors, pattern):
+    errors[:] = [error for error in errors if not re.search(pattern, error)]

@@ -5,21 +5,14 @@ The tests share one cluster. The last one kills it.
 
 import http.server
 import json
-import os
 import re
-import signal
 import threading
 
 import pytest
-from console_harness import MARKUP, URL, cli, click, names, region, sign_in
+from console_harness import MARKUP, URL, cli, click, forgive, kill, names, region, sign_in
 from playwright.sync_api import expect
 
 pytest_plugins = ["console_harness"]
-
-
-def kill(name):
-    pids = dict(entry.split("=") for entry in os.environ["SANDKEEPER_TEST_PIDS"].split(","))
-    os.kill(int(pids[name]), signal.SIGKILL)
 
 
 @pytest.fixture(scope="module")
@@ -38,6 +31,10 @@ def open_sandbox(page, name):
     click(page, name, "link")
 
 
+def sandboxes(page):
+    return names(page).get_by_role("link")
+
+
 def edit(page, path, change):
     """Changes the gateway's responses. While a page has a route, Playwright also disables CORS preflights."""
 
@@ -47,10 +44,6 @@ def edit(page, path, change):
         route.fulfill(json=body)
 
     page.route(re.compile(f"/v1/{path}"), handle)
-
-
-def forgive(errors, pattern):
-    errors[:] = [error for error in errors if not re.search(pattern, error)]
 
 
 def test_a_limit_is_not_shown_as_an_outage(page, admin, errors):
@@ -96,7 +89,7 @@ def test_filters(page, admin):
     sign_in(page, admin)
     assert admin not in page.url
     click(page, "Sandboxes", "link")
-    expect(names(page)).to_have_text(["db", "web"])
+    expect(sandboxes(page)).to_have_text(["db", "web"])
     for label, value, found in [
         ("Name", "e", "web"),
         ("Namespace", "team", "db"),
@@ -105,10 +98,10 @@ def test_filters(page, admin):
         field = page.get_by_label(label, exact=True)
         field.fill(value)
         field.press("Enter")
-        expect(names(page)).to_have_text([found])
+        expect(sandboxes(page)).to_have_text([found])
         field.fill("")
         field.press("Enter")
-        expect(names(page)).to_have_count(2)
+        expect(sandboxes(page)).to_have_count(2)
     expect(page.get_by_text(r"note=<img/src=x/onerror=alert(1)>\u{202e}")).to_be_visible()
     page.get_by_label("Phase").select_option("stopped")
     page.reload()
@@ -131,7 +124,7 @@ def test_logs_and_commands_stay_text(page, admin):
     expect(page.locator("main img, main b")).to_have_count(0)
 
 
-def test_events_and_life_cycle(page, admin):
+def test_events_and_life_cycle(page, admin, errors):
     sign_in(page, admin)
     click(page, "Events", "link")
     page.get_by_label("Search").fill("sandbox running")
@@ -153,6 +146,8 @@ def test_events_and_life_cycle(page, admin):
     click(dialog, "Terminate")
     expect(phase).to_have_text("Gone")
     assert "job" not in cli("list")
+    page.close()
+    forgive(errors, "status of 40[49]")  # It has left no log.
 
 
 def test_a_command_wakes_an_idle_sandbox(page, admin):
@@ -174,7 +169,7 @@ def test_limited_tokens_see_what_they_may(page, admin):
     expect(region(page, "Problems")).to_have_text("No problems")
     expect(region(page, "Control nodes")).to_have_count(0)
     click(page, "Sandboxes", "link")
-    expect(names(page)).to_have_text(["db"])
+    expect(sandboxes(page)).to_have_text(["db"])
 
     sign_in(page, cli("token create auditor --role viewer"))
     expect(page.get_by_role("banner")).to_contain_text("viewer")
@@ -295,9 +290,9 @@ def test_rare_problems_and_long_lists(page, admin):
 
     edit(page, "sandboxes.*page_size", multiply)
     click(page, "Sandboxes", "link")
-    expect(names(page)).to_have_count(25)
+    expect(sandboxes(page)).to_have_count(25)
     click(page, "Next")
-    expect(names(page)).to_have_text(["s25", "s26"])
+    expect(sandboxes(page)).to_have_text(["s25", "s26"])
     page.unroute_all(behavior="ignoreErrors")
 
 

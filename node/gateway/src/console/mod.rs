@@ -12,8 +12,10 @@ use axum::routing::get;
 use crate::gateway::Gateway;
 
 /// Allows only the gateway's own files and API. With `trusted-types 'none'`, browsers refuse to parse any string as markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
-    base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+/// The terminal generates styles. A form opens a preview, which may redirect anywhere.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self'; \
+    connect-src 'self'; base-uri 'none'; form-action http: https:; frame-ancestors 'none'; \
+    require-trusted-types-for 'script'; trusted-types 'none'";
 
 macro_rules! embed {
     ($($name:literal,)*) => {
@@ -26,6 +28,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "api.js",
     "base.css",
     "chart.js",
+    "dialog.js",
     "dom.js",
     "feed.js",
     "format.js",
@@ -34,29 +37,47 @@ const ASSETS: &[(&str, &str)] = embed![
     "links.js",
     "main.js",
     "output.js",
+    "pager.js",
     "problems.js",
+    "sandbox.css",
     "session.js",
     "status.js",
     "tasks.js",
-    "views/actions.js",
     "views/agents.js",
     "views/builds.js",
     "views/collection.js",
-    "views/command.js",
-    "views/egress.js",
+    "views/create.js",
     "views/events.js",
     "views/jobs.js",
     "views/list.js",
-    "views/logs.js",
     "views/members.js",
     "views/overview.js",
-    "views/sandbox.js",
+    "views/sandbox/actions.js",
+    "views/sandbox/activity.js",
+    "views/sandbox/command.js",
+    "views/sandbox/egress.js",
+    "views/sandbox/files.js",
+    "views/sandbox/graphs.js",
+    "views/sandbox/logs.js",
+    "views/sandbox/page.js",
+    "views/sandbox/phase.js",
+    "views/sandbox/previews.js",
+    "views/sandbox/processes.js",
+    "views/sandbox/shell.js",
+    "views/sandbox/tabs.js",
+    "views/sandbox/terminal.js",
     "views/shell.js",
     "views/sign-in.js",
     "views/storage.js",
     "views/templates.js",
+    "views/tokens.js",
     "views/usage.js",
     "widgets.js",
+    "xterm/LICENSE",
+    "xterm/LICENSE.addon-fit",
+    "xterm/addon-fit.mjs",
+    "xterm/xterm.css",
+    "xterm/xterm.mjs",
 ];
 
 pub(crate) fn routes() -> Router<Gateway> {
@@ -72,7 +93,8 @@ fn respond(name: &str, content: &'static str) -> Response {
         Some("html") => "text/html; charset=utf-8",
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
-        _ => "text/javascript; charset=utf-8",
+        Some("js" | "mjs") => "text/javascript; charset=utf-8",
+        _ => "text/plain; charset=utf-8",
     };
     let headers = [
         (CONTENT_TYPE, content_type),

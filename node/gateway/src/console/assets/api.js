@@ -15,7 +15,16 @@ export class ApiError extends Error {
 export const isLimit = (error) => error instanceof ApiError && error.status === 429;
 
 /** @typedef {Record<string, string | number | boolean>} Query Empty strings are left out. */
-/** @typedef {{ method?: string, query?: Query, body?: object, headers?: Record<string, string>, signal?: AbortSignal }} Options */
+/**
+ * @typedef {object} Options
+ * @property {string} [method]
+ * @property {Query} [query]
+ * @property {object} [body] A blob is sent as it is, and anything else as JSON.
+ * @property {Record<string, string>} [headers]
+ * @property {AbortSignal} [signal]
+ * @property {boolean} [isLong] Only the gateway's deadline applies.
+ * @property {boolean} [keepalive] The request outlives the page.
+ */
 
 export class Api {
     #token;
@@ -35,9 +44,14 @@ export class Api {
      * @returns {Promise<T>}
      */
     async call(path, options = {}) {
-        const timeout = AbortSignal.timeout(TIMEOUT);
-        const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
-        return (await this.#fetch(path, { ...options, signal })).json();
+        const signals = [options.signal ?? [], options.isLong ? [] : AbortSignal.timeout(TIMEOUT)].flat();
+        const response = await this.#fetch(path, { ...options, signal: AbortSignal.any(signals) });
+        return response.status === 204 ? /** @type {T} */ (undefined) : response.json();
+    }
+
+    /** Returns the bytes of a response. @param {string} path @param {Options} options */
+    async download(path, options) {
+        return (await this.#fetch(path, options)).blob();
     }
 
     /**
@@ -50,7 +64,7 @@ export class Api {
     }
 
     /** @param {string} path @param {Options} options */
-    async #fetch(path, { method = "GET", query = {}, body, headers, signal }) {
+    async #fetch(path, { method = "GET", query = {}, body, headers, signal, keepalive }) {
         // The URL is relative, so that a reverse proxy can serve the console below a path.
         const url = new URL(`v1/${path}`, document.baseURI);
         for (const [name, value] of Object.entries(query))
@@ -59,13 +73,16 @@ export class Api {
             method,
             headers: {
                 ...headers,
-                ...(body && { "Content-Type": "application/json" }),
+                ...(body && {
+                    "Content-Type": body instanceof Blob ? "application/octet-stream" : "application/json",
+                }),
                 Authorization: `Bearer ${this.#token}`,
                 "Sandkeeper-Interface": "console",
             },
-            body: body && JSON.stringify(body),
+            body: body instanceof Blob ? body : body && JSON.stringify(body),
             cache: "no-store",
             signal,
+            keepalive,
         }).catch(() => {
             throw new ApiError(0, "the gateway does not respond");
         });

@@ -1,14 +1,13 @@
-// A chart of stacked columns.
+// Charts: stacked columns, and a value over time.
 
 import { h } from "./dom.js";
-import { amount } from "./format.js";
+import { amount, clock } from "./format.js";
 
 /** How many series the style sheet has colours for. The last one is grey. */
 export const MAX_SERIES = 6;
 const MAX_LABELS = 8;
 
 /**
- * The result has styles that `update` cannot copy, because the content security policy forbids style attributes.
  * @param {string} title
  * @param {string[]} labels One for each column.
  * @param {{ name: string, values: number[] }[]} series
@@ -35,6 +34,43 @@ export function stackedColumns(title, labels, series) {
         h("div", { class: "scale", "aria-hidden": "true" }, scale),
         h("div", { class: "columns", role: "img", "aria-label": title }, columns),
         h("figcaption", {}, h("strong", {}, title), legend),
+    );
+}
+
+/**
+ * Each value holds since the time before its own.
+ * @param {string} title
+ * @param {string} current
+ * @param {string[]} times In ascending order.
+ * @param {number[]} values
+ */
+export function timeline(title, current, times, values) {
+    const ticks = ticksUpTo(Math.max(...values, 0.1)).filter((_, index) => index % 2 === 0);
+    const ends = [times[0], times[times.length - 1]];
+    const [first, last] = ends.map(Date.parse);
+    const xs = [
+        0,
+        ...times.map((time) => (last > first ? (100 * (Date.parse(time) - first)) / (last - first) : 100)),
+    ];
+    const points = values.flatMap((value, index) =>
+        [xs[index], xs[index + 1]].map((x) => `${x}% ${100 - (100 * value) / ticks[0]}%`),
+    );
+    const area = h("div", { style: `clip-path: polygon(0 100%, ${points.join()}, 100% 100%)` });
+    return h(
+        "figure",
+        { class: "chart timeline" },
+        h(
+            "div",
+            { class: "scale", "aria-hidden": "true" },
+            ...ticks.map((tick) => h("span", {}, amount(tick))),
+        ),
+        h(
+            "div",
+            { class: "columns", role: "img", "aria-label": title },
+            area,
+            ...ends.map((time) => h("span", {}, clock(time))),
+        ),
+        h("figcaption", {}, h("strong", {}, title), current),
     );
 }
 

@@ -34,8 +34,8 @@ export function h(tag, attributes = {}, ...children) {
 }
 
 /**
- * Gives an element new children, but keeps the nodes that are still there, and with them focus, selection and scroll
- * positions. `data-key` identifies a child that may move. The children must not have event listeners.
+ * Gives an element new children, but keeps the nodes that are still there, and with them focus, selection, open details
+ * and scroll positions. `data-key` identifies a child that may move. The children must not have event listeners.
  * @param {Element} element
  * @param {(Child | Child[])[]} children
  */
@@ -75,6 +75,7 @@ function updateNode(node, model) {
         node.nodeValue = model.nodeValue;
         return;
     }
+    if (node instanceof HTMLDetailsElement) model.toggleAttribute("open", node.open);
     for (const name of node.getAttributeNames()) if (!model.hasAttribute(name)) node.removeAttribute(name);
     for (const { name, value } of model.attributes) node.setAttribute(name, value);
     updateChildren(node, model);

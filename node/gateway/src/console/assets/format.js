@@ -39,14 +39,15 @@ export function duration(seconds) {
 export const age = (time) => (time ? duration((Date.now() - Date.parse(time)) / 1000) : "");
 
 /**
- * The local time of day, with the date unless it is today.
+ * The local time of day, with the date unless it is today, and with the year unless it is this one.
  * @param {string} time
  */
 export function clock(time) {
     const date = new Date(time);
     const ofDay = date.toLocaleTimeString("en-GB");
     if (date.toDateString() === new Date().toDateString()) return ofDay;
-    return `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${ofDay}`;
+    const year = date.getFullYear() === new Date().getFullYear() ? undefined : "numeric";
+    return `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short", year })} ${ofDay}`;
 }
 
 /**
@@ -67,3 +68,9 @@ export const some = (names) =>
 
 /** @param {unknown} error */
 export const message = (error) => sentence(error instanceof Error ? error.message : String(error));
+
+/** Quotes a program and its arguments for a shell. @param {string[]} command */
+export const commandLine = (command) =>
+    command
+        .map((word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`))
+        .join(" ");

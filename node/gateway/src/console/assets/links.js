@@ -1,7 +1,8 @@
 // The addresses of the console's pages. They are URL fragments, so the gateway serves only one document.
 
-/** @param {string} id */
-export const sandboxLink = (id) => `#/sandboxes/${encodeURIComponent(id)}`;
+/** @param {string} id Or a name, in `namespace`. */
+export const sandboxLink = (id, namespace = "") =>
+    `#/sandboxes/${encodeURIComponent(id)}${namespace && `?${new URLSearchParams({ namespace })}`}`;
 
 /** @param {Record<string, string>} filters Empty filters are left out. */
 export function listLink(filters = {}) {

@@ -50,6 +50,7 @@ export class Output {
         // Appending keeps the reader's selection.
         if (text.startsWith(this.#shown.data)) this.#shown.appendData(text.slice(this.#shown.length));
         else this.#shown.data = text;
+        if (text) delete element.dataset.empty;
         if (isAtEnd) element.scrollTop = element.scrollHeight;
     }
 }

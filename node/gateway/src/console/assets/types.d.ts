@@ -6,6 +6,14 @@ export interface Identity {
     namespace: string;
 }
 
+export interface Token extends Identity {
+    grants: string[];
+    state: string;
+    create_time: string | null;
+    expire_time: string | null;
+    secret?: string;
+}
+
 export interface Member {
     name: string;
     api_address: string;
@@ -182,6 +190,7 @@ export interface Sandbox {
     generation: number;
     restart_count: number;
     endpoints: string[];
+    exposed_ports: number[];
     create_time: string | null;
     expire_time: string | null;
     image: string;
@@ -200,6 +209,58 @@ export interface Sandbox {
     volumes: { volume: string; path: string }[];
     warm: boolean;
     idle_timed_out: boolean;
+}
+
+export interface ActivityEntry {
+    id: string;
+    kind: string | null;
+    status: string | null;
+    start_time: string;
+    duration: number | null;
+    subject: string;
+    exit_code: number | null;
+    output: string;
+    output_truncated: boolean;
+    size_bytes: number;
+    error: string;
+}
+
+export interface Activity {
+    entries: ActivityEntry[];
+    truncated: boolean;
+    warnings: string[];
+}
+
+export interface FileInfo {
+    path: string;
+    name: string;
+    type: string | null;
+    size_bytes: number;
+    mode: string;
+    uid: number;
+    owner: string;
+    modify_time: string;
+    link_target: string;
+}
+
+export interface Process {
+    id: number;
+    pid: number;
+    name: string;
+    command: string[];
+    start_time: string | null;
+    exit_code: number | null;
+}
+
+export interface UsageSample {
+    time: string;
+    cpu_millis: number | null;
+    memory_bytes: number | null;
+}
+
+export interface Stats extends UsageSample {
+    memory_limit_bytes: number | null;
+    history: UsageSample[];
 }
 
 export interface SandboxPage {

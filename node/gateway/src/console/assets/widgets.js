@@ -68,9 +68,29 @@ export function button(text, clicked, kind) {
     return element;
 }
 
+/**
+ * Reports clicks on the buttons inside an element that have a `value`. Unlike `button`, those can pass through `update`.
+ * @param {HTMLElement} element @param {(value: string) => void} chosen
+ */
+export function onChoice(element, chosen) {
+    element.addEventListener("click", ({ target }) => {
+        if (target instanceof HTMLButtonElement && target.value) chosen(target.value);
+    });
+}
+
+/** An input that the browser does not correct. @param {Record<string, string | boolean>} attributes */
+export const textInput = (attributes) =>
+    h("input", { autocomplete: "off", autocapitalize: "off", spellcheck: "false", ...attributes });
+
+/** @param {string} label @param {HTMLInputElement} input */
+export const checkbox = (label, input) =>
+    h("label", { class: "check" }, Object.assign(input, { type: "checkbox" }), label);
+
+let fields = 0;
+
 /** @param {string} label @param {HTMLElement} control */
 export function field(label, control) {
-    control.id = `field-${label.toLowerCase().replaceAll(" ", "-")}`;
+    control.id = `field-${++fields}`;
     return h("div", { class: "field" }, h("label", { for: control.id }, label), control);
 }
 

@@ -1,14 +1,14 @@
-// A page with a long table, which the browser searches and splits into pages.
+// A page with a long table.
 
 /** @import { Api } from "../api.js" */
 /** @import { Column } from "../widgets.js" */
-import { h, update } from "../dom.js";
-import { message, number } from "../format.js";
+import { h } from "../dom.js";
+import { number } from "../format.js";
 import { currentRoute, searchLink } from "../links.js";
+import { pager } from "../pager.js";
 import { Repeater, listPause } from "../tasks.js";
-import { button, empty, field, table } from "../widgets.js";
+import { empty, table } from "../widgets.js";
 
-const PAGE_SIZE = 25;
 /** How many responses of a paged list are read. */
 const MAX_BATCHES = 20;
 
@@ -25,59 +25,20 @@ const MAX_BATCHES = 20;
 /** @template Row @param {Collection<Row>} collection */
 export function collectionView({ title, command, key, searched, columns }) {
     const name = title.toLowerCase();
-    /** @type {Row[] | undefined} */
-    let all;
-    let [page, isPartial] = [0, false];
-    const search = h("input", { type: "search", value: currentRoute().query.get("search") ?? "" });
-    const body = h("div", {}, empty("Loading…"));
-    const error = h("p", { class: "error", role: "alert" });
-    const position = h("span", { class: "muted", role: "status" });
-    const previous = button("Previous", () => draw(page - 1));
-    const next = button("Next", () => draw(page + 1));
-
-    /** @param {number} wantedPage */
-    const draw = (wantedPage) => {
-        if (!all) return;
-        const wanted = search.value.trim().toLowerCase();
-        const found = all.filter((row) => searched(row).join(" ").toLowerCase().includes(wanted));
-        const lastPage = Math.max(0, Math.ceil(found.length / PAGE_SIZE) - 1);
-        page = Math.min(wantedPage, lastPage);
-        const first = page * PAGE_SIZE;
-        const rows = found.slice(first, first + PAGE_SIZE);
-        const none = wanted
-            ? empty(`No ${name} match this search.`)
-            : empty(`No ${name}. Create one with `, h("code", {}, `sandkeeper ${command}`), ".");
-        update(body, rows.length ? table(rows, key, columns) : none);
-        update(
-            position,
-            rows.length > 0 &&
-                `${number(first + 1)}–${number(first + rows.length)} of ${number(found.length)}`,
-            isPartial && ` (only the first ${number(all.length)} are loaded)`,
-        );
-        previous.disabled = page === 0;
-        next.disabled = page === lastPage;
-    };
-    search.addEventListener("input", () => {
-        history.replaceState(null, "", searchLink(name, search.value));
-        draw(0);
+    const { elements, search, show, failed } = pager({
+        name,
+        none: () => empty(`No ${name}. Create one with `, h("code", {}, `sandkeeper ${command}`), "."),
+        searched,
+        render: (rows) => table(rows, key, columns),
     });
-    const filters = h("div", { class: "filters", role: "search" }, field("Search", search));
+    search.value = currentRoute().query.get("search") ?? "";
+    search.addEventListener("input", () => history.replaceState(null, "", searchLink(name, search.value)));
     return {
-        elements: [
-            h("header", {}, h("h1", {}, title)),
-            h("div", { class: "card" }, filters, error, body, h("footer", {}, position, previous, next)),
-        ],
+        elements: [h("header", {}, h("h1", {}, title)), h("div", { class: "card" }, elements)],
         /** @param {Row[] | undefined} rows @param {boolean} hasMore */
-        show(rows, hasMore = false) {
-            [all, isPartial] = [rows, hasMore];
-            update(error);
-            draw(page);
-        },
-        /** @param {unknown} why */
-        failed(why) {
-            if (!all) update(body);
-            update(error, message(why));
-        },
+        show: (rows, hasMore = false) =>
+            show(rows, rows && hasMore ? `only the first ${number(rows.length)} are loaded` : ""),
+        failed,
     };
 }
 

@@ -125,7 +125,12 @@ function detailsOf(job) {
         ["Namespace", job.namespace],
         ["Tag", job.tag],
         ["Accepted", scoreOf(job)],
-        ["Score", [job.summary?.score, job.summary?.max_score].filter((points) => points !== undefined).join(" of ")],
+        [
+            "Score",
+            [job.summary?.score, job.summary?.max_score]
+                .filter((points) => points !== undefined)
+                .join(" of "),
+        ],
         ["Exit", exitOf(job)],
         ["Compile time", job.compile && seconds(job.compile.wall_time)],
         ["CPU time", seconds(job.cpu_time)],

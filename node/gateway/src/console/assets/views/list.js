@@ -1,20 +1,37 @@
 // The list of sandboxes. The cluster applies all filters but the name, and returns the matches in batches.
 
 /** @import { Session } from "../session.js" */
-/** @import { Sandbox, SandboxPage } from "../types.js" */
+/** @import { ClusterEvent, Sandbox, SandboxPage } from "../types.js" */
 import { h, update } from "../dom.js";
 import { age, message, number, words } from "../format.js";
 import { listLink, sandboxLink } from "../links.js";
 import { Repeater } from "../tasks.js";
-import { PHASES, button, chips, empty, field, muted, phaseBadge, table } from "../widgets.js";
+import {
+    PHASES,
+    button,
+    card,
+    chips,
+    empty,
+    field,
+    muted,
+    phaseBadge,
+    table,
+    textInput,
+} from "../widgets.js";
+import { createButton, firstCommandCard } from "./create.js";
 
 const BATCH_SIZE = 1000;
 const PAGE_SIZE = 25;
 /** A list up to this size is reloaded after events. A larger one is only polled. */
 const LIVE_SIZE = 200;
+const SHOWN_ENDED = 10;
+
+/** A shorter text would match by chance. @param {string} id @param {string} wanted */
+const hasId = (id, wanted) => wanted.length >= 6 && id.startsWith(wanted);
 
 /** @param {Session} session @param {URLSearchParams} query @param {AbortSignal} signal */
-export function listPage({ api, feed, seesFleet }, query, signal) {
+export function listPage(session, query, signal) {
+    const { api, feed, seesFleet } = session;
     const form = filterForm(query, seesFleet);
     const filters = () =>
         Object.fromEntries([...new FormData(form)].map(([name, value]) => [name, String(value).trim()]));
@@ -26,11 +43,13 @@ export function listPage({ api, feed, seesFleet }, query, signal) {
     let page = 0;
 
     const body = h("div");
+    const ended = h("div", { class: "page" });
     const error = h("p", { class: "error", role: "alert" });
     const position = h("span", { class: "muted", role: "status" });
     const matches = () => {
         const wanted = filters().name.toLowerCase();
-        const found = batch?.sandboxes.filter(({ name, id }) => name.includes(wanted) || id === wanted) ?? [];
+        const found =
+            batch?.sandboxes.filter(({ name, id }) => name.includes(wanted) || hasId(id, wanted)) ?? [];
         return found.sort(
             (a, b) =>
                 Date.parse(b.create_time ?? "") - Date.parse(a.create_time ?? "") ||
@@ -46,7 +65,12 @@ export function listPage({ api, feed, seesFleet }, query, signal) {
         const none = Object.values(filters()).some(Boolean)
             ? "No sandboxes match these filters."
             : "No sandboxes.";
-        update(body, rows.length ? sandboxTable(rows, seesFleet) : empty(none));
+        const { name } = filters();
+        const lookUp =
+            /^[\w-]+$/.test(name) &&
+            h("a", { href: sandboxLink(name, applied.namespace) }, `Look for ${name} in the history.`);
+        update(body, rows.length ? sandboxTable(rows, seesFleet) : empty(none, " ", lookUp));
+        update(ended, endedCard(feed.events, filters()));
         const range = rows.length
             ? `${number(page * PAGE_SIZE + 1)}–${number(page * PAGE_SIZE + rows.length)} of ${number(found.length)}`
             : "";
@@ -117,30 +141,44 @@ export function listPage({ api, feed, seesFleet }, query, signal) {
     feed.changes.listen(() => (batch?.sandboxes.length ?? Infinity) <= LIVE_SIZE && loader.hurry(), signal);
     update(body, empty("Loading…"));
     return [
-        h("header", {}, h("h1", {}, "Sandboxes")),
+        h("header", {}, h("h1", {}, "Sandboxes"), createButton(session, signal)),
+        firstCommandCard(session, signal),
         h("div", { class: "card" }, form, error, body, h("footer", {}, position, previous, next)),
+        ended,
     ];
+}
+
+/** @param {ClusterEvent[]} events @param {Record<string, string>} filters */
+function endedCard(events, { name, namespace, ...others }) {
+    const wanted = name.toLowerCase();
+    const items = events
+        .filter((event) => event.type === "sandbox_removed" && (!namespace || event.namespace === namespace))
+        .filter((event) => event.name.includes(wanted) || hasId(event.sandbox_id, wanted))
+        .slice(-SHOWN_ENDED)
+        .map(({ sandbox_id: id, name, time }) =>
+            h(
+                "li",
+                { "data-key": id },
+                h("a", { href: sandboxLink(id) }, name),
+                h("code", { class: "optional" }, id),
+                muted(`${age(time)} ago`),
+            ),
+        );
+    const isShown = items.length > 0 && !Object.values(others).some(Boolean);
+    return isShown && card("Recently ended", h("ul", { class: "ended" }, items.reverse()));
 }
 
 /** @param {URLSearchParams} query @param {boolean} withNamespace */
 function filterForm(query, withNamespace) {
     /** @param {string} name @param {string} placeholder */
-    const text = (name, placeholder) =>
-        h("input", {
-            name,
-            placeholder,
-            value: query.get(name) ?? "",
-            autocomplete: "off",
-            autocapitalize: "off",
-            spellcheck: "false",
-        });
+    const text = (name, placeholder) => textInput({ name, placeholder, value: query.get(name) ?? "" });
     const phases = Object.keys(PHASES).map((phase) =>
         h("option", { value: phase, selected: phase === query.get("phase") }, words(phase)),
     );
     return h(
         "form",
         { class: "filters", role: "search" },
-        field("Name", text("name", "Part of a name")),
+        field("Name", text("name", "Part of a name, or an ID")),
         field("Phase", h("select", { name: "phase" }, h("option", { value: "" }, "All"), phases)),
         withNamespace && field("Namespace", text("namespace", "All")),
         field("Agent", text("agent_id", "All")),
@@ -150,18 +188,27 @@ function filterForm(query, withNamespace) {
 
 /** @param {Sandbox[]} sandboxes @param {boolean} withNamespace */
 function sandboxTable(sandboxes, withNamespace) {
+    /** @param {Sandbox["labels"]} labels */
+    const ofUser = (labels) =>
+        Object.fromEntries(Object.entries(labels).filter(([key]) => !key.startsWith("sandkeeper/")));
     return table(sandboxes, ({ id }) => id, [
-        ["Name", ({ id, name }) => h("a", { href: sandboxLink(id) }, h("strong", {}, name))],
+        [
+            "Name and ID",
+            ({ id, name }) => [
+                h("a", { href: sandboxLink(id) }, h("strong", {}, name)),
+                h("code", { class: "line muted" }, id),
+            ],
+        ],
         withNamespace && ["Namespace", ({ namespace }) => namespace, "optional"],
         ["Phase", ({ phase, reason }) => h("span", { title: reason }, phaseBadge(phase))],
         [
             "Template or image",
             ({ template, image, command }) =>
-                h("span", { class: "clip" }, template || image || muted(command.join(" "))),
+                h("span", { class: "clip" }, template || image.split("@")[0] || muted(command.join(" "))),
             "optional",
         ],
         ["Agent", ({ agent_id }) => agent_id || "–", "optional"],
-        ["Labels", ({ labels }) => chips(labels), "wrap optional"],
+        ["Labels", ({ labels }) => chips(ofUser(labels)), "wrap optional"],
         ["Age", ({ create_time }) => age(create_time), "number"],
     ]);
 }

@@ -7,6 +7,7 @@ import { h, update } from "../dom.js";
 import { number } from "../format.js";
 import { card, empty, table, total } from "../widgets.js";
 import { agentsCard } from "./agents.js";
+import { firstCommandCard } from "./create.js";
 import { eventTable } from "./events.js";
 import { membersCard } from "./members.js";
 import { POOL_COLUMNS, byUrgency } from "./templates.js";
@@ -31,6 +32,7 @@ export function overviewPage(session, signal) {
     drawEvents();
     return [
         h("h1", { class: "unseen" }, "Overview"),
+        firstCommandCard(session, signal),
         ...(seesFleet ? [totals, membersCard(session, signal), agentsCard(status, signal)] : []),
         h(
             "div",

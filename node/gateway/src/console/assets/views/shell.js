@@ -11,9 +11,10 @@ import { eventsPage } from "./events.js";
 import { jobPage, jobsPage } from "./jobs.js";
 import { listPage } from "./list.js";
 import { overviewPage } from "./overview.js";
-import { sandboxPage } from "./sandbox.js";
+import { sandboxPage } from "./sandbox/page.js";
 import { imagesPage, volumesPage } from "./storage.js";
 import { templatesPage } from "./templates.js";
+import { tokensPage } from "./tokens.js";
 import { usagePage } from "./usage.js";
 
 const TABS = {
@@ -26,6 +27,7 @@ const TABS = {
     volumes: "Volumes",
     usage: "Usage",
     events: "Events",
+    tokens: "Tokens",
 };
 
 /** @param {Session} session @param {() => void} signOut @param {AbortSignal} signal */
@@ -77,7 +79,7 @@ export function shell(session, signOut, signal) {
         visit.abort();
         visit = new AbortController();
         const { page } = currentRoute();
-        const tabs = Object.entries(TABS);
+        const tabs = Object.entries(TABS).filter(([name]) => name !== "tokens" || identity.role === "admin");
         update(
             navigation,
             tabs.map(([name, title]) =>
@@ -106,6 +108,7 @@ function currentPage(session, signal) {
     if (page === "volumes") return volumesPage(session, signal);
     if (page === "usage") return usagePage(session, signal);
     if (page === "events") return eventsPage(session, signal);
+    if (page === "tokens") return tokensPage(session, signal);
     return overviewPage(session, signal);
 }
 

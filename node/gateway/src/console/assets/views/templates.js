@@ -6,6 +6,7 @@
 import { age, number } from "../format.js";
 import { badge, clipped, digest, rowName } from "../widgets.js";
 import { collectionView } from "./collection.js";
+import { createButton } from "./create.js";
 
 /** @type {Column<Template>[]} */
 export const POOL_COLUMNS = [
@@ -23,7 +24,8 @@ export function byUrgency(templates) {
 }
 
 /** @param {Session} session @param {AbortSignal} signal */
-export function templatesPage({ status, seesFleet }, signal) {
+export function templatesPage(session, signal) {
+    const { status, seesFleet } = session;
     const { elements, show, failed } = collectionView({
         title: "Templates",
         command: "template create",
@@ -50,6 +52,7 @@ export function templatesPage({ status, seesFleet }, signal) {
     };
     status.changes.listen(draw, signal);
     draw();
+    elements[0].append(createButton(session, signal) || "");
     return elements;
 }
 

@@ -41,7 +41,9 @@ const PERIODS = {
 /** @param {number} offset */
 function month(offset) {
     const now = new Date();
-    const [start, end] = [0, 1].map((next) => Date.UTC(now.getUTCFullYear(), now.getUTCMonth() + offset + next));
+    const [start, end] = [0, 1].map((next) =>
+        Date.UTC(now.getUTCFullYear(), now.getUTCMonth() + offset + next),
+    );
     return { start, end, step: DAY };
 }
 
@@ -76,7 +78,9 @@ export function usagePage({ api, seesFleet }, signal) {
         const { period, report } = loaded;
         const [measure, wanted] = [MEASURES[measures.selectedIndex], search.value.trim().toLowerCase()];
         const groups = largestFirst(report.records, measure).filter(([name]) => name.includes(wanted));
-        chart.replaceChildren(groups.length ? chartOf(groups, period, measure) : empty("No usage in this period."));
+        chart.replaceChildren(
+            groups.length ? chartOf(groups, period, measure) : empty("No usage in this period."),
+        );
         update(rows, groups.length > 0 && tableOf(groups.slice(0, MAX_ROWS), measure));
         update(
             coverage,
@@ -109,7 +113,11 @@ export function usagePage({ api, seesFleet }, signal) {
     const loader = new Repeater(load, { pause: PAUSE, signal, failed });
     periods.addEventListener("change", () => loader.restart());
     for (const control of [measures, search]) control.addEventListener("input", draw);
-    const fields = [field("Period", periods), field("Measure", measures), seesFleet && field("Namespace", search)];
+    const fields = [
+        field("Period", periods),
+        field("Measure", measures),
+        seesFleet && field("Namespace", search),
+    ];
     const filters = h("div", { class: "filters", role: "search" }, fields);
     return [
         h("header", {}, h("h1", {}, "Usage")),
@@ -132,7 +140,10 @@ function chartOf(groups, { start, end, step }, measure) {
     }
     const times = Array.from({ length: (end - start) / step }, (_, index) => start + index * step);
     const series = shown.map(([name, records]) => {
-        const byTime = Map.groupBy(records, ({ start_time }) => Math.floor(Date.parse(start_time) / step) * step);
+        const byTime = Map.groupBy(
+            records,
+            ({ start_time }) => Math.floor(Date.parse(start_time) / step) * step,
+        );
         return { name, values: times.map((time) => sum(byTime.get(time) ?? [], measure)) };
     });
     const days = new Intl.DateTimeFormat("en-GB", { day: "numeric", month: "short", timeZone: "UTC" });

@@ -1,12 +1,13 @@
 // The box that runs a command in a sandbox.
 
-/** @import { Api } from "../api.js" */
-/** @import { Exit, Sandbox } from "../types.js" */
-import { sandboxPath, serverSentEvents } from "../api.js";
-import { h, update } from "../dom.js";
-import { duration, message } from "../format.js";
-import { Output } from "../output.js";
-import { badge, button, card, muted } from "../widgets.js";
+/** @import { Api } from "../../api.js" */
+/** @import { Exit, Sandbox } from "../../types.js" */
+import { sandboxPath, serverSentEvents } from "../../api.js";
+import { h, update } from "../../dom.js";
+import { duration, message } from "../../format.js";
+import { Output } from "../../output.js";
+import { badge, button, card, muted, textInput } from "../../widgets.js";
+import { whyClosed } from "./phase.js";
 
 const TIMEOUT_SECONDS = 600;
 
@@ -16,16 +17,11 @@ export function commandCard(api, id, signal) {
     let running;
     const output = new Output("Command output");
     const state = h("span", { role: "status" });
-    const line = h("input", {
-        "aria-label": "Command",
-        required: true,
-        autocomplete: "off",
-        autocapitalize: "off",
-        spellcheck: "false",
-    });
+    const line = textInput({ "aria-label": "Command", required: true });
     const run = h("button", { class: "primary" }, "Run");
     const cancel = button("Cancel", () => running?.abort());
     const form = h("form", { class: "prompt" }, line, run, cancel);
+    const element = card("Run a command", [form, output.element], state);
     output.element.hidden = cancel.hidden = true;
 
     /** @param {string} script @param {AbortSignal} stop */
@@ -64,16 +60,12 @@ export function commandCard(api, id, signal) {
     });
 
     /** @param {Sandbox} sandbox */
-    const show = ({ phase, warm, idle_timed_out }) => {
-        // A command wakes an idle sandbox.
-        line.disabled = run.disabled = (phase !== "running" && !idle_timed_out) || warm;
-        line.placeholder = warm
-            ? "A warm instance cannot be entered"
-            : line.disabled
-              ? "The sandbox is not running"
-              : "A shell command, such as ls -l";
+    const show = (sandbox) => {
+        line.disabled = run.disabled = whyClosed(sandbox) !== "";
+        line.placeholder = whyClosed(sandbox) || "A shell command, such as ls -l";
+        element.hidden = sandbox.phase === "gone" && output.element.hidden;
     };
-    return { element: card("Run a command", [form, output.element], state), show };
+    return { element, show };
 }
 
 /** @param {Exit} exit */

@@ -1,13 +1,13 @@
 // The egress rules of a sandbox, and what it was allowed and refused to reach.
 
-/** @import { Api } from "../api.js" */
-/** @import { EgressLog, EgressPolicy, Sandbox } from "../types.js" */
-/** @import { Tone } from "../widgets.js" */
-import { sandboxPath } from "../api.js";
-import { h, update } from "../dom.js";
-import { clock, count, message, number, words } from "../format.js";
-import { Repeater } from "../tasks.js";
-import { badge, card, clipped, definitions, empty, lines, table } from "../widgets.js";
+/** @import { Api } from "../../api.js" */
+/** @import { EgressLog, EgressPolicy, Sandbox } from "../../types.js" */
+/** @import { Tone } from "../../widgets.js" */
+import { sandboxPath } from "../../api.js";
+import { h, update } from "../../dom.js";
+import { clock, count, message, number, words } from "../../format.js";
+import { Repeater } from "../../tasks.js";
+import { badge, card, clipped, definitions, empty, lines, table } from "../../widgets.js";
 
 /** The agent has the log in these phases. */
 const LOGGED_PHASES = ["running", "suspended", "failed", "exited"];
@@ -87,7 +87,10 @@ function logOf({ entries, dropped, recording }) {
             (entry) => [entry.outcome, entry.protocol, destination(entry), entry.reason].join(" "),
             [
                 ["Time", ({ time }) => time && clock(time)],
-                ["Outcome", ({ outcome }) => outcome && badge(OUTCOMES[outcome] ?? "neutral", words(outcome))],
+                [
+                    "Outcome",
+                    ({ outcome }) => outcome && badge(OUTCOMES[outcome] ?? "neutral", words(outcome)),
+                ],
                 ["Protocol", ({ protocol }) => protocol?.toUpperCase(), "optional"],
                 ["Destination", (entry) => clipped(destination(entry))],
                 ["Count", (entry) => number(entry.count), "number"],

@@ -1,16 +1,20 @@
 // The buttons that change a sandbox.
 
-/** @import { Api } from "../api.js" */
-/** @import { Sandbox } from "../types.js" */
-import { sandboxPath } from "../api.js";
-import { h, update } from "../dom.js";
-import { message } from "../format.js";
-import { button } from "../widgets.js";
+/** @import { Api } from "../../api.js" */
+/** @import { Sandbox } from "../../types.js" */
+import { sandboxPath } from "../../api.js";
+import { confirm, formDialog } from "../../dialog.js";
+import { h, update } from "../../dom.js";
+import { message } from "../../format.js";
+import { sandboxLink } from "../../links.js";
+import { button, checkbox, field, textInput } from "../../widgets.js";
 
 /** @type {{ title: string, method: string, operation: string, phases: string[], warning?: string }[]} */
 const ACTIONS = [
     { title: "Start", method: "POST", operation: "start", phases: ["stopped", "failed", "exited"] },
     { title: "Resume", method: "POST", operation: "resume", phases: ["suspended"] },
+    { title: "Suspend", method: "POST", operation: "suspend", phases: ["running"] },
+    { title: "Fork", method: "POST", operation: "fork", phases: ["running", "suspended", "stopped"] },
     {
         title: "Stop",
         method: "POST",
@@ -50,6 +54,7 @@ export function actions(api, changed) {
     /** @param {(typeof ACTIONS)[number]} action */
     const perform = async ({ title, method, operation, warning }) => {
         if (!current || isBusy) return;
+        if (operation === "fork") return askToFork(api, element, current);
         const { id, name } = current;
         if (warning && !(await confirm(element, title, name, warning))) return;
         isBusy = true;
@@ -84,30 +89,24 @@ export function actions(api, changed) {
     return { element, show };
 }
 
-/**
- * Asks in a modal dialog, which goes away with its parent.
- * @param {HTMLElement} parent @param {string} verb @param {string} name @param {string} warning
- * @returns {Promise<boolean>}
- */
-function confirm(parent, verb, name, warning) {
-    const dialog = h(
-        "dialog",
-        { role: "alertdialog", "aria-labelledby": "question", "aria-describedby": "warning" },
-        h("h2", { id: "question" }, `${verb} ${name}?`),
-        h("p", { id: "warning" }, warning),
-        h(
-            "footer",
-            {},
-            button("Cancel", () => dialog.close()),
-            button(verb, () => dialog.close("confirmed"), "primary danger"),
-        ),
+/** @param {Api} api @param {HTMLElement} parent @param {Sandbox} source */
+function askToFork(api, parent, source) {
+    const fields = [
+        field("Name", textInput({ name: "name", value: `${source.name.slice(0, 58)}-fork`, required: true })),
+        checkbox("Copy only files, even if memory can be copied", h("input", { name: "files_only" })),
+    ];
+    formDialog(
+        parent,
+        { title: `Fork ${source.name}`, verb: "Fork", fields },
+        async ({ name, files_only }) => {
+            const body = { name, files_only: Boolean(files_only) };
+            /** @type {Sandbox} */
+            const { id } = await api.call(sandboxPath(source.id, "fork"), {
+                method: "POST",
+                body,
+                isLong: true,
+            });
+            if (parent.isConnected) location.hash = sandboxLink(id);
+        },
     );
-    parent.append(dialog);
-    dialog.showModal();
-    return new Promise((resolve) => {
-        dialog.addEventListener("close", () => {
-            dialog.remove();
-            resolve(dialog.returnValue === "confirmed");
-        });
-    });
 }

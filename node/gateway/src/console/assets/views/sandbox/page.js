@@ -1,45 +1,47 @@
 // The page of one sandbox.
 
-/** @import { Session } from "../session.js" */
-/** @import { ClusterEvent, Explanation, Sandbox } from "../types.js" */
-import { sandboxPath } from "../api.js";
-import { h, update } from "../dom.js";
-import { age, bytes, clock, cpus, message, number } from "../format.js";
-import { listLink } from "../links.js";
-import { Repeater } from "../tasks.js";
-import { card, chips, definitions, digest, empty, lines, muted, phaseBadge } from "../widgets.js";
+/** @import { Session } from "../../session.js" */
+/** @import { ClusterEvent, Explanation, Sandbox } from "../../types.js" */
+import { sandboxPath } from "../../api.js";
+import { h, update } from "../../dom.js";
+import { age, bytes, clock, commandLine, cpus, message, number } from "../../format.js";
+import { currentRoute, listLink, sandboxLink } from "../../links.js";
+import { Repeater } from "../../tasks.js";
+import { card, chips, definitions, digest, empty, lines, muted, phaseBadge } from "../../widgets.js";
+import { eventTable } from "../events.js";
 import { actions } from "./actions.js";
 import { commandCard } from "./command.js";
 import { egressCard } from "./egress.js";
-import { eventTable } from "./events.js";
+import { graphsCard } from "./graphs.js";
 import { logsCard } from "./logs.js";
+import { previewsCard } from "./previews.js";
+import { tabsCard } from "./tabs.js";
 
 const HISTORY_EVENTS = 100;
 
 /** @param {Session} session @param {string} id @param {AbortSignal} signal */
 export function sandboxPage({ api, feed, mayAct }, id, signal) {
+    const namespace = currentRoute().query.get("namespace") ?? "";
     const title = h("div", { class: "title" }, h("h1", {}, id));
     const error = h("p", { class: "error", role: "alert" });
     const summary = h("div", { class: "summary" });
     const details = h("dl", { class: "details" });
     const history = h("div", {}, empty("Loading…"));
     const controls = mayAct ? actions(api, () => loader.restart()) : undefined;
-    const panels = mayAct ? [logsCard(api, id, signal), commandCard(api, id, signal)] : [];
+    const panels = mayAct ? [tabsCard, logsCard, commandCard].map((part) => part(api, id, signal)) : [];
+    const graphs = graphsCard(api, id, signal);
+    const previews = mayAct ? previewsCard(api, id) : undefined;
     const egress = egressCard(api, id, signal);
-    const viewerNote = !mayAct && card("Logs", empty("A viewer cannot read logs or run commands."));
+    const viewerNote =
+        !mayAct && card("Logs", empty("A viewer cannot read logs, activity or files, or run commands."));
     const body = h(
         "div",
         { class: "page", hidden: true },
         h(
             "div",
-            { class: "split" },
-            card("Details", details),
-            h(
-                "div",
-                { class: "page" },
-                viewerNote,
-                panels.map(({ element }) => element),
-            ),
+            { class: "split workspace" },
+            h("div", { class: "page" }, viewerNote, ...panels.map(({ element }) => element)),
+            h("div", { class: "page" }, graphs.element, previews?.element, card("Details", details)),
         ),
         egress.element,
         card("History", history),
@@ -53,7 +55,9 @@ export function sandboxPage({ api, feed, mayAct }, id, signal) {
             sandbox,
             summary: text,
             advice,
-        } = await api.call(sandboxPath(id, "explain"), { signal: run });
+        } = await api.call(sandboxPath(id, "explain"), { query: { namespace }, signal: run });
+        // A name may later belong to another sandbox.
+        if (sandbox.id !== id) return location.replace(sandboxLink(sandbox.id));
         document.title = `${sandbox.name} · Sandkeeper`;
         update(
             title,
@@ -73,7 +77,7 @@ export function sandboxPage({ api, feed, mayAct }, id, signal) {
         update(details, detailsOf(sandbox));
         update(error);
         body.hidden = false;
-        for (const part of [controls, egress, ...panels]) part?.show(sandbox);
+        for (const part of [controls, graphs, previews, egress, ...panels]) part?.show(sandbox);
 
         /** @type {{ events: ClusterEvent[], truncated: boolean }} */
         const past = await api.call(sandboxPath(id, "history"), {
@@ -100,9 +104,7 @@ export function sandboxPage({ api, feed, mayAct }, id, signal) {
 function detailsOf(sandbox) {
     const { agent_id, create_time, expire_time, exit_code, resources, labels, generation, restart_count } =
         sandbox;
-    /** @param {string} word */
-    const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
-    const command = [...sandbox.command, ...sandbox.args].map(quoted).join(" ");
+    const command = commandLine([...sandbox.command, ...sandbox.args]);
     return definitions([
         ["ID", h("code", {}, sandbox.id)],
         ["Namespace", sandbox.namespace],
