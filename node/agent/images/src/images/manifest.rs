@@ -132,7 +132,7 @@ pub fn digest_of(hash: Context) -> String {
 /// The digest of `bytes` by the algorithm of the digest `other`. The default is SHA-256.
 pub(super) fn digest_like(other: &str, bytes: &[u8]) -> String {
     let mut content = Digesting::like(other, ());
-    content.hash.update(bytes);
+    content.update(bytes);
     content.finish()
 }
 
@@ -153,8 +153,19 @@ impl<R> Digesting<R> {
         }
     }
 
+    /// Adds bytes that have not passed through it.
+    pub(super) fn update(&mut self, bytes: &[u8]) {
+        self.hash.update(bytes);
+    }
+
     pub(super) fn finish(self) -> String {
         format_digest(self.algorithm, self.hash.finish().as_ref())
+    }
+}
+
+impl<R> std::fmt::Debug for Digesting<R> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.algorithm)
     }
 }
 

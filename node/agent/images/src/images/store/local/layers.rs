@@ -7,6 +7,9 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
 
 use flate2::bufread::MultiGzDecoder;
 use rustix::io::Errno;
@@ -32,6 +35,8 @@ const FILES: &str = "fs";
 const MAX_EXPANSION: u64 = 100;
 /// Leaves room for preallocated files, such as those of a database.
 const EXPANSION_ALLOWANCE: u64 = 4 << 30;
+/// The pause between two syncs while a layer is unpacked.
+const SYNC_PAUSE: Duration = Duration::from_millis(100);
 
 /// `layer.json`.
 #[derive(Debug, Serialize, Deserialize)]
@@ -129,21 +134,27 @@ impl Store {
         let lower = self.layers(below).map_err(fault)?;
         let root = lower.scratch_overlay(dir).and_then(|overlay| overlay.open_detached()).map_err(fault)?;
         let blob = File::open(self.blob_path(&layer.blob.digest)).map_err(fault)?;
-        let limits = Limits {
-            bytes: blob.metadata().map_err(fault)?.len() * MAX_EXPANSION + EXPANSION_ALLOWANCE,
-            is_layer: true,
-            check: &|bytes| {
-                if cancelled.is_cancelled() {
-                    Err(io::Error::other("cancelled"))
-                } else {
-                    self.check_space(bytes)
-                }
-            },
+        let bytes = blob.metadata().map_err(fault)?.len() * MAX_EXPANSION + EXPANSION_ALLOWANCE;
+        let check = |bytes| {
+            if cancelled.is_cancelled() {
+                Err(io::Error::other("cancelled"))
+            } else {
+                self.check_space(bytes)
+            }
         };
-        let mut tar =
-            Digesting::like(&layer.diff_id, decompress(blob).and_then(ReadAhead::new).map_err(fault)?);
-        match apply(&mut tar, &root, self.ids, &limits) {
-            Ok(bytes) => layer.verify(&tar.finish()).map(|()| bytes),
+        let limits = Limits { bytes, is_layer: true, check: &check };
+        let pipeline = || {
+            thread::scope(|threads| {
+                let mut tar = Digesting::like(&layer.diff_id, ReadAhead::new(threads, decompress(blob)?)?);
+                let applied = thread::scope(|threads| {
+                    ReadAhead::new(threads, &mut tar).map(|mut tar| apply(&mut tar, &root, self.ids, &limits))
+                })?;
+                Ok((applied, tar.finish()))
+            })
+        };
+        let (applied, digest) = while_syncing(dir, pipeline).map_err(fault)?;
+        match applied {
+            Ok(bytes) => layer.verify(&digest).map(|()| bytes),
             Err((_, error)) if is_of_host(&error) => Err(fault(error)),
             Err((entry, error)) => Err(UnpackError::Corrupt(format!(
                 "cannot unpack layer {}{entry}: {error}",
@@ -170,6 +181,21 @@ impl Store {
         }
         self.find(path).map(drop)
     }
+}
+
+/// Keeps the disk writing during `work`, so that the sync after it has little left to wait for.
+fn while_syncing<T>(dir: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let (dir, (working, done)) = (File::open(dir)?, mpsc::channel::<()>());
+    let syncs = thread::Builder::new().spawn(move || {
+        while done.recv_timeout(SYNC_PAUSE) == Err(RecvTimeoutError::Timeout) {
+            rustix::fs::syncfs(&dir)?;
+        }
+        io::Result::Ok(())
+    })?;
+    let result = work();
+    drop(working);
+    // A later sync would not report the same error again.
+    syncs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(result)
 }
 
 fn names_below(layer: &Path) -> io::Result<Vec<String>> {

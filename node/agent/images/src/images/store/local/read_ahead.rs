@@ -1,7 +1,8 @@
-//! Reads on a second thread, so that a layer is decompressed while its files are hashed and written.
+//! Reads on another thread, so that a layer is decompressed, hashed and written at the same time.
 
 use std::io::{self, Cursor, Read};
 use std::sync::mpsc::{Receiver, sync_channel};
+use std::thread::Scope;
 
 /// The allocator is slow to reuse larger buffers that another thread has freed.
 const CHUNK: usize = 64 * 1024;
@@ -15,9 +16,9 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(super) fn new(mut input: Box<dyn Read + Send>) -> io::Result<Self> {
+    pub(super) fn new<'a>(threads: &'a Scope<'a, '_>, mut input: impl Read + Send + 'a) -> io::Result<Self> {
         let (sender, chunks) = sync_channel(AHEAD);
-        std::thread::Builder::new().spawn(move || {
+        std::thread::Builder::new().spawn_scoped(threads, move || {
             loop {
                 let mut chunk = Vec::with_capacity(CHUNK);
                 let read = input.by_ref().take(CHUNK as u64).read_to_end(&mut chunk);

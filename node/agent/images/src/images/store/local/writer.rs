@@ -22,6 +22,8 @@ pub(in crate::images) struct Writer {
     file: Arc<File>,
     expected: Expected,
     flushed: u64,
+    /// The hash of what is flushed. `None`: an earlier attempt has written some of that.
+    hash: Option<Box<Digesting<()>>>,
     buffer: Vec<u8>,
 }
 
@@ -55,6 +57,7 @@ impl Writer {
                 file,
                 expected,
                 flushed,
+                hash: None,
                 buffer: Vec::new(),
             }))
         };
@@ -79,6 +82,11 @@ impl Writer {
         let (offset, end) = (self.flushed, self.offset());
         let (file, path, bytes) =
             (Arc::clone(&self.file), self.path.clone(), std::mem::take(&mut self.buffer));
+        let mut hash = if offset == 0 {
+            Some(Box::new(Digesting::like(&self.expected.digest, ())))
+        } else {
+            self.hash.take()
+        };
         let write = move |store: &Store| {
             // Small blobs are manifests, which a pull needs in order to evict other images.
             if end >= PIECE as u64
@@ -87,10 +95,13 @@ impl Writer {
                 return fs::remove_file(path).and(Err(full));
             }
             file.write_all_at(&bytes, offset)?;
-            file.set_len(end).map(|()| bytes)
+            if let Some(hash) = &mut hash {
+                hash.update(&bytes);
+            }
+            file.set_len(end).map(|()| (bytes, hash))
         };
         // The allocator is slow to reuse a large buffer that another thread has freed.
-        self.buffer = self.store.run(write).await?;
+        (self.buffer, self.hash) = self.store.run(write).await?;
         self.buffer.clear();
         self.flushed = end;
         Ok(())
@@ -99,11 +110,16 @@ impl Writer {
     /// A blob that does not match is discarded.
     pub(in crate::images) async fn commit(mut self) -> Result<Committed, ImageError> {
         self.flush().await?;
-        let Self { store, path, file, expected, .. } = self;
+        let Self { store, path, file, expected, flushed: size, hash, .. } = self;
         let commit = move |store: &Store| {
-            let mut content = Digesting::like(&expected.digest, io::BufReader::with_capacity(PIECE, &*file));
-            let size = io::copy(&mut content, &mut io::sink())?;
-            let digest = content.finish();
+            let digest = if let Some(hash) = hash {
+                hash.finish()
+            } else {
+                let mut content =
+                    Digesting::like(&expected.digest, io::BufReader::with_capacity(PIECE, &*file));
+                io::copy(&mut content, &mut io::sink())?;
+                content.finish()
+            };
             if ![0, size].contains(&expected.size) || !["", &digest].contains(&expected.digest.as_str()) {
                 fs::remove_file(path)?;
                 return Ok(Committed::Mismatch(format!("it has {size} bytes and the digest {digest}")));
