@@ -20,7 +20,9 @@ mod plan;
 
 pub use cache::Cache;
 pub use commit::commit;
-pub use context::{digest_of_archive, pack_context, pack_context_except, read_from_archive};
+pub use context::{
+    context_fingerprint, digest_of_archive, pack_context, pack_context_except, read_from_archive,
+};
 pub use error::BuildError;
 pub use execute::build;
 pub use host::{BaseImage, Command, Container, Descriptor, Host, Mount, MountSource, Repository, RootFs};

@@ -4,7 +4,9 @@ mod archive;
 
 use std::fs;
 use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::SystemTime;
 
 pub use self::archive::{digest_of_archive, read_from_archive};
 use crate::digest::Digesting;
@@ -12,6 +14,9 @@ use crate::error::because;
 use crate::files::{Filter, PackOptions, Packer, compress};
 use crate::host::Descriptor;
 use crate::image::LAYER_TYPE;
+
+/// File systems round times, so a file that has changed within this many seconds may change again unnoticed.
+const SETTLING_SECONDS: i64 = 2;
 
 /// Writes `dir` as a tar archive with zstd compression. An unchanged directory gives the same bytes. Links are not
 /// followed. Blocks.
@@ -24,6 +29,22 @@ pub fn pack_context(dir: &Path, dockerfile: Option<&Path>, mut out: impl Write) 
 /// Like [`pack_context`], with the text of a `.dockerignore` in place of the directory's own.
 pub fn pack_context_except(dir: &Path, ignored: &str, mut out: impl Write) -> io::Result<Descriptor> {
     pack(dir, &Filter::of_ignore_file(ignored)?, &mut out)
+}
+
+/// A digest of the metadata of all that [`pack_context`] would read, which changes whenever the archive would. `None`: a file
+/// has only just changed, or its file system keeps no times. Blocks.
+pub fn context_fingerprint(dir: &Path, dockerfile: Option<&Path>) -> io::Result<Option<String>> {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().cast_signed();
+    let (mut hash, mut is_reliable) = (Digesting::new(io::sink()), true);
+    let mut add = |path: &Path, file: &fs::Metadata| {
+        is_reliable &= (2..now - SETTLING_SECONDS).contains(&file.ctime());
+        let times = (file.mtime(), file.mtime_nsec(), file.ctime(), file.ctime_nsec());
+        let line = format!("{:?}", (path, file.dev(), file.ino(), file.mode(), file.len(), times));
+        hash.write_all(line.as_bytes())
+    };
+    add(&dir.canonicalize()?, &dir.metadata()?)?;
+    read_rules(dir, dockerfile)?.walk(dir, &|| Ok(()), &mut |path, node| add(path, &node.metadata))?;
+    Ok(is_reliable.then(|| hash.digest()))
 }
 
 fn pack(dir: &Path, rules: &Filter, out: &mut dyn Write) -> io::Result<Descriptor> {
@@ -50,6 +71,27 @@ fn read_rules(dir: &Path, dockerfile: Option<&Path>) -> io::Result<Filter> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_fingerprint_notices_a_change_that_keeps_size_and_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let write = |name, content| {
+            let mut file = fs::File::create(dir.path().join(name)).unwrap();
+            write!(file, "{content}").and_then(|()| file.set_modified(SystemTime::UNIX_EPOCH)).unwrap();
+        };
+        let settled = || {
+            let mut tries = (0..600).inspect(|_| std::thread::sleep(std::time::Duration::from_millis(100)));
+            tries.find_map(|_| context_fingerprint(dir.path(), None).unwrap()).unwrap()
+        };
+        for (name, content) in [(".dockerignore", "log"), ("log", "a"), ("code", "a")] {
+            write(name, content);
+        }
+        let first = settled();
+        write("log", "b");
+        assert_eq!(settled(), first);
+        write("code", "b");
+        assert_ne!(settled(), first);
+    }
 
     #[test]
     fn the_archive_is_repeatable_and_has_only_included_files() {

@@ -4,6 +4,7 @@ mod docker;
 pub mod flags;
 mod git;
 mod options;
+mod packed;
 pub mod recipe;
 pub mod report;
 mod secrets;

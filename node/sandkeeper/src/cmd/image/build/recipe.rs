@@ -11,8 +11,8 @@ use sandkeeper_client::{v1, versions};
 
 use super::flags::BuildFlags;
 use super::options::OptionFlags;
-use super::secrets;
 use super::source::{NO_TEMPORARY, Source};
+use super::{packed, secrets};
 use crate::cmd::blocking::blocking;
 use crate::cmd::image::upload::upload;
 use crate::context::Context;
@@ -60,9 +60,10 @@ impl RecipeArgs {
         client.require_version(versions::IMAGES, "building an image").await?;
         Box::pin(flags.fill(&mut request, client, &namespace)).await?;
         let (recipe, mut blobs) = (request.recipe.get_or_insert_default(), BTreeMap::new());
-        recipe.context = pack(contexts.main, Some(contexts.dockerfile), &mut blobs).await?;
+        let cache = (recipe.no_cache_from_line == 0).then_some(context);
+        recipe.context = pack(contexts.main, Some(contexts.dockerfile), cache, &mut blobs).await?;
         for (name, source) in contexts.named {
-            recipe.named_contexts.insert(name, pack(source, None, &mut blobs).await?);
+            recipe.named_contexts.insert(name, pack(source, None, cache, &mut blobs).await?);
         }
         Box::pin(upload(client, &namespace, "uploading the build context", blobs)).await?;
         Ok(request)
@@ -117,14 +118,36 @@ impl RecipeArgs {
 }
 
 /// Packs a context into an unnamed temporary file, and adds it to `blobs`. Returns its digest, if it has files.
+/// An unchanged context that the cluster of `cache` still has is not read.
 async fn pack(
     source: Source,
     dockerfile: Option<PathBuf>,
+    cache: Option<&Context>,
     blobs: &mut BTreeMap<String, SavedBlob>,
 ) -> Result<String, CliError> {
+    let (known, fingerprint, source, dockerfile) = blocking(move || {
+        let fingerprint = source.fingerprint(dockerfile.as_deref());
+        anyhow::Ok((fingerprint.as_deref().and_then(packed::recall), fingerprint, source, dockerfile))
+    })
+    .await?;
+    if let Some((context, digest)) = cache.zip(known) {
+        let request = v1::KeepBlobsRequest { namespace: context.namespace(), names: vec![digest.clone()] };
+        if Box::pin(context.client.keep_blobs(request))
+            .await
+            .is_ok_and(|kept| kept.blobs.contains_key(&digest))
+        {
+            return Ok(digest);
+        }
+    }
     let file = Arc::new(tempfile::tempfile().context(NO_TEMPORARY)?);
     let out = Arc::clone(&file);
-    let packing = blocking(move || source.pack(dockerfile.as_deref(), out));
+    let packing = blocking(move || {
+        let archive = source.pack(dockerfile.as_deref(), out)?;
+        if let Some((fingerprint, (digest, _))) = fingerprint.zip(archive.as_ref()) {
+            packed::remember(&fingerprint, digest);
+        }
+        anyhow::Ok(archive)
+    });
     let packed =
         with_bar("packing the build context", || (file.metadata().map_or(0, |file| file.len()), 0), packing)
             .await?;

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use sandkeeper_builder::{digest_of_archive, pack_context, pack_context_except, read_from_archive};
+use sandkeeper_builder::{
+    context_fingerprint, digest_of_archive, pack_context, pack_context_except, read_from_archive,
+};
 use tempfile::{NamedTempFile, TempDir};
 
 use super::git::Repository;
@@ -117,6 +119,12 @@ impl Source {
             if let Self::Directory(dir) = self { dir.as_path() } else { Path::new("the build context") };
         let advice = if named.is_none() { "; name one with --file" } else { "" };
         bail!("{} has no {}{advice}", place.display(), names[0].display())
+    }
+
+    /// Identifies the files of a directory without reading them. Packing reports any error.
+    pub fn fingerprint(&self, dockerfile: Option<&Path>) -> Option<String> {
+        let Self::Directory(dir) = self else { return None };
+        context_fingerprint(dir, dockerfile.filter(|path| !text_file::is_stream(path))).ok()?
     }
 
     /// Returns the digest of the archive, and its file: `out`, unless it has one already. `None`: there are no files.
