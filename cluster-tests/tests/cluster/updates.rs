@@ -63,3 +63,12 @@ async fn a_plain_drain_keeps_the_deadline_of_the_drain_in_progress() {
     assert!(replaced.starts_with("warning: this replaces the deadline"), "{replaced}");
     assert!(cluster.cli("agents drain a0").await.contains("DRAINED"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_label_changes_while_the_others_and_the_public_ports_stay() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    cluster.cli("create web -l a=1 -l b=1 --public-port 80 --mode strong -- sleep 600").await;
+    let printed = cluster.cli("update web -l a=2 --keep-labels -o json").await;
+    let labels = serde_json::json!({"a": "2", "b": "1", "sandkeeper/public-ports": "80"});
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).unwrap()["sandbox"]["labels"], labels);
+}

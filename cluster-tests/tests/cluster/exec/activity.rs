@@ -36,8 +36,7 @@ async fn activity_outlives_a_move_the_sandbox_its_agents_and_the_leader() {
     cluster.cli(&format!("cp web:notes {}", file.display())).await;
     wait_for_log(&cluster).await;
 
-    let stop = v1::StopSandboxRequest { r#ref: Some(by_name("web")), ..Default::default() };
-    cluster.client().stop(stop).await.unwrap();
+    cluster.cli("stop web --keep").await;
     cluster.wait_phase(&web.sandbox_id, v1::Phase::Stopped).await;
     assert_eq!(cluster.cli("logs web").await, "begun\n");
     cluster.cli(&format!("agents cordon {}", web.agent_id)).await;

@@ -20,7 +20,7 @@ use crate::output::{note, with_progress};
 /// and releases its slot, CPU, memory and ports. Files outside its volumes are lost, and so is the saved memory of a
 /// suspended sandbox. Run `sandkeeper start` to start it again.
 ///
-/// For a sandbox without volumes, this command is the same as `sandkeeper terminate`.
+/// For a sandbox without volumes, this command is the same as `sandkeeper terminate`, unless you add --keep.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper stop dev\n  sandkeeper stop dev db --wait\n  \
     sandkeeper stop dev --grace 0s")]
@@ -31,6 +31,9 @@ pub struct StopArgs {
     /// pinned to its agent, print a warning and exit with 0
     #[arg(long)]
     wait: bool,
+    /// Also keep sandboxes without volumes, as STOPPED
+    #[arg(long)]
+    keep: bool,
 }
 
 /// Stops or terminates the sandboxes and prints them.
@@ -42,12 +45,16 @@ pub async fn run(args: &StopArgs, context: &Context) -> Result<(), CliError> {
         }
         _ => until_checkpointed(ended, selection, context).await,
     };
-    let stop = async |target| stop(target, selection, context).await;
+    let stop = async |target| stop(target, args, context).await;
     selection.for_each(stop, args.wait.then_some(wait), context).await
 }
 
 /// Stops or terminates one sandbox.
-async fn stop(target: v1::SandboxRef, selection: &Selection, context: &Context) -> Result<Ended, CliError> {
+async fn stop(
+    target: v1::SandboxRef,
+    StopArgs { selection, keep, .. }: &StopArgs,
+    context: &Context,
+) -> Result<Ended, CliError> {
     let client = &context.client;
     let has_volumes = match client.get(target.clone(), v1::ReadOptions::default()).await {
         Ok(found) => found
@@ -58,7 +65,7 @@ async fn stop(target: v1::SandboxRef, selection: &Selection, context: &Context) 
         Err(error) => return Err(error.into()),
     };
     let request = selection.request(target)?;
-    if !has_volumes {
+    if !has_volumes && !keep {
         // A sandbox with volumes may have taken the name since the lookup.
         return Ok(client
             .terminate(v1::TerminateSandboxRequest { only_without_volumes: true, ..request })

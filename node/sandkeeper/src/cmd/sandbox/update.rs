@@ -69,6 +69,9 @@ pub struct UpdateArgs {
     /// Replace all labels with these; repeatable
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
     labels: Vec<String>,
+    /// With --label: keep the other labels, and with them the public ports
+    #[arg(long, requires = "labels")]
+    keep_labels: bool,
     /// Remove all labels
     #[arg(long, conflicts_with = "labels")]
     no_labels: bool,
@@ -148,13 +151,14 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     let changes_egress = args.egress != EgressArgs::default() || !args.unset_egress.is_empty();
     let sets_secrets = !secrets.is_empty();
     let preview_labels = args.preview_labels();
-    let keeps_other_labels = !preview_labels.is_empty() && !args.no_labels && args.labels.is_empty();
+    let keeps_other_labels =
+        args.keep_labels || (!preview_labels.is_empty() && !args.no_labels && args.labels.is_empty());
     let mut request = request(args, secrets, context.namespace(), human::now_nanos())?;
     if keeps_other_labels {
         // The API replaces all labels. The revision keeps a concurrent change from being lost.
         let found = context.client.get(target.clone(), v1::ReadOptions::default()).await?;
         let v1::Sandbox { mut labels, revision, .. } = found.sandbox.unwrap_or_default();
-        labels.retain(|key, _| !preview_labels.contains(&key.as_str()));
+        labels.retain(|key, _| !preview_labels.contains(&key.as_str()) && !request.labels.contains_key(key));
         request.labels.extend(labels);
         if request.expected_revision == 0 {
             request.expected_revision = revision;
