@@ -83,3 +83,26 @@ fn set_once<T: PartialEq>(slot: &mut Option<T>, name: &str, value: T) -> Result<
     *slot = Some(value);
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_git_addresses() {
+        let samples = [
+            "https://a.test/b.git#v%2d1:c/d",
+            "git://a.test/b?branch=c&subdir=d&keep-git-dir&submodules=false",
+            "https://a.test/b.git?ref=c&checksum=AB12&mtime=commit#c",
+            "git://a.test/b?fetch-by-commit&commit=0123456789abcdef0123456789abcdef01234567",
+        ];
+        test_fuzz::fuzz_text!("Git addresses", samples, |text: &str| {
+            let Ok(git) = parse(text, None, None) else { return false };
+            let Repository { url, reference, .. } = git.repository;
+            assert!(text.starts_with(&url) && !url.contains(['?', '#']));
+            // Git must not read the reference as an option or a refspec.
+            assert!(!reference.starts_with(['-', '+']) && !reference.contains([':', '*', '\n', '\0']));
+            is_repository(text)
+        });
+    }
+}

@@ -161,6 +161,7 @@ fn fuzz_dockerfiles() {
         "FROM base\nRUN cat <<A 3<<-'B'\n$x\nA\n\ty\n\tB\nCOPY <<EOF /f\n${PORT}\nEOF\nRUN <<E\n#!/bin/sh\nE\n",
         "FROM base\nRUN --mount=type=cache,dst=/c,mode=700 --mount=type=tmpfs,target=t,size=1m echo $((1 << 2))\n",
         "FROM base\nRUN --network=none --mount=type=secret,id=k,required [\"a\", \"\\u00e9\\n\"]\n",
+        "FROM base\nRUN --mount=type=cache,dst=c,sharing=locked,uid=1 --mount=type=ssh --mount=dst=/b,rw true\n",
         "FROM base\nEXPOSE 53/udp 80-82\nVOLUME [\"/v\"]\nHEALTHCHECK --interval=1m30s --retries=3 CMD true\n",
         "FROM triggers AS a\nONBUILD COPY --parents --exclude='*.a' a/./b /\nFROM a\nADD git://a.test/b?tag=c#:d /\n",
         "FROM scratch\nSHELL [\"sh\"]\nADD --link [\"https://a.test/b\", \".\"]\nENTRYPOINT a\nCMD []\nSTOPSIGNAL 9\n",

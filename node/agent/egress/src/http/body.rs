@@ -88,3 +88,49 @@ async fn read_line(pipe: &mut Pipe<'_>, copies: bool) -> Result<Vec<u8>, Broken>
     }
     Ok(line)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::io::Cursor;
+
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+    use crate::http::pipe::Peer;
+
+    /// What the receiver gets of a chunked body. `None`: the body is invalid or incomplete.
+    async fn forwarded(input: &[u8], is_request: bool) -> Option<Vec<u8>> {
+        let (near, mut far) = tokio::io::duplex(1 << 20);
+        let mut sender = Peer::new(Box::new(Cursor::new(input.to_vec())));
+        let mut receiver = Peer::new(Box::new(near));
+        let (mut pipe, _) = sender.pipes(&mut receiver);
+        if is_request {
+            copy_request(&mut pipe, Framing::Chunked, |_| ()).await.ok()?;
+        } else {
+            copy_chunks(&mut pipe).await.ok()?;
+        }
+        pipe.close().await.unwrap();
+        let mut output = Vec::new();
+        far.read_to_end(&mut output).await.unwrap();
+        Some(output)
+    }
+
+    #[test]
+    fn fuzz_chunked_bodies() {
+        let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let copy = |input: &[u8], is_request: bool| runtime.block_on(forwarded(input, is_request));
+        let samples =
+            ["1\r\na\r\n0A;b=c\r\n0123456789\r\n0\r\n\r\n", "2 ;a=\"b\"\r\n\r\n\r\n0\r\nA: b\r\n c\nD:e\n\n"];
+        test_fuzz::fuzz_text!("chunked bodies", samples, |text: &str| {
+            let input = text.as_bytes();
+            assert!(copy(input, false).is_none_or(|response| input.starts_with(&response)));
+            let Some(sent) = copy(input, true) else { return false };
+            // The strict and the lenient parser agree on where the forwarded body ends.
+            let pipelined = [sent.as_slice(), b"GET / HTTP/1.1\r\n\r\n"].concat();
+            for is_request in [true, false] {
+                assert_eq!(copy(&pipelined, is_request).as_ref(), Some(&sent), "{text:?}");
+            }
+            true
+        });
+    }
+}

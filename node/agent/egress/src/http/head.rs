@@ -232,4 +232,24 @@ mod tests {
             found.is_ok()
         });
     }
+
+    #[test]
+    fn fuzz_response_heads() {
+        let samples = [
+            "HTTP/1.1 200 OK\r\nContent-Length : 2, 2\r\nno colon\r\n\r\n",
+            "HTTP/1.1 200\nTransfer-Encoding: gzip,\n chunked\nContent-Length: 1\n\n",
+            "HTTP/1.0 304 Not Modified\r\nContent-Length: 9\r\n\r\n",
+        ];
+        test_fuzz::fuzz_text!("heads of responses", samples, |text: &str| {
+            let head = text.as_bytes();
+            let framing = response_framing(head, b"GET");
+            if status(head).is_none() {
+                assert_eq!(framing, Ok(Framing::UntilClose));
+                return false;
+            }
+            assert_eq!(response_framing(&head.to_ascii_uppercase(), b"GET"), framing);
+            assert_eq!(response_framing(head, b"HEAD"), Ok(Framing::Length(0)));
+            framing.is_ok()
+        });
+    }
 }

@@ -130,4 +130,21 @@ mod tests {
             );
         }
     }
+
+    #[test]
+    fn fuzz_large_cells() {
+        test_fuzz::fuzz_text!("large cells", ["print(\"a\\n\")\n", "€\u{1}\u{1f600}\\"], |unit: &str| {
+            let quoted = serde_json::to_string(&format!("{unit} ")).unwrap();
+            let escaped = &quoted[1..quoted.len() - 1];
+            let middle = escaped.repeat(MAX_JSON_BYTES / escaped.len() + 1);
+            let (body, mut kept) = (format!(r#"{{"code": "start{middle}end"}}"#), Vec::new());
+            for part in body.as_bytes().chunks(10_000) {
+                extend(&mut kept, part);
+            }
+            assert_eq!(kept.len(), MAX_JSON_BYTES);
+            let code = parse(&kept).unwrap().code;
+            assert!(code.starts_with("start") && code.ends_with("end"), "{unit:?}");
+            true
+        });
+    }
 }

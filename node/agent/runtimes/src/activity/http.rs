@@ -78,10 +78,13 @@ impl Messages {
                     .map_or(State::Data { left, is_chunk: false }, |_| State::ChunkSize)
             }
             (State::Trailers, "") => State::Data { left: 0, is_chunk: false },
-            (State::ChunkSize, "0") | (State::Trailers, _) => State::Trailers,
+            (State::Trailers, _) => State::Trailers,
             // This line ends the previous chunk.
             (_, "") => State::ChunkSize,
-            _ => State::Data { left: u64::from_str_radix(text, 16).ok()?, is_chunk: true },
+            _ => match u64::from_str_radix(text.split(';').next()?.trim(), 16).ok()? {
+                0 => State::Trailers,
+                left => State::Data { left, is_chunk: true },
+            },
         })
     }
 }
@@ -105,7 +108,7 @@ mod tests {
     #[test]
     fn fuzz_observed_http() {
         let sample = "GET / HTTP/1.1\r\n\r\nHTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200\r\nContent-Length: 2\r\n\r\nab\
-            HTTP/1.1 200\r\ntransfer-encoding: chunked\r\n\r\n1\r\nc\r\n2\r\nd\n\r\n0\r\n\r\n";
+            HTTP/1.1 200\r\ntransfer-encoding: chunked\r\n\r\n1;a=b\r\nc\r\n2\r\nd\n\r\n00\r\n\r\n";
         assert_eq!(parts(sample.as_bytes(), 7), b"<GET / HTTP/1.1>.<HTTP/1.1 200>ab.<HTTP/1.1 200>cd\n.");
         test_fuzz::fuzz_text!("observed HTTP", [sample], |text: &str| {
             let whole = parts(text.as_bytes(), usize::MAX);

@@ -166,3 +166,35 @@ fn text(bytes: &[u8]) -> String {
 fn number(bytes: &[u8]) -> Option<f64> {
     text(bytes).split_whitespace().next()?.parse().ok().filter(|score| (0.0..=MAX_AWARD).contains(score))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fuzz_checker_output() {
+        let long = format!("points 1e2 {}", "é€".repeat(200));
+        let samples = [
+            "points 2.5 close\npoints 9",
+            "partially correct (16) ok",
+            "  File \"a.py\", line 1\nValueError\npoints 0",
+            &long,
+        ];
+        test_fuzz::fuzz_text!("checker output", samples, |comment: &str| {
+            let run = |code: i32| v1::CaseResult {
+                status: CaseStatus::RuntimeError.into(),
+                exit_code: Some(code),
+                stderr: comment.as_bytes().to_vec().into(),
+                ..Default::default()
+            };
+            // A submission cannot fail the job with output that the checker quotes.
+            let quoted = testlib::verdict("checker", &run(1), comment.as_bytes(), || Ok(false));
+            assert_eq!(quoted.unwrap().0, CaseStatus::WrongAnswer);
+            let failure = testlib::verdict("checker", &run(3), b"", || Ok(true)).unwrap_err();
+            assert!(failure.to_string().len() < 1_000);
+            let points = testlib::points(&run(7)).and_then(number);
+            assert!(points.is_none_or(|points| points.is_finite() && points >= 0.0));
+            points.is_some()
+        });
+    }
+}

@@ -73,4 +73,18 @@ mod tests {
         assert_eq!(certificates(&store), [&first[..], &second[..]]);
         assert_eq!(certificates(&store[..store.len() - 21]), [&first[..]]);
     }
+
+    #[test]
+    fn fuzz_java_keystores() {
+        let short: &[u8] = &[0x30, 7, 0x30, 0, 0x30, 0, 3, 1, 1];
+        let long: &[u8] = &[0x30, 0x82, 0, 9, 0x30, 0x81, 1, 5, 0x30, 0, 3, 1, 2];
+        let samples = [encode(&BTreeSet::from([short, long]))];
+        test_fuzz::fuzz!("Java keystores", samples, |bytes: &[u8]| {
+            let found = certificates(bytes);
+            let joined = found.concat();
+            assert!(joined.len() <= bytes.len());
+            assert_eq!(certificates(&joined), found);
+            !found.is_empty()
+        });
+    }
 }

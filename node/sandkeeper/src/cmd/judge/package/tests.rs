@@ -187,3 +187,43 @@ fn fuzz_package_settings() {
         })
     });
 }
+
+#[test]
+fn fuzz_package_groups() {
+    let tests = [
+        ("problem.yaml", "problem_format_version: 2025-09\ntype: scoring"),
+        ("data/sample/1.in", ""),
+        ("data/sample/1.ans", ""),
+        ("data/secret/a/more", "->../../sample"),
+        ("data/secret/b/more", "->../../sample"),
+        ("submissions/rejected/a.c", ""),
+    ];
+    // A sample has the contents of these files, separated by `|`.
+    let names = [
+        "data/testdata.yaml",
+        "data/secret/a/test_group.yaml",
+        "data/secret/b/test_group.yaml",
+        "submissions/submissions.yaml",
+    ];
+    let samples = [
+        "grader_flags: ignore_sample|grader_flags: min always_accept\naccept_score: 30|on_reject: continue",
+        "|max_score: 30|scoring: {score: unbounded, aggregation: sum}\nrequire_pass: [sample, secret/a]",
+        "|||rejected/*.{c,py}:\n  score: [1, 2.5]\n  required: [WA]\n  sample: {permitted: [AC]}",
+    ];
+    test_fuzz::fuzz_text!("package groups", samples, |text: &str| {
+        let files: Vec<_> = names.into_iter().zip(text.split('|')).collect();
+        let Ok(problem) = load(&[&tests, &files]) else { return false };
+        let is_valid = |points: f64| points.is_finite() && points >= 0.0;
+        let mut earlier: Vec<&String> = Vec::new();
+        for group in &problem.task.groups {
+            assert!(!earlier.contains(&&group.name) && group.points.is_none_or(is_valid), "{text:?}");
+            assert!(group.depends_on.iter().all(|name| earlier.contains(&name)), "{text:?}");
+            earlier.push(&group.name);
+        }
+        for test in &problem.tests {
+            assert!(earlier.is_empty() || earlier.contains(&&test.case.group), "{text:?}");
+            assert!(test.case.points.is_none_or(is_valid), "{text:?}");
+        }
+        true
+    });
+}

@@ -109,3 +109,31 @@ impl Read for Expanded<'_> {
         Ok(count)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A sample has the extended header's keys, and then the data.
+    #[test]
+    fn fuzz_sparse_maps() {
+        let samples = [
+            "size=9 map=1,2,5,1|abc",
+            "size=9 offset=3 numbytes=1|a",
+            "major=1 realsize=99|2\n1\n2\n50\n3\n",
+        ];
+        test_fuzz::fuzz_text!("sparse maps", samples, |text: &str| {
+            let (keys, data) = text.split_once('|').unwrap_or_default();
+            let keys = keys.split(' ').filter_map(|pair| pair.split_once('='));
+            let extensions = keys.map(|(key, value)| (format!("GNU.sparse.{key}"), value.into())).collect();
+            let mut data = data.as_bytes().chain(io::repeat(0));
+            let Ok(Some(map)) = Map::read(&extensions, &mut data) else { return false };
+            let size = number(values(&extensions, &["size", "realsize"]).pop().unwrap()).unwrap();
+            assert_eq!(
+                io::copy(&mut map.expand(&mut data).take(10_000), &mut io::sink()).unwrap(),
+                size.min(10_000)
+            );
+            true
+        });
+    }
+}
