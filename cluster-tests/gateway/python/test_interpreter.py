@@ -2,13 +2,15 @@
 
 import base64
 import json
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 
+import httpx
 import pytest
 from e2b import NotFoundException, SandboxException, Template, TimeoutException
 from e2b_code_interpreter import Sandbox
-from sandbox_helpers import cli, eventually
+from sandbox_helpers import eventually
 
 AWKWARD = "a'b\"c\\n\n\t$(id) é!"
 PRINT_VARIABLE = {
@@ -52,12 +54,13 @@ def test_cells_are_in_the_activity(box):
     box.run_code("1 / 0")
 
     def last():
-        return json.loads(cli("activity", "--id", box.sandbox_id, "--tail", "2", "-o", "json"))["entries"]
+        url = f"{os.environ['E2B_API_URL']}/v1/sandboxes/{box.sandbox_id}/activity?limit=2"
+        return httpx.get(url, headers={"X-API-KEY": os.environ["E2B_API_KEY"]}, timeout=60).json()["entries"]
 
-    states = ["ACTIVITY_STATUS_SUCCEEDED", "ACTIVITY_STATUS_FAILED"]
+    states = ["succeeded", "failed"]
     eventually(lambda: [entry["status"] for entry in last()] == states and last()[1]["subject"] == "1 / 0")
     good, bad = last()
-    assert (good["kind"], good["output"]) == ("ACTIVITY_KIND_CELL", "aaa\n42\n")
+    assert (good["kind"], good["output"]) == ("cell", "aaa\n42\n")
     assert bad["error"] == "ZeroDivisionError: division by zero" and "Traceback" in bad["output"]
 
 
