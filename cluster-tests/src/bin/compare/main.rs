@@ -1,5 +1,5 @@
-//! Benchmarks Sandkeeper against etcd and Nomad on one machine, and prints the results as Markdown. `cluster-tests/measure` puts
-//! them into `docs/reference/benchmarks.md`.
+//! Benchmarks Sandkeeper against etcd and Nomad on one machine, and prints the results as Markdown. `docs/reference/benchmarks.md`
+//! has a selection.
 //!
 //! ```text
 //! cargo run --release -p cluster-tests --features etcd --bin compare -- creates watch
