@@ -163,7 +163,7 @@ impl Activity {
                 paths.push(entry.path());
             }
         }
-        let (mut gone, mut used) = (Vec::from_iter(gone.into_values()), 0);
+        let (mut gone, mut used) = (gone.into_values().collect::<Vec<_>>(), 0);
         gone.sort_unstable();
         for (changed, size, paths) in gone.into_iter().rev() {
             used += size;
