@@ -2,8 +2,6 @@
 
 When the file KILL_LEADER appears, `gateway::frameworks` kills the leader. It removes the file once another
 node leads and the killed one is back.
-
-No command is starting at the moment of a kill: a start is never repeated, so it would fail with its node.
 """
 
 import os

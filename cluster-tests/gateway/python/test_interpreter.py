@@ -192,6 +192,14 @@ def test_a_flood_is_stopped(box, language, code):
     assert output(box, STATE[language][1], language=language) == "7\n"
 
 
+def test_an_interrupt_during_a_write_does_not_affect_later_output(box):
+    flood = "require('child_process').exec(`kill -INT ${process.pid}`); "
+    flood += "for (;;) console.log('a'.repeat(9999))"
+    for _ in range(20):
+        assert box.run_code(flood, language="js").error
+        assert output(box, "console.log(7)", language="js") == "7\n"
+
+
 @pytest.mark.parametrize(
     ("language", "code", "cause"),
     [

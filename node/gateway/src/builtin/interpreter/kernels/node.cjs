@@ -101,13 +101,32 @@ async function run({ code, typescript }) {
   }
 }
 
+// A stream would queue output without a limit, and an interrupt in the middle of a write would leave that queue stuck.
+function writeDirectly(stream) {
+  stream.write = (chunk, ...rest) => {
+    const encoding = rest.find((argument) => typeof argument === "string");
+    const bytes = typeof chunk === "string" ? Buffer.from(chunk, encoding) : chunk;
+    let written = 0;
+    do {
+      try {
+        written += fs.writeSync(stream.fd, bytes, written);
+      } catch (error) {
+        if (error.code !== "EAGAIN") throw error;
+        stream._handle.setBlocking(true);
+      }
+    } while (written < bytes.byteLength);
+    if (typeof rest.at(-1) === "function") process.nextTick(rest.at(-1));
+    return true;
+  };
+  stream._handle.setBlocking(true);
+}
+
 module.exports = async (load, cells, replies) => {
   bridge.load = load;
   process.on("SIGINT", () => bridge.interrupt?.());
   // An error in a background task must not cost the state.
   process.on("uncaughtException", (error) => console.error(error));
-  // A full pipe then stops the cell, where Node.js would queue its output without a limit.
-  for (const stream of [process.stdout, process.stderr]) stream._handle.setBlocking(true);
+  [process.stdout, process.stderr].forEach(writeDirectly);
   for await (const line of readline.createInterface({ input: new net.Socket({ fd: cells, writable: false }) })) {
     const wellFormed = (_, value) => (typeof value === "string" ? Buffer.from(value).toString() : value);
     fs.writeFileSync(replies, `${JSON.stringify(await run(JSON.parse(line)), wellFormed)}\n`);
