@@ -15,6 +15,9 @@ use crate::cmd::judge::tree::{Tree, base_name, extension};
 use crate::output::{note, warning};
 
 pub const DESCRIPTOR: &str = "problem.xml";
+const MAX_GRADER_LANGUAGES: usize = 64;
+/// Keeps sums of points finite.
+const MAX_POINTS: f64 = 1e15;
 
 pub fn read(tree: &Tree) -> Result<Problem> {
     let text = tree.text(DESCRIPTOR)?;
@@ -113,10 +116,12 @@ fn expand(pattern: &str, number: usize) -> Option<String> {
 }
 
 fn points(element: &Element) -> Result<Option<f64>> {
-    let parse = |text: &str| text.parse().ok().filter(|points: &f64| points.is_finite() && *points >= 0.0);
+    let parse = |text: &str| text.parse().ok().filter(|points: &f64| (0.0..=MAX_POINTS).contains(points));
     let text = Some(element.get("points")).filter(|text| !text.is_empty());
-    text.map(|text| parse(text).with_context(|| format!("points=\"{text}\" is not a number of at least 0")))
-        .transpose()
+    text.map(|text| {
+        parse(text).with_context(|| format!("points=\"{text}\" is not a number from 0 to {MAX_POINTS:e}"))
+    })
+    .transpose()
 }
 
 /// Each test of a complete group gets all of the group's points, because the minimum counts.
@@ -186,6 +191,10 @@ fn graders(tree: &Tree, root: &Element) -> Result<Vec<Source>> {
         let language =
             language(types).or_else(|| (!["", "*"].contains(&types)).then(|| extension(path).to_owned()));
         if sources.iter().all(|source| source.language != language) {
+            ensure!(
+                sources.len() <= MAX_GRADER_LANGUAGES,
+                "{path} exceeds the limit of {MAX_GRADER_LANGUAGES} languages for graders"
+            );
             sources.push(Source { language: language.clone(), ..sources[0].clone() });
         }
         for source in sources.iter_mut().filter(|source| language.is_none() || source.language == language) {

@@ -20,6 +20,8 @@ const TAG: &str = "@EXPECTED_RESULTS@:";
 const ERROR: Verdicts = CRASH | MEMORY | OUTPUT;
 const ANY: Verdicts = !COMPILE;
 const MAX_SOLUTIONS: usize = 1000;
+/// The most rules of one solution.
+const MAX_RULES: usize = 1000;
 /// Scores in the rules are rounded.
 const TOLERANCE: f64 = 1e-6;
 
@@ -147,6 +149,11 @@ fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Resu
             None => expected.rules.push(own.over(Rule::new(ANY, ANY))),
         }
         expected.rules.extend(scoped.iter().cloned());
+        ensure!(
+            expected.rules.len() <= MAX_RULES,
+            "{RULES}: {} exceeds the limit of {MAX_RULES} rules",
+            source.name
+        );
     }
     Ok(())
 }
@@ -190,8 +197,22 @@ impl Demands {
 /// Matches the paths that a pattern with `*` and `{a,b}` names, and those below them.
 fn glob(pattern: &str) -> Result<Regex> {
     let body = regex::escape(pattern.trim_end_matches('/')).replace(r"\*", "[^/]*");
-    let body = body.replace(r"\{", "(").replace(r"\}", ")").replace(',', "|");
+    let mut depth = 0;
+    let parts = body.chars().map(|character| {
+        depth += i32::from(character == '{') - i32::from(character == '}');
+        if character == ',' && depth > 0 { '|' } else { character }
+    });
+    let body = parts.collect::<String>().replace(r"\{", "(").replace(r"\}", ")");
     Regex::new(&format!("(?-u)^({body})(/|$)"))
         .ok()
         .with_context(|| format!("{RULES}: {pattern} is not a valid pattern"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_comma_separates_alternatives_only_in_braces() {
+        let glob = super::glob("a,b/{c,d}").unwrap();
+        assert!(glob.is_match(b"a,b/d") && !glob.is_match(b"a") && !glob.is_match(b"b/c"));
+    }
 }
