@@ -10,7 +10,6 @@ use std::sync::Arc;
 use super::snapshot::Snapshot;
 use super::workspace::Workspace;
 use crate::cache::{Entry, Scratch, Value};
-use crate::digest::Digesting;
 use crate::error::because;
 use crate::files::{Filter, Match, Node, PackOptions, Packer, Tree};
 use crate::plan::{Access, Origin};
@@ -139,7 +138,9 @@ impl<'a> Inputs<'a> {
         if let Some(Value::Digest(digest)) = workspace.cache.get(&key).as_deref().map(Entry::value) {
             return Ok(digest.clone());
         }
-        let (view, mut hash) = (self.open(origin)?, Digesting::new(io::sink()));
+        // Only the cache sees this digest, so it need not be the slower SHA-256. BLAKE3 is fastest on large writes.
+        let (view, mut hash) =
+            (self.open(origin)?, io::BufWriter::with_capacity(256 << 10, blake3::Hasher::new()));
         let mut packer = Packer::new(&mut hash, PackOptions { omit_times: true, ..workspace.pack_options() });
         if let Some((include, exclude)) = patterns {
             let filter = Filter::of_copy(include, exclude)?;
@@ -152,7 +153,8 @@ impl<'a> Inputs<'a> {
         // Files from a context get another owner than the same files from an image.
         packer.add_marker(Path::new(if view.tree.is_context { "context" } else { "image" }))?;
         packer.finish()?;
-        workspace.cache.put(key, workspace.scratch()?, Value::Digest(hash.digest()), false)?;
-        Ok(hash.digest())
+        let digest = format!("blake3:{}", hash.into_inner()?.finalize());
+        workspace.cache.put(key, workspace.scratch()?, Value::Digest(digest.clone()), false)?;
+        Ok(digest)
     }
 }
