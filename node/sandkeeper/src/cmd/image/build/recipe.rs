@@ -143,7 +143,9 @@ async fn pack(
     let out = Arc::clone(&file);
     let packing = blocking(move || {
         let archive = source.pack(dockerfile.as_deref(), out)?;
-        if let Some((fingerprint, (digest, _))) = fingerprint.zip(archive.as_ref()) {
+        if let Some((fingerprint, (digest, _))) = fingerprint.zip(archive.as_ref())
+            && source.fingerprint(dockerfile.as_deref()).is_some_and(|after| after == fingerprint)
+        {
             packed::remember(&fingerprint, digest);
         }
         anyhow::Ok(archive)

@@ -128,8 +128,8 @@ impl Source {
     }
 
     /// Returns the digest of the archive, and its file: `out`, unless it has one already. `None`: there are no files.
-    pub fn pack(self, dockerfile: Option<&Path>, out: Arc<File>) -> Result<Option<(String, Arc<File>)>> {
-        let packed = match &self {
+    pub fn pack(&self, dockerfile: Option<&Path>, out: Arc<File>) -> Result<Option<(String, Arc<File>)>> {
+        let packed = match self {
             Self::Dockerfile(_) => return Ok(None),
             Self::Archive { file, digest } => return Ok(Some((digest.clone(), Arc::new(file.reopen()?)))),
             Self::Checkout { dir, keeps_git, .. } => {
