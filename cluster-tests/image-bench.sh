@@ -85,6 +85,8 @@ write_context() {
         done
         printf 'RUN %s\n' 'find /data -type f >/list' 'sort /list >/sorted' 'rm /list'
     } >"$work/context/Dockerfile"
+    # The client trusts the times only of files that are this old.
+    sleep 3
 }
 
 start_daemons() {

@@ -71,10 +71,10 @@ impl<'a> Programs<'a> {
     }
 
     /// The time in which `ctr` starts `count` containers, without a network or a command in them. They are then removed.
-    pub async fn ctr_burst(&self, count: usize) -> anyhow::Result<Duration> {
+    pub async fn ctr_burst(&self, round: usize, count: usize) -> anyhow::Result<Duration> {
         let for_each = async |line: &str| {
-            let commands =
-                stream::iter(0..count).map(|index| self.ctr(&line.replace("ID", &format!("burst-{index}"))));
+            let commands = stream::iter(0..count)
+                .map(|index| self.ctr(&line.replace("ID", &format!("burst-{round}-{index}"))));
             let runs = commands
                 .map(async |command| tokio::task::spawn_blocking(|| time(command, 0)).await?.map(drop));
             runs.buffer_unordered(CALLERS).try_collect::<()>().await

@@ -32,7 +32,7 @@ const WARM_UP: usize = 2;
 #[derive(Debug, Parser)]
 #[command(name = "container-start")]
 struct Args {
-    /// Rounds of each latency measurement. Streaming and jobs with many cases take a tenth as many
+    /// Rounds of each latency measurement. Streaming, bursts and jobs with many cases take a tenth as many
     #[arg(long, default_value_t = 50)]
     rounds: usize,
     /// Use a secured cluster, in which every connection has mutual TLS
@@ -99,13 +99,17 @@ async fn main() -> anyhow::Result<()> {
     cluster.terminate_all().await;
 
     let count = usize::from(containers / 5);
-    let theirs = programs.ctr_burst(count).await?;
-    let (ours, _) = bursts::burst(&client, count).await?;
-    println!(
-        "Burst of {count}: {ours:.1?}, and {theirs:.1?} with ctr, a speedup of {:.1}.",
-        theirs.div_duration_f64(ours)
-    );
-    cluster.terminate_all().await;
+    let mut speedups = Vec::new();
+    for round in 0..rounds.div_ceil(10) {
+        let theirs = programs.ctr_burst(round, count).await?;
+        let (ours, _) = bursts::burst(&client, count).await?;
+        let speedup = theirs.div_duration_f64(ours);
+        println!("Burst of {count}: {ours:.1?}, and {theirs:.1?} with ctr, a speedup of {speedup:.2}.");
+        speedups.push(speedup);
+        cluster.terminate_all().await;
+    }
+    speedups.sort_unstable_by(f64::total_cmp);
+    println!("The median speedup of a burst is {:.2}.", quantile(&speedups, 0.5));
     bursts::scale(&mut cluster, containers.into()).await
 }
 
