@@ -45,6 +45,10 @@ async fn an_update_warns_unless_the_agent_confirms_the_new_expiry_or_lease() {
     cluster.cut(0, Cut::Nothing);
     cluster.start_agent(0);
     wait_confirmed(&cluster, "update web --failure-policy manual").await;
+    cluster.kill_agent(0);
+    let ended = cluster.try_cli("suspend web --strict").await;
+    assert!(ended.code == Some(1) && ended.stderr.contains("has not confirmed"), "{ended:#?}");
+    cluster.start_agent(0);
     cluster.terminate_all().await;
 }
 

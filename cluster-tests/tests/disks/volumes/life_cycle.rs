@@ -121,6 +121,8 @@ async fn without_a_store_a_home_stays_on_its_agent_and_survives_a_reboot() {
     let stopped = cluster.try_cli("stop dev --wait").await;
     assert_eq!(stopped.code, Some(0), "{stopped:#?}");
     assert_contains(&(stopped.stdout + &stopped.stderr), &["pinned", &created.agent_id]);
+    let strict = cluster.try_cli("stop dev --wait --strict").await;
+    assert!(strict.code == Some(1) && strict.stderr.contains("final checkpoints"), "{strict:#?}");
     assert_contains(&cluster.cli("volume get dev.home").await, &["has no checkpoints, stays on its agent"]);
     assert_eq!(allocated(&cluster).await, v1::Capacity { disk_bytes: 32 * MIB, ..v1::Capacity::default() });
     cluster.wait_no_volume_mounts().await;

@@ -31,6 +31,9 @@ pub struct StopArgs {
     /// pinned to its agent, print a warning and exit with 0
     #[arg(long)]
     wait: bool,
+    /// With --wait: exit with 1 if the stop is not confirmed, a volume stays pinned, or a pin breaks during the wait
+    #[arg(long, requires = "wait")]
+    strict: bool,
     /// Also keep sandboxes without volumes, as STOPPED
     #[arg(long)]
     keep: bool,
@@ -41,9 +44,16 @@ pub async fn run(args: &StopArgs, context: &Context) -> Result<(), CliError> {
     let selection = &args.selection;
     let wait = async |ended: &mut Ended| match ended.sandbox.as_ref().map(v1::Sandbox::phase) {
         Some(v1::Phase::Terminating | v1::Phase::Gone) => {
+            if let Some(sandbox) = ended.sandbox.as_ref().filter(|own| args.strict && !own.volumes.is_empty())
+            {
+                return Err(CliError::Failed(anyhow!(
+                    "{} was terminated before it could be stopped",
+                    sandbox.name
+                )));
+            }
             terminate::until_gone(ended, selection, context).await
         }
-        _ => until_checkpointed(ended, selection, context).await,
+        _ => until_checkpointed(ended, args, context).await,
     };
     let stop = async |target| stop(target, args, context).await;
     selection.for_each(stop, args.wait.then_some(wait), context).await
@@ -80,7 +90,7 @@ async fn stop(
 /// Waits until the sandbox is STOPPED and its volumes are unpinned, and warns about those that stay pinned.
 async fn until_checkpointed(
     ended: &mut Ended,
-    selection: &Selection,
+    StopArgs { selection, strict, .. }: &StopArgs,
     context: &Context,
 ) -> Result<(), CliError> {
     let name = ended.sandbox.as_ref().map(|sandbox| sandbox.name.clone()).unwrap_or_default();
@@ -111,26 +121,32 @@ async fn until_checkpointed(
             Vec::new()
         }
     };
-    for (volume, obstacle) in pinned {
+    for (volume, obstacle) in &pinned {
         note(format!("warning: volume {} stays pinned to {}: {obstacle}", volume.name, volume.agent_id));
     }
-    warn_of_broken_pins(&sandbox, since, context).await
+    let broken = warn_of_broken_pins(&sandbox, since, context).await?;
+    if *strict && (broken || !pinned.is_empty() || sandbox.phase() != v1::Phase::Stopped) {
+        return Err(CliError::Failed(anyhow!(
+            "{name} is not stopped with all of its final checkpoints recorded"
+        )));
+    }
+    Ok(())
 }
 
-/// A broken pin also ends the wait, but without a final checkpoint.
-async fn warn_of_broken_pins(sandbox: &v1::Sandbox, since: u64, context: &Context) -> Result<(), CliError> {
+/// A broken pin also ends the wait, but without a final checkpoint. Returns whether there was one.
+async fn warn_of_broken_pins(sandbox: &v1::Sandbox, since: u64, context: &Context) -> Result<bool, CliError> {
     let filter = v1::EventFilter {
         sandbox_id: sandbox.sandbox_id.clone(),
         types: vec![v1::EventType::VolumePinBroken.into()],
         ..v1::EventFilter::default()
     };
     let request = v1::ListEventsRequest { filter: Some(filter), ..v1::ListEventsRequest::default() };
-    for event in
-        context.default_client().events(request).await?.events.iter().filter(|event| event.revision > since)
-    {
+    let mut events = context.default_client().events(request).await?.events;
+    events.retain(|event| event.revision > since);
+    for event in &events {
         note(format!("warning: no final checkpoint was recorded: {}", event.reason));
     }
-    Ok(())
+    Ok(!events.is_empty())
 }
 
 /// Polls the sandbox until it is no longer STOPPING, or its agent is lost.

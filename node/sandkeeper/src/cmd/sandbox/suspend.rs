@@ -32,6 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub struct SuspendArgs {
     #[command(flatten)]
     targets: Targets,
+    /// Exit with 1 if the agent does not confirm the change, which stays recorded
+    #[arg(long)]
+    strict: bool,
     #[command(flatten)]
     guard: ChangeArgs,
 }
@@ -52,13 +55,16 @@ pub struct ResumeArgs {
     /// Queue a saved sandbox instead of failing when no agent has capacity
     #[arg(long)]
     wait_for_capacity: bool,
+    /// Exit with 1 if the agent does not confirm the change, which stays recorded
+    #[arg(long)]
+    strict: bool,
     #[command(flatten)]
     guard: ChangeArgs,
 }
 
 /// Suspends the sandboxes and prints them.
 pub async fn suspend(
-    SuspendArgs { targets, guard }: &SuspendArgs,
+    SuspendArgs { targets, strict, guard }: &SuspendArgs,
     context: &Context,
 ) -> Result<(), CliError> {
     let suspend = async |target| -> Result<_, CliError> {
@@ -73,7 +79,7 @@ pub async fn suspend(
             let v1::GetSandboxResponse { header, sandbox, .. } = until_saved(&saving, context).await?;
             response = v1::SuspendSandboxResponse { header, sandbox, warning: String::new() };
         }
-        output::warning(&response.warning);
+        warn_or_fail(&response.warning, *strict)?;
         Ok(response)
     };
     targets.change(guard, suspend, context).await?.print(|response| response.sandbox, context)
@@ -81,7 +87,7 @@ pub async fn suspend(
 
 /// Resumes the sandboxes and prints them.
 pub async fn resume(
-    ResumeArgs { targets, wait_for_capacity, guard }: &ResumeArgs,
+    ResumeArgs { targets, wait_for_capacity, strict, guard }: &ResumeArgs,
     context: &Context,
 ) -> Result<(), CliError> {
     let resume = async |target| -> Result<_, CliError> {
@@ -106,10 +112,18 @@ pub async fn resume(
             let v1::WaitSandboxResponse { header, sandbox } = until_restored(&starting, context).await?;
             response = v1::ResumeSandboxResponse { header, sandbox, warning: String::new() };
         }
-        output::warning(&response.warning);
+        warn_or_fail(&response.warning, *strict)?;
         Ok(response)
     };
     targets.change(guard, resume, context).await?.print(|response| response.sandbox, context)
+}
+
+fn warn_or_fail(warning: &str, strict: bool) -> Result<(), CliError> {
+    if strict && !warning.is_empty() {
+        return Err(CliError::Failed(anyhow!("{warning}")));
+    }
+    output::warning(warning);
+    Ok(())
 }
 
 /// Waits until a save has succeeded or failed. The phase may be SUSPENDED both before and after, so this polls.
