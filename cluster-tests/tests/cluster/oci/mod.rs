@@ -1,5 +1,6 @@
 //! The runtime `oci`: its options, forks and saved memory, crashes of its agent, and `dev` without root.
 
+mod bursts;
 mod crashes;
 mod forks;
 mod options;

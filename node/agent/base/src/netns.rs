@@ -149,7 +149,7 @@ fn prepare_dir() -> io::Result<()> {
     let dir = File::open(directory())?;
     dir.lock()?;
     let none: Option<&str> = None;
-    let share = || mount(none, directory(), none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
+    let share = || mount(none, directory(), none, MsFlags::MS_SHARED, none);
     if share().is_err() {
         mount(Some(directory()), directory(), none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
         share()?;

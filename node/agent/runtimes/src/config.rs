@@ -212,11 +212,20 @@ pub struct NetworkConfig {
     pub allow: Vec<Ipv4Net>,
     /// With `nat`: an HTTP proxy for the sandboxes whose egress rules have names or headers.
     pub proxy: Option<sandkeeper_egress::UpstreamProxy>,
+    /// The host address of published ports. `None`: all addresses.
+    pub publish_address: Option<std::net::IpAddr>,
 }
 
 impl Default for NetworkConfig {
     fn default() -> Self {
-        Self { subnet: DEFAULT_SUBNET, nat: false, dns: Vec::new(), allow: Vec::new(), proxy: None }
+        Self {
+            subnet: DEFAULT_SUBNET,
+            nat: false,
+            dns: Vec::new(),
+            allow: Vec::new(),
+            proxy: None,
+            publish_address: None,
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 //! Everything here blocks, and runs on a dedicated thread.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
@@ -157,7 +157,7 @@ pub(super) fn configure_sandbox(ids: IdMap) -> io::Result<()> {
     without_ipv6()?;
     open_low_ports()?;
     allow_ping(ids)?;
-    links::begin()
+    sandkeeper_ioctls::enable_loopback()
 }
 
 /// Sets IP forwarding in this thread's network. A new namespace inherits the host's setting.
@@ -196,10 +196,10 @@ fn if_there(set: io::Result<()>) -> io::Result<()> {
 }
 
 fn set(path: &str, wanted: &str) -> io::Result<()> {
-    if fs::read_to_string(path)?.trim() == wanted {
-        return Ok(());
-    }
-    fs::write(path, wanted)
+    let written =
+        File::options().write(true).open(path).and_then(|mut file| file.write_all(wanted.as_bytes()));
+    // In a container, the settings may be read-only.
+    written.or_else(|error| if fs::read_to_string(path)?.trim() == wanted { Ok(()) } else { Err(error) })
 }
 
 /// The subnets that are suggested after a collision.

@@ -5,14 +5,17 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::num::NonZero;
 use std::os::fd::AsRawFd;
 
 use futures::TryStreamExt;
 use ipnet::Ipv4Net;
+use rtnetlink::packet_core::ErrorMessage;
 use rtnetlink::packet_route::address::AddressAttribute;
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteScope};
 use rtnetlink::{Error, Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVeth, RouteMessageBuilder};
+use rustix::net::{AddressFamily, SocketFlags, SocketType, netdevice, socket_with};
 
 use super::plan;
 
@@ -30,16 +33,12 @@ pub(super) fn make_bridge(gateway: Ipv4Addr, prefix: u8) -> io::Result<()> {
     talk(async |kernel| {
         up(&kernel, LOOPBACK).await?;
         unless_there(kernel.link().add(LinkBridge::new(BRIDGE).up().build()).execute().await)?;
-        let bridge = index(&kernel, BRIDGE).await?;
+        let bridge = index(BRIDGE)?;
         // By default it takes the lowest MAC address of its ports, which changes when that sandbox is removed.
-        set_hardware(&kernel, bridge, gateway).await?;
+        let hardware = plan::hardware_address(gateway).to_vec();
+        kernel.link().change(LinkUnspec::new_with_index(bridge).address(hardware).build()).execute().await?;
         unless_there(kernel.address().add(bridge, gateway.into(), prefix).execute().await)
     })
-}
-
-/// Brings up the loopback interface, the only one of an unconnected sandbox.
-pub(super) fn begin() -> io::Result<()> {
-    turn_on(LOOPBACK)
 }
 
 /// Brings up an interface.
@@ -58,16 +57,15 @@ pub(super) fn connect(
     routes: &[Ipv4Net],
 ) -> io::Result<()> {
     talk(async |kernel| {
-        let inside = make_pair(&kernel, INSIDE, hub, outside).await?;
         // A reused address gets the same MAC address, so the bridge's cached entry stays valid.
-        set_hardware(&kernel, inside, address).await?;
+        let inside = make_pair(&kernel, INSIDE, Some(address), hub, outside).await?;
         configure(&kernel, inside, address, gateway, routes).await
     })
 }
 
 /// In a sandbox's namespace: restores the address and routes of [`connect`].
 pub(super) fn restore(address: Ipv4Addr, gateway: Ipv4Addr, routes: &[Ipv4Net]) -> io::Result<()> {
-    talk(async |kernel| configure(&kernel, index(&kernel, INSIDE).await?, address, gateway, routes).await)
+    talk(async |kernel| configure(&kernel, index(INSIDE)?, address, gateway, routes).await)
 }
 
 async fn configure(
@@ -92,9 +90,9 @@ async fn configure(
 /// address `machine`.
 pub(super) fn make_uplink(network: &File, outside: &str, machine: Ipv4Addr) -> io::Result<()> {
     talk(async |kernel| {
-        let inside = match index(&kernel, UPLINK).await {
+        let inside = match index(UPLINK) {
             Err(error) if is(&error, nix::Error::ENODEV) => {
-                make_pair(&kernel, UPLINK, network, outside).await?
+                make_pair(&kernel, UPLINK, None, network, outside).await?
             }
             inside => inside?,
         };
@@ -114,7 +112,7 @@ pub(super) fn route_back(
 ) -> io::Result<()> {
     talk(async |kernel| {
         up(&kernel, uplink).await?;
-        let link = index(&kernel, uplink).await?;
+        let link = index(uplink)?;
         unless_there(kernel.address().add(link, machine.into(), 32).execute().await)?;
         let to = RouteMessageBuilder::<Ipv4Addr>::new().output_interface(link);
         let back = to.destination_prefix(subnet.network(), subnet.prefix_len()).gateway(gateway).onlink();
@@ -160,7 +158,7 @@ pub(super) fn routes_except(is_excluded: impl Fn(&str) -> bool) -> io::Result<Ve
 /// `ip link` shows `alias` next to it.
 pub(super) fn plug_in(name: &str, alias: &str) -> io::Result<()> {
     talk(async |kernel| {
-        let (bridge, port) = (index(&kernel, BRIDGE).await?, index(&kernel, name).await?);
+        let (bridge, port) = (index(BRIDGE)?, index(name)?);
         let plugged = LinkUnspec::new_with_index(port).alias(alias).controller(bridge).build();
         kernel.link().change(plugged).execute().await?;
         kernel.link().set_port(LinkBridgePort::new(port).isolated(true).build()).execute().await?;
@@ -171,7 +169,7 @@ pub(super) fn plug_in(name: &str, alias: &str) -> io::Result<()> {
 /// Removes both ends of a link in this thread's network. Returns whether it existed.
 pub(super) fn remove(name: &str) -> io::Result<bool> {
     talk(async |kernel| {
-        match async { kernel.link().del(index(&kernel, name).await?).execute().await }.await {
+        match kernel.link().del_with_message(LinkUnspec::new_with_name(name).build()).execute().await {
             Err(error) if is(&error, nix::Error::ENODEV) => Ok(false),
             removed => removed.map(|()| true),
         }
@@ -203,27 +201,39 @@ fn talk<T>(work: impl AsyncFnOnce(Handle) -> Result<T, Error>) -> io::Result<T> 
 }
 
 /// Creates a veth pair between this thread's network and another. Returns the index of the local end, which is up.
-async fn make_pair(kernel: &Handle, here: &str, other: &File, there: &str) -> Result<u32, Error> {
-    let other_end = LinkUnspec::new_with_name(there).setns_by_fd(other.as_raw_fd()).build();
-    let link = LinkVeth::new(here, there).set_info_data(InfoData::Veth(InfoVeth::Peer(other_end)));
-    kernel.link().add(link.up().build()).execute().await?;
-    index(kernel, here).await
-}
-
-/// Gives an interface the MAC address derived from an IP address.
-async fn set_hardware(kernel: &Handle, link: u32, address: Ipv4Addr) -> Result<(), Error> {
-    let hardware = plan::hardware_address(address).to_vec();
-    kernel.link().change(LinkUnspec::new_with_index(link).address(hardware).build()).execute().await
+/// Its MAC address is derived from `address`, or else random.
+async fn make_pair(
+    kernel: &Handle,
+    here: &str,
+    address: Option<Ipv4Addr>,
+    other: &File,
+    there: &str,
+) -> Result<u32, Error> {
+    // The kernel would create queues for every CPU, and then remove all but one.
+    let queues = || [LinkAttribute::NumTxQueues(1), LinkAttribute::NumRxQueues(1)];
+    let mut other_end = LinkUnspec::new_with_name(there).setns_by_fd(other.as_raw_fd()).build();
+    other_end.attributes.extend(queues());
+    let mut link =
+        LinkVeth::new(here, there).set_info_data(InfoData::Veth(InfoVeth::Peer(other_end))).up().build();
+    link.attributes.extend(queues());
+    link.attributes
+        .extend(address.map(|address| LinkAttribute::Address(plan::hardware_address(address).to_vec())));
+    kernel.link().add(link).execute().await?;
+    index(here)
 }
 
 async fn up(kernel: &Handle, name: &str) -> Result<(), Error> {
-    let link = index(kernel, name).await?;
-    kernel.link().change(LinkUnspec::new_with_index(link).up().build()).execute().await
+    kernel.link().change(LinkUnspec::new_with_index(index(name)?).up().build()).execute().await
 }
 
-async fn index(kernel: &Handle, name: &str) -> Result<u32, Error> {
-    let found = kernel.link().get().match_name(name).execute().try_next().await?;
-    found.map(|link| link.header.index).ok_or(Error::RequestFailed)
+/// This uses an ioctl, because netlink responds with all of a link's attributes, which take long to parse.
+fn index(name: &str) -> Result<u32, Error> {
+    let socket = socket_with(AddressFamily::UNIX, SocketType::DGRAM, SocketFlags::CLOEXEC, None);
+    socket.and_then(|socket| netdevice::name_to_index(socket, name)).map_err(|errno| {
+        let mut message = ErrorMessage::default();
+        message.code = NonZero::new(-errno.raw_os_error());
+        Error::NetlinkError(message)
+    })
 }
 
 fn unless_there(result: Result<(), Error>) -> Result<(), Error> {

@@ -36,7 +36,7 @@ mod tap;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -126,6 +126,7 @@ pub struct Networks {
     /// The resolv.conf of sandboxes with egress.
     resolv_conf: Option<PathBuf>,
     hub: Hub,
+    publish_address: Option<IpAddr>,
     /// Whether this host can filter the ports of the bridge.
     can_filter: bool,
     /// Whether sandboxes control their own kernels, so that every port needs a filter.
@@ -157,8 +158,8 @@ struct Place {
     is_connected: bool,
     /// The generation that it belongs to. It is unknown after a restart of the agent.
     generation: Option<u64>,
-    /// It was a spare, so it is already linked to the bridge.
-    was_spare: bool,
+    /// It was linked to the bridge when it was created.
+    was_linked: bool,
     supervisor: Option<Supervisor>,
 }
 
@@ -170,6 +171,10 @@ impl Networks {
         program: &Path,
         config: &NetworkConfig,
     ) -> Result<Self, NetworkFault> {
+        if let Some(address) = config.publish_address {
+            let failure = format!("cannot publish ports on {address} (--publish-address)");
+            tokio::net::TcpListener::bind((address, 0)).await.map_err(NetworkFault::of(failure))?;
+        }
         let dir = data_dir.join("network");
         let mut addresses = Addresses::new(config.subnet);
         let (networks, boot) = (dir.clone(), boot_id.to_owned());
@@ -202,6 +207,7 @@ impl Networks {
         Ok(Self {
             resolv_conf: config.nat.then(|| data_dir.join(RESOLV_CONF)),
             hub,
+            publish_address: config.publish_address,
             can_filter: netns::on_a_thread(port_filter::probe).await.is_ok(),
             has_guests: false,
             ids: IdMap::Identity,
@@ -249,8 +255,8 @@ impl Networks {
         }
     }
 
-    /// Creates a sandbox's network, replacing leftovers of an earlier generation. A failure leaves nothing. It is
-    /// unreachable until [`Self::connect`]. `until`: the FIFO that its guard will hold open. The forwarder exits when
+    /// Creates a sandbox's network, replacing leftovers of an earlier generation. A failure leaves nothing. Its ports
+    /// are closed until [`Self::connect`]. `until`: the FIFO that its guard will hold open. The forwarder exits when
     /// that closes.
     pub(crate) async fn attach(&self, spec: &SandboxSpec, until: &Path) -> Result<Attached, String> {
         if spec.network == NetworkMode::Host {
@@ -284,7 +290,7 @@ impl Networks {
         let id = &spec.sandbox_id;
         let shared = self.place(id);
         let mut place = shared.lock().await;
-        if !place.was_spare {
+        if !place.was_linked {
             self.plug_in(spec).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         }
         self.apply_early_egress(id, spec.generation).await.map_err(|fault| with_causes(&fault))?;
@@ -369,6 +375,7 @@ impl Networks {
             version: VERSION,
             from: self.hub.path.clone(),
             address,
+            listen: self.publish_address,
             ports: spec.published().map(|(port, host_port)| (host_port, port)).collect(),
             until: until.to_owned(),
             process: files.process(),
@@ -384,7 +391,8 @@ impl Networks {
         blocking(write).await.map_err(|fault| format!("{fault}: {}", fault.source))?;
         (place.attached, place.generation) = (true, Some(spec.generation));
         self.proxied.clear_log(id);
-        place.was_spare = spare.is_some();
+        place.was_linked = spare.is_some();
+        let links_now = self.has_spares && !filtered && spec.first_egress_plan().is_none();
         match (spare, self.planned(spec).namespace) {
             (Some(spare), Some(path)) => {
                 let named = netns::on_a_thread(move || {
@@ -395,6 +403,12 @@ impl Networks {
             (None, Some(_)) if spec.nesting() && !self.has_guests => {
                 let (program, ids) = (self.program.clone(), self.ids);
                 self.set_up(spec, move |path| namespaces::create(&program, path, ids)).await?;
+            }
+            (None, Some(path)) if let Some(address) = address.filter(|_| links_now) => {
+                self.make_hub().await.map_err(|fault| with_causes(&fault))?;
+                let created = self.create_linked(address, id, move || netns::name_own(&path)).await;
+                created.map_err(|fault| with_causes(&fault))?;
+                place.was_linked = true;
             }
             (None, Some(_)) => self.set_up(spec, netns::create).await?,
             (_, None) => {}

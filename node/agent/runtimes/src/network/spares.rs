@@ -4,11 +4,13 @@
 //! network is ever used by two sandboxes.
 
 use std::fs::File;
+use std::io;
+use std::net::Ipv4Addr;
 
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::userns::IdMap;
 
-use super::{Networks, hub};
+use super::{NetworkFault, Networks, hub};
 
 /// The most spares of an agent.
 const SPARES: usize = 4;
@@ -33,16 +35,28 @@ impl Networks {
         while self.spares.lock().len() < SPARES && self.addresses().has_plenty() {
             let holder = format!(".spare-{}", uuid::Uuid::new_v4());
             let Ok(address) = self.addresses().take(&holder) else { return };
-            let (hub, ids) = (self.hub.clone(), self.ids);
-            let created = self.change_networks("cannot prepare a network", move || {
-                let namespace = netns::create_unnamed()?;
-                hub::configure_sandbox(ids)?;
-                hub.plug_in(&namespace, address, None, "prepared")?;
-                Ok(namespace)
-            });
+            let created = self.create_linked(address, "prepared", || Ok(()));
             let Ok(namespace) = created.await else { return self.addresses().release(&holder) };
             self.spares.lock().push(Spare { namespace, holder });
         }
+    }
+
+    /// Creates a network without a filter, and links it to the bridge. `name` runs inside it.
+    pub(super) async fn create_linked(
+        &self,
+        address: Ipv4Addr,
+        alias: &str,
+        name: impl FnOnce() -> io::Result<()> + Send + 'static,
+    ) -> Result<File, NetworkFault> {
+        let (hub, ids, alias) = (self.hub.clone(), self.ids, alias.to_owned());
+        let created = self.change_networks("cannot create the sandbox's network", move || {
+            let namespace = netns::create_unnamed()?;
+            name()?;
+            hub::configure_sandbox(ids)?;
+            hub.plug_in(&namespace, address, None, &alias)?;
+            Ok(namespace)
+        });
+        created.await
     }
 
     /// Gives a sandbox an address, and the spare that has it if `takes_spare`. `Err`: the reason, for users.

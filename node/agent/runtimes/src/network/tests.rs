@@ -167,6 +167,28 @@ async fn until<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) 
 
 #[test]
 #[ignore = "needs root"]
+fn ports_are_published_only_on_the_chosen_address() {
+    alone(async || {
+        let dir = tempfile::tempdir().unwrap();
+        let open = async |address: &str| {
+            let config = NetworkConfig { publish_address: address.parse().ok(), ..NetworkConfig::default() };
+            Networks::open(dir.path(), "this boot", &program(), &config).await
+        };
+        assert!(open("192.0.2.1").await.unwrap_err().to_string().contains("--publish-address"));
+        let agent =
+            Agent { networks: Arc::new(open("127.0.0.1").await.unwrap()), data_dir: dir.path().into() };
+        agent.sandbox("red", &[20_000]).await;
+        assert_eq!(ask(20_000, "hello").await.unwrap(), "red heard hello");
+        assert_eq!(
+            TcpStream::connect("127.0.0.2:20000").unwrap_err().kind(),
+            io::ErrorKind::ConnectionRefused
+        );
+        agent.networks.detach("red").await.unwrap();
+    });
+}
+
+#[test]
+#[ignore = "needs root"]
 fn two_sandboxes_with_the_same_port_answer_on_ports_of_the_machine() {
     alone(async || {
         let dir = tempfile::tempdir().unwrap();
@@ -315,7 +337,7 @@ async fn make_world(machine: Ipv4Addr, world: Ipv4Addr) -> PathBuf {
     let here = netns::on_a_thread(|| File::open("/proc/thread-self/ns/net")).await.unwrap();
     std::thread::spawn(move || {
         netns::create(&made).unwrap();
-        links::begin().unwrap();
+        sandkeeper_ioctls::enable_loopback().unwrap();
         links::connect(&here, "world", world, machine, &[]).unwrap();
         let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80)).unwrap();
         ready.send(()).unwrap();
@@ -409,7 +431,7 @@ fn nat_reaches_the_internet_but_not_private_networks() {
             dns: vec![world],
             // The second has no effect, because it is this host.
             allow: vec!["10.77.0.8/30".parse().unwrap(), Ipv4Net::new(machine, 32).unwrap()],
-            proxy: None,
+            ..NetworkConfig::default()
         };
         let collides = Networks::open(dir.path(), "this boot", &program(), &nat("203.0.113.128/25")).await;
         let why = with_causes(&collides.unwrap_err());

@@ -52,6 +52,9 @@ pub struct ContainerSpec {
     /// Set if CRIU restores it, in place of the OCI runtime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
+    /// The agent's descriptor of a mount namespace that is quicker to copy than the host's. It lasts only for the start.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mount_namespace: Option<PathBuf>,
 }
 
 /// An image whose files a container binds.

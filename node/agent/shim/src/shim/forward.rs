@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
@@ -60,6 +60,9 @@ pub struct Forwarding {
     pub from: PathBuf,
     /// The sandbox's address in that namespace.
     pub address: Ipv4Addr,
+    /// The host address to listen on. `None`: all addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listen: Option<IpAddr>,
     /// Maps host ports to the sandbox's ports.
     pub ports: BTreeMap<u16, u16>,
     /// A FIFO that has a writer only while the sandbox is running.
@@ -92,7 +95,7 @@ fn prepare(spec: &Forwarding) -> Result<Vec<Listener>, StageError> {
     raise_limit()?;
     let mut listeners = Vec::with_capacity(spec.ports.len());
     for (host_port, port) in &spec.ports {
-        let listener = listen(*host_port).map_err(|cause| {
+        let listener = listen(spec.listen, *host_port).map_err(|cause| {
             let taken = cause.kind() == io::ErrorKind::AddrInUse;
             let why = if taken { " is in use by another program" } else { " cannot be opened" };
             StageError { what: format!("host port {host_port}{why}"), cause }
@@ -130,17 +133,19 @@ fn raise_limit() -> Result<(), StageError> {
     setrlimit(Resource::RLIMIT_NOFILE, needed.min(most), most).map_err(StageError::of(failed))
 }
 
-/// Listens on all host addresses: dual-stack with IPv6, and otherwise IPv4 only.
-fn listen(port: u16) -> io::Result<std::net::TcpListener> {
-    let (socket, address) = match Socket::new(Domain::IPV6, Type::STREAM, None) {
-        Ok(socket) => {
-            socket.set_only_v6(false)?;
-            (socket, SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)))
-        }
-        Err(_) => {
-            (Socket::new(Domain::IPV4, Type::STREAM, None)?, SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)))
-        }
+/// Without an `address`, listens on all of the host's: dual-stack with IPv6, and otherwise IPv4 only.
+fn listen(address: Option<IpAddr>, port: u16) -> io::Result<std::net::TcpListener> {
+    let open = |address: IpAddr| {
+        let address = SocketAddr::new(address, port);
+        Socket::new(Domain::for_address(address), Type::STREAM, None).map(|socket| (socket, address))
     };
+    let (socket, address) = match address {
+        Some(address) => open(address)?,
+        None => open(Ipv6Addr::UNSPECIFIED.into()).or_else(|_| open(Ipv4Addr::UNSPECIFIED.into()))?,
+    };
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
     // This ignores only connections that are closing. Two listeners never share a port.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -23,8 +24,8 @@ use sandkeeper_agent_shim::shim::{
 use sandkeeper_async::blocking;
 use serde_json::Value;
 
-use super::Containers;
 use super::bundle::{self, Setup};
+use super::{Containers, seccomp_ranges};
 use crate::runtime::CreateError;
 use crate::runtime::container::inputs::{self, Inputs, Sources};
 use crate::runtime::container::spec::{Parts, oci_spec};
@@ -37,6 +38,8 @@ use crate::runtime::shim_client::{self, create_empty_dir};
 
 /// How long a new container has the CPU before the next one's network is prepared.
 const REPLENISH_DELAY: Duration = Duration::from_millis(30);
+/// The fewest concurrent starts that count as a burst.
+const BURST: usize = 4;
 /// The most attempts at a start that fails for a transient reason.
 const ATTEMPTS: u32 = 3;
 /// The mount point of every root file system with shifted ids, each in its own mount namespace. Container root cannot
@@ -61,7 +64,8 @@ impl Containers {
                 return Err(error.into());
             }
         }
-        if order.spec.network == NetworkMode::Bridge {
+        // In a burst, a spare only adds a step.
+        if order.spec.network == NetworkMode::Bridge && !self.is_in_burst() {
             let shims = Arc::clone(&self.shims);
             self.shims.guards.spawn(async move {
                 if shims.guards.unless_released(tokio::time::sleep(REPLENISH_DELAY)).await.is_some() {
@@ -70,6 +74,10 @@ impl Containers {
             });
         }
         Ok(())
+    }
+
+    fn is_in_burst(&self) -> bool {
+        self.max_starts - self.starts.available_permits() >= BURST
     }
 
     async fn start(&self, sandbox: &SandboxSpec, first: Instructions) -> Result<(), StartError> {
@@ -85,14 +93,27 @@ impl Containers {
         let turn = self.starts.acquire().await;
         let (spec, attached) =
             tokio::join!(self.prepare(sandbox, &inputs, (&layers, &mounted), &first), guards.attach(sandbox));
-        let (spec, _) = (spec?, attached.map_err(StartError::Here)?);
+        let (mut spec, _) = (spec?, attached.map_err(StartError::Here)?);
         guards.networks.connect(sandbox).await.map_err(StartError::Here)?;
+        // Volumes are recent mounts, and a build's steps start later.
+        let shares_mounts =
+            self.is_in_burst() && inputs.binds.is_empty() && inputs.disk.is_none() && !sandbox.build;
+        let mounts = if shares_mounts { self.short_mounts.share().await } else { None };
+        if let (Some(container), Some(mounts)) = (&mut spec.container, &mounts) {
+            container.mount_namespace =
+                Some(format!("/proc/{}/fd/{}", std::process::id(), mounts.as_raw_fd()).into());
+        }
         // The pull may have outlasted the lease.
         guards.check_again(&first).map_err(|over| StartError::Here(with_causes(&over)))?;
         let reports = spec.container.as_ref().is_some_and(|container| container.reports_start);
         let report = if reports { Some(StartReport::open(guards.dir(id)).await?) } else { None };
         let starting = async {
-            let start = shims.start(spec).await.map_err(|error| match error {
+            let start = shims.start(spec).await;
+            if let Some(last) = mounts.and_then(Arc::into_inner) {
+                // The kernel unmounts everything in it.
+                blocking(move || drop(last)).await;
+            }
+            let start = start.map_err(|error| match error {
                 CreateError::Start(reason) => StartError::of_runtime(&reason, &sandbox.image),
                 error => StartError::Here(with_causes(&error)),
             })?;
@@ -162,6 +183,7 @@ impl Containers {
             image: image.name.to_string(),
             image_mounts: Vec::new(),
             restore: None,
+            mount_namespace: None,
             root: ids.host(0),
             supervisor,
             reports_start: false,
@@ -320,7 +342,8 @@ impl Containers {
             if let Some(filter) =
                 blocking(move || fs::read(path)).await.ok().filter(|filter| !filter.is_empty())
             {
-                self.compiled_seccomp.get_or_init(|| BASE64_STANDARD.encode(filter));
+                self.compiled_seccomp
+                    .get_or_init(|| BASE64_STANDARD.encode(seccomp_ranges::merge(&filter).unwrap_or(filter)));
             }
         }
     }

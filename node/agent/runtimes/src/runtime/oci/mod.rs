@@ -22,6 +22,8 @@ mod memory;
 mod nesting;
 mod resize;
 mod runner;
+mod seccomp_ranges;
+mod short_mounts;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -75,6 +77,8 @@ pub(super) struct Containers {
     /// That profile in base64, as crun has compiled it for the first container. Compiling takes longer than a start.
     compiled_seccomp: OnceLock<String>,
     starts: Semaphore,
+    max_starts: usize,
+    short_mounts: short_mounts::ShortMounts,
     cgroup_lock: CgroupLock,
     affinities: affinity::Affinities,
     /// `None`: it may not save memory.
@@ -125,6 +129,7 @@ impl Containers {
         let data_dir = guards.data_dir.clone();
         let build_cache = Arc::new(blocking(move || build::open_cache(&data_dir)).await?);
         images.share_disk_with(&build_cache);
+        let max_starts = STARTS_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from);
         Ok(Self {
             build_cache,
             build_slots: build::slots(),
@@ -133,9 +138,9 @@ impl Containers {
             seccomp: seccomp::profile(config.allow_socketcall)
                 .expect("the profile is complete: a test builds it"),
             compiled_seccomp: OnceLock::new(),
-            starts: Semaphore::new(
-                STARTS_PER_CPU * std::thread::available_parallelism().map_or(1, usize::from),
-            ),
+            short_mounts: short_mounts::ShortMounts::default(),
+            starts: Semaphore::new(max_starts),
+            max_starts,
             shims,
             config,
             images,

@@ -6,15 +6,15 @@
 use std::convert::Infallible;
 use std::fs::{self, File};
 use std::io::{self, PipeWriter, Read as _, Write as _};
-use std::os::fd::{AsFd, AsRawFd as _};
-use std::os::unix::fs::FileExt as _;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use nix::unistd::{dup2_stderr, dup2_stdout};
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use nix::sched::{CloneFlags, setns};
+use nix::unistd::{chroot, dup2_stderr, dup2_stdout, fchdir};
 use sandkeeper_agent_base::{netns, overlay};
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
@@ -84,7 +84,7 @@ fn run(
         })?;
     }
     let restricted = container.nesting.as_ref().filter(|nesting| groups::restrict_devices(&nesting.groups));
-    enter(spec, container)?;
+    enter(dir, spec, container)?;
     let users =
         container.nesting.as_ref().map(|nesting| mounts::prepare(nesting, container.overlay.rootless));
     let users = users.transpose().map_err(StageError::of("cannot prepare the mounts for nesting"))?;
@@ -102,10 +102,6 @@ fn run(
         join_groups(&spec.groups, Group::join)?;
         return exec(command.env("PATH", PATH).envs(spec.envs.iter()));
     }
-    // This comes first, so that the copy does not count towards the memory limit.
-    let copy = (container.program.flavor == Flavor::Crun)
-        .then(|| sealed_copy(&container.program.path).ok())
-        .flatten();
     if joins && container.nesting.is_none() {
         join_groups(&spec.groups, Group::join)?;
     }
@@ -115,28 +111,13 @@ fn run(
     // A user may have only 200 keys. The seccomp profile blocks all access to keyrings.
     command.args((container.overlay.rootless || container.nesting.is_some()).then_some("--no-new-keyring"));
     command.arg(&spec.sandbox.sandbox_id);
-    if let Some(copy) = copy {
-        let variables = command.get_envs().filter_map(|(name, value)| Some((name, value?)));
-        let mut sealed = Command::new(format!("/proc/self/fd/{}", copy.as_raw_fd()));
-        // The host may forbid programs in memory.
-        let _ =
-            sealed.arg0(command.get_program()).args(command.get_args()).env_clear().envs(variables).exec();
+    // crun runs from a read-only mount, so that no container can overwrite it. Given this variable, it checks whether it
+    // has one, instead of creating one and loading a second time.
+    let program = &container.program;
+    if program.flavor == Flavor::Crun && overlay::bind_read_only(&program.path, &program.path).is_ok() {
+        command.env("_LIBCONTAINER_CLONED_BINARY", "1");
     }
     exec(&mut command)
-}
-
-/// An immutable copy of a program in memory. crun must run from one, so that no container can overwrite it. It would
-/// otherwise make the copy itself, and load a second time.
-fn sealed_copy(program: &Path) -> io::Result<File> {
-    let (mut original, mut magic) = (File::open(program)?, [0; 4]);
-    original.read_exact_at(&mut magic, 0)?;
-    if magic != *b"\x7fELF" {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let mut copy = File::from(memfd_create("crun", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?);
-    io::copy(&mut original, &mut copy)?;
-    fcntl_add_seals(&copy, SealFlags::SEAL | SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)?;
-    Ok(copy)
 }
 
 /// Starts the relay that `process` describes, a file in a sandbox's directory, on this process's standard streams.
@@ -168,8 +149,11 @@ fn enter_network(spec: &ShimSpec) -> Result<(), StageError> {
 }
 
 /// Enters the sandbox's network, and a new mount namespace.
-fn enter(spec: &ShimSpec, container: &ContainerSpec) -> Result<(), StageError> {
+fn enter(dir: &SandboxDir, spec: &ShimSpec, container: &ContainerSpec) -> Result<(), StageError> {
     enter_network(spec)?;
+    if let Some(namespace) = &container.mount_namespace {
+        enter_mounts(dir, namespace).map_err(StageError::of("cannot enter the agent's mount namespace"))?;
+    }
     overlay::unshare_mounts().map_err(StageError::of("cannot create a mount namespace"))?;
     if let Some(networks) = spec.network.as_deref().and_then(Path::parent) {
         // This only spares the OCI runtime a mount for every other sandbox.
@@ -182,6 +166,22 @@ fn enter(spec: &ShimSpec, container: &ContainerSpec) -> Result<(), StageError> {
     if container.program.flavor == Flavor::Runsc && spec.network.is_some() {
         hide_network_settings(&container.rootfs)
             .map_err(StageError::of("cannot prepare the network for gVisor"))?;
+    }
+    Ok(())
+}
+
+/// Stays in the host's namespace if the agent has closed this one.
+fn enter_mounts(dir: &SandboxDir, namespace: &Path) -> io::Result<()> {
+    let identity = |path: &Path| fs::metadata(path).map(|found| (found.dev(), found.ino()));
+    let is_namespace = fs::read_link(namespace).is_ok_and(|link| link.to_string_lossy().starts_with("mnt:"));
+    let Some(Ok(namespace)) = is_namespace.then(|| File::open(namespace)) else { return Ok(()) };
+    let view = || [Path::new("/"), dir.path()].map(|path| identity(path).ok());
+    let (own, root, before) = (File::open("/proc/self/ns/mnt")?, File::open("/")?, view());
+    // The descriptor's number may have been reused for another namespace, or the agent may be in a chroot.
+    if setns(namespace, CloneFlags::CLONE_NEWNS).is_ok() && view() != before {
+        setns(own, CloneFlags::CLONE_NEWNS)?;
+        fchdir(root)?;
+        chroot(".")?;
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! The flags, environment variables and file keys of `sandkeeper agent`.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -99,12 +99,16 @@ pub struct AgentArgs {
     /// Pool that the agent belongs to [default: default]
     #[arg(long, env = "SANDKEEPER_POOL", hide_env_values = true)]
     pub(super) pool: Option<String>,
-    /// Host name or IP address at which clients reach the ports of this agent's sandboxes [default: 127.0.0.1]
+    /// Host name or IP address at which clients reach the ports of this agent's sandboxes
+    /// [default: --publish-address, or 127.0.0.1]
     #[arg(long, env = "SANDKEEPER_HOST", hide_env_values = true)]
     pub(super) host: Option<String>,
     /// Host ports to assign to sandboxes that request no specific host port [default: 20000-29999]
     #[arg(long, env = "SANDKEEPER_PORT_RANGE", value_name = "FIRST-LAST", value_parser = parse::port_range, hide_env_values = true)]
     pub(super) port_range: Option<RangeInclusive<u16>>,
+    /// Host address on which the published ports of bridge sandboxes listen [default: all addresses]
+    #[arg(long, env = "SANDKEEPER_PUBLISH_ADDRESS", value_name = "ADDRESS", value_parser = ip_address, hide_env_values = true)]
+    pub(super) publish_address: Option<IpAddr>,
     /// Subnet for sandboxes on the bridge network [default: 10.213.0.0/22]
     #[arg(long, env = "SANDKEEPER_NETWORK_SUBNET", value_name = "SUBNET", value_parser = subnet, hide_env_values = true)]
     pub(super) network_subnet: Option<Ipv4Net>,
@@ -336,6 +340,7 @@ impl AgentArgs {
         file.text(&mut self.pool, "pool");
         file.text(&mut self.host, "host");
         file.value(&mut self.port_range, "port_range", parse::port_range);
+        file.value(&mut self.publish_address, "publish_address", ip_address);
         file.value(&mut self.network_subnet, "network_subnet", subnet);
         file.boolean(&mut self.network_nat, "network_nat");
         file.list(&mut self.network_dns, "network_dns", ipv4_address);
@@ -375,6 +380,10 @@ fn store_access(text: &str) -> Result<StoreAccess, String> {
 
 fn ipv4_address(text: &str) -> Result<Ipv4Addr, String> {
     parse::typed(text, "an IPv4 address without a port, such as 9.9.9.9")
+}
+
+fn ip_address(text: &str) -> Result<IpAddr, String> {
+    parse::typed(text, "an IP address without a port, such as 127.0.0.1")
 }
 
 /// An IPv4 network in CIDR notation.

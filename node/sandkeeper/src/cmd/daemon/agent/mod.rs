@@ -66,6 +66,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     let servers =
         if servers.is_empty() { globals.servers() } else { checked_servers(servers, &data_dir, &origins)? };
     let host = args.host.map(|host| checked_host(&host, &data_dir, &origins)).transpose()?;
+    let host = host.or(args.publish_address.filter(|own| !own.is_unspecified()).map(|own| own.to_string()));
     let processes = args.processes.unwrap_or(DEFAULT_PROCESSES);
     if processes == 0 {
         return Err(origins.error("processes", "processes must be at least 1"));
@@ -149,6 +150,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     let labels = crate::labels::last_values("--label", args.labels.into_iter().flatten().collect());
     let network = NetworkConfig {
         subnet: args.network_subnet.unwrap_or(DEFAULT_SUBNET),
+        publish_address: args.publish_address,
         nat: args.network_nat.unwrap_or_default(),
         dns: args.network_dns.into_iter().flatten().collect(),
         allow: args.network_allow.into_iter().flatten().collect(),
