@@ -72,6 +72,40 @@ fn a_bad_package_is_refused_with_the_name_of_the_file() {
 }
 
 #[test]
+fn points_rules_and_graders_have_limits() {
+    let polygon = |from: &str, to: &str, files: &[(&str, &str)]| {
+        load(&[&POLYGON_TESTS, files, &[("problem.xml", &POLYGON.replace(from, to))]]).err()
+    };
+    assert_eq!(polygon("90", "1e15", &[]), None);
+    assert!(polygon("90", "1e308", &[]).unwrap().contains("not a number from 0 to 1e15"));
+
+    let graders = |count: usize| {
+        let names: Vec<_> = (0..count).map(|number| format!("grader.x{number}")).collect();
+        let element = |name| {
+            format!(r#"<file path="{name}" for-types="x"><assets><asset name="solution"/></assets></file>"#)
+        };
+        let resources = names.iter().map(element).collect::<Vec<_>>().concat();
+        let files: Vec<_> = names.iter().map(|name| (name.as_str(), "")).collect();
+        polygon("</problem>", &format!("<files><resources>{resources}</resources></files></problem>"), &files)
+    };
+    assert_eq!(graders(64), None);
+    assert!(graders(65).unwrap().contains("grader.x64 exceeds the limit of 64 languages"));
+
+    let rules = |count: usize| {
+        let scopes: Vec<_> = (0..count).map(|number| format!("  g{number}: {{permitted: [AC]}}")).collect();
+        let rules = format!("other:\n{}", scopes.join("\n"));
+        let files = [
+            ("problem.yaml", "problem_format_version: 2025-09"),
+            ("submissions/submissions.yaml", &rules),
+            ("submissions/other/a.c", ""),
+        ];
+        load(&[&TEST, &files]).err()
+    };
+    assert_eq!(rules(1000), None);
+    assert!(rules(1001).unwrap().contains("other/a.c exceeds the limit of 1000 rules"));
+}
+
+#[test]
 fn a_zip_bomb_is_refused_before_anything_is_unpacked() {
     let (file, scratch) = (tempfile::NamedTempFile::new().unwrap(), tempfile::tempdir().unwrap());
     let mut zip = zip::ZipWriter::new(File::options().read(true).write(true).open(&file).unwrap());
