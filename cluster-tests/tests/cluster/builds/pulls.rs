@@ -68,7 +68,7 @@ fn callers_and_agents_use_the_logins_of_podman() {
             unset DOCKER_CONFIG REGISTRY_AUTH_FILE
             skopeo login --tls-verify=false -u {user} -p {password} {host}/team
             echo FROM {name} | sk image build -t app -
-            printf 'FROM {name}\nCOPY --from={host}/other / /' | sk image build -t app - 2>&1 | grep 'other.*your own'
+            printf 'FROM {name}\nCOPY --from={host}/other / /' | sk image build -t app - 2>&1 | grep 'other.*before the build'
             echo FROM {host}/team/none | sk image build -t app - 2>&1 | grep 'has no image' | grep -v no-registry-login
             mv run .config
             echo FROM {name} | sk image build -t app -

@@ -80,7 +80,7 @@ async fn only_the_owner_can_run_an_image(agent_flags: Vec<String>) {
     let copy = registry.push(&Containerd::new(), &private, "copy:1");
     fs::remove_file(registry.blob(&parts.layer)).unwrap();
     for name in [&copy, &by_digest] {
-        cluster.try_cli(&read("other", name)).await.failed_saying(&["has no image"]);
+        cluster.try_cli(&read("other", name)).await.failed_saying(&["lacks the image's blob"]);
     }
 
     // Whoever has the bytes can run them.
