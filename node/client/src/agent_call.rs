@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures::future::Either;
 use sandkeeper_proto::v1;
 use tokio::time::timeout;
 use tonic::{Code, Request, Status};
@@ -20,8 +21,6 @@ const FIRST_PROBE: Duration = Duration::from_millis(500);
 const LAST_PROBE: Duration = Duration::from_secs(8);
 /// The timeout of such a probe. It doubles with each failure, because all servers may merely be slow.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A resume that takes longer probably waits for its agent, and must not hold up the others.
-const LONGEST_TURN: Duration = Duration::from_secs(1);
 /// How often a call without effects is repeated after its tunnel broke. The sandbox itself may be the cause.
 const BROKEN_REPEATS: u32 = 3;
 
@@ -67,13 +66,18 @@ impl Client {
         let is_watched = matches!(kind.span, Span::Task | Span::Resume) && self.server_count() > 1;
         let mut probe_timeout = PROBE_TIMEOUT;
         let mut repeats = if kind.retry == Retry::Always { BROKEN_REPEATS } else { 0 };
+        let mut is_first = true;
         loop {
             let turn = match kind.span {
-                Span::Resume => timeout(attempts.budget(kind.span), self.resume_turns.acquire()).await.ok(),
+                Span::Resume => timeout(attempts.budget(kind.span), self.resume_turns.take()).await.ok(),
                 _ => None,
             };
             if attempts.budget(kind.span).is_zero() {
                 return Err(attempts.give_up());
+            }
+            // The resumes before this one may have found that its server is down.
+            if std::mem::take(&mut is_first) && turn.is_some() && self.selection == Selection::Sticky {
+                attempts.server = self.first_server();
             }
             let server = self.server(attempts.server);
             let (channel, connection, _slot) = if kind.span.is_stream() {
@@ -92,10 +96,13 @@ impl Client {
             }
             let budget = attempts.budget(kind.span);
             let attempt = Attempt { server, connection, transport: transport.clone(), budget };
+            let paced = match turn {
+                Some(turn) => Either::Left(turn.run(Box::pin(send(attempt)))),
+                None => Either::Right(send(attempt)),
+            };
             let sent = tokio::select! {
                 biased;
-                sent = timeout(budget, send(attempt)) => sent,
-                never = hold(turn), if kind.span == Span::Resume => match never {},
+                sent = timeout(budget, paced) => sent,
                 failure = until_silent(server, transport, probe_timeout), if is_watched => {
                     probe_timeout = probe_timeout.saturating_mul(2);
                     attempts.failed(failure, Retry::Always).await?;
@@ -118,13 +125,6 @@ impl Client {
             attempts.failed(failure, retry).await?;
         }
     }
-}
-
-/// Ends a turn after [`LONGEST_TURN`].
-async fn hold(turn: impl Sized) -> std::convert::Infallible {
-    tokio::time::sleep(LONGEST_TURN).await;
-    drop(turn);
-    std::future::pending().await
 }
 
 /// Probes a server until that fails.

@@ -6,19 +6,16 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::connections::Server;
 use crate::error::ConfigError;
 use crate::metadata::Metadata;
 use crate::multiplex::Multiplexer;
+use crate::resume_turns::ResumeTurns;
 
 /// The default time limit for a call that waits for a checkpoint to be uploaded.
 pub const DEFAULT_UPLOAD_DEADLINE: Duration = Duration::from_mins(30);
-
-/// Each resume needs two new connections. Thousands of handshakes at once would all time out, again and again.
-const CONCURRENT_RESUMES: usize = 32;
 
 /// Which server a call tries first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -49,7 +46,7 @@ pub struct Client {
     /// `None` if all writes are plain calls.
     pub(crate) multiplexer: Option<Arc<Multiplexer>>,
     pub(crate) resumes_tasks: bool,
-    pub(crate) resume_turns: Arc<Semaphore>,
+    pub(crate) resume_turns: Arc<ResumeTurns>,
 }
 
 /// Whether a call that may have been received can be retried.
@@ -128,7 +125,7 @@ impl Client {
             metadata,
             multiplexer: multiplexer.map(Arc::new),
             resumes_tasks: true,
-            resume_turns: Arc::new(Semaphore::new(CONCURRENT_RESUMES)),
+            resume_turns: Arc::new(ResumeTurns::new()),
         }
     }
 

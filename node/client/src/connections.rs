@@ -9,7 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::{Channel, Endpoint};
 
 /// A silent host is abandoned after this time, so that the next server is tried well within the default deadline.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The most concurrent calls per connection. A server allows 1,024, and one more would block all later calls.
 const CALLS: usize = 512;

@@ -55,6 +55,7 @@ pub mod lifetime;
 mod logs;
 mod metadata;
 mod multiplex;
+mod resume_turns;
 mod shared_templates;
 mod size;
 mod stubs;
