@@ -19,7 +19,8 @@ const ALPN: &[u8] = b"h2";
 #[expect(deprecated, reason = "the post-quantum provider needs cmake and takes minutes to build")]
 pub static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
     use rustls::crypto::ring::{default_provider, kx_group};
-    // The default prefers P-384, which is by far the slowest of the three.
+    // The order is what clients offer. A rustls server, such as ours, chooses P-384 whenever it is offered, because it
+    // ranks the others as weaker. That is most of the cost of a handshake.
     let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
     Arc::new(CryptoProvider { kx_groups, ..default_provider() })
 });
