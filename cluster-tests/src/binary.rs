@@ -27,7 +27,7 @@ pub fn command_of(program: &Path) -> Command {
 fn build_plain() -> PathBuf {
     let arguments: &[&str] = if cfg!(debug_assertions) {
         // This selects the features of `cargo test --workspace`, which has therefore built everything already.
-        &["test", "--no-run", "--workspace", "--test", "binary"]
+        &["build", "--package", "sandkeeper", "--package", "test-features"]
     } else {
         &["build", "--release", "--package", "sandkeeper", "--bin", "sandkeeper"]
     };

@@ -218,7 +218,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: agent
-          image: "sandkeeper:0.3.0"
+          image: "sandkeeper:0.4.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -346,7 +346,7 @@ spec:
               app.kubernetes.io/component: gateway
       containers:
         - name: gateway
-          image: "sandkeeper:0.3.0"
+          image: "sandkeeper:0.4.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -464,7 +464,7 @@ spec:
         # Builds a TLS directory of links. They follow changes of the Secret, and the node can replace the one to its
         # certificate when it renews that.
         - name: link-certificates
-          image: "sandkeeper:0.3.0"
+          image: "sandkeeper:0.4.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -499,7 +499,7 @@ spec:
             - { name: tls, mountPath: /etc/sandkeeper/tls }
       containers:
         - name: server
-          image: "sandkeeper:0.3.0"
+          image: "sandkeeper:0.4.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:

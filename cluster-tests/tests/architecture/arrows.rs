@@ -123,7 +123,7 @@ const PARTS: [(&str, &[&str]); 2] = [
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
 /// They use the state machine's types to forge a forwarded command.
-const TEST_ARROWS: [(&str, &[&str]); 9] = [
+const TEST_ARROWS: [(&str, &[&str]); 10] = [
     (
         "cluster-tests",
         &[
@@ -146,6 +146,7 @@ const TEST_ARROWS: [(&str, &[&str]); 9] = [
     ),
     ("test-containerd", &[]),
     ("test-disks", &[]),
+    ("test-features", &[]),
     ("test-fuzz", &[]),
     ("test-interpose", &[]),
     ("test-lives", &["statemachine"]),

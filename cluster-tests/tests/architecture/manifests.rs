@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use cargo_metadata::Target;
+use cargo_metadata::{Dependency, DependencyKind, Target};
 
 use crate::workspace::{directory, is_test_crate, package, packages, read, sources, targets};
 
@@ -26,6 +26,32 @@ fn only_the_root_manifest_sets_dependency_versions() {
 fn exactly_the_product_crates_can_be_published() {
     for package in packages() {
         assert_eq!(package.publish.is_some(), is_test_crate(package), "`publish` of {}", package.name);
+    }
+}
+
+#[test]
+fn all_tests_share_one_set_of_features() {
+    let shared = package("test-features");
+    for package in packages().filter(|package| package.name != shared.name) {
+        for used in package.dependencies.iter().filter(|used| used.path.is_none() && !used.optional) {
+            let covers = |listed: &Dependency| {
+                listed.name == used.name
+                    && (listed.kind == DependencyKind::Build) == (used.kind == DependencyKind::Build)
+                    && used.features.iter().all(|feature| listed.features.contains(feature))
+            };
+            assert!(
+                shared.dependencies.iter().any(covers),
+                "add {} to cluster-tests/features/Cargo.toml, as {} has it",
+                used.name,
+                package.name
+            );
+        }
+        assert!(
+            package.targets.iter().all(|target| !target.test)
+                || package.dependencies.iter().any(|used| used.name == shared.name.as_str()),
+            "add test-features to the dev-dependencies of {}",
+            package.name
+        );
     }
 }
 

@@ -23,12 +23,11 @@ fn adapt(line: &str) -> String {
     let words: Vec<_> = command.split_whitespace().collect();
     match words[..] {
         ["cargo", "demo"] => {
-            assert!(read(".cargo/config.toml").contains("demo = \"test --workspace --test demo --\""));
-            assert!(read(&format!("{PACKAGE}/tests/demo.rs")).contains("[\"dev\", \"--demo\"]"));
+            assert!(read(".cargo/config.toml").contains("demo = \"run -- dev --demo\""));
             format!("sandkeeper dev --demo --base-port {BASE_PORT}")
         }
-        // This test is a part of that command.
-        ["cargo", "test", "--workspace"] => "true".to_owned(),
+        // This test is a part of that command, and has its binary in PATH.
+        ["cargo", "test", "--workspace"] | ["export", "PATH=\"$PWD/target/debug:$PATH\""] => "true".to_owned(),
         // `.ci/install-check` tests a real install.
         ["cargo", "install", "--locked", "--path", PACKAGE] => {
             assert!(read(&format!("{PACKAGE}/Cargo.toml")).contains("name = \"sandkeeper\""));
