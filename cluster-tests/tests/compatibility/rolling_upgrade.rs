@@ -37,6 +37,12 @@ fn manual_rolling_upgrade_from_the_third_release() {
     upgrade_from(release::THIRD);
 }
 
+#[test]
+#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
+fn manual_rolling_upgrade_from_the_fourth_release() {
+    upgrade_from(release::FOURTH);
+}
+
 fn upgrade_from(release: Release) {
     // The builds may need the network.
     release.binary();

@@ -56,3 +56,4 @@ macro_rules! server {
 include!("9d66995.rs");
 include!("6800da9c.rs");
 include!("f2a14374.rs");
+include!("cf1b3b5d.rs");
