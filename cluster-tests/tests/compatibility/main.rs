@@ -18,6 +18,7 @@ mod release;
 mod retries;
 mod rolling_upgrade;
 mod stored_data;
+mod version_17_data;
 mod volume_data;
 mod volume_fixture;
 mod volume_fixture_writer;

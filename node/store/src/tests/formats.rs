@@ -139,3 +139,14 @@ fn the_largest_manifest_can_be_read() {
     let per_block = manifest.encode().unwrap().len() - empty;
     assert!(empty + 8 + per_block * geometry.block_count() as usize <= envelope::MAX_BYTES);
 }
+
+#[test]
+fn a_golden_name_marks_a_checkpoint_as_self_contained() {
+    // Release 0.3.0 wrote this object.
+    let name = "clusters/124d2c4a-6d1f-43c4-af68-d3554e18de9f/volumes/e717600a-ce58-4739-b15c-6af7df996dec/\
+                1-5e1fc0470e2c869f/manifest";
+    let (_, id) = ObjectId::parse(name).unwrap();
+    let foreign = object(1, 7);
+    assert!(!id.may_refer_to(foreign));
+    assert!(id.may_refer_to(ObjectId { owner: id.owner, ..foreign }));
+}

@@ -9,6 +9,8 @@
 //! [`Cells`] does that.
 
 mod cells;
+#[cfg(test)]
+mod golden;
 mod http;
 mod journal;
 mod recording;

@@ -163,3 +163,21 @@ pub(super) fn interrupted() -> v1::JobResult {
 pub(super) fn failed(error: String) -> v1::JobResult {
     v1::JobResult { status: JobStatus::Failed.into(), error, ..v1::JobResult::default() }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_golden_files_of_a_job_have_its_start_and_its_result() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/0.3.0/sandbox");
+        let started: v1::JobResult = Record(dir.join(STARTED)).load().await.unwrap().unwrap();
+        assert_eq!(started.status(), JobStatus::Failed);
+        let ran: Ran = Record(dir.join(RAN)).load().await.unwrap().unwrap();
+        assert_eq!(ran.working_dir.as_deref(), Some(""));
+        let result = ran.result.unwrap();
+        assert_eq!(result.status(), JobStatus::Exited);
+        assert_eq!(result.exit_code, Some(3));
+        assert_eq!(&result.stdout[..], b"5\n");
+    }
+}

@@ -71,7 +71,33 @@ impl Journal {
 
 #[cfg(test)]
 mod tests {
+    use sandkeeper_builder::Log;
+    use sandkeeper_proto::v1::BuildLogTask;
+
     use super::*;
+    use crate::runtime::oci::build::resume;
+
+    #[tokio::test]
+    async fn a_build_resumes_from_its_golden_files() {
+        let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/0.3.0/sandbox");
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["build.journal", "build.log"] {
+            std::fs::copy(released.join(name), dir.path().join(name)).unwrap();
+        }
+        let log = Log::default();
+        let journal = resume(dir.path(), &log).unwrap();
+        assert!(journal.age.is_some());
+        assert_eq!(journal.crashes, 0);
+        assert!(
+            journal.was_done("2 sha256:7f32fd7eb80e8d197b5f42587de7c62ad77048b130379a56957bd6385a81f058")
+        );
+        let entries = log.read(&BuildLogTask::default()).await.entries;
+        let texts: Vec<_> = entries.iter().map(|entry| entry.text.as_str()).collect();
+        assert_eq!(
+            texts[..3],
+            ["[1/2] FROM localhost:1/app:1", "[2/2] RUN echo built >/file; cat /file", "built"]
+        );
+    }
 
     #[test]
     fn only_deaths_of_a_busy_agent_without_progress_count_as_crashes() {

@@ -9,6 +9,8 @@
 //! in which the shim runs CRIU in place of the OCI runtime.
 
 mod criu;
+#[cfg(test)]
+mod golden;
 mod image;
 mod mounts;
 mod restore;

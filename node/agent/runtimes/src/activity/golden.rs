@@ -1,0 +1,46 @@
+//! Reads the activity that release 0.3.0 recorded. Never regenerate the files.
+
+use super::*;
+
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/0.3.0/activity");
+const SANDBOX_ID: &str = "7898b756-26f1-4a8d-82a5-39d8dd42015f";
+
+fn released() -> Activity {
+    Activity { dir: DIRECTORY.into(), retention: Duration::MAX }
+}
+
+#[test]
+fn the_entries_are_those_that_the_release_reported() {
+    use ActivityKind::{Command, Connection, Download, Upload};
+    use ActivityStatus::{Failed, Succeeded};
+
+    let (entries, _) = released().journal(SANDBOX_ID).read(Vec::new()).unwrap();
+    let summaries: Vec<_> = entries
+        .iter()
+        .map(|entry| (entry.kind(), entry.status(), entry.subject.as_str(), entry.exit_code))
+        .collect();
+    assert_eq!(
+        summaries,
+        [
+            (Command, Succeeded, "echo hello", Some(0)),
+            (Command, Failed, "echo failed >&2; exit 3", Some(3)),
+            (Upload, Succeeded, "/tmp/data", None),
+            (Download, Succeeded, "/tmp/data", None),
+            (Command, Failed, "nslookup -type=a refused.test", Some(1)),
+            (Connection, Failed, "refused.test", None),
+            // This process was detached, and was killed with its sandbox.
+            (Command, Failed, "sleep 600", Some(137)),
+        ]
+    );
+    assert_eq!(entries[0].start_time, 1_798_888_121_562_940_356);
+    assert_eq!(entries[0].duration.unwrap().nanos, 9_451_947);
+    assert_eq!(entries[1].output, "failed\n");
+    assert_eq!(entries[2].size_bytes, 2048);
+    assert_eq!(entries[5].error, "refused: not allowed by the sandbox's rules");
+}
+
+#[tokio::test]
+async fn the_end_of_the_log_keeps_its_timestamps() {
+    let log = released().log(SANDBOX_ID, Wanted { timestamps: true, ..Wanted::default() }).await.unwrap();
+    assert_eq!(String::from_utf8(log).unwrap(), "2027-01-02T11:08:41Z started\n");
+}
