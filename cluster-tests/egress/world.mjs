@@ -133,6 +133,10 @@ function secureServer() {
 function upstreamProxy() {
   const server = http.createServer((request, response) => {
     recordRequest(request, "upstream");
+    if (request.url.endsWith("/squid-error")) {
+      response.writeHead(503, { "X-Squid-Error": "ERR_DNS_FAIL 0" }).end(JSON.stringify(request.headers));
+      return;
+    }
     const options = { host: SERVER, path: new URL(request.url).pathname, headers: { host: request.headers.host } };
     http.get(options, (page) => page.pipe(response));
   });

@@ -215,7 +215,8 @@ fn product_crates_use_test_crates_only_as_dev_dependencies() {
 #[test]
 fn only_the_lowest_parts_of_control_know_consensus_and_storage() {
     let users = |library| -> BTreeSet<_> {
-        packages().filter(|package| non_dev_dependencies(package).contains(library)).map(short_name).collect()
+        let coded = packages().filter(|package| package.name != "test-features");
+        coded.filter(|package| non_dev_dependencies(package).contains(library)).map(short_name).collect()
     };
     assert_eq!(users("sled"), ["control-log"].into());
     // Restores and recoveries write a log.

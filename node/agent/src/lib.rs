@@ -26,3 +26,10 @@ pub use sandkeeper_agent_runtimes::runtime::{RuntimeFault, clean_up_volumes};
 pub use sandkeeper_egress::UpstreamProxy;
 pub use sandkeeper_supervisor::trust::SYSTEM_BUNDLES;
 pub use validate::check as check_config;
+
+/// For the `sandkeeper` program. Internal to Sandkeeper: any release may change it.
+#[doc(hidden)]
+pub mod internal {
+    pub use sandkeeper_agent_base::apparmor;
+    pub use sandkeeper_agent_runtimes::runtime::native::self_test;
+}

@@ -9,7 +9,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::cli::{self, Cli, Command};
 use crate::cmd::access::{ssh_key, tls, token, whoami};
-use crate::cmd::daemon::{agent, dev, gateway, server, setup};
+use crate::cmd::daemon::{agent, dev, gateway, self_test, server, setup};
 use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
 use crate::cmd::namespace::{self, quota, usage};
@@ -27,6 +27,9 @@ use crate::{logging, redact};
 
 /// Parses the command line, runs the subcommand and returns the exit code.
 pub fn run() -> ExitCode {
+    if std::env::args_os().nth(1).is_some_and(|first| first == self_test::ARGUMENT) {
+        return self_test::run().map_or_else(|error| output::report(&error), |()| ExitCode::SUCCESS);
+    }
     let parse_any = || cli::ignore_empty_variables(cli::command()).try_get_matches();
     let matches = cli::parse_frequent().map_or_else(parse_any, Ok).unwrap_or_else(|error| {
         if !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
@@ -84,14 +87,14 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         }
         Command::Setup(args) => {
             let runtime = threaded()?;
-            let ended = runtime.block_on(setup::run(args));
+            let ended = runtime.block_on(setup::run(args)).map_err(agent::name_settings::<setup::SetupArgs>);
             // Do not wait for blocking tasks, such as a stalled DNS lookup.
             runtime.shutdown_background();
             ended
         }
         Command::Dev(args) => {
             let runtime = threaded()?;
-            let ended = runtime.block_on(dev::run(args));
+            let ended = runtime.block_on(dev::run(args)).map_err(agent::name_settings::<dev::DevArgs>);
             // Do not wait for blocking tasks: a write to a stalled reader never returns.
             runtime.shutdown_background();
             ended

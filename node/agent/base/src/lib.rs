@@ -11,6 +11,7 @@
     reason = "only sibling crates use what is not re-exported"
 )]
 
+pub mod apparmor;
 pub mod boottime;
 pub mod capacity;
 pub mod causes;

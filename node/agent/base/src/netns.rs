@@ -55,6 +55,12 @@ pub async fn on_a_thread<T: Send + 'static>(
     receiver.await.map_err(|_| io::Error::other("the network thread panicked"))?
 }
 
+/// Runs `work` in the namespace at `path`, while the calling thread stays in its own. Blocks.
+pub fn inside<T: Send>(path: &Path, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+    let done = std::thread::scope(|scope| scope.spawn(|| enter(path).and_then(|()| work())).join());
+    done.map_err(|_| io::Error::other("the network thread panicked"))?
+}
+
 /// Creates a namespace at `path` and moves the calling thread into it.
 pub fn create(path: &Path) -> io::Result<()> {
     unshare(CloneFlags::CLONE_NEWNET)?;

@@ -180,6 +180,15 @@ impl Layer {
         if self.allow.as_ref().is_some_and(|allow| !allow.iter().any(|rule| matches(rule, false))) {
             return Err(format!("not allowed by {}", self.owner));
         }
+        // The upstream proxy could resolve the name to a denied address. Only an allow rule for the name accepts that.
+        let is_unchecked = to.name.is_some() && to.address.is_none() && self.allow.is_none();
+        let denied = self.deny.iter().find(|rule| matches!(rule, Rule::Network(_)));
+        if let Some(rule) = denied.filter(|_| is_unchecked) {
+            return Err(format!(
+                "only the upstream proxy knows its address, which may be {}",
+                self.denial(rule)
+            ));
+        }
         Ok(())
     }
 

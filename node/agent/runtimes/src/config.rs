@@ -210,10 +210,14 @@ pub struct NetworkConfig {
     pub dns: Vec<Ipv4Addr>,
     /// With `nat`: the private networks that they may reach. Others are blocked, as is this host.
     pub allow: Vec<Ipv4Net>,
-    /// With `nat`: an HTTP proxy for the sandboxes whose egress rules have names or headers.
+    /// With `nat`: an HTTP proxy for their web traffic, and for all TCP under egress rules with names or headers.
     pub proxy: Option<sandkeeper_egress::UpstreamProxy>,
     /// The host address of published ports. `None`: all addresses.
     pub publish_address: Option<std::net::IpAddr>,
+    /// With `nat`: whether the agent adds rules for their packets to a firewall that would drop them.
+    pub open_firewall: bool,
+    /// Certificate authorities, in PEM, that builds and sandboxes with an image trust besides their own.
+    pub authorities: Option<String>,
 }
 
 impl Default for NetworkConfig {
@@ -225,6 +229,8 @@ impl Default for NetworkConfig {
             allow: Vec::new(),
             proxy: None,
             publish_address: None,
+            open_firewall: false,
+            authorities: None,
         }
     }
 }

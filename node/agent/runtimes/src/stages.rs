@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use crate::network::dns_relay;
 use crate::shared_shim::{EGRESS, JOBS, TASKS, main};
 use crate::{job, network, tunnel};
 
@@ -17,6 +18,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         (Some(stage @ TASKS), Some(_)) => Some(main(stage, Box::pin(tunnel::shim::serve()))),
         (Some(stage @ JOBS), Some(data_dir)) => Some(main(stage, Box::pin(job::shim::serve(data_dir)))),
         (Some(stage @ EGRESS), Some(_)) => Some(main(stage, Box::pin(network::proxy::shim::serve()))),
+        (Some(stage @ dns_relay::STAGE), Some(hub)) => Some(main(stage, Box::pin(dns_relay::serve(hub)))),
         _ => sandkeeper_agent_shim::shim::run(args),
     }
 }

@@ -207,3 +207,36 @@ fn the_remedy_for_a_firewall_clears_its_finding() {
         isolated(&format!("{fault}\n{remedy}\n{check}")).has("ok firewall", "");
     }
 }
+
+#[test]
+#[ignore = "needs root, crun, pasta, busybox, nft, iptables and iproute2"]
+fn a_real_container_tests_the_network_and_leaves_nothing() {
+    let host = "ip netns add far; ip link add near up type veth peer name wan netns far
+        ip addr add 198.51.100.1/24 dev near; ip route add default via 198.51.100.2
+        ip -n far addr add 198.51.100.2/24 dev wan; ip -n far link set wan up
+        mount -t tmpfs none /dev/net; mknod -m 666 /dev/net/tun c 10 200
+        touch index.html; ip netns exec far busybox httpd -f >/dev/null 2>&1 &
+        trap \"kill $!\" EXIT; until busybox wget -qO- 198.51.100.2; do sleep .1; done
+        mkdir -m 1777 scratch; TMPDIR=/run/scratch";
+    let check = "$DOCTOR host --url http://198.51.100.2/
+        rmdir scratch; test \"$(ls netns)\" = far; ! nft list tables | grep -q sandkeeper";
+    for user in ["", "$NOBODY"] {
+        isolated(&format!("{host}\n{user} {check}")).has("ok container", "").has("ok download", "").exits(0);
+    }
+    let docker = format!("{host}\niptables -A FORWARD -j REJECT");
+    let blocked = isolated(&format!("{docker}\n{check}"));
+    blocked.has("ok container", "").has("error download", "firewall").exits(1);
+    let remedy = blocked.find("warning firewall", "").unwrap().rsplit('`').nth(1).unwrap();
+    isolated(&format!("{docker}\n{remedy}\n{check}")).has("ok download", "").exits(0);
+}
+
+#[test]
+#[ignore = "needs root and iproute2"]
+fn a_runtime_that_fails_silently_is_found_and_selinux_is_named() {
+    let script = r#"printf '#!/bin/sh\n[ "$1" = --version ] && echo crun' >silent; chmod +x silent
+        printf 'agent_id="w"\ndata_dir="w"\nruntime="oci"\nruntime_classes=["runc=/run/silent"]' >agent.toml
+        mkdir groups; mount --rbind /sys/fs/cgroup groups; mount -t tmpfs none /sys/fs
+        mkdir /sys/fs/selinux /sys/fs/cgroup; mount --move groups /sys/fs/cgroup; echo 1 >/sys/fs/selinux/enforce
+        $DOCTOR host --config-dir ."#;
+    isolated(script).has("ok runtime", "").has("error container", "SELinux is enforcing").exits(1);
+}

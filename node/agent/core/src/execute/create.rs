@@ -37,7 +37,10 @@ async fn report_progress<R: Runtime>(
 }
 
 impl<R: Runtime> Executor<R> {
-    pub(super) fn create(&self, order: Order) {
+    pub(super) fn create(&self, mut order: Order) {
+        if let Some(networks) = self.runtime.networks() {
+            networks.add_authorities(&mut order.spec);
+        }
         let (runtime, mailbox) = (Arc::clone(&self.runtime), self.mailbox.clone());
         // Announce now, because the next action may cancel the start.
         runtime.announce(&order.spec);

@@ -84,7 +84,8 @@ async fn serve_request(
             let origin = proxy.as_ref().map(|_| format!("http://{}", forwarder.authority(name.as_ref())));
             let head = request.encode(&origin.unwrap_or_default());
             let (up, down) = client.pipes(peer);
-            Exchange::new(forwarder, name.as_ref(), request).run(head, up, down).await
+            let has_login = proxy.as_ref().is_some_and(|proxy| proxy.authorization.is_some());
+            Exchange::new(forwarder, name.as_ref(), request, has_login).run(head, up, down).await
         }
         Err(rejection) => {
             reject(client, &rejection, Some(&request)).await?;
@@ -185,6 +186,12 @@ async fn reject(client: &mut Peer, rejection: &Rejection, request: Option<&Reque
     client.writer.flush().await.map_err(Broken::Write)
 }
 
+/// Squid's error pages may quote the request with its password (CVE-2025-62168).
+fn is_squid_error(head: &[u8]) -> bool {
+    const FIELD: &[u8] = b"\nX-Squid-Error:";
+    head.windows(FIELD.len()).any(|text| text.eq_ignore_ascii_case(FIELD))
+}
+
 /// One request and its responses.
 struct Exchange<'a> {
     forwarder: &'a Forwarder,
@@ -192,6 +199,8 @@ struct Exchange<'a> {
     method: Vec<u8>,
     framing: Framing,
     may_upgrade: bool,
+    /// The request has the upstream proxy's password.
+    has_login: bool,
     /// No more of the request will be sent.
     sent: CancellationToken,
     /// The sandbox has closed its direction, so a missing response is not the server's failure.
@@ -201,8 +210,9 @@ struct Exchange<'a> {
 }
 
 impl<'a> Exchange<'a> {
-    fn new(forwarder: &'a Forwarder, name: Option<&'a Name>, request: Request) -> Self {
+    fn new(forwarder: &'a Forwarder, name: Option<&'a Name>, request: Request, has_login: bool) -> Self {
         Self {
+            has_login,
             forwarder,
             name,
             may_upgrade: request.fields.get("upgrade").is_some(),
@@ -288,6 +298,13 @@ impl<'a> Exchange<'a> {
             });
             if let Err(Broken::Invalid(reason)) = framing {
                 let stopped = Stopped::Failed(format!("the server's response is not valid: {reason}"));
+                return Ok(Next::Reject(self.forwarder.stopped(self.name, &stopped)));
+            }
+            if self.has_login && is_squid_error(&head) {
+                let stopped = Stopped::Failed(format!(
+                    "the upstream proxy responded with {}",
+                    status.unwrap_or_default()
+                ));
                 return Ok(Next::Reject(self.forwarder.stopped(self.name, &stopped)));
             }
             self.is_responding.store(true, Relaxed);

@@ -1,6 +1,7 @@
 //! What the steps of a build need from their sandbox's network.
 
 use std::collections::BTreeSet;
+use std::net::TcpListener;
 
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
@@ -43,6 +44,14 @@ impl Networks {
             "egress rules restrict the sandbox, and have refused {}",
             Vec::from_iter(hosts).join(", ")
         ))
+    }
+
+    /// Listens on a free port of the bridge, which a connected sandbox can reach.
+    pub(crate) async fn listen_on_bridge(&self) -> Result<TcpListener, NetworkFault> {
+        let hub = self.hub.clone();
+        let listen =
+            move || netns::enter(&hub.path).and_then(|()| TcpListener::bind((plan::gateway(hub.subnet), 0)));
+        self.change_networks("cannot listen on the bridge", listen).await
     }
 
     /// Gives a sandbox its address and routes again. gVisor moves them into its own network stack, and never back.

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::netns;
-use sandkeeper_agent_base::spec::EgressPlan;
+use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
 use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_async::blocking;
 use sandkeeper_egress::Policy;
@@ -77,6 +77,19 @@ impl Proxied {
 }
 
 impl Networks {
+    /// The plan that a sandbox starts with. Behind an upstream proxy, even one without rules has a plan.
+    pub(super) fn first_plan(&self, spec: &SandboxSpec) -> Option<EgressPlan> {
+        let open = || spec.egress_plan.clone().unwrap_or_default();
+        spec.first_egress_plan().or_else(|| self.hub.has_upstream_proxy().then(open))
+    }
+
+    /// Makes a sandbox with an image trust the authorities of this agent's network. A process has those of the host.
+    pub fn add_authorities(&self, spec: &mut Arc<SandboxSpec>) {
+        if let Some(authorities) = self.authorities.as_ref().filter(|_| !spec.image.is_empty()) {
+            Arc::make_mut(spec).authority.get_or_insert_default().extend(["\n", authorities]);
+        }
+    }
+
     /// Replaces the rules of a sandbox, which may still be starting. After `Ok`, nothing that they forbid passes.
     pub async fn set_egress(&self, id: &str, generation: u64, plan: &EgressPlan) -> Result<(), NetworkFault> {
         let shared = self.place(id);
@@ -156,7 +169,8 @@ impl Networks {
         // Without either, the sandbox has no route out.
         let address = self.addresses().of(id).filter(|_| self.can_filter || self.hub.nat.is_some());
         let Some(address) = address else { return Ok(()) };
-        let (path, is_open) = (self.dir.join(id).join("network.json"), plan.policy.is_open());
+        let path = self.dir.join(id).join("network.json");
+        let is_open = plan.policy.is_open() && !self.hub.has_upstream_proxy();
         let is_filtered = blocking(move || -> Result<_, FileFault> {
             let record = read_record::<Record>(&path).map_err(FileFault::of("read", &path))?;
             match record {

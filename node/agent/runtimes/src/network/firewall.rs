@@ -41,6 +41,14 @@ struct Table {
 #[derive(Debug)]
 struct Rule(Vec<String>);
 
+/// A chain that blocks.
+struct Chain {
+    /// With its family and table.
+    name: String,
+    /// A rule drops everything, so ours must come first. Otherwise they come last, and the operator's own rules still apply.
+    drops_by_rule: bool,
+}
+
 /// The program that manages a table.
 enum Manager {
     Firewalld,
@@ -88,14 +96,16 @@ impl Firewall {
             rules.iter().any(|rule| is_ours(rule, "iifname", "saddr"))
                 && rules.iter().any(|rule| is_ours(rule, "oifname", "daddr") || is_response(rule))
         };
-        self.blocking("forward", allows, |manager, chain| match manager {
+        self.blocking("forward", allows, |manager, Chain { name, drops_by_rule }| match manager {
             Manager::Firewalld => firewalld("--zone=trusted --add-interface=sk+"),
             Manager::Ufw => "ufw route allow in on sk+".to_owned(),
             Manager::Iptables(program) => {
-                format!("{program} -I FORWARD -i sk+ -j ACCEPT && {program} -I FORWARD -o sk+ -j ACCEPT")
+                let add = format!("{program} {} FORWARD", if *drops_by_rule { "-I" } else { "-A" });
+                format!("{add} -i sk+ -j ACCEPT && {add} -o sk+ -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
             }
             Manager::Nft => {
-                format!("nft 'insert rule {chain} iifname \"sk*\" accept; insert rule {chain} oifname \"sk*\" accept'")
+                let add = format!("{} rule {name}", if *drops_by_rule { "insert" } else { "add" });
+                format!("nft '{add} iifname \"sk*\" accept; {add} oifname \"sk*\" ct state established,related accept'")
             }
         })
     }
@@ -122,7 +132,7 @@ impl Firewall {
                 Manager::Firewalld => firewalld(&format!("--add-port={port}/tcp")),
                 Manager::Ufw => format!("ufw allow {port}/tcp"),
                 Manager::Iptables(program) => format!("{program} -I INPUT -p tcp --dport {port} -j ACCEPT"),
-                Manager::Nft => format!("nft insert rule {chain} tcp dport {port} accept"),
+                Manager::Nft => format!("nft insert rule {} tcp dport {port} accept", chain.name),
             },
         )
     }
@@ -131,13 +141,14 @@ impl Firewall {
         &self,
         hook: &str,
         allows: impl Fn(&[&Rule]) -> bool,
-        command: impl Fn(Manager, &str) -> String,
+        command: impl Fn(Manager, &Chain) -> String,
     ) -> Vec<Blockage> {
         let mut found = Vec::new();
         for table in &self.0 {
             for (name, rules) in &table.chains {
                 let Some(head) = rules.iter().find(|rule| rule.is("hook", hook)) else { continue };
-                let drops = match rules.iter().find_map(Rule::verdict_for_all) {
+                let last_verdict = rules.iter().find_map(Rule::verdict_for_all);
+                let drops = match last_verdict {
                     Some(verdict) => verdict != "accept",
                     None => head.is("policy", "drop"),
                 };
@@ -146,7 +157,11 @@ impl Firewall {
                 let trusts_all = accepting.iter().any(|rule| rule.0.len() == 2 && rule.target().is_some());
                 if drops && !trusts_all && !allows(&accepting) {
                     let (by, manager) = table.manager();
-                    found.push(Blockage { by, command: command(manager, &format!("{} {name}", table.name)) });
+                    let chain = Chain {
+                        name: format!("{} {name}", table.name),
+                        drops_by_rule: last_verdict.is_some(),
+                    };
+                    found.push(Blockage { by, command: command(manager, &chain) });
                 }
             }
         }
@@ -154,8 +169,9 @@ impl Firewall {
     }
 }
 
+/// A reload would discard the runtime rules of other programs.
 fn firewalld(change: &str) -> String {
-    format!("firewall-cmd --permanent {change} && firewall-cmd --reload")
+    format!("firewall-cmd --permanent {change} && firewall-cmd {change}")
 }
 
 impl Table {
@@ -271,7 +287,7 @@ fn parse_legacy(listing: &str) -> Table {
     Table { name: LEGACY.to_owned(), chains }
 }
 
-fn output(program: &str, args: &[&str]) -> io::Result<String> {
+pub(super) fn output(program: &str, args: &[&str]) -> io::Result<String> {
     let path =
         find_program(program).ok_or_else(|| io::Error::other(format!("{program} is not installed")))?;
     let output = Command::new(path).args(args).stdin(Stdio::null()).output()?;

@@ -9,18 +9,18 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use procfs::KernelVersion;
 use sandkeeper_agent_base::files::{self, Durability};
 use sandkeeper_agent_base::netns;
 
-use super::{nat, plan};
+use super::{links, nat, plan};
 
 const SETTING: &str = "/proc/sys/net/ipv4/ip_forward";
 const TABLE: &str = "sandkeeper_forwarding";
 /// The settings of each interface.
 const INTERFACES: &str = "/proc/sys/net/ipv4/conf";
-/// With `br_netfilter`, the hook also sees packets that stay on one bridge. They do not depend on the setting. Linux
-/// accepts this rule since version 5.19.
-const BRIDGED: &str = "meta iifkind \"bridge\" fib daddr . iif oif exists accept";
+/// The default bridges of programs that need forwarding.
+const OTHER_BRIDGES: [&str; 7] = ["cni0", "docker0", "incusbr0", "lxcbr0", "lxdbr0", "podman0", "virbr0"];
 
 /// One agent's share in the host's forwarding.
 #[derive(Clone, Debug)]
@@ -44,19 +44,22 @@ impl HostForwarding {
         let Some(kept) = kept else { return Ok(()) };
         let marker = [std::slice::from_ref(&self.boot_id), &kept].concat().join("\n");
         files::replace(&self.marker, marker.as_bytes(), Durability::UntilReboot).map_err(io::Error::other)?;
-        nat::replace(TABLE, &rules(&kept, BRIDGED)).or_else(|_| nat::replace(TABLE, &rules(&kept, "")))?;
+        // Older kernels do not tell the hook `postrouting` where a packet has come from.
+        let passes_bridges = KernelVersion::current().is_ok_and(|own| own >= KernelVersion::new(5, 5, 0));
+        nat::replace(TABLE, &rules(&kept, passes_bridges))
+            .or_else(|_| nat::replace(TABLE, &rules(&kept, false)))?;
         tracing::warn!(
-            "the host forwards only the packets of sandboxes, and the nftables table {TABLE} drops all others; if it \
-             must also forward for Docker or a VPN, turn net.ipv4.ip_forward on before the agent starts"
+            "the host forwards only for sandboxes and for bridges with NAT, and the nftables table {TABLE} drops all \
+             other packets; if it must also route, as for a VPN, turn net.ipv4.ip_forward on before the agent starts"
         );
         if is_on { Ok(()) } else { fs::write(SETTING, "1") }
     }
 
-    /// Undoes [`Self::enable`], unless another agent still has an uplink. The agent's own must be gone.
+    /// Undoes [`Self::enable`], unless another agent or a container engine needs it. The agent's uplink must be gone.
     pub(super) fn disable(&self) -> io::Result<()> {
         let _lock = lock()?;
         if let Some(kept) = self.kept()?
-            && !has_uplinks()?
+            && !is_needed()?
         {
             // This resets the setting of every interface.
             fs::write(SETTING, "0")?;
@@ -89,7 +92,15 @@ impl HostForwarding {
     }
 }
 
-fn rules(kept: &[String], bridged: &str) -> String {
+/// Docker and its like may be installed later, and then find forwarding on. With `passes_bridges`, what they translate to or
+/// from a bridge passes. So do packets that stay on a bridge, which `postrouting` sees without an input interface.
+fn rules(kept: &[String], passes_bridges: bool) -> String {
+    let for_bridges = |rules| if passes_bridges { rules } else { "" };
+    let bridged =
+        for_bridges("meta iifkind \"bridge\" accept; meta oifkind \"bridge\" ct status snat,dnat accept");
+    let untranslated = for_bridges(
+        "meta nfproto ipv4 meta iifkind \"bridge\" iifname != @kept oifname != \"sk*\" goto only_translated",
+    );
     let elements =
         if kept.is_empty() { String::new() } else { format!("elements = {{ \"{}\" }}", kept.join("\", \"")) };
     format!(
@@ -102,6 +113,14 @@ fn rules(kept: &[String], bridged: &str) -> String {
             iifname @kept accept
             {bridged}
             meta nfproto ipv4 iifname != \"sk*\" oifname != \"sk*\" drop
+        }}
+        chain only_translated {{
+            ct status snat,dnat accept
+            drop
+        }}
+        chain postrouting {{
+            type filter hook postrouting priority srcnat + 10;
+            {untranslated}
         }}"
     )
 }
@@ -125,10 +144,6 @@ fn lock() -> io::Result<File> {
     Ok(directory)
 }
 
-fn has_uplinks() -> io::Result<bool> {
-    let interfaces = fs::read_to_string("/proc/thread-self/net/dev")?;
-    Ok(interfaces
-        .lines()
-        .filter_map(|line| line.split_once(':'))
-        .any(|(name, _)| plan::is_uplink(name.trim())))
+fn is_needed() -> io::Result<bool> {
+    Ok(links::names()?.iter().any(|name| plan::is_uplink(name) || OTHER_BRIDGES.contains(&name.as_str())))
 }

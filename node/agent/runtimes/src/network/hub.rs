@@ -11,6 +11,7 @@ use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_egress::Policy;
 
+use super::dns_relay::DnsRelay;
 use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
 use super::{links, pasta, plan, port_filter};
@@ -27,18 +28,32 @@ pub(super) struct Hub {
     /// `None`: sandboxes have no egress.
     pub nat: Option<Nat>,
     pub host_forwarding: HostForwarding,
+    pub dns_relay: DnsRelay,
 }
 
 impl Hub {
     /// Creates whatever is missing. A killed agent may have created a part, which sandboxes may be using.
     pub(super) fn make(&self) -> io::Result<()> {
-        if !is_rootless() || self.nat.is_none() {
-            return self.configure();
-        }
-        // Without root, a thread cannot return to the host's network, where pasta must start.
+        // Without root, a thread cannot return to the host's network, where pasta and the relay must start.
         let configured = std::thread::scope(|scope| scope.spawn(|| self.configure()).join());
         configured.map_err(|_| io::Error::other("the network thread panicked"))??;
-        pasta::start(&self.path)
+        self.relay_dns()?;
+        if is_rootless() && self.nat.is_some() { pasta::start(&self.path) } else { Ok(()) }
+    }
+
+    /// Runs the DNS relay exactly if the bridge's address is the sandboxes' name server.
+    pub(super) fn relay_dns(&self) -> io::Result<()> {
+        let gateway = plan::gateway(self.subnet);
+        if self.nat.as_ref().is_some_and(|nat| nat.dns.contains(&gateway)) {
+            self.dns_relay.start(&self.path, gateway)
+        } else {
+            self.dns_relay.stop()
+        }
+    }
+
+    /// Whether the web traffic of all sandboxes goes through a company's proxy.
+    pub(super) fn has_upstream_proxy(&self) -> bool {
+        self.nat.as_ref().is_some_and(|nat| nat.proxy.is_some())
     }
 
     fn configure(&self) -> io::Result<()> {
@@ -91,8 +106,7 @@ impl Hub {
 
     /// From inside the agent's network: installs or replaces the filter of the sandbox at `address`.
     pub(super) fn filter(&self, address: Ipv4Addr, policy: &Policy) -> io::Result<()> {
-        let name_servers = self.nat.as_ref().map_or(&[][..], |nat| &nat.dns);
-        port_filter::install(address, plan::gateway(self.subnet), name_servers, policy)
+        port_filter::install(address, plan::gateway(self.subnet), self.nat.as_ref(), policy)
     }
 
     /// Links the namespace `own` to the bridge, with a filter if there is a `policy`. `alias` names the link for operators.
@@ -129,6 +143,7 @@ impl Hub {
     /// Removes the hub, which no sandbox may be using. A missing hub is not an error.
     pub(super) fn remove(&self) -> io::Result<()> {
         pasta::stop(&self.path)?;
+        self.dns_relay.stop()?;
         if !netns::exists(&self.path)? {
             return netns::remove(&self.path);
         }

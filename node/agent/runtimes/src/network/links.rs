@@ -176,6 +176,11 @@ pub(super) fn remove(name: &str) -> io::Result<bool> {
     })
 }
 
+/// Whether this thread's network has the interface.
+pub(super) fn exists(name: &str) -> bool {
+    index(name).is_ok()
+}
+
 /// The IPv4 addresses of this thread's network.
 pub(super) fn addresses() -> io::Result<Vec<Ipv4Addr>> {
     let all: Vec<_> = talk(async |kernel| kernel.address().get().execute().try_collect().await)?;
@@ -184,6 +189,12 @@ pub(super) fn addresses() -> io::Result<Vec<Ipv4Addr>> {
         _ => None,
     };
     Ok(all.into_iter().flat_map(|address| address.attributes).filter_map(local).collect())
+}
+
+/// The names of the interfaces in this thread's network.
+pub(super) fn names() -> io::Result<Vec<String>> {
+    let table = std::fs::read_to_string("/proc/thread-self/net/dev")?;
+    Ok(table.lines().filter_map(|line| Some(line.split_once(':')?.0.trim().to_owned())).collect())
 }
 
 /// Runs `work` with a netlink connection, on a runtime local to this thread.

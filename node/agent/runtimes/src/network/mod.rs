@@ -17,16 +17,20 @@
 mod builds;
 mod connections;
 mod dial;
+pub(crate) mod dns_relay;
 mod egress;
 pub(crate) mod firewall;
 mod forwarder;
 mod host_forwarding;
 mod hub;
 mod links;
+mod name_servers;
 mod nat;
+mod open_firewall;
 mod pasta;
 mod plan;
 mod port_filter;
+mod prepare;
 pub(crate) mod proxy;
 mod recovery;
 mod refusals;
@@ -45,7 +49,7 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
-use sandkeeper_agent_base::userns::{IdMap, is_rootless};
+use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_shim::shim::nesting::namespaces;
 use sandkeeper_agent_shim::shim::{Forwarding, VERSION, read_record, write_record};
 use sandkeeper_async::blocking;
@@ -55,12 +59,15 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 pub use self::connections::Connection;
+use self::dns_relay::DnsRelay;
 use self::forwarder::{Files, Supervisor};
 use self::host_forwarding::HostForwarding;
 use self::hub::Hub;
 use self::nat::Nat;
 pub use self::plan::unusable as unusable_subnet;
 use self::plan::{Addresses, Names};
+pub use self::prepare::check_egress;
+pub(crate) use self::prepare::spare_subnet;
 pub use self::refusals::Refusals;
 pub(crate) use self::tap::{GuestNetwork, TAP};
 use crate::config::NetworkConfig;
@@ -127,6 +134,8 @@ pub struct Networks {
     resolv_conf: Option<PathBuf>,
     hub: Hub,
     publish_address: Option<IpAddr>,
+    /// See [`NetworkConfig::authorities`].
+    authorities: Option<String>,
     /// Whether this host can filter the ports of the bridge.
     can_filter: bool,
     /// Whether sandboxes control their own kernels, so that every port needs a filter.
@@ -196,9 +205,18 @@ impl Networks {
             addresses.note(&id, address);
         }
         let names = Names::new(data_dir);
-        let nat = if config.nat { Some(prepare_nat(data_dir, &names.uplink(), config).await?) } else { None };
-        let (path, subnet, uplink) = (netns::path(names.hub()), config.subnet, names.uplink());
-        let hub = Hub { path, subnet, uplink, nat, host_forwarding: HostForwarding::new(data_dir, boot_id) };
+        let hub = Hub {
+            path: netns::path(names.hub()),
+            subnet: config.subnet,
+            uplink: names.uplink(),
+            nat: if config.nat {
+                Some(prepare_nat(data_dir, names.uplink(), config.clone()).await?)
+            } else {
+                None
+            },
+            host_forwarding: HostForwarding::new(data_dir, boot_id),
+            dns_relay: DnsRelay::new(program, data_dir),
+        };
         let proxied = egress::Proxied::new(proxy::Proxies::open(program, data_dir, hub.clone()).await?);
         let (tasks, released) = (TaskTracker::new(), CancellationToken::new());
         if config.nat {
@@ -208,6 +226,7 @@ impl Networks {
             resolv_conf: config.nat.then(|| data_dir.join(RESOLV_CONF)),
             hub,
             publish_address: config.publish_address,
+            authorities: config.authorities.clone(),
             can_filter: netns::on_a_thread(port_filter::probe).await.is_ok(),
             has_guests: false,
             ids: IdMap::Identity,
@@ -243,7 +262,7 @@ impl Networks {
     pub(crate) fn planned(&self, spec: &SandboxSpec) -> Attached {
         let own = || netns::path(&self.names.of_sandbox(&spec.sandbox_id));
         // Egress rules need the filter only if there is egress. Setuid programs need it for raw sockets.
-        let has_rules = spec.first_egress_plan().is_some();
+        let has_rules = self.first_plan(spec).is_some();
         let needs_filter = self.has_guests || spec.nesting() || (has_rules && self.hub.nat.is_some());
         let may_use_filter = (has_rules || spec.allow_setuid) && self.can_filter;
         Attached {
@@ -443,7 +462,8 @@ impl Networks {
     /// Links a sandbox's network to the bridge.
     async fn plug_in(&self, spec: &SandboxSpec) -> Result<(), NetworkFault> {
         const FAILURE: &str = "cannot connect the sandbox's network";
-        let (id, plan) = (&spec.sandbox_id, spec.first_egress_plan());
+        let id = &spec.sandbox_id;
+        let plan = self.first_plan(spec);
         self.make_hub().await?;
         let address = self.addresses().of(id);
         let address = address.ok_or_else(|| NetworkFault::of(FAILURE)(io::ErrorKind::NotFound.into()))?;
@@ -464,6 +484,7 @@ impl Networks {
     async fn make_hub(&self) -> Result<(), NetworkFault> {
         let mut there = self.hub_is_there.lock().await;
         if !*there {
+            self.open_firewall().await;
             let hub = self.hub.clone();
             self.change_networks("cannot create the agent's network", move || hub.make()).await?;
             *there = true;
@@ -521,41 +542,9 @@ impl Networks {
     }
 }
 
-/// Checks whether an agent of this user could give its sandboxes egress. The error says what to do. Blocks.
-pub fn check_egress(config: &NetworkConfig) -> io::Result<()> {
-    if nix::unistd::geteuid().is_root() {
-        nat::check()?;
-        if let Some(collision) = hub::collision(config.subnet, plan::is_uplink)? {
-            return Err(io::Error::other(collision));
-        }
-    } else {
-        pasta::check()?;
-        files::find_program("nft")
-            .ok_or_else(|| io::Error::other("nft is not installed; install nftables"))?;
-    }
-    if config.dns.is_empty() { nat::name_servers().map(drop) } else { Ok(()) }
-}
-
-/// Checks that this host supports egress, and writes the sandboxes' resolv.conf.
-async fn prepare_nat(data_dir: &Path, uplink: &str, config: &NetworkConfig) -> Result<Nat, NetworkFault> {
-    let (uplink, subnet) = (uplink.to_owned(), config.subnet);
-    let (dns, allow, proxy) = (config.dns.clone(), config.allow.clone(), config.proxy.clone());
+async fn prepare_nat(data_dir: &Path, uplink: String, config: NetworkConfig) -> Result<Nat, NetworkFault> {
     let resolv_conf = data_dir.join(RESOLV_CONF);
-    let prepared = netns::on_a_thread(move || {
-        if is_rootless() {
-            pasta::check()?;
-            // The host's packet filter is closed to this agent.
-            netns::create_unnamed()?;
-        }
-        nat::check()?;
-        if let Some(collision) = hub::collision(subnet, |name| name == uplink)? {
-            return Err(io::Error::new(io::ErrorKind::AddrInUse, collision));
-        }
-        let dns = if dns.is_empty() { nat::name_servers()? } else { dns };
-        let lines: Vec<_> = dns.iter().map(|server| format!("nameserver {server}\n")).collect();
-        files::write_for_all(&resolv_conf, lines.concat()).map_err(io::Error::other)?;
-        Ok(Nat { dns, allow, proxy })
-    });
+    let prepared = netns::on_a_thread(move || prepare::nat(&resolv_conf, &uplink, config));
     prepared.await.map_err(NetworkFault::of("cannot enable egress on this host (--network-nat)"))
 }
 

@@ -1,7 +1,6 @@
 //! Source NAT for the egress of sandboxes. The `nft` program writes the packet filter rules, because the crates that
 //! could are under the GPL or bind a C library.
 
-use std::fs;
 use std::io::{self, Write};
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
@@ -22,34 +21,12 @@ pub(super) struct Nat {
     pub allow: Vec<Ipv4Net>,
     /// The HTTP proxy that the agent's own proxy connects through.
     pub proxy: Option<UpstreamProxy>,
+    /// Whether other firewalls of the host are opened for them.
+    pub opens_firewall: bool,
 }
 
 /// Lowers the maximum segment size that a SYN announces. The kernel takes the smaller MTU of the routes to both ends.
 const CLAMP_MSS: &str = "tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu";
-
-/// The files that list the host's name servers. The second has the upstreams of systemd's loopback resolver.
-const RESOLV_CONF: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
-
-/// The machine's name servers that sandboxes can reach too.
-pub(super) fn name_servers() -> io::Result<Vec<Ipv4Addr>> {
-    let known = RESOLV_CONF.iter().filter_map(|path| fs::read_to_string(path).ok());
-    known.map(|content| reachable(&content)).find(|servers| !servers.is_empty()).ok_or_else(|| {
-        let what = format!(
-            "{} lists no IPv4 name server that sandboxes can reach; set one with --network-dns",
-            RESOLV_CONF[0]
-        );
-        io::Error::new(io::ErrorKind::NotFound, what)
-    })
-}
-
-/// The name servers of a resolv.conf, except those that only this host can reach.
-fn reachable(resolv_conf: &str) -> Vec<Ipv4Addr> {
-    let servers = resolv_conf.lines().filter_map(|line| line.trim().strip_prefix("nameserver"));
-    servers
-        .filter_map(|server| server.trim().parse::<Ipv4Addr>().ok())
-        .filter(|ip| !ip.is_loopback())
-        .collect()
-}
 
 impl Nat {
     /// In the agent's network: forwards a sandbox's packets to the host, but never to private ranges or to another
@@ -241,17 +218,4 @@ pub(super) fn nft(script: &str) -> io::Result<()> {
         return Ok(());
     }
     Err(io::Error::other(format!("nft: {}", String::from_utf8_lossy(&output.stderr).trim())))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn host_only_name_servers_are_skipped() {
-        let conf = "# made by hand\nsearch a.example\nnameserver 127.0.0.53\nnameserver  10.0.0.2\nnameserver ::1\n\
-            nameserver 1.1.1.1\noptions edns0\n";
-        assert_eq!(reachable(conf), [Ipv4Addr::new(10, 0, 0, 2), Ipv4Addr::new(1, 1, 1, 1)]);
-        assert!(reachable("nameserver 127.0.0.53\n").is_empty());
-    }
 }

@@ -3,13 +3,15 @@
 
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use procfs::process::Process;
+use procfs::process::all_processes;
 use sandkeeper_agent_base::files::{self, find_program};
+use sandkeeper_agent_base::netns;
 
 use super::links::{self, UPLINK};
 
@@ -30,7 +32,8 @@ pub(super) fn check() -> io::Result<PathBuf> {
 
 /// Connects the namespace at `hub`, unless it is connected. The calling thread must be in the host's network.
 pub(super) fn start(hub: &Path) -> io::Result<()> {
-    if running(hub).is_some() {
+    // The link ends with its pasta.
+    if netns::inside(hub, || Ok(links::exists(UPLINK)))? {
         return Ok(());
     }
     stop(hub)?;
@@ -38,38 +41,48 @@ pub(super) fn start(hub: &Path) -> io::Result<()> {
         tracing::warn!("sandboxes have no egress until this host has a default route");
         return Ok(());
     }
-    let (mut command, log) = (Command::new(check()?), hub.with_extension("log"));
-    command.args(CLOSED.split(' ')).args(LINK.split(' ')).args([
-        "--quiet",
-        "--runas",
-        "0",
-        "--ns-ifname",
-        UPLINK,
-    ]);
-    command.arg("--pid").arg(hub.with_extension("pid")).arg("--netns").arg(hub);
+    let log = hub.with_extension("log");
+    let mut command = Command::new(check()?);
+    command.arg0(process_name(hub)).args(CLOSED.split(' ')).args(LINK.split(' '));
+    command.args(["--quiet", "--runas", "0", "--ns-ifname", UPLINK]);
+    // Its AppArmor profile forbids the data directory, so it gets the namespace as a descriptor from /proc.
+    command.args(["--no-netns-quit", "--netns", "/proc/self/fd/0"]);
+    command.stdin(netns::inside(hub, || File::open("/proc/thread-self/ns/net"))?);
     // It moves to the background once the link is up.
-    if command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?).status()?.success() {
+    let status = command.stdout(Stdio::null()).stderr(File::create(&log)?).status()?;
+    if status.success() {
         return Ok(());
     }
     let printed = fs::read_to_string(log)?;
-    Err(io::Error::other(format!(
-        "pasta failed: {}; if AppArmor confines it, its profile must allow {}*",
-        printed.trim().replace('\n', "; "),
-        hub.display()
-    )))
+    Err(io::Error::other(format!("pasta failed ({status}): {}", printed.trim().replace('\n', ", "))))
 }
 
 /// Ends the pasta of the namespace at `hub`, if it has one.
 pub(super) fn stop(hub: &Path) -> io::Result<()> {
-    if let Some(pid) = running(hub) {
-        // It may have exited meanwhile.
-        let _ = kill(pid, Signal::SIGKILL);
+    let log = hub.with_extension("log");
+    if !log.exists() {
+        return Ok(());
     }
-    files::remove(&hub.with_extension("pid")).map_err(|fault| fault.source)
+    for process in all_processes().map_err(io::Error::other)?.flatten() {
+        if process.cmdline().is_ok_and(|arguments| serves(hub, &arguments)) {
+            // It may have exited meanwhile.
+            let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);
+        }
+    }
+    // AppArmor blocks the signal if this program has a profile. pasta also exits when it loses its link.
+    if netns::exists(hub)? {
+        netns::inside(hub, || links::remove(UPLINK))?;
+    }
+    files::remove(&log).map_err(|fault| fault.source)
 }
 
-fn running(hub: &Path) -> Option<Pid> {
-    let pid = fs::read_to_string(hub.with_extension("pid")).ok()?.trim().parse().ok()?;
-    let arguments = Process::new(pid).ok()?.cmdline().ok()?;
-    (Path::new(arguments.last()?) == hub).then_some(Pid::from_raw(pid))
+/// Identifies the process. The program acts as pasta only if its name ends so.
+fn process_name(hub: &Path) -> PathBuf {
+    hub.join("pasta")
+}
+
+/// Whether this is the command line of the hub's pasta. Up to release 0.3.0, it ends with the hub's path.
+fn serves(hub: &Path, arguments: &[String]) -> bool {
+    let [name, .., flag, namespace] = arguments else { return false };
+    flag == "--netns" && (Path::new(name) == process_name(hub) || Path::new(namespace) == hub)
 }

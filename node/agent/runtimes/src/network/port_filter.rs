@@ -10,10 +10,13 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::sync::LazyLock;
 
+use ipnet::Ipv4Net;
 use nix::sched::{CloneFlags, unshare};
-use sandkeeper_egress::{DNS_PORT, NetworkRules, Policy, SYN_LOG_GROUP, TCP_PORT, can_hold_handshakes};
+use sandkeeper_egress::{
+    DNS_PORT, NetworkRules, PRIVATE_NETWORKS, Policy, SYN_LOG_GROUP, TCP_PORT, can_hold_handshakes,
+};
 
-use super::nat::{list, nft};
+use super::nat::{Nat, list, nft};
 use super::plan;
 
 /// The table that has the egress rules of all sandboxes.
@@ -45,12 +48,12 @@ fn is_supported(rule: &str) -> bool {
     nft(&format!("table ip probe {{ chain probe {{ {rule}; }}; }}\ndelete table ip probe\n")).is_ok()
 }
 
-/// Lets the sandbox at `address` send only from its own addresses, and only what `policy` allows. `name_servers` is
-/// empty if the agent has no proxy.
+/// Lets the sandbox at `address` send only from its own addresses, and only what `policy` allows. Without `nat`,
+/// the agent has no proxy.
 pub(super) fn install(
     address: Ipv4Addr,
     gateway: Ipv4Addr,
-    name_servers: &[Ipv4Addr],
+    nat: Option<&Nat>,
     policy: &Policy,
 ) -> io::Result<()> {
     let link = plan::link_name(address);
@@ -58,8 +61,8 @@ pub(super) fn install(
     if !policy.is_open() {
         script += &rules(&link, address, policy);
     }
-    if policy.needs_proxy() && !name_servers.is_empty() {
-        script += &redirection(address, gateway, name_servers);
+    if let Some(nat) = nat.filter(|nat| policy.needs_proxy() || nat.proxy.is_some()) {
+        script += &redirection(address, gateway, nat, policy);
     }
     nft(&script)
 }
@@ -89,6 +92,9 @@ fn removal(address: Ipv4Addr) -> String {
         delete element {TABLE} sandboxes {{ {address} }}
         add element {TABLE} proxied {{ {address} }}
         delete element {TABLE} proxied {{ {address} }}
+        add set {TABLE} only_web {{ type ipv4_addr; }}
+        add element {TABLE} only_web {{ {address} }}
+        delete element {TABLE} only_web {{ {address} }}
         flush chain {TABLE} {link}
         delete chain {TABLE} {link}\n"
     )
@@ -150,18 +156,26 @@ fn rules(link: &str, address: Ipv4Addr, policy: &Policy) -> String {
         "iifname \"bridge\" ip saddr vmap @sandboxes",
         "oifname \"bridge\" meta l4proto { tcp, udp } ip daddr vmap @sandboxes",
     ];
+    // The DNS relay is subject to the rules, as any name server is.
+    let to_relay = "iifname \"bridge\" meta l4proto { tcp, udp } th dport 53 ip saddr vmap @sandboxes";
     [
         chain("refuse", "", refusals.map(str::to_owned)),
         chain(link, "", refused),
         chain("forward", "{ type filter hook forward priority filter; }", dispatch.map(str::to_owned)),
+        chain("relayed", "{ type filter hook input priority filter; }", [to_relay.to_owned()]),
         format!("add element {TABLE} sandboxes {{ {address} : goto {link} }}\n"),
     ]
     .concat()
 }
 
 /// Sends TCP and DNS to the proxy. Connections to published ports come from the gateway, and stay as they are.
-fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, name_servers: &[Ipv4Addr]) -> String {
-    let (from, servers) = ("iifname \"bridge\" ip saddr @proxied", list(name_servers));
+///
+/// A sandbox whose rules need no proxy sends it only what is meant for the upstream proxy. Its other connections are routed.
+fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, nat: &Nat, policy: &Policy) -> String {
+    let from = "iifname \"bridge\" ip saddr @proxied";
+    let servers = list(&nat.dns);
+    let direct = list(&Ipv4Net::aggregate(&[&PRIVATE_NETWORKS[..], &nat.allow].concat()));
+    let only_web = (!policy.needs_proxy()).then(|| format!("add element {TABLE} only_web {{ {address} }}\n"));
     // All sandboxes share the queues of the listeners.
     let limit =
         format!("update @rates {{ ip saddr limit rate over {RATE}/second burst {RATE} packets }} drop");
@@ -169,6 +183,10 @@ fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, name_servers: &[Ipv4Addr]) 
     let mut redirects = vec![format!(
         "{from} ip daddr {{ {servers} }} meta l4proto {{ tcp, udp }} th dport 53 redirect to :{DNS_PORT}"
     )];
+    redirects.extend([
+        format!("ip saddr @only_web ip daddr {{ {direct} }} accept"),
+        "ip saddr @only_web tcp dport != { 80, 443 } accept".to_owned(),
+    ]);
     if let Some(hold) = &*HOLD {
         redirects
             .extend([&limit, hold].map(|action| format!("{tcp} tcp flags & (syn | ack) == syn {action}")));
@@ -186,6 +204,7 @@ fn redirection(address: Ipv4Addr, gateway: Ipv4Addr, name_servers: &[Ipv4Addr]) 
         chain("output", "{ type nat hook output priority -100; }", [released]),
         chain("input", "{ type filter hook input priority filter; }", limits),
         format!("add element {TABLE} proxied {{ {address} }}\n"),
+        only_web.unwrap_or_default(),
     ]
     .concat()
 }

@@ -25,6 +25,7 @@ impl Networks {
 
     /// Resumes the networks of these running sandboxes after a restart of the agent, and removes all others.
     pub(crate) async fn recover(&self, running: &BTreeSet<&str>) -> Result<(), NetworkFault> {
+        self.open_firewall().await;
         for id in self.found().await? {
             if running.contains(id.as_str()) {
                 let place = self.place(&id);
@@ -67,8 +68,17 @@ impl Networks {
         Ok(())
     }
 
+    /// Opens the host's other firewalls, if the agent may. They can start or be reloaded at any time.
+    pub(super) async fn open_firewall(&self) {
+        if self.hub.nat.as_ref().is_some_and(|nat| nat.opens_firewall) {
+            let subnet = self.hub.subnet;
+            blocking(move || super::open_firewall::keep_open(subnet)).await;
+        }
+    }
+
     /// Restores the rules that keep sandboxes from this host. A reload of the firewall removes them.
     pub(crate) async fn repair(&self) -> Result<(), NetworkFault> {
+        self.open_firewall().await;
         let there = self.hub_is_there.lock().await;
         if !*there {
             return Ok(());
@@ -86,7 +96,7 @@ impl Networks {
                 );
                 hub.make()?;
             }
-            Ok(())
+            hub.relay_dns()
         })
         .await
     }

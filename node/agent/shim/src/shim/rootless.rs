@@ -11,16 +11,17 @@ use std::process::{Child, Command, Stdio};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{User, getegid, geteuid};
 use sandkeeper_agent_base::userns::ROOTLESS_IDS;
-use sandkeeper_agent_base::{files, netns, overlay};
+use sandkeeper_agent_base::{apparmor, files, netns, overlay};
 
 use super::fork_client::ForkClient;
 use super::{REMOVE, SandboxDir, StageError};
 
+const APPARMOR_SWITCH: &str = "kernel.apparmor_restrict_unprivileged_userns";
 /// The settings that forbid user namespaces: the name, the forbidding value, and one that allows them.
 const SWITCHES: [(&str, &str, &str); 3] = [
     ("user.max_user_namespaces", "0", "15000"),
     ("kernel.unprivileged_userns_clone", "0", "1"),
-    ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
+    (APPARMOR_SWITCH, "1", "0"),
 ];
 
 /// Enters the namespaces for the agent of `data_dir`, unless this process is root. It must have only one thread.
@@ -166,16 +167,10 @@ fn remedy(setting: impl Fn(&str) -> Option<String>) -> String {
     let Some((name, _, allowing)) = SWITCHES.into_iter().find(forbids) else {
         return "run as root, or outside a container that forbids user namespaces".to_owned();
     };
-    let for_all = format!("sudo sysctl -w {name}={allowing}");
-    if !name.contains("apparmor") {
-        return format!("allow user namespaces with `{for_all}`, or run as root");
+    if name == APPARMOR_SWITCH {
+        return format!("AppArmor restricts them, so run `{}`", apparmor::install_command());
     }
-    format!(
-        "AppArmor restricts user namespaces. Allow them for all programs with `{for_all}`, or for this one with:\n  \
-         echo 'abi <abi/4.0>, profile sandkeeper \"{}\" flags=(unconfined) {{ userns, }}' | sudo tee /etc/apparmor.d/sandkeeper\n  \
-         sudo apparmor_parser -r /etc/apparmor.d/sandkeeper",
-        std::env::current_exe().unwrap_or_default().display()
-    )
+    format!("allow user namespaces with `sudo sysctl -w {name}={allowing}`, or run as root")
 }
 
 #[cfg(test)]
@@ -193,10 +188,7 @@ mod tests {
     #[test]
     fn the_remedy_names_the_setting_that_forbids_namespaces() {
         let ubuntu = remedy(|_| Some("1\n".to_owned()));
-        assert!(
-            ubuntu.contains("apparmor_restrict_unprivileged_userns=0") && ubuntu.contains("{ userns, }"),
-            "{ubuntu}"
-        );
+        assert!(ubuntu.ends_with(" setup --apparmor`"), "{ubuntu}");
         assert!(remedy(|_| Some("0\n".to_owned())).contains("user.max_user_namespaces=15000"));
         assert!(remedy(|_| None).starts_with("run as root"));
     }

@@ -13,6 +13,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use sandkeeper_agent::host::{self, Blockage, Firewall, Remaining};
 use sandkeeper_agent::{AgentConfig, ContainerSupport, RuntimeConfig, check_containers, missing_for_qemu};
 
+use super::container;
 use super::finding::{Finding, Status};
 use super::probe::{Probed, Prober};
 use super::services::Installation;
@@ -24,7 +25,12 @@ const ENOUGH_FILES: u64 = 16_384;
 const ENOUGH_DISK: u64 = 2 << 30;
 
 /// `is_client`: the user has named a cluster, so this machine may never run sandboxes.
-pub async fn check(installation: &Installation, is_client: bool, prober: Prober) -> Vec<Finding> {
+pub async fn check(
+    installation: &Installation,
+    is_client: bool,
+    url: Option<String>,
+    prober: Prober,
+) -> Vec<Finding> {
     let (is_root, agent) = (geteuid().is_root(), installation.agent());
     let has_sandboxes =
         agent.map_or(!installation.exists, |it| !matches!(it.runtime, RuntimeConfig::Simulated(_)));
@@ -40,6 +46,8 @@ pub async fn check(installation: &Installation, is_client: bool, prober: Prober)
             prober.run(move || host::check_egress(&network).map_err(|error| error.to_string())).await;
         findings.push(egress(probed, is_on));
     }
+    let tested = container::check(installation, &findings, url, prober).await;
+    findings.extend(tested);
     let listeners = installation.services.iter().flat_map(|service| &service.listeners);
     let ports: Vec<_> = listeners.filter_map(|it| (!it.ip().is_loopback()).then_some(it.port())).collect();
     // Without root, egress uses the host's sockets, and no packet is forwarded.
@@ -66,7 +74,9 @@ pub async fn check(installation: &Installation, is_client: bool, prober: Prober)
     if !installation.exists {
         // Nothing depends on this machine yet, and `dev` runs with what there is.
         for finding in findings.iter_mut().filter(|it| matches!(it.status, Status::Warning | Status::Error)) {
-            finding.status = if is_client { Status::Note } else { Status::Warning };
+            if finding.check != container::DOWNLOAD {
+                finding.status = if is_client { Status::Note } else { Status::Warning };
+            }
         }
     }
     findings
@@ -226,9 +236,7 @@ fn egress(probed: Probed<()>, is_on: Option<bool>) -> Finding {
         return Finding::new("egress", Status::Note, "sandboxes have no internet access", remedy);
     }
     match probed {
-        Ok(()) => {
-            Finding::ok("egress", "the programs, subnet and name servers for --network-nat are available")
-        }
+        Ok(()) => Finding::ok("egress", "the programs and the subnet for --network-nat are available"),
         Err(error) => {
             Finding::of_error("egress", Status::Error, &error, "Check that the kernel supports nftables.")
         }

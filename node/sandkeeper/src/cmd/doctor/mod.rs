@@ -2,6 +2,7 @@
 //! findings with pure functions.
 
 mod cluster;
+mod container;
 mod finding;
 mod host;
 mod probe;
@@ -19,6 +20,7 @@ use self::services::Installation;
 use crate::context::Globals;
 use crate::error::CliError;
 use crate::output::{self, Output};
+use crate::parse::Confidential;
 
 /// Check this machine and the cluster, and show how to fix each problem
 ///
@@ -26,10 +28,14 @@ use crate::output::{self, Output};
 /// and the clock, and the settings and certificates of installed services. In the cluster, it checks the quorum, the
 /// control nodes and the agents. It repairs nothing. --deadline limits each check.
 ///
+/// It also starts a real container with a network, for up to a minute. That needs no image, and contacts no other host
+/// unless you pass --url.
+///
 /// Run it as the user who runs `sandkeeper dev`, or as root on a machine with services.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper doctor\n  \
     sudo sandkeeper doctor host --strict\n  \
+    sandkeeper doctor host --url https://pypi.org/\n  \
     sandkeeper doctor cluster --servers node-1:7600\n  \
     sandkeeper doctor -o json | jq '.findings[] | select(.status != \"ok\")'\n\n\
     Exit codes: 0 no errors, 1 errors, 2 usage error, 3 cluster unreachable or without a quorum.")]
@@ -41,6 +47,9 @@ pub struct DoctorArgs {
     /// that systemd runs or has enabled]
     #[arg(long, value_name = "DIR")]
     config_dir: Option<PathBuf>,
+    /// Also download this URL in the test container, which tests DNS, the firewall, the proxy and TLS
+    #[arg(long, value_parser = Confidential(container::url))]
+    url: Option<String>,
     /// Also exit with 1 if there are warnings
     #[arg(long)]
     strict: bool,
@@ -54,6 +63,9 @@ enum Scope {
 
 /// Runs the checks and prints the findings.
 pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
+    if args.url.is_some() && args.scope == Some(Scope::Cluster) {
+        return Err(CliError::Usage("--url tests this machine; use it with `doctor host`".to_owned()));
+    }
     let prober = Prober(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
     let installation = Installation::find(args.config_dir, prober).await?;
     let of_host = async {
@@ -62,7 +74,7 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
         }
         let is_client = args.scope.is_none() && !globals.servers.is_empty();
         let (services, host) =
-            tokio::join!(installation.check(prober), host::check(&installation, is_client, prober));
+            tokio::join!(installation.check(prober), host::check(&installation, is_client, args.url, prober));
         [services, host].concat()
     };
     let of_cluster = async {

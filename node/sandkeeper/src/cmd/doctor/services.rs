@@ -1,13 +1,11 @@
 //! The services that are installed on this machine: their units, settings, certificates and connections.
 
 use std::collections::BTreeSet;
-use std::ffi::OsStr;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use clap::{Args, Command, FromArgMatches};
 use futures::future::join_all;
 use nix::unistd::geteuid;
 use sandkeeper_agent::AgentConfig;
@@ -16,9 +14,9 @@ use sandkeeper_pki::files::CERTIFICATE;
 
 use super::finding::{Finding, Status, reason};
 use super::probe::{Probed, Prober};
+use crate::cmd::daemon::settings::arguments;
 use crate::cmd::daemon::setup::layout::ADMIN;
 use crate::cmd::daemon::{agent, gateway, server};
-use crate::context::Globals;
 use crate::error::CliError;
 use crate::human;
 
@@ -38,6 +36,8 @@ pub struct Installation {
     pub open_files: Option<u64>,
     /// Whether `setup` has left an admin's certificate for the units' cluster.
     pub has_admin: bool,
+    /// The agent's settings file.
+    pub agent_file: Option<PathBuf>,
     findings: Vec<Finding>,
 }
 
@@ -69,6 +69,9 @@ impl Installation {
         found.exists |= !files.is_empty();
         for (role, file) in files {
             let name = file.display().to_string();
+            if role == "agent" {
+                found.agent_file = Some(file.clone());
+            }
             match prober.run(move || Service::read(role, &file).map_err(|error| reason(&error))).await {
                 Ok(service) => {
                     found.services.push(service);
@@ -212,17 +215,6 @@ impl Service {
             }
         })
     }
-}
-
-/// The arguments of a service that has only `--config`. It does not have this process's environment.
-fn arguments<T: Args>(file: &Path) -> anyhow::Result<(T, Globals)> {
-    let without_variables = |command: Command| command.mut_args(|arg| arg.env(None));
-    let service = without_variables(T::augment_args(Command::new("service")));
-    let root = without_variables(Globals::augment_args(Command::new("sandkeeper"))).subcommand(service);
-    let line = ["sandkeeper", "service", "--config"].map(OsStr::new).into_iter().chain([file.as_os_str()]);
-    let matches = root.try_get_matches_from(line)?;
-    let own = matches.subcommand_matches("service").unwrap_or(&matches);
-    Ok((T::from_arg_matches(own)?, Globals::from_arg_matches(&matches)?))
 }
 
 impl Unit {

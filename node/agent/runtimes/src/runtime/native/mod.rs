@@ -5,6 +5,7 @@
 
 mod freeze;
 mod process;
+pub mod self_test;
 mod stats;
 
 use std::io;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use sandkeeper_agent_base::apparmor;
 use sandkeeper_agent_base::files::find_program;
-use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_agent_shim::shim;
 use sandkeeper_agent_shim::shim::container::{Flavor, OciProgram};
 
@@ -52,6 +53,19 @@ pub fn check_containers(dir: &Path, classes: &BTreeMap<String, String>) -> Resul
     let ids = ids.map_or(IdMap::Identity, IdMap::Rootless);
     find_programs(classes, ids)?;
     Ok(ContainerSupport::new(ids, limits))
+}
+
+/// Loads the AppArmor profile of containers if the host needs it.
+pub(super) fn prepare_apparmor() {
+    const RISK: &str = "the host's AppArmor profiles confine programs with the same paths in containers";
+    if !apparmor::lacks_container_profile() {
+        return;
+    }
+    if is_rootless() {
+        tracing::warn!("{RISK}; run `{}`", apparmor::install_command());
+    } else if let Err(error) = apparmor::load_container_profile() {
+        tracing::warn!(%error, "{RISK}, because the profile of containers cannot be loaded");
+    }
 }
 
 /// The OCI runtime of each class, including the default one.

@@ -107,6 +107,7 @@ impl Containers {
         let checked = blocking(move || {
             let programs = host::find_programs(&classes, ids)?;
             check_host(&found.guards.data_dir).map_err(|error| error.to_string())?;
+            host::prepare_apparmor();
             Ok((programs, Host::find(), found.hierarchy.own_group(), CgroupLock::find(&found.hierarchy)))
         });
         let (programs, host, own_group, cgroup_lock) = checked.await.map_err(RuntimeFault::Containers)?;

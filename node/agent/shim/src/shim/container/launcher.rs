@@ -15,7 +15,7 @@ use std::process::Command;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns};
 use nix::unistd::{chroot, dup2_stderr, dup2_stdout, fchdir};
-use sandkeeper_agent_base::{netns, overlay};
+use sandkeeper_agent_base::{apparmor, netns, overlay};
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 
 use crate::shim::cgroup::Group;
@@ -59,6 +59,17 @@ pub(super) fn logged(dir: &SandboxDir) -> Option<String> {
     last_line(File::open(dir.path().join(LOG)).ok()?)
 }
 
+/// Adds a hint to the reason of a failed start. SELinux may also keep the OCI runtime from writing its message.
+pub(super) fn with_selinux_hint(reason: String) -> String {
+    if !fs::read("/sys/fs/selinux/enforce").is_ok_and(|mode| mode.starts_with(b"1")) {
+        return reason;
+    }
+    format!(
+        "{reason}; SELinux is enforcing, and may have stopped the container: look for AVC denials in the audit log, and \
+         allow the OCI runtime to use the agent's data directory"
+    )
+}
+
 pub(super) fn last_line(file: File) -> Option<String> {
     let mut bytes = Vec::new();
     // A pipe that has other writers ends with an error.
@@ -77,6 +88,10 @@ fn run(
         .and_then(|()| dup2_stderr(stderr.map_or(stdout.as_fd(), AsFd::as_fd)))
         .map_err(StageError::of("cannot redirect the output"))?;
     detach_from_parent(stdout)?;
+    // CRIU restores the profile of each process.
+    if container.restore.is_none() {
+        apparmor::use_container_profile();
+    }
     let joins = container.program.flavor != Flavor::Runc;
     if let Some(nesting) = &container.nesting {
         join_groups(&nesting.groups, |group| {
@@ -127,6 +142,7 @@ pub(in crate::shim) fn relay(process: &Path) -> Result<Infallible, StageError> {
     let container = there(Ok(spec.container.as_ref()), "the container in spec.json")?;
     // This process lasts as long as the task. A mount namespace of its own would keep other sandboxes' volumes busy.
     enter_network(&spec)?;
+    apparmor::use_container_profile();
     if container.program.flavor != Flavor::Runc {
         match &container.nesting {
             Some(nesting) => join_groups(&nesting.groups, groups::join_running)?,

@@ -185,9 +185,8 @@ impl Workload for Container<'_> {
                 let reason = if self.spec.groups.iter().any(Group::ran_out_of_memory) {
                     format!("out of memory (limit {} KiB)", self.spec.sandbox.memory_bytes >> 10)
                 } else {
-                    launch
-                        .message(self.dir)
-                        .unwrap_or_else(|| "the OCI runtime ended without a message".to_owned())
+                    let silence = || "the OCI runtime ended without a message".to_owned();
+                    launcher::with_selinux_hint(launch.message(self.dir).unwrap_or_else(silence))
                 };
                 if outcome == Outcome::Exited(launcher::UNABLE) {
                     return Err(StageError::of("cannot set up the container")(io::Error::other(reason)));

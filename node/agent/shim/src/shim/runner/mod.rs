@@ -44,6 +44,7 @@ pub(super) fn run() -> Result<(), StageError> {
     let agent = given_socket().map_err(StageError::of("cannot use the socket to the agent"))?;
     let setup = receive_any(&agent).map_err(StageError::of("cannot read the settings"))?;
     let Some((setup, _)) = setup else { return Ok(()) };
+    sandkeeper_agent_base::apparmor::use_container_profile();
     let runner = Runner::start(setup);
     let ready = runner.as_ref().map(drop).map_err(ToString::to_string);
     send(&agent, &ready, &[]).map_err(StageError::of("cannot respond to the agent"))?;

@@ -63,10 +63,10 @@ pub struct AgentArgs {
     pub(super) listen_http: Option<SocketAddr>,
     /// Runtime that runs the sandboxes [default: process]
     #[arg(long, env = "SANDKEEPER_RUNTIME", value_enum, hide_env_values = true)]
-    pub(super) runtime: Option<Runtime>,
+    pub runtime: Option<Runtime>,
     /// Maximum number of sandboxes [default: 4 per CPU]
     #[arg(long, env = "SANDKEEPER_SLOTS", value_name = "N", hide_env_values = true)]
-    pub(super) slots: Option<u64>,
+    pub slots: Option<u64>,
     /// CPU available to sandboxes, such as 500m, 0.5 or 2 [default: all CPUs of this machine]
     #[arg(long, env = "SANDKEEPER_CPU", value_parser = parse::cpu, hide_env_values = true)]
     pub(super) cpu: Option<u64>,
@@ -111,7 +111,7 @@ pub struct AgentArgs {
     pub(super) publish_address: Option<IpAddr>,
     /// Subnet for sandboxes on the bridge network [default: 10.213.0.0/22]
     #[arg(long, env = "SANDKEEPER_NETWORK_SUBNET", value_name = "SUBNET", value_parser = subnet, hide_env_values = true)]
-    pub(super) network_subnet: Option<Ipv4Net>,
+    pub network_subnet: Option<Ipv4Net>,
     /// Allow egress from bridge sandboxes through NAT, except to private networks. Requires nft
     #[arg(
         long,
@@ -123,7 +123,7 @@ pub struct AgentArgs {
         default_missing_value = "true",
         hide_env_values = true
     )]
-    pub(super) network_nat: Option<bool>,
+    pub network_nat: Option<bool>,
     /// With --network-nat: DNS server for sandboxes; repeatable [default: this machine's DNS servers]
     #[arg(
         long = "network-dns",
@@ -145,10 +145,17 @@ pub struct AgentArgs {
         hide_env_values = true
     )]
     pub(super) network_allow: Vec<Entry<Ipv4Net>>,
-    /// With --network-nat: HTTP proxy, as `http://[USER:PASSWORD@]HOST:PORT`, for the connections of sandboxes whose
-    /// egress rules have names or headers. The networks of --network-allow are reached directly [default: none]
+    /// With --network-nat: HTTP proxy, as `http://[USER:PASSWORD@]HOST:PORT`, for ports 80 and 443 of sandboxes and
+    /// builds, and for all TCP under egress rules with names or headers. The networks of --network-allow are reached
+    /// directly [default: none]
     #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(parse::proxy), hide_env_values = true)]
     pub(super) network_proxy: Option<String>,
+    /// PEM file with certificate authorities that builds and sandboxes with an image also trust [default: none]
+    #[arg(long, env = "SANDKEEPER_NETWORK_CA", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
+    pub(super) network_ca: Option<PathBuf>,
+    /// With --network-nat: add rules for the sandboxes' packets if Docker, ufw, firewalld or another firewall drops them
+    #[arg(long, env = "SANDKEEPER_NETWORK_OPEN_FIREWALL", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true)]
+    pub(super) network_open_firewall: Option<bool>,
     /// Time between SIGTERM and SIGKILL for sandboxes that set no grace period [default: 10s]
     #[arg(long, env = "SANDKEEPER_TERMINATE_GRACE", value_name = "DURATION", value_parser = parse::duration, hide_env_values = true)]
     pub(super) terminate_grace: Option<Duration>,
@@ -181,11 +188,11 @@ pub struct AgentArgs {
         hide_env_values = true,
         help_heading = "Containers"
     )]
-    pub(super) containerd_address: Option<PathBuf>,
+    pub containerd_address: Option<PathBuf>,
     /// Define a runtime class. RUNTIME is an OCI runtime such as runsc, or with containerd also a shim; repeatable
     /// [default: runc, which is always defined]
     #[arg(long = "runtime-class", env = "SANDKEEPER_RUNTIME_CLASSES", value_name = "NAME=RUNTIME", value_parser = parse::entry(parse::pair), value_delimiter = ',', hide_env_values = true, help_heading = "Containers")]
-    pub(super) runtime_classes: Vec<Entry<(String, String)>>,
+    pub runtime_classes: Vec<Entry<(String, String)>>,
     /// With --runtime oci: also run sandboxes without an image, as processes of this machine that are not isolated
     #[arg(long, env = "SANDKEEPER_HOST_PROGRAMS", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containers")]
     pub(super) host_programs: Option<bool>,
@@ -215,7 +222,7 @@ pub struct AgentArgs {
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
     #[command(flatten)]
-    pub(super) virtual_machines: QemuArgs,
+    pub virtual_machines: QemuArgs,
     /// Number of agents that this process simulates
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Simulated runtime")]
     pub(super) count: usize,
@@ -346,6 +353,8 @@ impl AgentArgs {
         file.list(&mut self.network_dns, "network_dns", ipv4_address);
         file.list(&mut self.network_allow, "network_allow", subnet);
         file.value(&mut self.network_proxy, "network_proxy", parse::proxy);
+        file.path(&mut self.network_ca, "network_ca");
+        file.boolean(&mut self.network_open_firewall, "network_open_firewall");
         file.value(&mut self.terminate_grace, "terminate_grace", parse::duration);
         file.boolean(&mut self.remember_servers, "remember_servers");
         file.value(&mut self.max_tunnels, "max_tunnels", parse::number);

@@ -1,6 +1,8 @@
 //! `sandkeeper agent`: runs an agent on this machine.
 
 mod args;
+pub mod authorities;
+mod extra;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +24,7 @@ use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
 pub use self::args::{AgentArgs, QemuArgs, Runtime, subnet};
+pub use self::extra::{ExtraSettings, name_settings};
 use super::reload::{Loaded, Reload};
 use super::settings::{self, Origins};
 use super::{image, service};
@@ -148,7 +151,10 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         memory_bytes: settings::required(args.memory.or_else(machine::memory_bytes), "memory")?,
     };
     let labels = crate::labels::last_values("--label", args.labels.into_iter().flatten().collect());
+    let authorities = args.network_ca.as_deref().map(authorities::read).transpose();
     let network = NetworkConfig {
+        authorities: authorities.map_err(|error| origins.error("network_ca", format!("{error:#}")))?,
+        open_firewall: args.network_open_firewall.unwrap_or_default(),
         subnet: args.network_subnet.unwrap_or(DEFAULT_SUBNET),
         publish_address: args.publish_address,
         nat: args.network_nat.unwrap_or_default(),

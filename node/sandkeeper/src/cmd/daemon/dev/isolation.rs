@@ -6,6 +6,7 @@ use std::{fs, io};
 
 use anyhow::anyhow;
 use sandkeeper_agent::images::DIRECTORY;
+use sandkeeper_agent::internal::apparmor;
 use sandkeeper_agent::{ContainerSupport, check_containers};
 
 use crate::cmd::daemon::agent::Runtime;
@@ -18,12 +19,14 @@ pub struct Isolation {
     chosen: Option<Runtime>,
     /// What the host offers to the runtime `oci`, or what it lacks. `None`: another runtime was chosen.
     containers: Option<Result<ContainerSupport, String>>,
+    /// Whether the AppArmor profile of containers is missing, and the agents cannot load it.
+    lacks_profile: bool,
 }
 
 impl Isolation {
     /// The state before [`Self::check`].
     pub fn new(chosen: Option<Runtime>) -> Self {
-        Self { chosen, containers: None }
+        Self { chosen, containers: None, lacks_profile: false }
     }
 
     /// Checks the host. A plain `dev` goes on without containers, unless `required`. Blocks.
@@ -36,6 +39,7 @@ impl Isolation {
         if !matches!(self.chosen, None | Some(Runtime::Oci)) {
             return Ok(());
         }
+        self.lacks_profile = !nix::unistd::geteuid().is_root() && apparmor::lacks_container_profile();
         match self.containers.insert(check_containers(root, &classes.iter().cloned().collect())) {
             Err(reason) if required || self.chosen.is_some() => {
                 Err(anyhow!("cannot run containers on this host: {reason}").into())
@@ -63,6 +67,12 @@ impl Isolation {
                     if has_egress { "" } else { "\n  They have no internet access without --network-nat." };
                 lines.push(format!("Sandboxes with --image are isolated containers: they cannot reach your files, or without --network host each other or this cluster.{egress}"));
                 lines.extend(support.limitations().iter().map(|limitation| format!("  {limitation}")));
+                if self.lacks_profile {
+                    lines.push(format!(
+                        "  The host's AppArmor profiles also confine their programs, until you run `{}`.",
+                        apparmor::install_command()
+                    ));
+                }
             }
             Some(Err(reason)) => lines.push(format!("Sandboxes with --image are unavailable: {reason}")),
             None => {}

@@ -32,6 +32,8 @@ pub struct Program {
     /// The name of the child and of its log.
     pub name: String,
     args: Vec<String>,
+    /// Added to its environment.
+    pub variables: BTreeMap<String, String>,
     /// The flag, variable and value of each setting that is passed in the environment.
     secrets: Vec<(&'static str, &'static str, String)>,
 }
@@ -39,7 +41,12 @@ pub struct Program {
 impl Program {
     /// Creates a program that runs `subcommand` without arguments.
     pub fn new(name: &str, subcommand: &str) -> Self {
-        Self { name: name.to_owned(), args: vec![subcommand.to_owned()], secrets: Vec::new() }
+        Self {
+            name: name.to_owned(),
+            args: vec![subcommand.to_owned()],
+            variables: BTreeMap::new(),
+            secrets: Vec::new(),
+        }
     }
 
     /// Adds a flag and its value.
@@ -123,6 +130,7 @@ impl Launcher {
         {
             command.env_remove(variable);
         }
+        command.envs(&program.variables);
         command.envs(program.secrets.iter().map(|(_, variable, value)| (variable, value)));
         // Use a separate process group, so that Ctrl-C reaches only this process, which stops the children in order.
         command.env_remove("RUST_LOG").process_group(0).kill_on_drop(true);

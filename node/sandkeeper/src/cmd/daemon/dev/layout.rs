@@ -22,12 +22,15 @@ use super::security::SecurityFiles;
 use super::volumes;
 use crate::cmd::daemon::agent::Runtime;
 use crate::cmd::daemon::settings::Origins;
+use crate::cmd::daemon::site::AUTHORITIES;
 use crate::cmd::daemon::traces::Traces;
 use crate::error::CliError;
 use crate::human::count;
 
 /// The largest network of one agent: a thousand addresses, more than a bridge has ports.
 const AGENTS_PREFIX: u8 = 22;
+/// The directory for --trust-ca.
+const TRUSTED: &str = "trusted";
 /// The file that holds the [`SavedLayout`] of a data directory.
 const SAVED_LAYOUT: &str = "dev.json";
 
@@ -141,6 +144,12 @@ impl Layout {
             let written = written.and_then(|()| fs::rename(&next, &path));
             written.with_context(|| format!("cannot write {}", path.display()))?;
         }
+        if !args.site.authorities.is_empty() {
+            let dir = root.join(TRUSTED);
+            let written = fs::create_dir_all(&dir)
+                .and_then(|()| fs::write(dir.join(AUTHORITIES), &args.site.authorities));
+            written.with_context(|| format!("cannot write to {}", dir.display()))?;
+        }
         let nodes = (0..args.nodes).map(|index| node(&root, base_port, index)).collect();
         let simulated = args.runtime == Some(Runtime::Simulated) && args.agents > 0;
         let (processes, played) = if simulated { (1, args.agents) } else { (args.agents, 1) };
@@ -151,7 +160,7 @@ impl Layout {
             agents: (1..=processes).map(name).collect(),
             played,
             isolation: Isolation::new(args.runtime),
-            networks: if args.network_nat { shares(args.network_subnet, processes)? } else { Vec::new() },
+            networks: if args.network_nat { shares(args.subnet(), processes)? } else { Vec::new() },
             store,
             security: SecurityFiles::new(&root, args.secure),
             root,
@@ -246,7 +255,7 @@ impl Layout {
 
     /// The total slots of all agents.
     pub fn total_slots(&self) -> u64 {
-        self.args.slots * self.agent_count() as u64
+        self.args.slots() * self.agent_count() as u64
     }
 
     /// A description of what is about to start.
@@ -265,7 +274,7 @@ impl Layout {
         format!(
             "{} with {} each",
             count(self.agent_count(), "agent"),
-            count(self.args.slots as usize, "slot")
+            count(self.args.slots() as usize, "slot")
         )
     }
 

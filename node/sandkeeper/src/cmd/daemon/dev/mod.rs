@@ -1,5 +1,6 @@
 //! `sandkeeper dev`: a whole cluster on this machine, from child processes of this binary.
 
+mod agent_settings;
 mod cluster;
 mod demo;
 mod gateway;
@@ -35,6 +36,7 @@ use self::volumes::VolumeSettings;
 use super::agent::{QemuArgs, Runtime, subnet};
 use super::gateway::{Judge0Args, SshArgs};
 use super::settings::Origins;
+use super::site::{Site, SiteArgs};
 use super::traces::TraceArgs;
 use crate::cmd::template::install::{self, InstallFlags};
 use crate::error::CliError;
@@ -69,9 +71,9 @@ pub struct DevArgs {
     /// Number of agents
     #[arg(long, default_value_t = 2, value_parser = clap::value_parser!(u16).range(0..=64))]
     agents: u16,
-    /// Slots per agent
-    #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=MAX_SLOTS))]
-    slots: u64,
+    /// Slots per agent [default: 4]
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..=MAX_SLOTS))]
+    slots: Option<u64>,
     /// Runtime that runs the sandboxes [default: oci for sandboxes with an image, and process for the others]
     #[arg(long, value_enum)]
     runtime: Option<Runtime>,
@@ -93,17 +95,16 @@ pub struct DevArgs {
     /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
     #[arg(long)]
     network_nat: bool,
-    /// With --network-nat: subnet to divide among the agents for their sandboxes
-    #[arg(long, value_name = "NETWORK", default_value = "10.213.0.0/16", requires = "network_nat")]
-    network_subnet: Ipv4Net,
+    /// With --network-nat: subnet to divide among the agents for their sandboxes [default: 10.213.0.0/16]
+    #[arg(long, value_name = "NETWORK", requires = "network_nat")]
+    network_subnet: Option<Ipv4Net>,
     /// With --network-nat: DNS server for sandboxes; repeatable [default: this machine's DNS servers]
     #[arg(long, value_name = "ADDRESS", requires = "network_nat")]
     network_dns: Vec<Ipv4Addr>,
     /// With --network-nat: private network that sandboxes may reach, such as 10.1.2.0/24; repeatable [default: none]
     #[arg(long, value_name = "SUBNET", value_parser = subnet, value_delimiter = ',', requires = "network_nat")]
     network_allow: Vec<Ipv4Net>,
-    /// With --network-nat: HTTP proxy for sandboxes whose egress rules have names or headers (sets the agents'
-    /// --network-proxy)
+    /// With --network-nat: like --proxy, but only for builds and sandboxes (sets the agents' --network-proxy)
     #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(crate::parse::proxy), requires = "network_nat", hide_env_values = true)]
     network_proxy: Option<String>,
     /// Keep the cluster's data in this directory [default: a temporary directory, removed on exit]
@@ -143,6 +144,14 @@ pub struct DevArgs {
     traces: TraceArgs,
     #[command(flatten)]
     install_flags: Box<InstallFlags>,
+    #[command(flatten)]
+    site_flags: Box<SiteArgs>,
+    /// What those flags say.
+    #[arg(skip)]
+    site: Box<Site>,
+    /// The absolute path of --agent-config.
+    #[arg(skip)]
+    agent_file: Option<PathBuf>,
 }
 
 /// The number of agents in a benchmark cluster.
@@ -155,7 +164,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
     let args = DevArgs {
         nodes,
         agents: BENCH_AGENTS,
-        slots: MAX_SLOTS,
+        slots: Some(MAX_SLOTS),
         runtime: Some(Runtime::Simulated),
         runtime_classes: Vec::new(),
         containerd_address: None,
@@ -163,7 +172,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         allow_nesting: false,
         allow_save_memory: false,
         network_nat: false,
-        network_subnet: Ipv4Net::default(),
+        network_subnet: None,
         network_dns: Vec::new(),
         network_allow: Vec::new(),
         network_proxy: None,
@@ -174,6 +183,9 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         install: Vec::new(),
         warm_min: None,
         install_flags: Box::default(),
+        site_flags: Box::default(),
+        site: Box::default(),
+        agent_file: None,
         demo: false,
         log_level: "warn".to_owned(),
         volumes: VolumeSettings::default(),
@@ -195,11 +207,12 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
 }
 
 /// Runs the cluster until it is interrupted or the demo ends.
-pub async fn run(args: DevArgs) -> Result<(), CliError> {
+pub async fn run(mut args: DevArgs) -> Result<(), CliError> {
+    tokio::task::block_in_place(|| args.read_site())?;
     if args.demo
         && (args.nodes < 3
             || args.agents < 2
-            || args.slots < 3
+            || args.slots() < 3
             || args.runtime.unwrap_or_default() != Runtime::Process)
     {
         let message = "--demo needs at least 3 nodes, 2 agents, 3 slots, and the process runtime";
@@ -217,6 +230,7 @@ pub async fn run(args: DevArgs) -> Result<(), CliError> {
     let mut layout = Layout::new(&args)?;
     if !args.demo {
         tokio::task::block_in_place(|| layout.prepare_containers(!args.install.is_empty()))?;
+        tokio::task::block_in_place(|| args.warn_of_blocked_egress());
     }
     let mut cluster = Cluster::new(layout)?;
     let mut transcript = Transcript::new();

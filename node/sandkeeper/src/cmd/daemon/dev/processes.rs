@@ -36,15 +36,16 @@ impl Process {
 
     /// Whether it is a shim of all sandboxes, which outlives its agent for a moment.
     pub fn waits_for_agent(&self) -> bool {
-        ["shim-tasks", "shim-jobs", "shim-egress", SERVER].contains(&self.name.as_str())
+        ["shim-tasks", "shim-jobs", "shim-egress", "shim-dns", SERVER].contains(&self.name.as_str())
     }
 
-    /// Whether it is a node, agent, gateway or shim of this directory. A process that only reads a file there is not.
+    /// Whether it is a node, agent, gateway, shim or pasta of this directory. A process that only reads a file there is not.
     fn works_in(&self, dir: &Path) -> bool {
         let works = |argument: &String| {
             ["server", "agent", "gateway"].contains(&argument.as_str()) || argument.starts_with(SHIM)
         };
-        self.command.get(1).is_some_and(works)
+        let is_pasta = self.command.first().is_some_and(|name| name.ends_with("/pasta"));
+        (is_pasta || self.command.get(1).is_some_and(works))
             && self.command.iter().any(|argument| Path::new(argument).starts_with(dir))
     }
 }

@@ -2,21 +2,24 @@
 
 mod file;
 
+use std::ffi::OsStr;
 use std::fmt::Display;
 use std::path::Path;
 
 use anyhow::anyhow;
+use clap::{Args, Command, FromArgMatches};
 use sandkeeper_transport::address::{Address, AddressError};
 use toml::de::DeTable;
 
 use self::file::Found;
 pub use self::file::SettingsFile;
+use crate::context::Globals;
 use crate::error::CliError;
 use crate::output::note;
 use crate::text_file::{self, TooLarge};
 
 /// The largest settings file. The parser can need 600 times as much memory.
-const MAX_BYTES: u64 = 256 << 10;
+pub const MAX_BYTES: u64 = 256 << 10;
 /// The limit of the TOML parser on nested values and on the parts of a dotted key.
 const MAX_DEPTH: usize = 80;
 /// A syntax error quotes at most this many characters of its line.
@@ -118,4 +121,15 @@ pub fn required<T>(value: Option<T>, name: &str) -> Result<T, CliError> {
             "`{name}` is not set; set --{flag}, SANDKEEPER_{env}, or `{name}` in the settings file"
         ))
     })
+}
+
+/// The arguments of a service that has only `--config`. It does not have this process's environment.
+pub fn arguments<T: Args>(file: &Path) -> anyhow::Result<(T, Globals)> {
+    let without_variables = |command: Command| command.mut_args(|arg| arg.env(None));
+    let service = without_variables(T::augment_args(Command::new("service")));
+    let root = without_variables(Globals::augment_args(Command::new("sandkeeper"))).subcommand(service);
+    let line = ["sandkeeper", "service", "--config"].map(OsStr::new).into_iter().chain([file.as_os_str()]);
+    let matches = root.try_get_matches_from(line)?;
+    let own = matches.subcommand_matches("service").unwrap_or(&matches);
+    Ok((T::from_arg_matches(own)?, Globals::from_arg_matches(&matches)?))
 }

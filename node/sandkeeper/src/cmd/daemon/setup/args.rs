@@ -6,23 +6,45 @@ use sandkeeper_transport::address::Host;
 
 use crate::cmd::daemon::gateway;
 use crate::cmd::daemon::join_token::JoinTokenArgs;
+use crate::cmd::daemon::site::SiteArgs;
 use crate::parse;
 
 /// The names of a machine's tokens add a prefix, and must be DNS labels too.
 const MAX_NAME: usize = 55;
 /// The control node's unit cannot see these directories.
 pub const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
+/// The flags of a whole setup, except those that a variable may set.
+const CHANGES: [&str; 14] = [
+    "join",
+    "role",
+    "no_agent",
+    "name",
+    "host",
+    "volume_store",
+    "backup_store",
+    "domain",
+    "gateway_port",
+    "keep_firewall",
+    "no_proxy",
+    "trust_ca",
+    "agent_config",
+    "dry_run",
+];
 
 /// Set up this machine as a secured cluster under systemd, or add it to one
 ///
 /// Without --join, this starts a control node, an agent and a gateway, and prints the commands that add further
 /// machines. It needs root.
 ///
+/// If Docker, ufw or firewalld drops forwarded packets, the agent adds rules for those of sandboxes. At the end, setup
+/// tests the machine with a real container.
+///
 /// You can repeat it, and need not repeat its flags. It renews the certificates that it has issued, and never
 /// overwrites data, or settings and units that you have edited.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper setup --dry-run\n  \
     sandkeeper setup --volume-store 's3://sandkeeper/production?region=eu-west-1'\n  \
+    sandkeeper setup --proxy http://proxy.example.com:3128 --trust-ca company.crt\n  \
     sandkeeper setup --join 10.0.0.1:7600 --role agent --join-token-file token")]
 pub struct SetupArgs {
     /// Join the cluster of these control nodes: API addresses, comma-separated
@@ -56,14 +78,20 @@ pub struct SetupArgs {
     /// Port on which the gateway serves HTTPS [default: 443]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     pub(super) gateway_port: Option<u16>,
+    /// Add no firewall rules for the packets of sandboxes. --keep-firewall=false undoes this
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) keep_firewall: Option<bool>,
+    /// Only install the AppArmor profiles with which this program runs containers without root
+    #[arg(long, conflicts_with_all = CHANGES, conflicts_with = "refresh")]
+    pub(super) apparmor: bool,
     /// Only renew certificates that are due, and update the addresses of the control nodes. A timer runs this
-    #[arg(long, conflicts_with_all = [
-        "join", "role", "no_agent", "name", "host", "volume_store", "backup_store", "domain", "gateway_port", "dry_run",
-    ])]
+    #[arg(long, conflicts_with_all = CHANGES)]
     pub(super) refresh: bool,
     /// Print what would be done, change nothing, and contact neither the cluster nor the store
     #[arg(long)]
     pub(super) dry_run: bool,
+    #[command(flatten)]
+    pub(super) site: SiteArgs,
 }
 
 /// The value of `--role`.

@@ -4,13 +4,15 @@ use std::path::Path;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result};
-use sandkeeper_store::Store;
 
 use super::choices::Choices;
 use super::facts::Facts;
 use super::layout::{LOCAL_PROGRAM, PACKAGED_PROGRAM, STORE_ENV, Service};
 use super::plan::Plan;
 use super::systemd;
+use crate::cmd::daemon::site::AUTHORITIES;
+use crate::cmd::daemon::{agent, self_test, settings};
+use crate::error::CliError;
 use crate::output::warning;
 
 /// The `PATH` of a service.
@@ -51,7 +53,7 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
     {
         problems.push(format!("the installed program is newer than this one; run {LOCAL_PROGRAM} setup"));
     }
-    if !facts.has_data && choices.role.services().contains(&Service::AGENT) {
+    if !facts.has_data && choices.role.has_agent() {
         let has = |program: &str| SERVICE_PATH.iter().any(|dir| Path::new(dir).join(program).exists());
         if !has("crun") && !has("runc") {
             problems.push("the agent needs crun or runc; install the package crun".to_owned());
@@ -59,6 +61,9 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
         if !has("nft") {
             problems.push("the agent needs nft; install the package nftables".to_owned());
         }
+    }
+    if !choices.site.agent.is_empty() && !choices.role.has_agent() {
+        problems.push("--agent-config needs a machine with an agent".to_owned());
     }
     for (service, key, address) in &plan.listeners {
         if !systemd::is_active(service).await
@@ -79,14 +84,33 @@ fn version(text: &str) -> Vec<u64> {
     text.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse().ok()).take(3).collect()
 }
 
-/// Writes to each bucket with the credentials that the control node will have.
+/// Reads new settings from --agent-config together with the generated ones, so that a conflict stops no running agent.
+pub fn agent_settings(choices: &Choices, facts: &Facts) -> Result<(), CliError> {
+    if choices.site.agent.is_empty() {
+        return Ok(());
+    }
+    let mut table = super::settings::of(Service::AGENT, choices, facts);
+    if !choices.site.authorities.is_empty() {
+        // Its file is not written yet.
+        table.remove("network_ca");
+    }
+    let file = tempfile::Builder::new().prefix("agent-config-").tempfile()?;
+    fs::write(&file, table.to_string())?;
+    let (args, globals) = settings::arguments(file.path())?;
+    agent::check_settings(args, &globals).map(drop)
+}
+
+/// Writes to each bucket with the credentials, the proxy and the authorities that the control node will have.
 pub async fn buckets(choices: &Choices, plan: &Plan) -> Result<()> {
     if plan.store_variables.iter().any(|(name, _)| name == "AWS_SESSION_TOKEN") {
         warning("the store's credentials have AWS_SESSION_TOKEN, so they will expire; use permanent keys");
     }
     for url in choices.stores().iter().filter(|url| url.as_directory().is_none()) {
-        let check = async { Store::open_with(url, plan.store_variables.clone()).await?.check().await };
-        check.await.with_context(|| {
+        let trusted = tempfile::tempdir()?;
+        fs::write(trusted.path().join(AUTHORITIES), &choices.site.authorities)?;
+        let mut variables = choices.site.variables(trusted.path());
+        variables.extend(plan.store_variables.clone());
+        self_test::store(url, variables).await.with_context(|| {
             format!(
                 "cannot use the store (check its URL, and the credentials in the environment or {STORE_ENV})"
             )

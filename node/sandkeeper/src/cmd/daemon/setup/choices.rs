@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::args::{self, Joiner, SetupArgs};
 use super::facts::{Facts, Files};
-use super::layout::{API_PORT, HTTPS_PORT, LOCAL_STORE, RECORD, STATE, Service};
+use super::layout::{API_PORT, HTTPS_PORT, LOCAL_STORE, RECORD, SITE_RECORD, STATE, Service};
+use crate::cmd::daemon::site::Site;
 
 /// How a cluster with a local store gets further control nodes.
 pub const MOVE_STORE: &str = "Further control nodes need a store that all of them can reach. To move to one, stop the \
@@ -34,6 +35,10 @@ impl Role {
         }
     }
 
+    pub fn has_agent(self) -> bool {
+        self.services().contains(&Service::AGENT)
+    }
+
     pub fn is_first(self) -> bool {
         matches!(self, Self::First | Self::FirstWithoutAgent)
     }
@@ -49,7 +54,7 @@ impl Role {
 }
 
 /// The contents of [`RECORD`]. It has no secrets.
-#[derive(Clone, Debug, Deserialize, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub struct Choices {
     pub role: Role,
     pub name: String,
@@ -62,6 +67,11 @@ pub struct Choices {
     pub backup_store: Option<String>,
     pub domain: Option<String>,
     pub gateway_port: u16,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_firewall: bool,
+    /// The contents of [`SITE_RECORD`].
+    #[serde(skip)]
+    pub site: Site,
 }
 
 impl Choices {
@@ -83,6 +93,10 @@ impl Choices {
                 "{STATE} has the data of a manual installation; keep managing it by hand, or move it away"
             )
         })?;
+        if let Some(text) = files(SITE_RECORD)? {
+            earlier.site =
+                serde_json::from_str(&text).with_context(|| format!("{SITE_RECORD} is damaged"))?;
+        }
         // The operator may have changed the stores in the settings.
         let settings = files(Service::SERVER.settings)?.filter(|_| !earlier.members.is_empty());
         let settings: toml::Table = settings.and_then(|text| text.parse().ok()).unwrap_or_default();
@@ -119,6 +133,7 @@ impl Choices {
             backup_store: args.backup_store.clone().or(base.backup_store),
             domain: args.domain.clone().or(base.domain),
             gateway_port: args.gateway_port.unwrap_or(base.gateway_port),
+            keep_firewall: args.keep_firewall.unwrap_or(base.keep_firewall),
             ..base
         };
         ensure!(
@@ -157,12 +172,21 @@ impl Choices {
             backup_store: None,
             domain: None,
             gateway_port: HTTPS_PORT,
+            keep_firewall: false,
+            site: Site::default(),
         })
     }
 
     /// The volume store, and then the store for backups.
     pub fn stores(&self) -> Vec<StoreUrl> {
         self.volume_store.iter().chain(&self.backup_store).filter_map(|url| url.parse().ok()).collect()
+    }
+
+    /// Whether the agent is told to open the firewall. --agent-config may have its own answer.
+    pub fn opens_firewall(&self) -> bool {
+        self.role.has_agent()
+            && !self.keep_firewall
+            && self.site.agent_flag("network_open_firewall") != Some(false)
     }
 
     pub fn has_shared_store(&self) -> bool {

@@ -9,15 +9,17 @@ use std::time::Instant;
 use anyhow::{Context as _, Result, ensure};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::User;
+use sandkeeper_agent::internal::apparmor;
 use sandkeeper_store::StoreUrl;
 use tempfile::NamedTempFile;
 use tokio::time::sleep;
 
 use super::choices::Choices;
 use super::facts::Facts;
-use super::layout::{CLIENT_ENV, LOCAL_PROGRAM, RECORD, RUN, STATE, STORE_ENV};
+use super::layout::{LOCAL_PROGRAM, RECORD, RUN, SITE_RECORD, STATE, STORE_ENV};
 use super::plan::{Action, File, Plan};
 use super::systemd;
+use crate::cmd::daemon::site::Site;
 use crate::output::note;
 
 /// Excludes other runs until the file is dropped. It waits, because the timer may have started one.
@@ -61,6 +63,9 @@ pub fn user(name: &str) -> Result<User> {
 /// Saves the choices for later runs.
 pub fn record(choices: &Choices) -> Result<()> {
     fs::create_dir_all(STATE).with_context(|| format!("cannot create {STATE}"))?;
+    if choices.site != Site::default() || Path::new(SITE_RECORD).exists() {
+        write(Path::new(SITE_RECORD), &serde_json::to_vec_pretty(&choices.site)?, 0o600, None)?;
+    }
     write(Path::new(RECORD), &serde_json::to_vec_pretty(choices)?, 0o644, None)
 }
 
@@ -74,8 +79,7 @@ pub fn file(file: &File) -> Result<()> {
     {
         write(Path::new(&format!("{STORE_ENV}.previous")), &previous, 0o600, None)?;
     }
-    let is_secret = [STORE_ENV, CLIENT_ENV].contains(&file.path.as_str());
-    write(Path::new(&file.path), file.text.as_bytes(), if is_secret { 0o600 } else { 0o644 }, None)
+    write(Path::new(&file.path), file.text.as_bytes(), if file.is_secret() { 0o600 } else { 0o644 }, None)
 }
 
 /// Installs all that the services need, except for their credentials.
@@ -87,7 +91,7 @@ pub async fn services(choices: &Choices, facts: &Facts, plan: &Plan) -> Result<(
         match planned.action {
             Action::Write => {
                 note(format!("Writing {}", planned.path));
-                planned.reader.into_iter().try_for_each(systemd::require_restart)?;
+                planned.readers().into_iter().try_for_each(systemd::require_restart)?;
                 file(planned)?;
             }
             Action::KeepEdited => note(format!("Keeping {}, which has been edited", planned.path)),
@@ -110,6 +114,23 @@ fn program(choices: &Choices) -> Result<()> {
     note(format!("Copying this program to {LOCAL_PROGRAM}"));
     choices.role.services().iter().copied().try_for_each(systemd::require_restart)?;
     write(path, &program, 0o755, None)
+}
+
+/// `setup --apparmor`.
+pub fn apparmor_profiles() -> Result<()> {
+    if !apparmor::is_in_use() {
+        note("This machine does not use AppArmor, so it needs no profile.");
+        return Ok(());
+    }
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "only root can install profiles; run `{}`",
+        apparmor::install_command()
+    );
+    for path in apparmor::install().context("cannot install the AppArmor profiles")? {
+        note(format!("Loaded {}", path.display()));
+    }
+    Ok(())
 }
 
 /// Gives a new or empty directory to the control node.

@@ -4,6 +4,11 @@
 pub const CONFIG: &str = "/etc/sandkeeper";
 /// The choices of earlier runs.
 pub const RECORD: &str = "/etc/sandkeeper/setup.json";
+/// Those for a company's network and for the agent, which may have passwords.
+pub const SITE_RECORD: &str = "/etc/sandkeeper/site.json";
+/// The services' variables for that network, and the directory with its authorities.
+pub const SITE_ENV: &str = "/etc/sandkeeper/site.env";
+pub const TRUSTED: &str = "/etc/sandkeeper/trusted";
 pub const STORE_ENV: &str = "/etc/sandkeeper/store.env";
 pub const CLIENT_ENV: &str = "/etc/sandkeeper/client.env";
 /// The CA directory, on the first machine.

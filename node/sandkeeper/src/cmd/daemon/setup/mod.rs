@@ -12,11 +12,14 @@ mod choices;
 mod cluster;
 mod credentials;
 mod facts;
+#[cfg(test)]
+mod golden;
 mod install;
 pub mod layout;
 mod plan;
 mod refresh;
 mod report;
+mod sandboxes;
 mod settings;
 mod systemd;
 #[cfg(test)]
@@ -47,6 +50,9 @@ const WORKERS: usize = 20;
 
 /// Sets up this machine.
 pub async fn run(args: SetupArgs) -> Result<(), CliError> {
+    if args.apparmor {
+        return Ok(install::apparmor_profiles()?);
+    }
     let _lock = match checks::unsupported() {
         _ if args.dry_run => None,
         Some(reason) => return Err(anyhow!(reason).into()),
@@ -61,8 +67,11 @@ pub async fn run(args: SetupArgs) -> Result<(), CliError> {
     if args.refresh {
         return Box::pin(refresh::run(earlier, &facts)).await;
     }
-    let choices = Choices::resolve(&args, &facts, earlier.as_ref())
+    let mut choices = Choices::resolve(&args, &facts, earlier.as_ref())
         .map_err(|error| CliError::Usage(error.to_string()))?;
+    args.site.apply(args.site.agent_settings()?.as_ref(), &mut choices.site)?;
+    choices.site.warn_of_unused_proxy();
+    checks::agent_settings(&choices, &facts)?;
     let plan = Plan::new(&choices, earlier.as_ref(), &facts, &read)?;
     let problems = checks::problems(&choices, &facts, &plan).await;
     if args.dry_run {
@@ -104,7 +113,8 @@ async fn execute(
         vec![format!("{} at {} is ready as {}.", choices.name, choices.host, choices.role.description())];
     if choices.role == Role::Worker {
         install::services(&choices, facts, &plan).await?;
-        systemd::start(Service::AGENT, plan.health(Service::AGENT)).await?;
+        sandboxes::start_agent(&choices, &plan).await?;
+        sandboxes::test(&choices).await?;
         return Ok(text);
     }
 
@@ -128,9 +138,12 @@ async fn execute(
     systemd::start(Service::GATEWAY, plan.health(Service::GATEWAY)).await?;
     if choices.role == Role::First {
         issuer.agent()?;
-        systemd::start(Service::AGENT, plan.health(Service::AGENT)).await?;
+        sandboxes::start_agent(&choices, &plan).await?;
     }
     systemd::run("systemctl", &["enable", "--now", REFRESH_TIMER]).await?;
+    if choices.role.has_agent() {
+        sandboxes::test(&choices).await?;
+    }
 
     text.push(report::how_to_connect(&choices));
     if !is_joining {

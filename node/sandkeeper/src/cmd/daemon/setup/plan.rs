@@ -17,10 +17,11 @@ use super::args::HIDDEN;
 use super::choices::{Choices, Role};
 use super::facts::{Facts, Files};
 use super::layout::{
-    LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, RECORD, REFRESH_TIMER, SHUTDOWN_UNIT, STORE_ENV, Service,
-    USERS,
+    CLIENT_ENV, LOCAL_PROGRAM, LOCAL_STORE, PACKAGED_PROGRAM, RECORD, REFRESH_TIMER, SHUTDOWN_UNIT, SITE_ENV,
+    STORE_ENV, Service, TRUSTED, USERS,
 };
 use super::settings;
+use crate::cmd::daemon::site::AUTHORITIES;
 
 const UNITS: &str = "/etc/systemd/system";
 /// The variables that are copied for each kind of store, by prefix. Other services of these vendors have keys too.
@@ -73,6 +74,20 @@ impl File {
         };
         Ok(Self { path: path.to_owned(), text, action, reader })
     }
+
+    /// Whether only root may read it.
+    pub fn is_secret(&self) -> bool {
+        [STORE_ENV, CLIENT_ENV, SITE_ENV].contains(&self.path.as_str())
+            || (self.path == Service::AGENT.settings && self.text.contains('@'))
+    }
+
+    /// The services that must restart if it changes.
+    pub fn readers(&self) -> Vec<&'static Service> {
+        if self.path == SITE_ENV || self.path.starts_with(TRUSTED) {
+            return vec![Service::SERVER, Service::AGENT];
+        }
+        self.reader.into_iter().collect()
+    }
 }
 
 fn with_checksum(body: &str) -> String {
@@ -103,6 +118,7 @@ impl Plan {
             plan.add_stores(&choices.stores(), facts, files)?;
             plan.add_timer(facts, files)?;
         }
+        plan.add_site(choices, files)?;
         if !facts.has_package {
             plan.add_units(choices.role, files)?;
         }
@@ -182,13 +198,34 @@ impl Plan {
             );
             wanted.insert(name.clone(), value.clone());
         }
-        let mut body = String::new();
-        for (name, value) in wanted {
-            writeln!(body, "{name}='{value}'")?;
-        }
-        let file = File::new(STORE_ENV, &body, Some(Service::SERVER), files)?;
+        let file = File::new(STORE_ENV, &assignments(&wanted)?, Some(Service::SERVER), files)?;
         self.store_variables = variables(&file.text).into_iter().collect();
         self.files.push(file);
+        Ok(())
+    }
+
+    /// Adds the files for a company's network and for the firewall. One that is no longer needed becomes empty.
+    fn add_site(&mut self, choices: &Choices, files: Files) -> Result<()> {
+        let mut add = |path: &str, body: &str, reader| {
+            if !body.is_empty() || files(path)?.is_some() {
+                self.files.push(File::new(path, body, reader, files)?);
+            }
+            anyhow::Ok(())
+        };
+        let variables = choices.site.variables(Path::new(TRUSTED));
+        add(&format!("{TRUSTED}/{AUTHORITIES}"), &choices.site.authorities, None)?;
+        add(SITE_ENV, &assignments(&variables)?, None)?;
+        for &service in choices.role.services().iter().filter(|service| **service != Service::GATEWAY) {
+            let mut unit = String::new();
+            if !variables.is_empty() {
+                writeln!(unit, "[Service]\nEnvironmentFile={SITE_ENV}")?;
+            }
+            // Unlike a key, a variable also reaches an agent whose settings have been edited.
+            if service == Service::AGENT && choices.opens_firewall() {
+                unit += "[Service]\nEnvironment=SANDKEEPER_NETWORK_OPEN_FIREWALL=true\n";
+            }
+            add(&format!("{UNITS}/{}.service.d/site.conf", service.name), &unit, Some(service))?;
+        }
         Ok(())
     }
 
@@ -238,6 +275,15 @@ fn is_read_by(stores: &[StoreUrl], variable: &str) -> bool {
         stores.iter().any(|url| url.to_string().starts_with(scheme))
             && prefixes.iter().any(|prefix| variable.starts_with(prefix))
     })
+}
+
+/// The text of an environment file.
+fn assignments(variables: &BTreeMap<String, String>) -> Result<String> {
+    let mut text = String::new();
+    for (name, value) in variables {
+        writeln!(text, "{name}='{value}'")?;
+    }
+    Ok(text)
 }
 
 /// The assignments in an environment file.

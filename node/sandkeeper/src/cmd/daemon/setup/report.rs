@@ -8,6 +8,7 @@ use super::choices::Choices;
 use super::facts::Facts;
 use super::layout::{ADMIN, CLIENT_ENV, GATEWAY, HTTPS_PORT, LOCAL_PROGRAM, PKI, Service};
 use super::plan::{Action, Plan};
+use crate::redact;
 
 /// What `--dry-run` prints. It has no secrets.
 pub fn dry_run(choices: &Choices, facts: &Facts, plan: &Plan) -> String {
@@ -28,7 +29,9 @@ pub fn dry_run(choices: &Choices, facts: &Facts, plan: &Plan) -> String {
             Action::Write => {
                 lines.push(format!("  write {}", file.path));
                 if file.reader.is_some_and(|service| service.settings == file.path) {
-                    lines.extend(file.text.lines().skip(1).map(|line| format!("      {line}")));
+                    lines.extend(
+                        file.text.lines().skip(1).map(|line| format!("      {}", redact::error(line, &[]))),
+                    );
                 }
             }
             Action::KeepEdited => lines.push(format!("  keep {}, which has been edited", file.path)),
@@ -40,6 +43,9 @@ pub fn dry_run(choices: &Choices, facts: &Facts, plan: &Plan) -> String {
     }
     lines
         .extend(choices.role.services().iter().map(|service| format!("  enable and start {}", service.name)));
+    if choices.opens_firewall() {
+        lines.push("  open the firewall for the packets of sandboxes, if it drops them".to_owned());
+    }
     lines.join("\n")
 }
 

@@ -5,7 +5,8 @@ use toml::{Table, Value};
 
 use super::choices::{Choices, Role};
 use super::facts::Facts;
-use super::layout::{AGENT_DATA, API_PORT, NODE_DATA, NODE_TLS, PEER_PORT, Service};
+use super::layout::{AGENT_DATA, API_PORT, NODE_DATA, NODE_TLS, PEER_PORT, Service, TRUSTED};
+use crate::cmd::daemon::site::{AUTHORITIES, Site};
 
 type Settings = Vec<(&'static str, Value)>;
 
@@ -17,7 +18,24 @@ pub fn of(service: &Service, choices: &Choices, facts: &Facts) -> Table {
     } else {
         gateway(choices)
     };
-    settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
+    let mut table: Table = settings.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
+    if service == Service::AGENT {
+        add_site(&mut table, &choices.site);
+    }
+    table
+}
+
+fn add_site(agent: &mut Table, site: &Site) {
+    agent.extend(site.agent.clone());
+    if !site.proxy.is_empty() && site.agent_flag("network_nat") != Some(false) {
+        agent.insert("network_proxy".to_owned(), site.proxy.as_str().into());
+    }
+    if !site.authorities.is_empty() {
+        agent.insert("network_ca".to_owned(), format!("{TRUSTED}/{AUTHORITIES}").into());
+    }
+    if !site.registry_mirrors.is_empty() {
+        agent.insert("registry_mirrors".to_owned(), site.registry_mirrors.as_str().into());
+    }
 }
 
 fn listen(choices: &Choices, port: u16) -> Value {

@@ -8,11 +8,12 @@ use clap::Parser;
 use super::args::SetupArgs;
 use super::choices::Choices;
 use super::facts::Facts;
-use super::layout::{RECORD, STORE_ENV, Service};
+use super::layout::{RECORD, SITE_ENV, SITE_RECORD, STORE_ENV, Service};
 use super::plan::{Action, Plan};
 use super::report;
 
 const WORKER: &str = "--join a:7600 --role agent --join-token skj_x";
+const AGENT_UNIT: &str = "/etc/systemd/system/sandkeeper-agent.service.d/site.conf";
 
 #[derive(Parser)]
 struct Line {
@@ -41,7 +42,10 @@ impl Machine {
         let args = Line::try_parse_from(format!("setup {flags}").split_whitespace())?.args;
         let files = |path: &str| anyhow::Ok(self.files.get(path).cloned());
         let earlier = Choices::earlier(&args, &self.facts, &files)?;
-        let choices = Choices::resolve(&args, &self.facts, earlier.as_ref())?;
+        let mut choices = Choices::resolve(&args, &self.facts, earlier.as_ref())?;
+        let applied =
+            args.site.agent_settings().and_then(|agent| args.site.apply(agent.as_ref(), &mut choices.site));
+        applied.map_err(|error| anyhow::anyhow!(error.message().unwrap()))?;
         let plan = Plan::new(&choices, earlier.as_ref(), &self.facts, &files)?;
         Ok((choices, plan))
     }
@@ -52,6 +56,7 @@ impl Machine {
         plan.files.retain(|file| file.action == Action::Write);
         self.facts.has_data = true;
         self.put(RECORD, &serde_json::to_string(&choices).unwrap());
+        self.put(SITE_RECORD, &serde_json::to_string(&choices.site).unwrap());
         self.files.extend(plan.files.iter().map(|file| (file.path.clone(), file.text.clone())));
         plan.files.into_iter().map(|file| file.path).collect()
     }
@@ -86,7 +91,7 @@ fn a_worker_with_the_package_gets_only_its_settings() {
     machine.put(Service::AGENT.settings, &Service::AGENT.example.replace("worker-1", "mine"));
     machine.refuses(WORKER, "move it away");
     machine.put(Service::AGENT.settings, Service::AGENT.example);
-    assert_eq!(machine.set_up(WORKER), [Service::AGENT.settings]);
+    assert_eq!(machine.set_up(WORKER), [Service::AGENT.settings, AGENT_UNIT]);
     for line in ["store_access = \"relay\"", "cpu = \"3600m\"", "memory = \"9216MiB\""] {
         assert!(machine.files[Service::AGENT.settings].contains(line), "{line}");
     }
@@ -165,4 +170,61 @@ fn bad_input_names_its_remedy() {
     machine.refuses("", "set --name");
     machine.facts.has_data = true;
     machine.refuses("", "manual installation");
+}
+
+#[test]
+fn a_proxy_is_remembered_and_only_root_can_read_its_password() {
+    let mut machine = Machine::new();
+    let flags = "--proxy http://me:hunter2'@proxy.test:3128 --no-proxy .corp.test";
+    let (choices, plan) = machine.plan(flags).unwrap();
+    assert!(!report::dry_run(&choices, &machine.facts, &plan).contains("hunter2"));
+    assert!(plan.files.iter().all(|file| file.is_secret() == file.text.contains("hunter2")));
+    machine.set_up(flags);
+    assert!(!machine.files[RECORD].contains("hunter2"));
+    assert!(machine.files[SITE_ENV].contains("HTTPS_PROXY='http://me:hunter2%27@proxy.test:3128'"));
+    assert!(machine.files[SITE_ENV].contains(",.corp.test'"));
+    assert!(machine.set_up("").is_empty());
+    machine.set_up("--proxy=");
+    assert!(machine.files.values().all(|text| !text.contains("proxy.test")));
+}
+
+#[test]
+fn the_choice_to_keep_the_firewall_is_remembered() {
+    let mut machine = Machine::new();
+    for (flags, opens) in
+        [("", true), ("--keep-firewall", false), ("", false), ("--keep-firewall=false", true)]
+    {
+        machine.set_up(flags);
+        assert_eq!(machine.files[AGENT_UNIT].contains("OPEN_FIREWALL=true"), opens, "{flags}");
+    }
+}
+
+#[test]
+fn an_agents_settings_are_checked_and_copied() {
+    let mut machine = Machine::new();
+    let dir = tempfile::tempdir().unwrap();
+    let flags = |text: &str| {
+        std::fs::write(dir.path().join("extra.toml"), text).unwrap();
+        format!("--agent-config {}/extra.toml", dir.path().display())
+    };
+    machine.refuses(&flags("\nslotz = 3"), "extra.toml:2: key `slotz`");
+    machine.refuses(&flags("data_dir = '/srv'"), "remove it from the file");
+    machine.set_up(&flags(
+        "cpu = 1.5\nnetwork-nat = false\nregistry_config = 'logins.json'\n[labels]\nv = 1.10",
+    ));
+    let logins = format!("{}/logins.json", dir.path().display());
+    drop(dir);
+    assert!(machine.set_up("").is_empty());
+    for line in ["cpu = 1.5", "network_nat = false", "v = \"1.10\"", &logins] {
+        assert!(machine.files[Service::AGENT.settings].contains(line), "{line}");
+    }
+}
+
+#[test]
+fn errors_name_no_flag_that_setup_lacks() {
+    let error = anyhow::anyhow!("choose another --network-subnet, set --host, or run `a --slots 1`");
+    assert_eq!(
+        crate::cmd::daemon::agent::name_settings::<SetupArgs>(error.into()).message().unwrap(),
+        "error: choose another --agent-config's `network_subnet`, set --host, or run `a --slots 1`"
+    );
 }

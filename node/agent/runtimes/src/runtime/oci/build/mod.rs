@@ -7,6 +7,7 @@
 //! [`journal`] and the log, which are in the sandbox's directory, connect the runs.
 
 mod disk;
+mod download;
 mod fetch;
 mod hints;
 mod host;

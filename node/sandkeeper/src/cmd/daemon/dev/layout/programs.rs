@@ -1,8 +1,10 @@
 //! The command lines of a `dev` cluster's control nodes and agents.
 
-use super::{Layout, NodeLayout};
+use super::{Layout, NodeLayout, TRUSTED};
 use crate::cmd::daemon::agent::{QemuArgs, Runtime};
 use crate::cmd::daemon::dev::launcher::{EXIT_WITH_PARENT, Program};
+use crate::cmd::daemon::site::AUTHORITIES;
+use crate::logging::filter;
 use crate::machine;
 
 impl Layout {
@@ -41,7 +43,7 @@ impl Layout {
         program
             .arg("--servers", self.servers().join(","))
             .arg("--runtime", runtime)
-            .arg("--slots", self.args.slots);
+            .arg("--slots", self.args.slots());
         if let Some(address) = &self.args.containerd_address {
             program.arg("--containerd-address", address.display());
         }
@@ -57,7 +59,7 @@ impl Layout {
                 program.arg(flag, path.display());
             }
         }
-        if self.isolation.is_mixed() {
+        if self.isolation.is_mixed() && !self.args.file_sets("host_programs") {
             program.flag("--host-programs");
         }
         for (class, runtime) in &self.args.runtime_classes {
@@ -94,14 +96,31 @@ impl Layout {
         if self.played > 1 {
             program.arg("--count", self.played);
         }
-        program.arg("--cpu", format!("{}m", machine::cpu_millis() / agents));
-        if let Some(memory) = machine::memory_bytes() {
+        self.add_site(&mut program);
+        if !self.args.file_sets("cpu") {
+            program.arg("--cpu", format!("{}m", machine::cpu_millis() / agents));
+        }
+        if let Some(memory) = machine::memory_bytes().filter(|_| !self.args.file_sets("memory")) {
             program.arg("--memory", memory / agents);
         }
         self.common(program)
     }
 
+    fn add_site(&self, agent: &mut Program) {
+        let site = &self.args.site;
+        if let Some(file) = &self.args.agent_file {
+            agent.arg("--config", file.display());
+        }
+        if !site.authorities.is_empty() {
+            agent.arg("--network-ca", self.root.join(TRUSTED).join(AUTHORITIES).display());
+        }
+        if !site.registry_mirrors.is_empty() {
+            agent.arg("--registry-mirror", &site.registry_mirrors);
+        }
+    }
+
     fn common(&self, mut program: Program) -> Program {
+        program.variables = self.args.site.variables(&self.root.join(TRUSTED));
         if let Some(dir) = self.security.tls_dir(&program.name) {
             program.arg("--tls-dir", dir.display());
         }
@@ -113,7 +132,11 @@ impl Layout {
         for flag in self.traces.flags() {
             program.flag(&flag);
         }
-        program.arg("--log-level", &self.args.log_level).arg(EXIT_WITH_PARENT, std::process::id());
+        let has_own_level = self.agents.contains(&program.name) && self.args.file_sets("log_level");
+        if !has_own_level || self.args.log_level != filter::DEFAULT {
+            program.arg("--log-level", &self.args.log_level);
+        }
+        program.arg(EXIT_WITH_PARENT, std::process::id());
         program
     }
 }

@@ -1,0 +1,118 @@
+//! The tests of `doctor` and `setup` that need a process of their own: for a user namespace, or for a service's variables.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use std::{env, fs};
+
+use anyhow::{Context as _, anyhow};
+use sandkeeper_agent::internal::self_test;
+pub use sandkeeper_agent::internal::self_test::Failure;
+use sandkeeper_agent::{AgentConfig, OciConfig, RuntimeConfig, rootless};
+use sandkeeper_store::{Store, StoreUrl};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::process::Command;
+use tokio::runtime::Runtime;
+
+use super::{agent, settings};
+use crate::error::CliError;
+use crate::{human, output};
+
+/// The only argument of the child process.
+pub const ARGUMENT: &str = "shim-self-test";
+/// Has its [`Request`].
+const VARIABLE: &str = "SANDKEEPER_SELF_TEST";
+/// How long a test may take. The child then has as long again to clean up.
+const LIMIT: Duration = Duration::from_mins(1);
+
+/// A test of a container with a network.
+#[derive(Deserialize, Serialize)]
+pub struct ContainerTest {
+    /// The agent's settings file. `None`: the defaults of `dev`.
+    pub settings: Option<PathBuf>,
+    /// Whether to set up egress too.
+    pub has_egress: bool,
+    /// What the container downloads. `None`: it contacts only this host.
+    pub url: Option<String>,
+}
+
+#[derive(Deserialize, Serialize)]
+enum Request {
+    Container(ContainerTest),
+    Store(String),
+}
+
+/// Starts a container, and removes it.
+pub async fn container(test: ContainerTest) -> Result<(), Failure> {
+    let asked = ask(&Request::Container(test), BTreeMap::new()).await;
+    asked.map_err(|error| Failure::Container(format!("{error:#}")))?
+}
+
+/// Writes to a store, with these credentials and settings in place of the shell's.
+pub async fn store(url: &StoreUrl, variables: BTreeMap<String, String>) -> anyhow::Result<()> {
+    ask(&Request::Store(url.to_string()), variables).await
+}
+
+async fn ask<T: DeserializeOwned>(
+    request: &Request,
+    variables: BTreeMap<String, String>,
+) -> anyhow::Result<T> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0("sandkeeper").arg(ARGUMENT).env(VARIABLE, serde_json::to_string(request)?);
+    for (name, _) in env::vars_os() {
+        if ["AWS_", "AZURE_", "GOOGLE_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
+            command.env_remove(name);
+        }
+    }
+    // After Ctrl-C, it still cleans up.
+    command.envs(variables).stdin(Stdio::null()).process_group(0);
+    let output = tokio::time::timeout(2 * LIMIT, command.output()).await;
+    let output = output.map_err(|_| anyhow!("timed out after {}", human::duration(2 * LIMIT)))??;
+    serde_json::from_slice(&output.stdout).map_err(|_| {
+        let printed = String::from_utf8_lossy(&output.stderr);
+        match printed.trim().trim_start_matches("error: ") {
+            "" => anyhow!("the test ended with {}", output.status),
+            message => anyhow!("{message}"),
+        }
+    })
+}
+
+/// The child process. Call this before any thread starts.
+pub fn run() -> Result<(), CliError> {
+    let request = serde_json::from_str(&env::var(VARIABLE).unwrap_or_default());
+    let response = match request.context("this command is internal; run `sandkeeper doctor`")? {
+        Request::Container(test) => serde_json::json!(run_container(test)?),
+        Request::Store(url) => {
+            let check = async { anyhow::Ok(Store::open(&url.parse()?).await?.check().await?) };
+            Runtime::new()?.block_on(check)?;
+            serde_json::Value::Null
+        }
+    };
+    output::bytes(response.to_string().as_bytes())
+}
+
+fn run_container(test: ContainerTest) -> Result<Result<(), Failure>, CliError> {
+    let mut config = match &test.settings {
+        Some(file) => {
+            let (args, globals) = settings::arguments(file)?;
+            agent::check_settings(args, &globals)?
+        }
+        None => AgentConfig::new(String::new(), env::temp_dir(), Vec::new()),
+    };
+    let oci = if let RuntimeConfig::Oci(oci) = &config.runtime { oci.clone() } else { OciConfig::default() };
+    let parent = config.data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));
+    let scratch =
+        tempfile::tempdir_in(parent).with_context(|| format!("cannot write to {}", parent.display()))?;
+    config.data_dir = fs::canonicalize(scratch.path())?;
+    config.runtime = RuntimeConfig::Oci(oci.clone());
+    config.network.nat = test.has_egress;
+    rootless::enter(&config.data_dir, false)?;
+    let runtime = Runtime::new()?;
+    let tested = runtime.block_on(self_test::run(config, oci, test.url, LIMIT));
+    runtime.shutdown_background();
+    // Without root, this is a mount point, which would keep the directory.
+    let _ = rustix::mount::unmount(scratch.path().join("netns"), rustix::mount::UnmountFlags::DETACH);
+    Ok(tested)
+}

@@ -1,0 +1,85 @@
+//! Tests this machine with a real container.
+
+use nix::unistd::geteuid;
+use sandkeeper_agent::RuntimeConfig;
+use sandkeeper_agent::internal::apparmor;
+
+use super::finding::{Finding, Status};
+use super::probe::Prober;
+use super::services::Installation;
+use crate::cmd::daemon::self_test::{self, ContainerTest, Failure};
+
+const CONTAINER: &str = "container";
+/// The check of `--url`. The user has asked for it, so its failure is always an error.
+pub const DOWNLOAD: &str = "download";
+
+/// The value of `--url`.
+pub fn url(text: &str) -> Result<String, String> {
+    if text.starts_with("http://") || text.starts_with("https://") {
+        return Ok(text.to_owned());
+    }
+    Err("expected a URL that starts with http:// or https://".to_owned())
+}
+
+/// `earlier`: the findings about what the container needs.
+pub async fn check(
+    installation: &Installation,
+    earlier: &[Finding],
+    url: Option<String>,
+    prober: Prober,
+) -> Vec<Finding> {
+    let is_ok = |check| earlier.iter().any(|finding| finding.check == check && finding.status == Status::Ok);
+    let is_oci = installation.agent().is_none_or(|agent| matches!(agent.runtime, RuntimeConfig::Oci(_)));
+    let has_egress = is_ok("egress");
+    let mut findings = Vec::new();
+    let mut download = Finding::new(
+        DOWNLOAD,
+        Status::Error,
+        "not tried, because no container of the runtime oci has egress here",
+        "Fix the findings above.",
+    );
+    if is_oci && is_ok("runtime") {
+        let settings = installation.agent_file.clone();
+        let test = ContainerTest { settings, has_egress, url: url.clone().filter(|_| has_egress) };
+        let mut container = Finding::ok(CONTAINER, "a test container has started, and its network is up");
+        match self_test::container(test).await {
+            Ok(()) if has_egress => download = Finding::ok(DOWNLOAD, "the container has downloaded the URL"),
+            Ok(()) => {}
+            Err(Failure::Container(error)) => {
+                let remedy = "Look for denials of AppArmor or SELinux in the kernel's log.";
+                container = Finding::new(
+                    CONTAINER,
+                    Status::Error,
+                    format!("a test container has failed: {error}"),
+                    remedy,
+                );
+            }
+            Err(Failure::Download(error)) => {
+                let remedy = "Check the firewall and the name servers. In a company's network, give `dev` or `setup` \
+                              --proxy and --trust-ca.";
+                download = Finding::new(
+                    DOWNLOAD,
+                    Status::Error,
+                    format!("the container's download has failed: {error}"),
+                    remedy,
+                );
+            }
+        }
+        findings.push(container);
+        findings.extend(profile(prober).await);
+    }
+    findings.extend(url.map(|_| download));
+    findings
+}
+
+async fn profile(prober: Prober) -> Option<Finding> {
+    prober.run(|| Ok(apparmor::lacks_container_profile())).await.ok()?.then(|| {
+        Finding::new(
+            "apparmor",
+            // As root, the test has tried to load it.
+            if geteuid().is_root() { Status::Warning } else { Status::Note },
+            "the host's AppArmor profiles confine programs with the same paths in containers",
+            format!("Run `{}`.", apparmor::install_command()),
+        )
+    })
+}
