@@ -10,8 +10,6 @@ use super::repository;
 
 /// The data directory of the README's cluster.
 const DATA_DIR: &str = "/tmp/demo";
-/// The directory of the package that the README runs and installs.
-const PACKAGE: &str = "node/sandkeeper";
 
 fn read(path: &str) -> String {
     fs::read_to_string(repository().join(path)).unwrap()
@@ -27,10 +25,7 @@ fn adapt(line: &str) -> String {
             format!("sandkeeper dev --demo --base-port {BASE_PORT}")
         }
         // This test is a part of that command, and has its binary in PATH.
-        ["cargo", "test", "--workspace"] | ["export", "PATH=\"$PWD/target/debug:$PATH\""] => "true".to_owned(),
-        // `.ci/install-check` tests a real install.
-        ["cargo", "install", "--locked", "--path", PACKAGE] => {
-            assert!(read(&format!("{PACKAGE}/Cargo.toml")).contains("name = \"sandkeeper\""));
+        ["cargo", "test", "--workspace"] | ["export", "PATH=\"$PWD/target/debug:$PATH\""] => {
             "true".to_owned()
         }
         // The reader runs this in another terminal, on the default ports.
