@@ -9,6 +9,8 @@ if [ -n "$PIP_INDEX_URL" ]; then
   echo "index-url = $PIP_INDEX_URL"
   case $PIP_INDEX_URL in http://*) echo "trusted-host = $(echo "$PIP_INDEX_URL" | cut -d/ -f3)" ;; esac
 fi >>/etc/pip.conf
+/usr/lib/sandkeeper/pip-records
+echo 'DPkg::Post-Invoke { "/usr/lib/sandkeeper/pip-records || true"; };' >/etc/apt/apt.conf.d/90pip-records
 if [ -n "$NPM_REGISTRY" ]; then
   mkdir -p /usr/local/etc
   echo "registry=$NPM_REGISTRY" | tee /etc/npmrc >/usr/local/etc/npmrc

@@ -37,18 +37,28 @@ pub const TEMPLATES: &[Builtin] = &[
     },
 ];
 
-const BASE_PACKAGES: &str = r#"ARG PACKAGES="build-essential ca-certificates curl git iproute2 jq less nodejs npm openssh-client procps \
-python-is-python3 python3 python3-dev python3-pip python3-venv sudo unzip wget xz-utils""#;
+/// `npm.Dockerfile` adds npm to the default packages.
+const BASE_PACKAGES: &str = r#"ARG DEFAULT_PACKAGES="build-essential ca-certificates curl git iproute2 jq less libnode-dev nodejs \
+openssh-client procps python-is-python3 python3 python3-dev python3-pip python3-venv sudo unzip wget xz-utils"
+ARG PACKAGES=$DEFAULT_PACKAGES"#;
 
 /// The start of every template. It installs `PACKAGES`, which `arguments` must declare, on `BASE_IMAGE`.
 fn debian(arguments: &str) -> String {
-    include_str!("debian.Dockerfile").replace("# @PACKAGES@", arguments)
+    let installer = provision::copy("/usr/lib/sandkeeper/apt-install", include_str!("apt-install.sh"));
+    include_str!("debian.Dockerfile").replace("# @PACKAGES@", &(installer + arguments))
 }
 
 /// The Dockerfile of `base`, with more instructions.
 fn for_e2b(instructions: &str) -> String {
-    let base = include_str!("base.Dockerfile");
-    [&debian(BASE_PACKAGES), base, instructions, &provision::instructions(provision::USER)].concat()
+    [
+        &debian(BASE_PACKAGES),
+        &provision::copy("/usr/lib/sandkeeper/pip-records", include_str!("pip-records.sh")),
+        include_str!("base.Dockerfile"),
+        include_str!("npm.Dockerfile"),
+        instructions,
+        &provision::instructions(provision::USER),
+    ]
+    .concat()
 }
 
 /// The recipe of a built-in template.

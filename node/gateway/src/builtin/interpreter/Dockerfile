@@ -1,23 +1,21 @@
 
-# This continues base.Dockerfile. The server's files are copied after it.
-RUN <<'END'
-set -e
-apt-get -q update
-DEBIAN_FRONTEND=noninteractive apt-get -qy install --no-install-recommends esbuild fonts-noto-cjk node-acorn nodejs python3-pip
-apt-get clean
-END
+# This continues npm.Dockerfile. The server's files are copied after it.
+RUN /usr/lib/sandkeeper/apt-install esbuild fonts-noto-cjk node-acorn nodejs python3-pip
 
 ARG PYTHON_PACKAGES="-r /usr/lib/sandkeeper/libraries.lock"
 RUN <<'END'
 set -ef
-python3 -m pip install --no-cache-dir --root-user-action=ignore -r /usr/lib/sandkeeper/requirements.txt $PYTHON_PACKAGES || {
+python3 -m pip install --no-cache-dir --no-compile --root-user-action=ignore \
+  -r /usr/lib/sandkeeper/requirements.txt $PYTHON_PACKAGES || {
   python3 -m pip index versions --retries 0 --timeout 10 ipykernel >/dev/null 2>&1 ||
     echo "cannot read the package index; give sandboxes egress (--network-nat), or pass --build-arg PIP_INDEX_URL=URL" >&2
   exit 1
 }
+site=$(python3 -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
+# Unlike pip, this runs in parallel and skips the libraries' own tests. Like pip, it ignores files that do not compile.
+python3 -W ignore -m compileall -qq -j 4 -x '/tests/(.*/)?test_' "$site" || true
 # The first chart would otherwise list the fonts.
 HOME=/root python3 -c 'import matplotlib.font_manager'
-site=$(python3 -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
 ln -sf /usr/lib/sandkeeper/interpreter/fonts.py "$site/sandkeeper_fonts.py"
 echo 'import sandkeeper_fonts' >"$site/sandkeeper_fonts.pth"
 END
