@@ -90,10 +90,14 @@ pub fn debian_root(work: &Path, packages: &str) -> PathBuf {
 /// A cached Debian 13 root with Docker, Compose, podman and Redis. The first call needs the host's network, so call this
 /// before `alone`.
 pub fn docker_root() -> PathBuf {
+    cached("nesting/root.sh")
+}
+
+/// Runs a script of this package that fills the image cache, and returns the path that it prints.
+pub fn cached(script: &str) -> PathBuf {
     let cache =
         std::env::var_os("SANDKEEPER_TEST_IMAGE_CACHE").unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
-    let ended =
-        Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/nesting/root.sh")).arg(cache).output().unwrap();
+    let ended = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join(script)).arg(cache).output().unwrap();
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
     String::from_utf8(ended.stdout).unwrap().trim_end().into()
 }

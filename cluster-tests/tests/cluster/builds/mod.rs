@@ -11,3 +11,4 @@ mod journeys;
 pub mod mirror;
 mod pulls;
 mod runnable;
+pub mod upstream;

@@ -15,6 +15,7 @@ use test_ports::Ports;
 use super::harness::{Gateways, Scripts};
 use crate::builds::harness::{BASE, DEBIAN, debian_archive, options, run, start};
 use crate::builds::mirror::Mirror;
+use crate::builds::upstream::DefaultBase;
 use crate::conformance::network::{ALLOWED, World};
 
 /// The scripts' SDKs have the token of a user who is confined to `default`, and their command line has an admin's.
@@ -126,6 +127,26 @@ fn base_is_installed_from_a_mirror() {
         cluster.cli(&format!("template create base --image {BASE} --env KEPT=yes -- exit 1")).await;
         run(with_credentials(&install).args(&flags));
         Scripts::new(&cluster, &gateways).pytest(&["test_base_template.py"]).await;
+    });
+}
+
+/// `docker` shares the layers of `base`, so one cluster builds both.
+#[test]
+#[ignore = "needs root, loop devices, crun, nft, iproute2, busybox, docker-registry, skopeo, jq and debootstrap"]
+fn base_and_docker_work_with_their_defaults() {
+    let base = DefaultBase::download();
+    alone(move || async move {
+        let upstream = base.serve().await;
+        let mut options = upstream.options();
+        options.agent_flags.push("--allow-nesting".to_owned());
+        let cluster = start(options).await;
+        for (template, script) in [
+            ("base", include_str!("../../../templates/tools.sh")),
+            ("docker", include_str!("../../../templates/compose.sh")),
+        ] {
+            upstream.install(&cluster, template, &[]);
+            run(&mut cluster.admin_command(&format!("run --deadline 10m --template {template} -- {script}")));
+        }
     });
 }
 

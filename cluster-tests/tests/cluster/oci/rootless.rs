@@ -21,7 +21,7 @@ use crate::conformance::network::{ALLOWED, World, page};
 
 const NOBODY: u32 = 65_534;
 /// This allows for `--install` on a busy machine.
-const START_LIMIT: Duration = Duration::from_mins(15);
+const START_LIMIT: Duration = Duration::from_mins(30);
 /// The host's address towards the world.
 const HOST: &str = "203.0.113.1";
 
@@ -37,7 +37,7 @@ const PREPARE: &str = r#"
 pub struct Dev {
     pub cluster: Cluster,
     registry: Registry,
-    pub world: World,
+    _world: World,
     /// Extra variables for `dev`.
     pub environment: Vec<(&'static str, PathBuf)>,
 }
@@ -50,7 +50,7 @@ impl Dev {
         let (world, mut sh) = (World::start(), Command::new("sh"));
         sh.args(["-ec", PREPARE]).arg(cluster.binary()).arg(subordinate_ids).current_dir(cluster.folder());
         assert!(sh.status().unwrap().success());
-        Self { cluster, registry: Registry::anonymous(), world, environment: Vec::new() }
+        Self { cluster, registry: Registry::anonymous(), _world: world, environment: Vec::new() }
     }
 
     fn as_user(&self, arguments: &[&str]) -> Command {

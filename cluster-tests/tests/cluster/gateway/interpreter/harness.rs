@@ -1,4 +1,5 @@
-//! Installs `code-interpreter-v1` from a mirror in the test's own network.
+//! Installs `code-interpreter-v1` on Debian 12, with pandas as its only optional library, from a mirror in the test's
+//! own network. `builds::upstream` installs it with its defaults.
 
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -33,8 +34,6 @@ const DOWNLOAD: &str = r#"
 /// A base image and wheels. They are kept in the target directory for later runs.
 pub struct Packages {
     directory: PathBuf,
-    /// False: of the optional libraries, the template gets only pandas.
-    pub all_libraries: bool,
 }
 
 impl Packages {
@@ -46,7 +45,7 @@ impl Packages {
         fs::create_dir_all(&directory).unwrap();
         let lock = File::create(directory.join("lock")).unwrap();
         lock.lock().unwrap();
-        let packages = Self { directory, all_libraries: false };
+        let packages = Self { directory };
         if !packages.base_image().exists() {
             let work = tempfile::tempdir_in(cache).unwrap();
             let work = work.path();
@@ -75,13 +74,12 @@ impl Packages {
             page(&format!("{ALLOWED}:80"), "/").await.map_err(|error| error.to_string())
         })
         .await;
-        let mut flags = vec![
+        vec![
             format!("--build-arg=APT_MIRROR=deb [trusted=yes] http://{ALLOWED}/empty ./"),
             format!("--build-arg=PIP_INDEX_URL=http://{ALLOWED}/simple"),
             "--build-arg=PACKAGES=python3".to_owned(),
-        ];
-        flags.extend((!self.all_libraries).then(|| "--build-arg=PYTHON_PACKAGES=pandas".to_owned()));
-        flags
+            "--build-arg=PYTHON_PACKAGES=pandas".to_owned(),
+        ]
     }
 
     /// Installs the template in a secured cluster whose agents have the runtime `oci` and [`World::agent_flags`].

@@ -14,7 +14,7 @@ use test_networks::alone;
 use self::harness::{Packages, TEMPLATE};
 use super::harness::{Gateways, Scripts};
 use crate::builds::harness::{BASE, run, start};
-use crate::builds::mirror::Mirror;
+use crate::builds::upstream::{DefaultBase, Upstream};
 use crate::conformance::network::World;
 use crate::mcp::session::Session;
 use crate::oci::rootless::Dev;
@@ -23,14 +23,13 @@ use crate::oci::saved;
 const GUIDE: &str = include_str!("../../../../../docs/guides/code-interpreter.md");
 
 #[test]
-#[ignore = "needs root, crun, debootstrap and Python with the pinned packages"]
+#[ignore = "needs root, crun, nft, iproute2, busybox, docker-registry, skopeo, jq, debootstrap and Python with the pinned packages"]
 fn cells_run_through_the_sdk_and_mcp() {
-    let mut packages = Packages::download();
-    packages.all_libraries = true;
+    let base = DefaultBase::download();
     alone(move || async move {
-        let world = World::start();
-        let cluster = start(Mirror::options(1, 1)).await;
-        packages.install(&cluster, &world).await;
+        let upstream = base.serve().await;
+        let cluster = start(upstream.options()).await;
+        upstream.install(&cluster, TEMPLATE, &[]);
         cluster.cli(&format!("template update {TEMPLATE} --warm-min 1")).await;
         a_model_runs_code(&cluster).await;
         let gateways = Gateways::start(&cluster, 1).await;
@@ -106,17 +105,17 @@ async fn a_model_runs_code(cluster: &Cluster) {
 }
 
 #[test]
-#[ignore = "needs root, crun, newuidmap, pasta, nft, iproute2, docker-registry, debootstrap and Python"]
+#[ignore = "needs root, crun, newuidmap, pasta, nft, iproute2, docker-registry, skopeo, jq, debootstrap and Python"]
 fn an_ordinary_user_gets_a_chart_from_dev() {
-    let packages = Packages::download();
+    let base = DefaultBase::download();
     alone(move || async move {
         let mut dev = Dev::prepare("nobody:200000:65536").await;
-        let (folder, mirror) = (dev.cluster.folder().to_owned(), packages.serve(&dev.world).await);
-        // The user may be unable to reach the target directory.
-        fs::copy(packages.base_image(), folder.join("debian.tar")).unwrap();
-        let egress = World::agent_flags();
-        let mut flags = vec!["--install", TEMPLATE, "--warm-min=1", "--base-image", "../debian.tar"];
-        flags.extend(egress.iter().chain(&mirror).map(String::as_str));
+        let folder = dev.cluster.folder().to_owned();
+        let upstream = base.serve().await;
+        let mirror = upstream.mirror();
+        let egress = Upstream::network_flags();
+        let mut flags = vec!["--install", TEMPLATE, "--warm-min=1", "--registry-mirror", &mirror];
+        flags.extend(egress.iter().map(String::as_str));
         let banner = dev.start(&flags).await;
         assert!(!banner.contains("template install"), "{banner}");
 

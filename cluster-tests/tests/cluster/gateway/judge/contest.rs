@@ -6,8 +6,9 @@ use std::fs;
 
 use test_networks::alone;
 
-use super::template::Compilers;
 use super::workspace::Workspace;
+use crate::builds::harness::start;
+use crate::builds::upstream::DefaultBase;
 
 const PROGRAMS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/gateway/judge/programs");
 const HELLO: [(&str, &str); 8] = [
@@ -25,11 +26,14 @@ const HELLO: [(&str, &str); 8] = [
 ];
 
 #[test]
-#[ignore = "needs root, crun, nft, iproute2, busybox, zstd and debootstrap"]
+#[ignore = "needs root, crun, nft, iproute2, busybox, docker-registry, skopeo, jq and debootstrap"]
 fn the_installed_template_judges_a_contest() {
-    let compilers = Compilers::download();
+    let base = DefaultBase::download();
     alone(async move || {
-        let work = Workspace { cluster: compilers.start().await, flags: "--stop-on-failure".to_owned() };
+        let upstream = base.serve().await;
+        let cluster = start(upstream.options()).await;
+        upstream.install(&cluster, "judge", &["--build-arg=EXTRA_PACKAGES=ruby"]);
+        let work = Workspace { cluster, flags: "--stop-on-failure".to_owned() };
         let privileges = "id -un; command -v sudo; find /usr -type f -perm /6000; sed 1d /proc/net/route";
         assert_eq!(work.cluster.cli(&format!("run --template judge -- {privileges}")).await, "judge\n");
         work.cluster.cli("template update judge --warm-min 1").await;
@@ -106,14 +110,14 @@ async fn habits_get_their_verdicts(work: &Workspace) {
     work.expect("word.sh --tests echo --checker parse.py", "wrong_answer").await;
 }
 
-/// Follows the guide, with the mirror's package in place of Ruby.
+/// Follows the guide.
 async fn a_language_can_be_added(work: &Workspace) {
     let guide = include_str!("../../../../../docs/guides/judge-languages.md");
     let example = guide.split("```").find_map(|block| block.strip_prefix("toml")).unwrap();
-    work.write("languages.toml", example.replace("\"ruby\"", "\"hello\""));
-    work.write("solution.rb", "");
+    work.write("languages.toml", example);
+    work.write("solution.rb", "puts 6 * 7");
     work.write("added/1.in", "");
-    work.write("added/1.ans", "hello from apt");
+    work.write("added/1.ans", "42");
     work.expect("solution.rb --tests added --languages-file languages.toml", "accepted").await;
 }
 

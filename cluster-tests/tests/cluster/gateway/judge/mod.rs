@@ -12,7 +12,6 @@ mod limits;
 mod packages;
 mod requests;
 mod scores;
-pub mod template;
 mod verdicts;
 mod workspace;
 

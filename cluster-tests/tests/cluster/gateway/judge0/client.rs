@@ -3,15 +3,18 @@
 use serde_json::json;
 use test_networks::alone;
 
+use crate::builds::harness::start;
+use crate::builds::upstream::DefaultBase;
 use crate::gateway::harness::{Gateways, Scripts};
-use crate::gateway::judge::template::Compilers;
 
 #[test]
-#[ignore = "needs root, loop devices, crun, nft, iproute2, busybox, zstd, debootstrap, and Python with the pinned packages"]
+#[ignore = "needs root, loop devices, crun, nft, iproute2, busybox, docker-registry, skopeo, jq, debootstrap, and Python with the pinned packages"]
 fn the_python_client_works_unmodified() {
-    let compilers = Compilers::download();
+    let base = DefaultBase::download();
     alone(|| async move {
-        let cluster = compilers.start().await;
+        let upstream = base.serve().await;
+        let cluster = start(upstream.options()).await;
+        upstream.install(&cluster, "judge", &[]);
         let gateways = Gateways::start(&cluster, 1).await;
         let headers = json!({ "X-Auth-Token": gateways.token }).to_string();
         let scripts = Scripts::new(&cluster, &gateways)
