@@ -88,6 +88,7 @@ fn the_proxy_opens_no_way_around_the_rules() {
     alone(async || {
         let mut rig = Rig::prepare(1).await;
         rig.cluster.agents[0].flags.push(format!("--network-proxy=http://me:hunter2@{UPSTREAM_PROXY}"));
+        rig.cluster.agents[0].flags.push("--network-proxy-all".to_owned());
         let rig = rig.launch(&["curl"]).await;
         let disguised = format!("--resolve intranet.test:443:{NAME_SERVER} https://intranet.test");
 
@@ -107,6 +108,7 @@ fn the_proxy_opens_no_way_around_the_rules() {
         create(&rig, "open", "").await;
         let renamed = format!("--header 'Host: private.test' http://{OTHER}");
         curl(&rig, "open", &[(PRIVATE, REFUSED), (&renamed, FORBIDDEN)]).await;
+        curl(&rig, "open", &[("http://host.test", "the agent's host")]).await;
         // Other ports are routed, since proxies refuse them.
         expect(&rig, "open", "timeout 20 nc", &[("api.test 5432", SERVER)]).await;
         assert!(rig.world.records("upstream").is_empty());

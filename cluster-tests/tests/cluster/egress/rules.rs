@@ -145,6 +145,10 @@ fn an_upstream_proxy_carries_what_the_rules_allow() {
         // A network that the agent opens is reached directly.
         curl(&rig, "box", &[("https://private.test", "hello from 10.99.0.2")]).await;
 
+        // So is everything, for a sandbox without rules.
+        create(&rig, "open", "").await;
+        curl(&rig, "open", &[("https://api.test", REACHED)]).await;
+
         let carried = rig.world.records("upstream");
         let targets: Vec<_> = carried.iter().map(|request| request.path.as_str()).collect();
         assert_eq!(targets, ["intranet.test:443", "http://intranet.test/page", "api.test:443"]);

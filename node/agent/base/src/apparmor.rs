@@ -32,8 +32,13 @@ pub fn use_container_profile() -> bool {
 
 /// Whether the host's profiles would confine the programs in a container.
 pub fn lacks_container_profile() -> bool {
+    is_in_use() && !has_container_profile()
+}
+
+/// Whether the profile of containers is loaded.
+pub fn has_container_profile() -> bool {
     // Only root may list the profiles.
-    is_in_use() && !thread::spawn(use_container_profile).join().unwrap_or_default()
+    thread::spawn(use_container_profile).join().unwrap_or_default()
 }
 
 /// Loads the profile of containers until the next boot. Needs root.

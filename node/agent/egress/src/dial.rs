@@ -1,7 +1,7 @@
 //! Decides where a connection goes, and opens it. No name is looked up before the policy has allowed that.
 
 use std::io;
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -345,14 +345,20 @@ impl Dialer {
             return Ok(Dialed { stream: Box::new(stream), proxy: None });
         };
         let address = proxy.address.clone();
-        let connecting =
-            host.spawn(async move { timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await });
+        let target = to.address;
+        let connecting = host.spawn(async move {
+            // The packet filter cannot see where the upstream proxy connects.
+            if target.is_some_and(is_own) {
+                return Ok(Err(io::Error::other("it must not lead to the agent's host")));
+            }
+            timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await
+        });
         let stream =
             connecting.await??.map_err(|error| io::Error::other(format!("upstream proxy: {error}")))?;
         // Register it with this runtime, so that its traffic does not wake the host's.
         let stream = tuned(TcpStream::from_std(stream.into_std()?)?)?;
         // Proxies usually refuse tunnels to port 80.
-        if content == Content::Http && *is_by_name {
+        if content == Content::Http && (*is_by_name || to.name.is_none()) {
             return Ok(Dialed { stream: Box::new(stream), proxy: Some(proxy.clone()) });
         }
         let server = Destination { name: to.name.clone().filter(|_| *is_by_name), ..to.clone() }.host();
@@ -403,6 +409,12 @@ pub(crate) fn lookup_failure(error: &NetError) -> Stopped {
     } else {
         format!("cannot look up the name: {error}")
     })
+}
+
+/// Whether the calling thread's network has this address. Nothing is sent.
+fn is_own(address: Ipv4Addr) -> bool {
+    // With `ip_nonlocal_bind`, only the second call fails for a foreign address.
+    UdpSocket::bind((address, 0)).and_then(|socket| socket.connect((address, 1))).is_ok()
 }
 
 fn is_in(networks: &[Ipv4Net], address: Ipv4Addr) -> bool {

@@ -12,6 +12,10 @@ use sandkeeper_proto::v1;
 use crate::name::Name;
 use crate::rule::{Rule, WEB_PORTS};
 
+/// Top-level domains that have no servers on the internet.
+const PRIVATE_DOMAINS: [&str; 8] =
+    ["arpa", "corp", "home", "internal", "lan", "local", "localdomain", "localhost"];
+
 /// The rules of a sandbox and of its namespace. A connection must pass both.
 #[derive(Debug, Default)]
 pub struct Policy {
@@ -102,7 +106,28 @@ impl Policy {
 
     /// `Err`: why a connection is refused.
     pub(crate) fn check(&self, to: &Destination) -> Result<(), String> {
-        self.layers.iter().try_for_each(|layer| layer.check(to))
+        self.layers.iter().try_for_each(|layer| layer.check(to))?;
+        to.name.as_ref().filter(|_| to.address.is_none()).map_or(Ok(()), |name| self.check_unresolved(name))
+    }
+
+    /// Only the upstream proxy knows this name's address, which may be a forbidden one. An allow rule accepts that risk.
+    fn check_unresolved(&self, name: &Name) -> Result<(), String> {
+        if self.layers.iter().any(|layer| layer.allow.is_some()) {
+            return Ok(());
+        }
+        let domain = name.as_str().rsplit_once('.').map(|(_, domain)| domain);
+        if domain.is_none_or(|domain| PRIVATE_DOMAINS.contains(&domain)) {
+            return Err("the name belongs to a private network, and no rule allows it".to_owned());
+        }
+        for layer in &self.layers {
+            if let Some(rule) = layer.deny.iter().find(|rule| matches!(rule, Rule::Network(IpNet::V4(_)))) {
+                return Err(format!(
+                    "only the upstream proxy knows its address, which may be {}",
+                    layer.denial(rule)
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Like [`Self::check`], for a connection to an address that the sandbox chose. Its name can only count against it.
@@ -180,15 +205,6 @@ impl Layer {
         if self.allow.as_ref().is_some_and(|allow| !allow.iter().any(|rule| matches(rule, false))) {
             return Err(format!("not allowed by {}", self.owner));
         }
-        // The upstream proxy could resolve the name to a denied address. Only an allow rule for the name accepts that.
-        let is_unchecked = to.name.is_some() && to.address.is_none() && self.allow.is_none();
-        let denied = self.deny.iter().find(|rule| matches!(rule, Rule::Network(_)));
-        if let Some(rule) = denied.filter(|_| is_unchecked) {
-            return Err(format!(
-                "only the upstream proxy knows its address, which may be {}",
-                self.denial(rule)
-            ));
-        }
         Ok(())
     }
 
@@ -242,6 +258,14 @@ mod tests {
 
     fn to(name: &str, port: u16) -> Destination {
         Destination { name: name.parse().ok(), address: Some(Ipv4Addr::new(192, 0, 2, 1)), port }
+    }
+
+    #[test]
+    fn an_unresolved_name_of_a_private_network_is_refused() {
+        for (name, is_allowed) in [("pypi.org", true), ("printer", false), ("wiki.example.internal", false)] {
+            let to = Destination { name: name.parse().ok(), address: None, port: 80 };
+            assert_eq!(Policy::default().check(&to).is_ok(), is_allowed, "{name}");
+        }
     }
 
     #[test]

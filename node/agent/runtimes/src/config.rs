@@ -210,8 +210,10 @@ pub struct NetworkConfig {
     pub dns: Vec<Ipv4Addr>,
     /// With `nat`: the private networks that they may reach. Others are blocked, as is this host.
     pub allow: Vec<Ipv4Net>,
-    /// With `nat`: an HTTP proxy for their web traffic, and for all TCP under egress rules with names or headers.
+    /// With `nat`: an HTTP proxy for the web traffic of builds, and for all TCP under egress rules with names or headers.
     pub proxy: Option<sandkeeper_egress::UpstreamProxy>,
+    /// With `proxy`: whether the web traffic of all other sandboxes uses it too.
+    pub proxy_all: bool,
     /// The host address of published ports. `None`: all addresses.
     pub publish_address: Option<std::net::IpAddr>,
     /// With `nat`: whether the agent adds rules for their packets to a firewall that would drop them.
@@ -228,6 +230,7 @@ impl Default for NetworkConfig {
             dns: Vec::new(),
             allow: Vec::new(),
             proxy: None,
+            proxy_all: false,
             publish_address: None,
             open_firewall: false,
             authorities: None,

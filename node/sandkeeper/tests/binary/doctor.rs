@@ -217,17 +217,27 @@ fn a_real_container_tests_the_network_and_leaves_nothing() {
         mount -t tmpfs none /dev/net; mknod -m 666 /dev/net/tun c 10 200
         touch index.html; ip netns exec far busybox httpd -f >/dev/null 2>&1 &
         trap \"kill $!\" EXIT; until busybox wget -qO- 198.51.100.2; do sleep .1; done
+        ip link add virbr0 type bridge; echo 0 >/proc/sys/net/ipv4/ip_forward
         mkdir -m 1777 scratch; TMPDIR=/run/scratch";
     let check = "$DOCTOR host --url http://198.51.100.2/
         rmdir scratch; test \"$(ls netns)\" = far; ! nft list tables | grep -q sandkeeper";
     for user in ["", "$NOBODY"] {
         isolated(&format!("{host}\n{user} {check}")).has("ok container", "").has("ok download", "").exits(0);
     }
-    let docker = format!("{host}\niptables -A FORWARD -j REJECT");
-    let blocked = isolated(&format!("{docker}\n{check}"));
-    blocked.has("ok container", "").has("error download", "firewall").exits(1);
-    let remedy = blocked.find("warning firewall", "").unwrap().rsplit('`').nth(1).unwrap();
-    isolated(&format!("{docker}\n{remedy}\n{check}")).has("ok download", "").exits(0);
+    let nft = "nft 'add table ip t; add chain ip t c { type filter hook forward priority 0; policy drop; }
+        add chain ip t end; add rule ip t end log prefix \"accept\" reject
+        add rule ip t c tcp dport 81 reject with icmp type net-unreachable; add rule ip t c jump end'";
+    let iptables = "iptables -A FORWARD -p tcp --dport 81 -j REJECT --reject-with net-unreach; iptables -A FORWARD -j REJECT";
+    for firewall in [iptables, nft] {
+        let blocked = isolated(&format!("{host}\n{firewall}\n{check}"));
+        blocked.has("ok container", "").has("error download", "firewall").exits(1);
+        let remedy = blocked.find("warning firewall", "").unwrap().rsplit('`').nth(1).unwrap();
+        let opened = format!("{host}\n{firewall}\n{remedy}");
+        isolated(&format!("{opened}\n{check}")).has("ok download", "").exits(0);
+        // The operator's own rule still applies.
+        isolated(&format!("{opened}\n$DOCTOR host --url http://198.51.100.2:81/"))
+            .has("error download", "unreachable");
+    }
 }
 
 #[test]

@@ -186,10 +186,10 @@ async fn reject(client: &mut Peer, rejection: &Rejection, request: Option<&Reque
     client.writer.flush().await.map_err(Broken::Write)
 }
 
-/// Squid's error pages may quote the request with its password (CVE-2025-62168).
-fn is_squid_error(head: &[u8]) -> bool {
+/// A proxy's error page may quote the request with its password, as Squid's do (CVE-2025-62168).
+fn is_proxy_error(head: &[u8]) -> bool {
     const FIELD: &[u8] = b"\nX-Squid-Error:";
-    head.windows(FIELD.len()).any(|text| text.eq_ignore_ascii_case(FIELD))
+    status(head) == Some(407) || head.windows(FIELD.len()).any(|text| text.eq_ignore_ascii_case(FIELD))
 }
 
 /// One request and its responses.
@@ -300,7 +300,7 @@ impl<'a> Exchange<'a> {
                 let stopped = Stopped::Failed(format!("the server's response is not valid: {reason}"));
                 return Ok(Next::Reject(self.forwarder.stopped(self.name, &stopped)));
             }
-            if self.has_login && is_squid_error(&head) {
+            if self.has_login && is_proxy_error(&head) {
                 let stopped = Stopped::Failed(format!(
                     "the upstream proxy responded with {}",
                     status.unwrap_or_default()

@@ -17,6 +17,7 @@ use sandkeeper_async::blocking;
 use sandkeeper_egress::Policy;
 use sandkeeper_proto::v1;
 
+use super::port_filter::Filter;
 use super::proxy::Proxies;
 use super::refusals::Refusals;
 use super::{NetworkFault, Networks, Record};
@@ -80,7 +81,7 @@ impl Networks {
     /// The plan that a sandbox starts with. Behind an upstream proxy, even one without rules has a plan.
     pub(super) fn first_plan(&self, spec: &SandboxSpec) -> Option<EgressPlan> {
         let open = || spec.egress_plan.clone().unwrap_or_default();
-        spec.first_egress_plan().or_else(|| self.hub.has_upstream_proxy().then(open))
+        spec.first_egress_plan().or_else(|| self.hub.proxies_web(spec.build).then(open))
     }
 
     /// Makes a sandbox with an image trust the authorities of this agent's network. A process has those of the host.
@@ -170,30 +171,29 @@ impl Networks {
         let address = self.addresses().of(id).filter(|_| self.can_filter || self.hub.nat.is_some());
         let Some(address) = address else { return Ok(()) };
         let path = self.dir.join(id).join("network.json");
-        let is_open = plan.policy.is_open() && !self.hub.has_upstream_proxy();
-        let is_filtered = blocking(move || -> Result<_, FileFault> {
-            let record = read_record::<Record>(&path).map_err(FileFault::of("read", &path))?;
-            match record {
-                Some(record) if !record.filtered && is_open => return Ok(false),
-                Some(record) => {
-                    write_record(&path, &Record { filtered: true, ..record }, Durability::UntilReboot)?
-                }
-                None => {}
+        let read = path.clone();
+        let record =
+            blocking(move || read_record::<Record>(&read)).await.map_err(FileFault::of("read", &path))?;
+        let proxies_web = self.hub.proxies_web(record.as_ref().is_some_and(|record| record.build));
+        if let Some(record) = record.filter(|record| !record.filtered) {
+            if plan.policy.is_open() && !proxies_web {
+                return Ok(());
             }
-            Ok(true)
-        });
-        if !is_filtered.await? {
-            return Ok(());
+            blocking(move || {
+                write_record(&path, &Record { filtered: true, ..record }, Durability::UntilReboot)
+            })
+            .await?;
         }
-        self.prepare_egress(id, address, plan).await?;
+        self.prepare_egress(id, address, plan, proxies_web).await?;
         // Running nft takes longer than the rest of a claim.
         let installed = self.proxied.filters.lock().remove(&address);
         let is_current = installed.is_some_and(|old| {
             old.needs_proxy() == plan.policy.needs_proxy() && old.networks().eq(plan.policy.networks())
         });
         if !is_current {
-            let (hub, policy) = (self.hub.clone(), Arc::clone(&plan.policy));
-            let filter = move || netns::enter(&hub.path).and_then(|()| hub.filter(address, &policy));
+            let hub = self.hub.clone();
+            let wanted = Filter { policy: Arc::clone(&plan.policy), proxies_web };
+            let filter = move || netns::enter(&hub.path).and_then(|()| hub.filter(address, &wanted));
             self.change_networks("cannot change the sandbox's egress rules", filter).await?;
         }
         self.proxied.filters.lock().insert(address, Arc::clone(&plan.policy));
@@ -206,10 +206,11 @@ impl Networks {
         id: &str,
         address: Ipv4Addr,
         plan: &EgressPlan,
+        proxies_web: bool,
     ) -> Result<(), NetworkFault> {
         let (path, stored) = (self.dir.join(id).join(PLAN_FILE), Arc::clone(&plan.stored));
         blocking(move || files::replace(&path, &stored, Durability::UntilReboot)).await?;
-        let set = Box::pin(self.proxied.proxies.lock().await.set(id, address, plan)).await;
+        let set = Box::pin(self.proxied.proxies.lock().await.set(id, address, plan, proxies_web)).await;
         set.map_err(NetworkFault::of("cannot start the egress proxy"))
     }
 }

@@ -45,8 +45,9 @@ struct Rule(Vec<String>);
 struct Chain {
     /// With its family and table.
     name: String,
-    /// A rule drops everything, so ours must come first. Otherwise they come last, and the operator's own rules still apply.
-    drops_by_rule: bool,
+    /// The index of the rule that drops all remaining packets. Ours go before it, or else last, so that the operator's
+    /// specific rules still apply.
+    final_drop: Option<usize>,
 }
 
 /// The program that manages a table.
@@ -96,15 +97,21 @@ impl Firewall {
             rules.iter().any(|rule| is_ours(rule, "iifname", "saddr"))
                 && rules.iter().any(|rule| is_ours(rule, "oifname", "daddr") || is_response(rule))
         };
-        self.blocking("forward", allows, |manager, Chain { name, drops_by_rule }| match manager {
+        self.blocking("forward", allows, |manager, Chain { name, final_drop }| match manager {
             Manager::Firewalld => firewalld("--zone=trusted --add-interface=sk+"),
             Manager::Ufw => "ufw route allow in on sk+".to_owned(),
             Manager::Iptables(program) => {
-                let add = format!("{program} {} FORWARD", if *drops_by_rule { "-I" } else { "-A" });
+                let add = match final_drop {
+                    Some(index) => format!("{program} -I FORWARD {}", index + 1),
+                    None => format!("{program} -A FORWARD"),
+                };
                 format!("{add} -i sk+ -j ACCEPT && {add} -o sk+ -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
             }
             Manager::Nft => {
-                let add = format!("{} rule {name}", if *drops_by_rule { "insert" } else { "add" });
+                let add = match final_drop {
+                    Some(index) => format!("insert rule {name} index {index}"),
+                    None => format!("add rule {name}"),
+                };
                 format!("nft '{add} iifname \"sk*\" accept; {add} oifname \"sk*\" ct state established,related accept'")
             }
         })
@@ -147,8 +154,7 @@ impl Firewall {
         for table in &self.0 {
             for (name, rules) in &table.chains {
                 let Some(head) = rules.iter().find(|rule| rule.is("hook", hook)) else { continue };
-                let last_verdict = rules.iter().find_map(Rule::verdict_for_all);
-                let drops = match last_verdict {
+                let drops = match rules.iter().find_map(Rule::verdict_for_all) {
                     Some(verdict) => verdict != "accept",
                     None => head.is("policy", "drop"),
                 };
@@ -156,11 +162,10 @@ impl Firewall {
                 // firewalld's default zone is `trusted`.
                 let trusts_all = accepting.iter().any(|rule| rule.0.len() == 2 && rule.target().is_some());
                 if drops && !trusts_all && !allows(&accepting) {
+                    let mut own = rules.iter().skip_while(|rule| !rule.is("hook", hook)).skip(1);
+                    let final_drop = own.position(|rule| table.drops_all(rule));
                     let (by, manager) = table.manager();
-                    let chain = Chain {
-                        name: format!("{} {name}", table.name),
-                        drops_by_rule: last_verdict.is_some(),
-                    };
+                    let chain = Chain { name: format!("{} {name}", table.name), final_drop };
                     found.push(Blockage { by, command: command(manager, &chain) });
                 }
             }
@@ -192,6 +197,17 @@ impl Table {
         found
     }
 
+    /// Whether no packet gets past a rule without a verdict. The kernel rejects cycles of chains.
+    fn drops_all(&self, rule: &Rule) -> bool {
+        match rule.0.as_slice() {
+            [action, ..] if action == "goto" => true,
+            [action, chain, ..] if action == "jump" => {
+                self.chains.get(chain).into_iter().flatten().any(|rule| self.drops_all(rule))
+            }
+            _ => rule.verdict_for_all().is_some_and(|verdict| verdict != "accept"),
+        }
+    }
+
     fn manager(&self) -> (String, Manager) {
         let program = match self.name.as_str() {
             "inet firewalld" => return ("firewalld".to_owned(), Manager::Firewalld),
@@ -212,7 +228,11 @@ impl Table {
 
 impl Rule {
     fn new(line: &str) -> Self {
-        let words = line.split([' ', '\t', ',', ';', '"', '{', '}']);
+        // A log's prefix is free text.
+        let prefixed = line.split_once("log prefix \"");
+        let bare =
+            prefixed.and_then(|(before, rest)| Some(format!("{before}log {}", rest.split_once('"')?.1)));
+        let words = bare.as_deref().unwrap_or(line).split([' ', '\t', ',', ';', '"', '{', '}']);
         Self(words.filter(|word| !["", "counter"].contains(word)).map(str::to_owned).collect())
     }
 
@@ -234,7 +254,11 @@ impl Rule {
 
     /// The verdict of a rule without conditions.
     fn verdict_for_all(&self) -> Option<&str> {
-        self.0.first().map(String::as_str).filter(|word| ["accept", "drop", "reject"].contains(word))
+        let verdict = match self.0.as_slice() {
+            [first, .., last] if first == "log" => last,
+            words => words.first()?,
+        };
+        Some(verdict.as_str()).filter(|word| ["accept", "drop", "reject"].contains(word))
     }
 }
 

@@ -40,7 +40,8 @@ impl HostForwarding {
     pub(super) fn enable(&self) -> io::Result<()> {
         let _lock = lock()?;
         let is_on = is_set(Path::new(SETTING));
-        let kept = if is_on { self.kept()? } else { Some(forwarding_interfaces()?) };
+        let kept =
+            if is_on { self.kept()? } else { Some([forwarding_interfaces()?, engine_marks()?].concat()) };
         let Some(kept) = kept else { return Ok(()) };
         let marker = [std::slice::from_ref(&self.boot_id), &kept].concat().join("\n");
         files::replace(&self.marker, marker.as_bytes(), Durability::UntilReboot).map_err(io::Error::other)?;
@@ -59,7 +60,7 @@ impl HostForwarding {
     pub(super) fn disable(&self) -> io::Result<()> {
         let _lock = lock()?;
         if let Some(kept) = self.kept()?
-            && !is_needed()?
+            && !is_needed(&kept)?
         {
             // This resets the setting of every interface.
             fs::write(SETTING, "0")?;
@@ -144,6 +145,14 @@ fn lock() -> io::Result<File> {
     Ok(directory)
 }
 
-fn is_needed() -> io::Result<bool> {
-    Ok(links::names()?.iter().any(|name| plan::is_uplink(name) || OTHER_BRIDGES.contains(&name.as_str())))
+/// An entry for each of [`OTHER_BRIDGES`] that exists. They are stored with the kept interfaces, and match none.
+fn engine_marks() -> io::Result<Vec<String>> {
+    let bridges = links::names()?.into_iter().filter(|name| OTHER_BRIDGES.contains(&name.as_str()));
+    Ok(bridges.map(|name| format!("had:{name}")).collect())
+}
+
+/// A bridge that existed while forwarding was off does not need it.
+fn is_needed(kept: &[String]) -> io::Result<bool> {
+    let has_new_engine = engine_marks()?.iter().any(|mark| !kept.contains(mark));
+    Ok(has_new_engine || links::names()?.iter().any(|name| plan::is_uplink(name)))
 }

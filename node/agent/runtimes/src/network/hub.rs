@@ -9,11 +9,11 @@ use std::path::PathBuf;
 use ipnet::Ipv4Net;
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
-use sandkeeper_egress::Policy;
 
 use super::dns_relay::DnsRelay;
 use super::host_forwarding::HostForwarding;
 use super::nat::Nat;
+use super::port_filter::Filter;
 use super::{links, pasta, plan, port_filter};
 
 /// The desired configuration of the hub.
@@ -51,9 +51,9 @@ impl Hub {
         }
     }
 
-    /// Whether the web traffic of all sandboxes goes through a company's proxy.
-    pub(super) fn has_upstream_proxy(&self) -> bool {
-        self.nat.as_ref().is_some_and(|nat| nat.proxy.is_some())
+    /// Whether the web traffic of a sandbox goes through a company's proxy, whatever its rules are.
+    pub(super) fn proxies_web(&self, is_build: bool) -> bool {
+        self.nat.as_ref().is_some_and(|nat| nat.proxy.is_some() && (nat.proxy_all || is_build))
     }
 
     fn configure(&self) -> io::Result<()> {
@@ -105,16 +105,16 @@ impl Hub {
     }
 
     /// From inside the agent's network: installs or replaces the filter of the sandbox at `address`.
-    pub(super) fn filter(&self, address: Ipv4Addr, policy: &Policy) -> io::Result<()> {
-        port_filter::install(address, plan::gateway(self.subnet), self.nat.as_ref(), policy)
+    pub(super) fn filter(&self, address: Ipv4Addr, filter: &Filter) -> io::Result<()> {
+        port_filter::install(address, plan::gateway(self.subnet), self.nat.as_ref(), filter)
     }
 
-    /// Links the namespace `own` to the bridge, with a filter if there is a `policy`. `alias` names the link for operators.
+    /// Links the namespace `own` to the bridge, with a filter if there is one. `alias` names the link for operators.
     pub(super) fn plug_in(
         &self,
         own: &File,
         address: Ipv4Addr,
-        policy: Option<&Policy>,
+        filter: Option<&Filter>,
         alias: &str,
     ) -> io::Result<()> {
         let bridge = File::open(&self.path)?;
@@ -134,8 +134,8 @@ impl Hub {
         }
         netns::enter_open(&bridge)?;
         // The link is down until it is plugged in.
-        if let Some(policy) = policy {
-            self.filter(address, policy)?;
+        if let Some(filter) = filter {
+            self.filter(address, filter)?;
         }
         links::plug_in(&outside, alias)
     }

@@ -122,6 +122,9 @@ struct Record {
     /// Whether its port of the bridge has a filter.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     filtered: bool,
+    /// Whether it runs a build.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    build: bool,
 }
 
 /// The networks of one agent's sandboxes.
@@ -387,7 +390,14 @@ impl Networks {
         let filtered = self.planned(spec).is_filtered;
         let spare = if connected { self.allocate(id, !filtered)? } else { None };
         let address = self.addresses().of(id);
-        let record = Record { version: VERSION, boot_id: self.boot_id.clone(), address, published, filtered };
+        let record = Record {
+            version: VERSION,
+            boot_id: self.boot_id.clone(),
+            address,
+            published,
+            filtered,
+            build: spec.build,
+        };
         let dir = self.dir.join(id);
         let files = Files::new(&dir, &self.program);
         let forwarding = address.filter(|_| published).map(|address| Forwarding {
@@ -467,17 +477,18 @@ impl Networks {
         self.make_hub().await?;
         let address = self.addresses().of(id);
         let address = address.ok_or_else(|| NetworkFault::of(FAILURE)(io::ErrorKind::NotFound.into()))?;
+        let proxies_web = self.hub.proxies_web(spec.build);
         if let Some(plan) = &plan {
-            self.prepare_egress(id, address, plan).await?;
+            self.prepare_egress(id, address, plan, proxies_web).await?;
         }
         let policy = self.planned(spec).is_filtered.then(|| plan.unwrap_or_default().policy);
         let (own, hub, alias) = (netns::path(&self.names.of_sandbox(id)), self.hub.clone(), id.clone());
-        let installed = policy.clone();
+        let filter = policy.clone().map(|policy| port_filter::Filter { policy, proxies_web });
         self.change_networks(FAILURE, move || {
-            hub.plug_in(&File::open(own)?, address, policy.as_deref(), &alias)
+            hub.plug_in(&File::open(own)?, address, filter.as_ref(), &alias)
         })
         .await?;
-        self.proxied.filters.lock().extend(installed.map(|policy| (address, policy)));
+        self.proxied.filters.lock().extend(policy.map(|policy| (address, policy)));
         Ok(())
     }
 

@@ -21,6 +21,8 @@ pub(super) struct Nat {
     pub allow: Vec<Ipv4Net>,
     /// The HTTP proxy that the agent's own proxy connects through.
     pub proxy: Option<UpstreamProxy>,
+    /// Whether it carries the web traffic of every sandbox, and not only that of builds.
+    pub proxy_all: bool,
     /// Whether other firewalls of the host are opened for them.
     pub opens_firewall: bool,
 }

@@ -8,7 +8,7 @@
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use ipnet::Ipv4Net;
 use nix::sched::{CloneFlags, unshare};
@@ -48,20 +48,27 @@ fn is_supported(rule: &str) -> bool {
     nft(&format!("table ip probe {{ chain probe {{ {rule}; }}; }}\ndelete table ip probe\n")).is_ok()
 }
 
+/// What decides about a sandbox's packets.
+pub(super) struct Filter {
+    pub(super) policy: Arc<Policy>,
+    /// Whether its web traffic is for the upstream proxy, even if the policy needs no proxy.
+    pub(super) proxies_web: bool,
+}
+
 /// Lets the sandbox at `address` send only from its own addresses, and only what `policy` allows. Without `nat`,
 /// the agent has no proxy.
 pub(super) fn install(
     address: Ipv4Addr,
     gateway: Ipv4Addr,
     nat: Option<&Nat>,
-    policy: &Policy,
+    Filter { policy, proxies_web }: &Filter,
 ) -> io::Result<()> {
     let link = plan::link_name(address);
     let mut script = removal(address) + &source_check(&link, address);
     if !policy.is_open() {
         script += &rules(&link, address, policy);
     }
-    if let Some(nat) = nat.filter(|nat| policy.needs_proxy() || nat.proxy.is_some()) {
+    if let Some(nat) = nat.filter(|_| policy.needs_proxy() || *proxies_web) {
         script += &redirection(address, gateway, nat, policy);
     }
     nft(&script)

@@ -25,7 +25,7 @@ pub fn check_egress(config: &NetworkConfig) -> io::Result<()> {
 
 /// Checks the host, and writes the sandboxes' resolv.conf. May move the calling thread into another network.
 pub(super) fn nat(resolv_conf: &Path, uplink: &str, config: NetworkConfig) -> io::Result<Nat> {
-    let NetworkConfig { subnet, mut dns, allow, proxy, open_firewall, .. } = config;
+    let NetworkConfig { subnet, mut dns, allow, proxy, proxy_all, open_firewall, .. } = config;
     if is_rootless() {
         pasta::check()?;
         // The host's packet filter is closed to this agent.
@@ -39,7 +39,7 @@ pub(super) fn nat(resolv_conf: &Path, uplink: &str, config: NetworkConfig) -> io
     }
     let lines: Vec<_> = dns.iter().map(|server| format!("nameserver {server}\n")).collect();
     files::write_for_all(resolv_conf, lines.concat()).map_err(io::Error::other)?;
-    Ok(Nat { dns, allow, proxy, opens_firewall: open_firewall && !is_rootless() })
+    Ok(Nat { dns, allow, proxy, proxy_all, opens_firewall: open_firewall && !is_rootless() })
 }
 
 fn check_subnet(subnet: Ipv4Net, is_own: impl Fn(&str) -> bool) -> io::Result<()> {

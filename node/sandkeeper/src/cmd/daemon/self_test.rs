@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context as _, anyhow};
+use clap::Args;
 use sandkeeper_agent::internal::self_test;
 pub use sandkeeper_agent::internal::self_test::Failure;
 use sandkeeper_agent::{AgentConfig, OciConfig, RuntimeConfig, rootless};
@@ -18,6 +19,7 @@ use tokio::runtime::Runtime;
 
 use super::{agent, settings};
 use crate::error::CliError;
+use crate::parse::{self, Confidential};
 use crate::{human, output};
 
 /// The only argument of the child process.
@@ -34,8 +36,28 @@ pub struct ContainerTest {
     pub settings: Option<PathBuf>,
     /// Whether to set up egress too.
     pub has_egress: bool,
-    /// What the container downloads. `None`: it contacts only this host.
+    pub download: Download,
+}
+
+/// What the container downloads. By default it contacts only this host.
+#[derive(Args, Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Download {
+    /// Also download this URL in the test container, which tests DNS, the firewall, the proxy and TLS
+    #[arg(long, value_parser = Confidential(web_url))]
     pub url: Option<String>,
+    /// With --url: HTTP proxy, as for `dev` [default: that of the installed agent]
+    #[arg(long, env = "SANDKEEPER_PROXY", value_name = "URL", value_parser = Confidential(parse::proxy), hide_env_values = true)]
+    proxy: Option<String>,
+    /// With --url: PEM file with private certificate authorities, as for `dev` [default: those of the installed agent]
+    #[arg(long, value_name = "FILE", value_parser = parse::path(), requires = "url")]
+    trust_ca: Option<PathBuf>,
+}
+
+fn web_url(text: &str) -> Result<String, String> {
+    if text.starts_with("http://") || text.starts_with("https://") {
+        return Ok(text.to_owned());
+    }
+    Err("expected a URL that starts with http:// or https://".to_owned())
 }
 
 #[derive(Deserialize, Serialize)]
@@ -108,9 +130,16 @@ fn run_container(test: ContainerTest) -> Result<Result<(), Failure>, CliError> {
     config.data_dir = fs::canonicalize(scratch.path())?;
     config.runtime = RuntimeConfig::Oci(oci.clone());
     config.network.nat = test.has_egress;
+    let Download { url, proxy, trust_ca } = test.download;
+    if let Some(proxy) = proxy {
+        config.network.proxy = Some(proxy.parse().map_err(CliError::Usage)?);
+    }
+    if let Some(file) = trust_ca {
+        config.network.authorities = Some(agent::authorities::read(&file).context("--trust-ca")?);
+    }
     rootless::enter(&config.data_dir, false)?;
     let runtime = Runtime::new()?;
-    let tested = runtime.block_on(self_test::run(config, oci, test.url, LIMIT));
+    let tested = runtime.block_on(self_test::run(config, oci, url.filter(|_| test.has_egress), LIMIT));
     runtime.shutdown_background();
     // Without root, this is a mount point, which would keep the directory.
     let _ = rustix::mount::unmount(scratch.path().join("netns"), rustix::mount::UnmountFlags::DETACH);

@@ -7,25 +7,17 @@ use sandkeeper_agent::internal::apparmor;
 use super::finding::{Finding, Status};
 use super::probe::Prober;
 use super::services::Installation;
-use crate::cmd::daemon::self_test::{self, ContainerTest, Failure};
+use crate::cmd::daemon::self_test::{self, ContainerTest, Download, Failure};
 
 const CONTAINER: &str = "container";
 /// The check of `--url`. The user has asked for it, so its failure is always an error.
 pub const DOWNLOAD: &str = "download";
 
-/// The value of `--url`.
-pub fn url(text: &str) -> Result<String, String> {
-    if text.starts_with("http://") || text.starts_with("https://") {
-        return Ok(text.to_owned());
-    }
-    Err("expected a URL that starts with http:// or https://".to_owned())
-}
-
 /// `earlier`: the findings about what the container needs.
 pub async fn check(
     installation: &Installation,
     earlier: &[Finding],
-    url: Option<String>,
+    wanted: Download,
     prober: Prober,
 ) -> Vec<Finding> {
     let is_ok = |check| earlier.iter().any(|finding| finding.check == check && finding.status == Status::Ok);
@@ -40,13 +32,13 @@ pub async fn check(
     );
     if is_oci && is_ok("runtime") {
         let settings = installation.agent_file.clone();
-        let test = ContainerTest { settings, has_egress, url: url.clone().filter(|_| has_egress) };
-        let mut container = Finding::ok(CONTAINER, "a test container has started, and its network is up");
+        let test = ContainerTest { settings, has_egress, download: wanted.clone() };
+        let mut container = Finding::ok(CONTAINER, "a test container has started, and reaches its bridge");
         match self_test::container(test).await {
             Ok(()) if has_egress => download = Finding::ok(DOWNLOAD, "the container has downloaded the URL"),
             Ok(()) => {}
             Err(Failure::Container(error)) => {
-                let remedy = "Look for denials of AppArmor or SELinux in the kernel's log.";
+                let remedy = "Fix that cause. The kernel's log may have more about it.";
                 container = Finding::new(
                     CONTAINER,
                     Status::Error,
@@ -55,7 +47,7 @@ pub async fn check(
                 );
             }
             Err(Failure::Download(error)) => {
-                let remedy = "Check the firewall and the name servers. In a company's network, give `dev` or `setup` \
+                let remedy = "Check the firewall and the name servers. In a company's network, pass \
                               --proxy and --trust-ca.";
                 download = Finding::new(
                     DOWNLOAD,
@@ -68,7 +60,7 @@ pub async fn check(
         findings.push(container);
         findings.extend(profile(prober).await);
     }
-    findings.extend(url.map(|_| download));
+    findings.extend(wanted.url.map(|_| download));
     findings
 }
 

@@ -17,6 +17,7 @@ use super::container;
 use super::finding::{Finding, Status};
 use super::probe::{Probed, Prober};
 use super::services::Installation;
+use crate::cmd::daemon::self_test::Download;
 use crate::human;
 
 /// Each connection takes a file, and a node serves thousands by default.
@@ -28,7 +29,7 @@ const ENOUGH_DISK: u64 = 2 << 30;
 pub async fn check(
     installation: &Installation,
     is_client: bool,
-    url: Option<String>,
+    download: Download,
     prober: Prober,
 ) -> Vec<Finding> {
     let (is_root, agent) = (geteuid().is_root(), installation.agent());
@@ -46,7 +47,7 @@ pub async fn check(
             prober.run(move || host::check_egress(&network).map_err(|error| error.to_string())).await;
         findings.push(egress(probed, is_on));
     }
-    let tested = container::check(installation, &findings, url, prober).await;
+    let tested = container::check(installation, &findings, download, prober).await;
     findings.extend(tested);
     let listeners = installation.services.iter().flat_map(|service| &service.listeners);
     let ports: Vec<_> = listeners.filter_map(|it| (!it.ip().is_loopback()).then_some(it.port())).collect();

@@ -17,10 +17,10 @@ use sandkeeper_client::DEFAULT_DEADLINE;
 use self::finding::Report;
 use self::probe::Prober;
 use self::services::Installation;
+use crate::cmd::daemon::self_test::Download;
 use crate::context::Globals;
 use crate::error::CliError;
 use crate::output::{self, Output};
-use crate::parse::Confidential;
 
 /// Check this machine and the cluster, and show how to fix each problem
 ///
@@ -47,9 +47,8 @@ pub struct DoctorArgs {
     /// that systemd runs or has enabled]
     #[arg(long, value_name = "DIR")]
     config_dir: Option<PathBuf>,
-    /// Also download this URL in the test container, which tests DNS, the firewall, the proxy and TLS
-    #[arg(long, value_parser = Confidential(container::url))]
-    url: Option<String>,
+    #[command(flatten)]
+    download: Download,
     /// Also exit with 1 if there are warnings
     #[arg(long)]
     strict: bool,
@@ -63,7 +62,7 @@ enum Scope {
 
 /// Runs the checks and prints the findings.
 pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
-    if args.url.is_some() && args.scope == Some(Scope::Cluster) {
+    if args.download.url.is_some() && args.scope == Some(Scope::Cluster) {
         return Err(CliError::Usage("--url tests this machine; use it with `doctor host`".to_owned()));
     }
     let prober = Prober(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
@@ -73,8 +72,10 @@ pub async fn run(args: DoctorArgs, globals: Globals) -> Result<(), CliError> {
             return Vec::new();
         }
         let is_client = args.scope.is_none() && !globals.servers.is_empty();
-        let (services, host) =
-            tokio::join!(installation.check(prober), host::check(&installation, is_client, args.url, prober));
+        let (services, host) = tokio::join!(
+            installation.check(prober),
+            host::check(&installation, is_client, args.download, prober)
+        );
         [services, host].concat()
     };
     let of_cluster = async {

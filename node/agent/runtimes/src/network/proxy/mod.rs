@@ -83,9 +83,15 @@ impl Proxies {
     }
 
     /// Returns when the connections that the plan forbids are closed.
-    pub(super) async fn set(&mut self, id: &str, address: Ipv4Addr, plan: &EgressPlan) -> io::Result<()> {
+    pub(super) async fn set(
+        &mut self,
+        id: &str,
+        address: Ipv4Addr,
+        plan: &EgressPlan,
+        proxies_web: bool,
+    ) -> io::Result<()> {
         self.take_over().await?;
-        let needs_proxy = plan.policy.needs_proxy() || self.hub.has_upstream_proxy();
+        let needs_proxy = plan.policy.needs_proxy() || proxies_web;
         // A proxy may still carry the connections of an earlier plan.
         if self.hub.nat.is_none() || !(needs_proxy || self.plans.contains_key(&address)) {
             return Ok(());

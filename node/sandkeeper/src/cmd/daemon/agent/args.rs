@@ -145,11 +145,14 @@ pub struct AgentArgs {
         hide_env_values = true
     )]
     pub(super) network_allow: Vec<Entry<Ipv4Net>>,
-    /// With --network-nat: HTTP proxy, as `http://[USER:PASSWORD@]HOST:PORT`, for ports 80 and 443 of sandboxes and
+    /// With --network-nat: HTTP proxy, as `http://[USER:PASSWORD@]HOST:PORT`, for ports 80 and 443 of
     /// builds, and for all TCP under egress rules with names or headers. The networks of --network-allow are reached
     /// directly [default: none]
     #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(parse::proxy), hide_env_values = true)]
     pub(super) network_proxy: Option<String>,
+    /// With --network-proxy: also use it for ports 80 and 443 of all other sandboxes
+    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY_ALL", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true)]
+    pub(super) network_proxy_all: Option<bool>,
     /// PEM file with certificate authorities that builds and sandboxes with an image also trust [default: none]
     #[arg(long, env = "SANDKEEPER_NETWORK_CA", value_name = "FILE", value_parser = parse::path(), hide_env_values = true)]
     pub(super) network_ca: Option<PathBuf>,
@@ -353,6 +356,7 @@ impl AgentArgs {
         file.list(&mut self.network_dns, "network_dns", ipv4_address);
         file.list(&mut self.network_allow, "network_allow", subnet);
         file.value(&mut self.network_proxy, "network_proxy", parse::proxy);
+        file.boolean(&mut self.network_proxy_all, "network_proxy_all");
         file.path(&mut self.network_ca, "network_ca");
         file.boolean(&mut self.network_open_firewall, "network_open_firewall");
         file.value(&mut self.terminate_grace, "terminate_grace", parse::duration);

@@ -154,6 +154,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     let authorities = args.network_ca.as_deref().map(authorities::read).transpose();
     let network = NetworkConfig {
         authorities: authorities.map_err(|error| origins.error("network_ca", format!("{error:#}")))?,
+        proxy_all: args.network_proxy_all.unwrap_or_default(),
         open_firewall: args.network_open_firewall.unwrap_or_default(),
         subnet: args.network_subnet.unwrap_or(DEFAULT_SUBNET),
         publish_address: args.publish_address,

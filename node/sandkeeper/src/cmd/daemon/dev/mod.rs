@@ -104,7 +104,8 @@ pub struct DevArgs {
     /// With --network-nat: private network that sandboxes may reach, such as 10.1.2.0/24; repeatable [default: none]
     #[arg(long, value_name = "SUBNET", value_parser = subnet, value_delimiter = ',', requires = "network_nat")]
     network_allow: Vec<Ipv4Net>,
-    /// With --network-nat: like --proxy, but only for builds and sandboxes (sets the agents' --network-proxy)
+    /// With --network-nat: like --proxy, but only for builds and for egress rules with names or headers
+    /// (sets the agents' --network-proxy)
     #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(crate::parse::proxy), requires = "network_nat", hide_env_values = true)]
     network_proxy: Option<String>,
     /// Keep the cluster's data in this directory [default: a temporary directory, removed on exit]

@@ -1,9 +1,13 @@
 //! Finds what would make the services fail, before anything is changed.
 
 use std::path::Path;
+use std::time::Duration;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result};
+use sandkeeper_agent::UpstreamProxy;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::choices::Choices;
 use super::facts::Facts;
@@ -15,6 +19,7 @@ use crate::cmd::daemon::{agent, self_test, settings};
 use crate::error::CliError;
 use crate::output::warning;
 
+const PROXY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The `PATH` of a service.
 const SERVICE_PATH: [&str; 6] =
     ["/usr/local/sbin", "/usr/local/bin", "/usr/sbin", "/usr/bin", "/sbin", "/bin"];
@@ -98,6 +103,18 @@ pub fn agent_settings(choices: &Choices, facts: &Facts) -> Result<(), CliError> 
     fs::write(&file, table.to_string())?;
     let (args, globals) = settings::arguments(file.path())?;
     agent::check_settings(args, &globals).map(drop)
+}
+
+/// Connects to a new proxy, so that a mistake in its address cuts off no service.
+pub async fn proxy(choices: &Choices, earlier: Option<&Choices>) -> Result<()> {
+    let is_new = earlier.is_none_or(|earlier| earlier.site.proxy != choices.site.proxy);
+    let Some(proxy) = choices.site.proxy.parse::<UpstreamProxy>().ok().filter(|_| is_new) else {
+        return Ok(());
+    };
+    let url = proxy.to_string();
+    let connecting = timeout(PROXY_TIMEOUT, TcpStream::connect(url.trim_start_matches("http://")));
+    let connected = connecting.await.unwrap_or_else(|elapsed| Err(elapsed.into()));
+    connected.map(drop).with_context(|| format!("cannot connect to the proxy {url} (check --proxy)"))
 }
 
 /// Writes to each bucket with the credentials, the proxy and the authorities that the control node will have.

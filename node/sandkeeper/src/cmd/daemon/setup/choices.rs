@@ -67,8 +67,9 @@ pub struct Choices {
     pub backup_store: Option<String>,
     pub domain: Option<String>,
     pub gateway_port: u16,
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keep_firewall: bool,
+    /// Off in a record of release 0.3.0, whose operator may have closed the firewall on purpose.
+    #[serde(default)]
+    pub open_firewall: bool,
     /// The contents of [`SITE_RECORD`].
     #[serde(skip)]
     pub site: Site,
@@ -133,7 +134,7 @@ impl Choices {
             backup_store: args.backup_store.clone().or(base.backup_store),
             domain: args.domain.clone().or(base.domain),
             gateway_port: args.gateway_port.unwrap_or(base.gateway_port),
-            keep_firewall: args.keep_firewall.unwrap_or(base.keep_firewall),
+            open_firewall: args.keep_firewall.map_or(base.open_firewall, |keep| !keep),
             ..base
         };
         ensure!(
@@ -172,7 +173,7 @@ impl Choices {
             backup_store: None,
             domain: None,
             gateway_port: HTTPS_PORT,
-            keep_firewall: false,
+            open_firewall: true,
             site: Site::default(),
         })
     }
@@ -185,7 +186,8 @@ impl Choices {
     /// Whether the agent is told to open the firewall. --agent-config may have its own answer.
     pub fn opens_firewall(&self) -> bool {
         self.role.has_agent()
-            && !self.keep_firewall
+            && self.open_firewall
+            && self.site.agent_flag("network_nat") != Some(false)
             && self.site.agent_flag("network_open_firewall") != Some(false)
     }
 

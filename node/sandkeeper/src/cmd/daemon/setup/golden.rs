@@ -49,6 +49,7 @@ fn every_choice_and_setting_keeps_its_value() {
         let texts = released(machine);
         let (choices, plan) = repeat(&texts);
         assert_eq!(choices.role, role);
+        assert!(!choices.opens_firewall());
         let record = serde_json::to_value(&choices).unwrap();
         for (key, value) in serde_json::from_str::<Map<String, Value>>(&texts[RECORD]).unwrap() {
             assert_eq!(record[&key], value, "{machine}: {key}");

@@ -82,6 +82,7 @@ pub async fn run(args: SetupArgs) -> Result<(), CliError> {
     if !problems.is_empty() {
         return Err(anyhow!(problems.join("\n")).into());
     }
+    checks::proxy(&choices, earlier.as_ref()).await?;
     let token = match args.join_token.source() {
         Some(TokenSource::Text(token)) => Some(token),
         Some(TokenSource::File(path)) => Some(read_token(&path)?),

@@ -8,7 +8,7 @@ use std::fmt::Write as _;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use sandkeeper_pki::fingerprint;
 use sandkeeper_store::StoreUrl;
 use toml::Table;
@@ -154,6 +154,15 @@ impl Plan {
             ensure!(
                 earlier.get(key) == Some(value),
                 "{path} has been edited, so setup does not change it; set `{key} = {value}` there, and restart {}",
+                service.name
+            );
+        }
+        let is_withdrawn = |key: &&String| {
+            service == Service::AGENT && !wanted.contains_key(*key) && actual.contains_key(*key)
+        };
+        if let Some(key) = earlier.into_iter().flat_map(Table::keys).find(is_withdrawn) {
+            bail!(
+                "{path} has been edited, so setup does not change it; remove `{key}` there, and restart {}",
                 service.name
             );
         }

@@ -10,7 +10,7 @@ use super::choices::Choices;
 use super::layout::Service;
 use super::plan::Plan;
 use super::systemd;
-use crate::cmd::daemon::self_test::{self, ContainerTest, Failure};
+use crate::cmd::daemon::self_test::{self, ContainerTest, Download, Failure};
 use crate::cmd::daemon::{agent, settings};
 use crate::output::{note, warning};
 
@@ -45,7 +45,7 @@ pub async fn test(choices: &Choices) -> Result<()> {
         let test = ContainerTest {
             settings: Some(Service::AGENT.settings.into()),
             has_egress: config.network.nat,
-            url: None,
+            download: Download::default(),
         };
         if let Err(Failure::Container(error) | Failure::Download(error)) = self_test::container(test).await {
             bail!(
@@ -61,7 +61,7 @@ pub async fn test(choices: &Choices) -> Result<()> {
                  opened, and --keep-firewall leaves it to you"
             );
         }
-        warning(&format!("{problem}; to open the firewall, run `{command}`"));
+        warning(&format!("{problem}; to open the firewall, run `{command}`, or pass --keep-firewall=false"));
     }
     Ok(())
 }

@@ -29,6 +29,7 @@ fn add_site(agent: &mut Table, site: &Site) {
     agent.extend(site.agent.clone());
     if !site.proxy.is_empty() && site.agent_flag("network_nat") != Some(false) {
         agent.insert("network_proxy".to_owned(), site.proxy.as_str().into());
+        agent.entry("network_proxy_all").or_insert(true.into());
     }
     if !site.authorities.is_empty() {
         agent.insert("network_ca".to_owned(), format!("{TRUSTED}/{AUTHORITIES}").into());

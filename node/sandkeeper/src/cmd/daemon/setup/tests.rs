@@ -184,6 +184,10 @@ fn a_proxy_is_remembered_and_only_root_can_read_its_password() {
     assert!(machine.files[SITE_ENV].contains("HTTPS_PROXY='http://me:hunter2%27@proxy.test:3128'"));
     assert!(machine.files[SITE_ENV].contains(",.corp.test'"));
     assert!(machine.set_up("").is_empty());
+    let written = machine.files[Service::AGENT.settings].clone();
+    machine.put(Service::AGENT.settings, &format!("{written}slots = 3\n"));
+    machine.refuses("--proxy=", "remove `network_proxy` there");
+    machine.put(Service::AGENT.settings, &written);
     machine.set_up("--proxy=");
     assert!(machine.files.values().all(|text| !text.contains("proxy.test")));
 }

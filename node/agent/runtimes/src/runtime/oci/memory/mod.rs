@@ -59,6 +59,9 @@ struct Manifest {
     mounts: Vec<mounts::External>,
     /// The contents that its agent gave to the files of [`IDENTITY`].
     identity: BTreeMap<String, String>,
+    /// Its processes may have our AppArmor profile, which CRIU would require of the next host.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    apparmor: bool,
 }
 
 /// What an agent with `--allow-save-memory` has found on its host.

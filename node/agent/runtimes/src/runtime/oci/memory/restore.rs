@@ -6,6 +6,7 @@ use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
+use sandkeeper_agent_base::apparmor;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::{SandboxSpec, SavedMemory};
 use sandkeeper_agent_shim::shim::cgroup::Group;
@@ -67,6 +68,9 @@ impl Containers {
             fs::create_dir(&empty)?;
             let mut arguments = mounts::restore_options(&manifest.mounts, &sources, &empty);
             arguments.extend(criu::OPTIONS.map(str::to_owned));
+            if manifest.apparmor && !apparmor::has_container_profile() {
+                arguments.push("--lsm-profile=none:".to_owned());
+            }
             let files = new_files(dir.path(), &manifest, &sources, &variables)?;
             File::create(dir.path().join(PENDING))?;
             let Manifest { output, connections, .. } = manifest;

@@ -142,6 +142,7 @@ fn dump(
     let mounts = mounts::find(pid, &serde_json::from_slice(&fs::read(dir.oci_config())?)?)?;
     let read = |name: &str| Ok((name.to_owned(), fs::read_to_string(dir.path().join(name))?));
     let mut manifest = Manifest {
+        apparmor: sandkeeper_agent_base::apparmor::is_in_use(),
         version: 1,
         output: link("fd/1")?,
         connections: sockets::connections_to_agent(pid)?,

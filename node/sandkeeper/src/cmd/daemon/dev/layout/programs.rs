@@ -111,6 +111,9 @@ impl Layout {
         if let Some(file) = &self.args.agent_file {
             agent.arg("--config", file.display());
         }
+        if !site.proxy.is_empty() && !self.args.file_sets("network_proxy_all") {
+            agent.flag("--network-proxy-all");
+        }
         if !site.authorities.is_empty() {
             agent.arg("--network-ca", self.root.join(TRUSTED).join(AUTHORITIES).display());
         }
