@@ -13,6 +13,6 @@ cat >"$work/apt.conf" <<CONFIG
 Dir::Cache { pkgcache "$work/packages"; srcpkgcache "$work/sources"; };
 CONFIG
 apt-get -c "$work/apt.conf" -q -o Acquire::Retries=1 -o Acquire::http::Timeout=10 -o APT::Update::Error-Mode=any update ||
-  fail "cannot read the package lists; give sandboxes egress (--network-nat), or pass --build-arg APT_MIRROR=URL"
+  fail "cannot read the package lists; give sandboxes egress (--network-nat, and in a company also --proxy and --trust-ca), or pass --build-arg APT_MIRROR=URL"
 DEBIAN_FRONTEND=noninteractive apt-get -c "$work/apt.conf" -qy install --no-install-recommends "$@"
 apt-get clean

@@ -8,7 +8,7 @@ set -ef
 python3 -m pip install --no-cache-dir --no-compile --root-user-action=ignore \
   -r /usr/lib/sandkeeper/requirements.txt $PYTHON_PACKAGES || {
   python3 -m pip index versions --retries 0 --timeout 10 ipykernel >/dev/null 2>&1 ||
-    echo "cannot read the package index; give sandboxes egress (--network-nat), or pass --build-arg PIP_INDEX_URL=URL" >&2
+    echo "cannot read the package index; give sandboxes egress (--network-nat, and in a company also --proxy and --trust-ca), or pass --build-arg PIP_INDEX_URL=URL" >&2
   exit 1
 }
 site=$(python3 -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
