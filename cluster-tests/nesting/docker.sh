@@ -120,11 +120,23 @@ a_disk_keeps_containers_and_volumes() {
     eventually prints 3 preview 'cgi-bin/count?0'
 }
 
+a_fork_has_images_containers_and_volumes() {
+    sk create source --template docker
+    inside source 'docker run --name first -v notes:/notes tools sh -ec "echo kept >/notes/note; mkdir -p /dir/old"
+        docker run --name second $(docker commit first) sh -ec "rm -r /bin/vi /dir; mkdir -p /dir/new"
+        docker commit second changed'
+    sk fork source copy --wait
+    prints 'kept new second first' inside copy 'docker run --rm -v notes:/notes changed \
+        sh -ec "test ! -e /bin/vi; cat /notes/note; ls /dir"; docker ps -a --format {{.Names}}'
+    sk terminate source copy --wait
+}
+
 before_the_restart() {
     gateway=$1
     push_tools
     runs_a_container --runtime-class real-runc
     commands_and_flags_apply
+    a_fork_has_images_containers_and_volumes
     compose_serves_a_preview
     storage_counts_as_disk_use box
     sk create small --template docker --memory 1536MiB

@@ -1,6 +1,7 @@
 //! The runtime `oci`: its options, forks and saved memory, crashes of its agent, and `dev` without root.
 
 mod bursts;
+mod commits;
 mod crashes;
 mod forks;
 mod options;

@@ -127,6 +127,24 @@ pub struct Container<'a> {
     pub is_rootless: bool,
     /// See [`Host::check`].
     pub check: &'a (dyn Fn(u64) -> io::Result<()> + Sync),
+    /// The directories of its own container engines, which are outside the overlay.
+    pub nested: &'a [NestedData],
+}
+
+/// The data directory of a container engine in a nesting container.
+#[derive(Clone, Debug)]
+pub struct NestedData {
+    /// The engine's name.
+    pub name: &'static str,
+    /// The directory on the host.
+    pub path: PathBuf,
+}
+
+impl NestedData {
+    /// The path of its archive in an image.
+    pub fn archive(&self) -> PathBuf {
+        Path::new(crate::exact::NESTED).join(self.name).with_extension("tar.zst")
+    }
 }
 
 impl<'a> Container<'a> {
@@ -137,7 +155,7 @@ impl<'a> Container<'a> {
         is_rootless: bool,
         check: &'a (dyn Fn(u64) -> io::Result<()> + Sync),
     ) -> Self {
-        Self { upper, root, is_rootless, check }
+        Self { upper, root, is_rootless, check, nested: &[] }
     }
 }
 

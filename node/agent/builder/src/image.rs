@@ -139,6 +139,12 @@ impl Lineage {
         self.created.as_deref().unwrap_or("1970-01-01T00:00:00Z")
     }
 
+    /// How many of the uppermost layers this instruction has created.
+    pub(crate) fn layers_on_top(&self, instruction: &str) -> usize {
+        let has_created = |entry: &&Value| entry["created_by"] == instruction && entry["empty_layer"] != true;
+        self.history.iter().rev().take_while(has_created).count().min(self.rootfs.diff_ids.len())
+    }
+
     /// Records an instruction, and its layer if it has one.
     pub(crate) fn push(&mut self, instruction: &str, diff_id: Option<String>) {
         // Tools expect an entry for each layer, but a base image need not have a history.

@@ -11,6 +11,8 @@ mod context;
 mod digest;
 mod dockerfile;
 mod error;
+#[doc(hidden)]
+pub mod exact;
 mod execute;
 mod files;
 mod host;
@@ -19,12 +21,14 @@ mod log;
 mod plan;
 
 pub use cache::Cache;
-pub use commit::commit;
+pub use commit::{commit, replaced_layers};
 pub use context::{
     context_fingerprint, digest_of_archive, pack_context, pack_context_except, read_from_archive,
 };
 pub use error::BuildError;
 pub use execute::build;
-pub use host::{BaseImage, Command, Container, Descriptor, Host, Mount, MountSource, Repository, RootFs};
+pub use host::{
+    BaseImage, Command, Container, Descriptor, Host, Mount, MountSource, NestedData, Repository, RootFs,
+};
 pub use log::Log;
 pub use plan::{base_images, check};

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{XattrFlags, lsetxattr};
 use sandkeeper_archive::Compression;
 
-use super::pack::{MAX_BYTES, capabilities};
+use super::pack::MAX_BYTES;
+use super::records::capabilities;
 use super::tree::Tree;
 use super::walk::Node;
 

@@ -1,9 +1,7 @@
 //! Converts the upper directory of an overlay to an OCI layer.
 
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read as _};
-use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
 use flate2::write::GzEncoder;
@@ -11,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::archive::{compress, decompress, max_unpacked};
 use super::pack::{PackHost, PackOptions, Packer};
-use super::walk::{walk, walk_live};
+use super::walk::walk;
 use crate::digest::Digesting;
 use crate::host::{Descriptor, Host};
 use crate::image::{GZIP_LAYER_TYPE, LAYER_TYPE};
@@ -37,43 +35,29 @@ pub(crate) fn write_layer(upper: &Path, blob: &Path, host: PackHost<'_>) -> io::
     if upper.read_dir()?.next().is_none() {
         return Ok(None);
     }
-    let (opaque, redirect) = (host.overlay_attribute("opaque"), host.overlay_attribute("redirect"));
+    let options = PackOptions { host: Some(host), ..PackOptions::default() };
+    let fill = |packer: &mut Packer<'_>| {
+        walk(upper, &mut |path, node| packer.add_change(path, node, host.is_opaque(node)).map(|()| true))
+    };
+    write_archive(blob, options, fill).map(Some)
+}
+
+/// Writes the entries that `fill` adds to the new file `blob`, compressed.
+pub(crate) fn write_archive(
+    blob: &Path,
+    options: PackOptions<'_>,
+    fill: impl FnOnce(&mut Packer<'_>) -> io::Result<()>,
+) -> io::Result<Layer> {
     let mut out = Digesting::new(compress(Digesting::new(File::create_new(blob)?))?);
-    let mut packer = Packer::new(&mut out, PackOptions { host: Some(host), ..PackOptions::default() });
-    let mut entries = 0;
-    // A container can undo a freeze by signals, and a stop thaws it.
-    let walk = if matches!(host, PackHost::Container(_)) { walk_live } else { walk };
-    walk(upper, &mut |path, node| {
-        entries += 1;
-        if node.metadata.file_type().is_char_device() && node.metadata.rdev() == 0 {
-            // An agent also counts the file that it removes.
-            entries += 1;
-            let mut whiteout = OsString::from(".wh.");
-            whiteout.extend(path.file_name());
-            return packer.add_marker(&path.with_file_name(whiteout)).map(|()| false);
-        }
-        if node.metadata.is_dir() && rustix::fs::lgetxattr(&node.path, &redirect, &mut [0_u8; 0][..]).is_ok()
-        {
-            let why = "a directory of the image was renamed, and this host's kernel has not copied it";
-            return Err(io::Error::other(why));
-        }
-        packer.add(path, node)?;
-        let mut value = [0_u8];
-        if node.metadata.is_dir()
-            && rustix::fs::lgetxattr(&node.path, &opaque, &mut value[..]).is_ok()
-            && value == *b"y"
-        {
-            entries += 1;
-            packer.add_marker(&path.join(".wh..wh..opq"))?;
-        }
-        Ok(true)
-    })?;
+    let mut packer = Packer::new(&mut out, options);
+    fill(&mut packer)?;
+    let entries = packer.entries;
     packer.finish()?;
     let created = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
     let stream = out.descriptor(LAYER_TYPE);
     let blob = out.inner.finish()?.descriptor(LAYER_TYPE);
     check_expansion(stream.size, entries, blob.size)?;
-    Ok(Some(Layer { diff_id: stream.digest, blob, created }))
+    Ok(Layer { diff_id: stream.digest, blob, created })
 }
 
 /// Writes the layer in the file `from` to the new file `to`, with gzip. The same layer gives the same bytes.

@@ -1,25 +1,34 @@
 //! Writes files as a tar stream. Contexts, copies, layers and content digests all use this one encoding.
 
 use std::collections::HashMap;
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read, Write};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use rustix::fs::lgetxattr;
 use tar::{EntryType, Header};
 
 use super::chmod::Chmod;
 use super::filter::Filter;
+use super::records::{self, Records, inside, unsupported};
+use super::sparse::Sparse;
 use super::walk::Node;
+use crate::exact::{Content, MAX_HOLE_BYTES};
 use crate::host::{Container, Host};
 
 /// The most uncompressed bytes of a context or layer.
 pub(crate) const MAX_BYTES: u64 = 64 << 30;
 /// The bytes between two checks for cancellation and disk space.
 const STEP_BYTES: u64 = 4 << 20;
-/// The most memory for the names of hard links. Beyond it, they become separate files.
+/// The most memory for the names of hard links. Beyond it, a build stores separate files.
 const MAX_LINK_BYTES: usize = 32 << 20;
+/// The same for a commit, which fails beyond it.
+const MAX_COMMIT_LINK_BYTES: usize = 128 << 20;
+/// The longest path of a commit. With an agent's data directory before it, it must stay within Linux's 4,096 bytes.
+const MAX_COMMIT_PATH_BYTES: usize = 3_584;
 const BUFFER_BYTES: usize = 128 << 10;
 
 /// What the files on an agent belong to.
@@ -45,8 +54,22 @@ impl PackHost<'_> {
         }
     }
 
+    /// Whether it is a directory that hides those of lower layers.
+    pub(super) fn is_opaque(self, node: &Node) -> bool {
+        let mut value = [0_u8];
+        node.metadata.is_dir()
+            && lgetxattr(&node.path, self.overlay_attribute("opaque"), &mut value[..]).is_ok()
+            && value == *b"y"
+    }
+
+    /// Whether it is a directory that lower layers have under another name.
+    fn is_redirected(self, node: &Node) -> bool {
+        node.metadata.is_dir()
+            && lgetxattr(&node.path, self.overlay_attribute("redirect"), &mut [0_u8; 0][..]).is_ok()
+    }
+
     /// The full name of an attribute of overlayfs.
-    pub(super) fn overlay_attribute(self, name: &str) -> String {
+    fn overlay_attribute(self, name: &str) -> String {
         let is_rootless = match self {
             Self::Build(host) => host.is_rootless(),
             Self::Container(container) => container.is_rootless,
@@ -63,6 +86,7 @@ pub(crate) struct PackOptions<'a> {
     pub(crate) owner: Option<(u32, u32)>,
     pub(crate) chmod: Option<&'a Chmod>,
     pub(crate) omit_times: bool,
+    pub(crate) content: Content,
 }
 
 pub(crate) struct Packer<'a> {
@@ -71,6 +95,9 @@ pub(crate) struct Packer<'a> {
     /// The first name of each file that has several, by device and inode.
     links: HashMap<(u64, u64), PathBuf>,
     link_bytes: usize,
+    hole_bytes: u64,
+    /// The entries so far, as an agent counts them when it unpacks.
+    pub(super) entries: u64,
 }
 
 impl<'a> Packer<'a> {
@@ -79,26 +106,79 @@ impl<'a> Packer<'a> {
             BUFFER_BYTES,
             Checked { out, host: options.host, written: 0, allowed: 0 },
         );
-        Self { tar: tar::Builder::new(out), options, links: HashMap::new(), link_bytes: 0 }
+        Self {
+            tar: tar::Builder::new(out),
+            options,
+            links: HashMap::new(),
+            link_bytes: 0,
+            hole_bytes: 0,
+            entries: 0,
+        }
     }
 
-    /// Adds one entry. Sockets and devices are left out.
+    /// The container that is being committed.
+    fn container(&self) -> Option<&'a Container<'a>> {
+        match self.options.host {
+            Some(PackHost::Container(container)) => Some(container),
+            _ => None,
+        }
+    }
+
+    /// Adds an entry of an overlay's upper directory. `is_opaque`: it is a directory that hides those of lower layers.
+    pub(crate) fn add_change(&mut self, name: &Path, node: &Node, is_opaque: bool) -> io::Result<()> {
+        if node.is_whiteout() {
+            // An agent also counts the file that it removes.
+            self.entries += 1;
+            let mut whiteout = OsString::from(".wh.");
+            whiteout.extend(name.file_name());
+            return self.add_marker(&name.with_file_name(whiteout));
+        }
+        if self.options.host.is_some_and(|host| host.is_redirected(node)) {
+            let why = "a directory of the image was renamed, and this host's kernel has not copied it";
+            return Err(io::Error::other(why));
+        }
+        self.add(name, node)?;
+        if is_opaque { self.add_marker(&name.join(".wh..wh..opq")) } else { Ok(()) }
+    }
+
+    /// Adds one entry. Sockets are left out. So are devices, except that a commit fails.
     pub(crate) fn add(&mut self, name: &Path, node: &Node) -> io::Result<()> {
-        let (metadata, kind) = (&node.metadata, node.metadata.file_type());
-        if name.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
+        let metadata = &node.metadata;
+        let kind = metadata.file_type();
+        let is_nested = self.options.content == Content::Nested;
+        if !is_nested && name.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
             return Err(io::Error::other(
                 "an image cannot hold a name that starts with .wh.; rename the file",
             ));
         }
+        let is_device =
+            (kind.is_char_device() || kind.is_block_device()) && !(is_nested && node.is_whiteout());
+        let records = match self.container() {
+            _ if kind.is_socket() => return Ok(()),
+            None if is_device => return Ok(()),
+            None => records::of_build(node),
+            Some(_) if is_device => return Err(unsupported("a device")),
+            Some(_) if name.as_os_str().len() > MAX_COMMIT_PATH_BYTES => {
+                return Err(unsupported(&format!("a path of over {MAX_COMMIT_PATH_BYTES} bytes")));
+            }
+            Some(container) => records::of_commit(node, container, self.options.content)?,
+        };
+        self.entries += 1;
         let root = self.options.host.map_or(0, PackHost::root);
-        let inside = |id: u32| id.checked_sub(root).unwrap_or(id);
-        let owner = self.options.owner.unwrap_or((inside(metadata.uid()), inside(metadata.gid())));
+        let owner =
+            self.options.owner.unwrap_or((inside(metadata.uid(), root), inside(metadata.gid(), root)));
         let mode = metadata.mode() & 0o7777;
         let mode = self.options.chmod.map_or(mode, |chmod| chmod.apply(mode, kind.is_dir()));
         let mut header =
             header(owner, mode, if self.options.omit_times { 0 } else { metadata.mtime().max(0) as u64 });
-        if kind.is_file() {
-            self.add_file(header, name, node)
+        let first_name = self.first_name(name, node)?;
+        if kind.is_file() && first_name.is_none() {
+            return self.add_file(header, records, name, node);
+        }
+        self.add_records(&records)?;
+        if let Some(first_name) = first_name {
+            header.set_entry_type(EntryType::Link);
+            self.tar.append_link(&mut header, name, first_name)
         } else if kind.is_symlink() {
             header.set_entry_type(EntryType::Symlink);
             let target = fs::read_link(&node.path)?;
@@ -114,7 +194,10 @@ impl<'a> Packer<'a> {
             header.set_entry_type(EntryType::Fifo);
             self.tar.append_data(&mut header, name, io::empty())
         } else {
-            Ok(())
+            header.set_entry_type(EntryType::Char);
+            header.set_device_major(0)?;
+            header.set_device_minor(0)?;
+            self.tar.append_data(&mut header, name, io::empty())
         }
     }
 
@@ -131,6 +214,7 @@ impl<'a> Packer<'a> {
 
     /// Adds an empty file, such as a whiteout.
     pub(crate) fn add_marker(&mut self, name: &Path) -> io::Result<()> {
+        self.entries += 1;
         self.tar.append_data(&mut header((0, 0), 0, 0), name, io::empty())
     }
 
@@ -143,28 +227,80 @@ impl<'a> Packer<'a> {
         self.tar.into_inner()?.flush()
     }
 
-    fn add_file(&mut self, mut header: Header, name: &Path, node: &Node) -> io::Result<()> {
-        let Node { path, metadata } = node;
-        if let Some(capabilities) = capabilities(path) {
-            self.tar.append_pax_extensions([("SCHILY.xattr.security.capability", &capabilities[..])])?;
+    fn add_records(&mut self, records: &Records) -> io::Result<()> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        self.tar.append_pax_extensions(records.iter().map(|(key, value)| (key.as_str(), value.as_slice())))
+    }
+
+    /// The name under which the file was added before. Otherwise this one is remembered.
+    fn first_name(&mut self, name: &Path, node: &Node) -> io::Result<Option<PathBuf>> {
+        let metadata = &node.metadata;
+        let is_commit = self.container().is_some();
+        let can_be_linked =
+            if is_commit { !metadata.is_dir() && !node.is_whiteout() } else { metadata.is_file() };
+        if !can_be_linked {
+            return Ok(None);
         }
         let inode = (metadata.dev(), metadata.ino());
-        if let Some(first) = self.links.get(&inode) {
-            header.set_entry_type(EntryType::Link);
-            return self.tar.append_link(&mut header, name, first);
-        }
-        if metadata.nlink() > 1 && self.link_bytes < MAX_LINK_BYTES {
+        let first = self.links.get(&inode).cloned();
+        if first.is_none() && metadata.nlink() > 1 && (is_commit || self.link_bytes < MAX_LINK_BYTES) {
             self.link_bytes += name.as_os_str().len() + 64;
             self.links.insert(inode, name.to_owned());
         }
-        if self.tar.get_ref().get_ref().written.saturating_add(metadata.len()) > MAX_BYTES {
+        if self.link_bytes > MAX_COMMIT_LINK_BYTES {
+            return Err(unsupported("a tree with this many hard links"));
+        }
+        Ok(first)
+    }
+
+    fn add_file(
+        &mut self,
+        mut header: Header,
+        mut records: Records,
+        name: &Path,
+        node: &Node,
+    ) -> io::Result<()> {
+        let size = node.metadata.len();
+        let is_commit = self.container().is_some();
+        let file = if is_commit { node.open_unchanged() } else { File::open(&node.path) }?;
+        let may_have_holes = is_commit && node.metadata.blocks() * 512 < size;
+        let sparse = if may_have_holes { Sparse::of(&file, size)? } else { None };
+        let Some(mut sparse) = sparse else {
+            self.add_records(&records)?;
+            return self.add_content(header, name, &mut &file, size);
+        };
+        self.hole_bytes += sparse.hole_bytes;
+        if self.hole_bytes > MAX_HOLE_BYTES {
+            return Err(unsupported(&format!("over {} GiB of holes in sparse files", MAX_HOLE_BYTES >> 30)));
+        }
+        for (key, value) in [("major", 1), ("minor", 0), ("realsize", size)] {
+            records.insert(format!("GNU.sparse.{key}"), value.to_string().into());
+        }
+        // GNU tar reads these records only for a POSIX header.
+        if let Some(fields) = header.as_gnu_mut() {
+            fields.magic = *b"ustar\0";
+            fields.version = *b"00";
+        }
+        self.add_records(&records)?;
+        let size = sparse.entry_bytes;
+        self.add_content(header, name, &mut sparse, size)
+    }
+
+    fn add_content(
+        &mut self,
+        mut header: Header,
+        name: &Path,
+        content: &mut dyn Read,
+        size: u64,
+    ) -> io::Result<()> {
+        if self.tar.get_ref().get_ref().written.saturating_add(size) > MAX_BYTES {
             return Err(io::Error::other(format!("the files exceed the limit of {} GiB", MAX_BYTES >> 30)));
         }
-        header.set_size(metadata.len());
-        let is_live = matches!(self.options.host, Some(PackHost::Container(_)));
-        let mut content =
-            if is_live { node.open_unchanged() } else { File::open(path) }?.take(metadata.len());
-        let buffer = metadata.len().min(BUFFER_BYTES as u64) as usize;
+        header.set_size(size);
+        let mut content = content.take(size);
+        let buffer = size.min(BUFFER_BYTES as u64) as usize;
         self.tar.append_data(&mut header, name, io::BufReader::with_capacity(buffer, &mut content))?;
         if content.limit() > 0 {
             return Err(io::Error::other("the file shrank while it was read; try again"));
@@ -182,15 +318,6 @@ fn header((uid, gid): (u32, u32), mode: u32, mtime: u64) -> Header {
     header.set_mtime(mtime);
     header.set_size(0);
     header
-}
-
-/// A program's capabilities in revision 2. Revision 3 adds the host id of the user namespace's root.
-pub(super) fn capabilities(path: &Path) -> Option<Vec<u8>> {
-    const REVISION_2_BYTES: usize = 20;
-    let mut value = [0_u8; 24];
-    rustix::fs::lgetxattr(path, "security.capability", &mut value[..]).ok()?;
-    value[3] = 2;
-    Some(value[..REVISION_2_BYTES].to_vec())
 }
 
 /// A writer that stops when the host says so.

@@ -4,7 +4,7 @@ use std::ffi::{CString, OsString};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, ResolveFlags, openat, openat2, renameat, unlinkat};
@@ -15,6 +15,7 @@ use crate::error::because;
 
 /// The most memory for the names of one directory and its parents.
 const MAX_LISTED_BYTES: usize = 64 << 20;
+const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// A file of any type.
 pub(crate) struct Node {
@@ -26,6 +27,17 @@ pub(crate) struct Node {
 impl Node {
     pub(crate) fn at(path: PathBuf) -> io::Result<Self> {
         Ok(Self { metadata: fs::symlink_metadata(&path)?, path })
+    }
+
+    /// Whether it marks a deleted file in an overlay.
+    pub(crate) fn is_whiteout(&self) -> bool {
+        self.metadata.file_type().is_char_device() && self.metadata.rdev() == 0
+    }
+
+    /// The approximate space that it takes. The names of one file share it.
+    pub(crate) fn disk_usage(&self) -> u64 {
+        let names = if self.metadata.is_dir() { 1 } else { self.metadata.nlink().max(1) };
+        (self.metadata.blocks() * 512 / names).max(4_096)
     }
 
     /// Opens it for reading, unless another file has taken its name.
@@ -48,22 +60,30 @@ pub(crate) fn walk(top: &Path, visit: &mut dyn FnMut(&Path, &Node) -> io::Result
 
 /// Like [`walk`], for a tree that may change meanwhile. No link in it can lead a node's path to another directory. Such a
 /// path is valid only during its visit.
-pub(super) fn walk_live(
+pub(crate) fn walk_live(
     top: &Path,
     visit: &mut dyn FnMut(&Path, &Node) -> io::Result<bool>,
 ) -> io::Result<()> {
-    let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
-    let top = rustix::fs::open(top, flags, Mode::empty())?;
+    let top = open_top(top)?;
     let open = |relative: &Path| {
-        let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
-        let directory = openat2(&top, Path::new(".").join(relative), flags, Mode::empty(), rules)?;
+        let directory = open_below(&top, relative)?;
         Ok((path_of(&directory), Some(directory)))
     };
     walk_with(open, visit)
 }
 
+pub(super) fn open_top(top: &Path) -> io::Result<OwnedFd> {
+    Ok(rustix::fs::open(top, DIRECTORY, Mode::empty())?)
+}
+
+/// Opens a directory of a tree without following links.
+pub(super) fn open_below(top: &OwnedFd, relative: &Path) -> Result<OwnedFd, Errno> {
+    let rules = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
+    openat2(top, Path::new(".").join(relative), DIRECTORY, Mode::empty(), rules)
+}
+
 /// A path that leads to an open file.
-fn path_of(file: &impl AsRawFd) -> PathBuf {
+pub(super) fn path_of(file: &impl AsRawFd) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
@@ -113,9 +133,8 @@ fn list(directory: &Path, mut listed: usize) -> io::Result<(Vec<OsString>, usize
 /// The approximate space that a tree takes.
 pub(crate) fn disk_usage(top: &Path) -> io::Result<u64> {
     let mut bytes = 0;
-    walk(top, &mut |_, Node { metadata, .. }| {
-        let names = if metadata.is_dir() { 1 } else { metadata.nlink().max(1) };
-        bytes += (metadata.blocks() * 512 / names).max(4_096);
+    walk(top, &mut |_, node| {
+        bytes += node.disk_usage();
         Ok(true)
     })?;
     Ok(bytes)

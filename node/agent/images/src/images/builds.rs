@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_builder::exact::Content;
 use sandkeeper_builder::{BaseImage, Cache, Descriptor, Log};
 use sandkeeper_proto::v1;
 
@@ -27,6 +28,7 @@ pub struct BuildStore {
 /// A base image, which is not evicted until this is dropped.
 #[derive(Debug)]
 pub struct Base {
+    pub name: ImageName,
     pub image: BaseImage,
     /// The file of each layer's blob.
     pub blobs: Vec<PathBuf>,
@@ -158,6 +160,7 @@ impl BuildStore {
     /// An image that the store has.
     pub async fn open(&self, image: &Image) -> Result<Base, ImageError> {
         let resolved = self.images.0.read(&image.name, &image.digest).await?;
+        let name = image.name.clone();
         let open = move |store: &local::Store| {
             let removed = || io::Error::other("the image was removed meanwhile");
             let resolved = resolved.ok_or_else(removed)?;
@@ -170,7 +173,7 @@ impl BuildStore {
             });
             let image = BaseImage { config, layers: layers.collect(), lower: unpacked.lower.clone() };
             let blobs = image.layers.iter().map(|layer| store.blob_path(&layer.digest)).collect();
-            Ok(Base { image, blobs, _layers: unpacked })
+            Ok(Base { name, image, blobs, _layers: unpacked })
         };
         self.store.scoped(image.name.scope()).run(open).await
     }
@@ -199,12 +202,7 @@ impl BuildStore {
         max_bytes: u64,
         check: &dyn Fn(u64) -> io::Result<()>,
     ) -> io::Result<u64> {
-        let limits = local::Limits { bytes: max_bytes, is_layer: false, check };
-        local::apply(tar, root, self.store.ids, &limits).map_err(|(entry, error)| {
-            match entry.strip_prefix(", ") {
-                Some(entry) => io::Error::new(error.kind(), format!("{entry}: {error}")),
-                None => error,
-            }
-        })
+        let limits = local::Limits { bytes: max_bytes, content: Content::Files, check };
+        local::apply(tar, root, self.store.ids, &limits).map_err(local::with_entry)
     }
 }

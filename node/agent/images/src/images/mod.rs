@@ -35,10 +35,11 @@ mod single_flight;
 mod slots;
 mod source;
 mod store;
+mod superseded;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -66,7 +67,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_volumes::Reserve;
 pub use saved::{SavedBlob, SavedImages};
 pub use store::containerd::{UNPACK, containers, prepare_snapshot, writable_layer};
-pub use store::local::Layers;
+pub use store::local::{Layers, unpack_nested};
 use tokio::sync::watch;
 use tracing::Instrument;
 
@@ -159,6 +160,8 @@ struct Inner {
     disk_space: DiskSpace,
     reserve: Reserve,
     unpacking: Slots,
+    /// The names of the images that commits have replaced.
+    superseded: tokio::sync::Mutex<HashSet<String>>,
     /// Resolved images by scope and digest. A digest's content never changes, so entries stay valid.
     known: Mutex<HashMap<String, Arc<Resolved>>>,
     list: watch::Sender<Arc<ImageList>>,
@@ -230,6 +233,7 @@ impl Images {
             disk_space: DiskSpace::default(),
             reserve,
             unpacking: Slots::new(2 * UNPACKING, UNPACKING),
+            superseded: tokio::sync::Mutex::default(),
             known: Mutex::default(),
             list: watch::Sender::default(),
             root_images: OnceLock::new(),

@@ -12,7 +12,7 @@ use sandkeeper_async::blocking;
 use sandkeeper_builder::{Container, Descriptor};
 use tokio_util::sync::CancellationToken;
 
-use super::{Containers, FreezerLock};
+use super::{Containers, FreezerLock, nested_data};
 
 const NOT_RUNNING: &str = "it is no longer running";
 
@@ -25,6 +25,15 @@ impl Drop for Scratch {
         // What is left goes with the sandbox.
         tokio::task::spawn_blocking(move || files::remove(&path));
     }
+}
+
+/// A commit that is ready for its upload.
+struct Packed {
+    /// The manifest comes last.
+    blobs: Vec<(Descriptor, PathBuf)>,
+    /// How many of the image's uppermost layers it replaces.
+    replaced: usize,
+    _scratch: Scratch,
 }
 
 impl Containers {
@@ -44,20 +53,30 @@ impl Containers {
             .ok_or(NOT_RUNNING)?;
         let base = Arc::new(self.base_of(&spec, &store).await?);
         let slot = self.build_slots.take("", namespace).await;
+        store.make_space().await;
         let (written, image) = (Arc::clone(&store), Arc::clone(&base));
         let packed = blocking(move || {
             let (_slot, scratch) =
                 (slot, Scratch(dir.path().join(format!("commit-{}", uuid::Uuid::new_v4()))));
             std::fs::create_dir(&scratch.0)?;
-            while_frozen(&dir, &spec, || pack(&spec, &image, &written, &ended, &scratch.0))
-                .map(|blobs| (blobs, scratch))
+            let blobs = while_frozen(&dir, &spec, || pack(&spec, &image, &written, &ended, &scratch.0))?;
+            let (_, manifest) = blobs.last().ok_or(io::ErrorKind::InvalidData)?;
+            let replaced = sandkeeper_builder::replaced_layers(&image.image, manifest)?;
+            io::Result::Ok(Packed { blobs, replaced, _scratch: scratch })
         });
-        let (blobs, _scratch) = packed.await.map_err(|error| error.to_string())?;
+        let packed = packed.await.map_err(|error| error.to_string())?;
+        let blobs = &packed.blobs;
+        let kept = base.blobs.len() - packed.replaced;
         let own = blobs.iter().map(|(blob, path)| (blob, path));
-        let all = base.image.layers.iter().zip(&base.blobs).chain(own);
+        let all = base.image.layers.iter().zip(&base.blobs).take(kept).chain(own);
         let files: Vec<_> = all.map(|(blob, path)| (blob.digest.as_str(), path.as_path())).collect();
         let published = store.cluster.publish(namespace, &files).await;
         published.map_err(|status| format!("cannot upload to the cluster: {}", status.message()))?;
+        if packed.replaced > 0
+            && let Err(error) = self.images.supersede(&base.name).await
+        {
+            tracing::warn!(%error, "cannot remove the image of an earlier commit");
+        }
         Ok(blobs.last().map(|(manifest, _)| manifest.digest.clone()).unwrap_or_default())
     }
 
@@ -92,7 +111,12 @@ fn pack(
     let check = |bytes| {
         if ended.is_cancelled() { Err(io::Error::other(NOT_RUNNING)) } else { store.check_space(bytes) }
     };
-    let files = Container::new(&container.overlay.upper, container.root, container.overlay.rootless, &check);
+    let nested = nested_data::directories(&container.overlay);
+    let mut files =
+        Container::new(&container.overlay.upper, container.root, container.overlay.rootless, &check);
+    if container.nesting.is_some() {
+        files.nested = &nested;
+    }
     let blobs = sandkeeper_builder::commit(&base.image, &files, to)?;
     // A stop thaws the container, which may then have changed its files.
     let is_frozen = freezer::Freezer::among(&spec.groups).map_or(Ok(true), |freezer| freezer.is_frozen())?;

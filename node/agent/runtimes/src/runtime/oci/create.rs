@@ -15,7 +15,7 @@ use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_images::images::Layers;
+use sandkeeper_agent_images::images::{ImageError, Layers};
 use sandkeeper_agent_shim::shim::cgroup::{self, Group, Hierarchy};
 use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
 use sandkeeper_agent_shim::shim::{
@@ -25,7 +25,7 @@ use sandkeeper_async::blocking;
 use serde_json::Value;
 
 use super::bundle::{self, Setup};
-use super::{Containers, seccomp_ranges};
+use super::{Containers, nested_data, seccomp_ranges};
 use crate::runtime::CreateError;
 use crate::runtime::container::inputs::{self, Inputs, Sources};
 use crate::runtime::container::spec::{Parts, oci_spec};
@@ -86,11 +86,23 @@ impl Containers {
             Sources { images: &self.images, volumes: &shims.volumes, waiting: &shims.waiting, ids: self.ids };
         let (inputs, mounted) =
             tokio::try_join!(inputs::obtain(sources, sandbox), Box::pin(self.obtain_image_mounts(sandbox)))?;
-        let layers = self.images.layers(&inputs.image).await.map_err(|error| start_error(&error))?;
+        let layers = self.images.layers(&inputs.image).await.map_err(|error| match &error {
+            // Nothing has protected the image until now. The next attempt pulls it again.
+            ImageError::Store(fault) if fault.source.kind() == std::io::ErrorKind::NotFound => {
+                StartError::Transient(with_causes(&error))
+            }
+            _ => start_error(&error),
+        })?;
         let layers = Arc::new(layers.expect("this runtime has its own store"));
         architecture::check(&inputs.image, layers.lower.clone()).await?;
 
-        let turn = self.starts.acquire().await;
+        let lower = Arc::clone(&layers);
+        let turn = if sandbox.nesting() && blocking(move || nested_data::is_in(&lower.lower)).await {
+            // Unpacking can take minutes, and must not delay other starts.
+            self.unpacking_starts.acquire().await
+        } else {
+            self.starts.acquire().await
+        };
         let (spec, attached) =
             tokio::join!(self.prepare(sandbox, &inputs, (&layers, &mounted), &first), guards.attach(sandbox));
         let (mut spec, _) = (spec?, attached.map_err(StartError::Here)?);
@@ -140,7 +152,7 @@ impl Containers {
     ) -> Result<ShimSpec, StartError> {
         let (guards, id, image) = (&self.shims.guards, &sandbox.sandbox_id, &inputs.image);
         let (dir, work, network) = (guards.dir(id), self.shims.work(id), guards.networks.planned(sandbox));
-        let (overlay, supervisor) = self.create_directories(id, inputs, layers, first).await?;
+        let (overlay, supervisor) = self.create_directories(sandbox, inputs, layers, first).await?;
         let ids = self.ids.of(sandbox);
         let files = init_layer::Layers {
             upper: overlay.upper.clone(),
@@ -248,11 +260,13 @@ impl Containers {
     /// Returns the root file system, and the name of the supervisor's copy.
     async fn create_directories(
         &self,
-        id: &str,
+        sandbox: &SandboxSpec,
         inputs: &Inputs,
         layers: &Arc<Layers>,
         first: &Instructions,
     ) -> Result<(Overlay, String), FileFault> {
+        let id = &sandbox.sandbox_id;
+        let ids = self.ids.of(sandbox);
         let (dir, work, log) = (self.shims.guards.dir(id), self.shims.work(id), self.shims.guards.log(id));
         let (layers, copies, first) = (Arc::clone(layers), Arc::clone(&self.supervisors), first.clone());
         let on_disk = inputs.disk.as_ref().map(|disk| layers.overlay(disk.upper(), disk.work()));
@@ -263,6 +277,8 @@ impl Containers {
             let created = fs::File::options().append(true).create(true).mode(0o600).open(&log);
             created.map_err(FileFault::of("create", &log))?;
             let overlay = on_disk.map_or_else(|| layers.scratch_overlay(&work), Ok);
+            let overlay =
+                overlay.and_then(|overlay| layers.inherit_root(&overlay.upper, ids).map(|()| overlay));
             Ok((overlay.map_err(FileFault::of("create a writable layer in", &work))?, copies.current()?))
         })
         .await

@@ -19,6 +19,7 @@ mod freezer_lock;
 mod host;
 mod image_mounts;
 mod memory;
+mod nested_data;
 mod nesting;
 mod resize;
 mod runner;
@@ -78,6 +79,8 @@ pub(super) struct Containers {
     compiled_seccomp: OnceLock<String>,
     starts: Semaphore,
     max_starts: usize,
+    /// For the starts whose image has data of nested containers.
+    unpacking_starts: Semaphore,
     short_mounts: short_mounts::ShortMounts,
     cgroup_lock: CgroupLock,
     affinities: affinity::Affinities,
@@ -142,6 +145,7 @@ impl Containers {
             short_mounts: short_mounts::ShortMounts::default(),
             starts: Semaphore::new(max_starts),
             max_starts,
+            unpacking_starts: Semaphore::new(max_starts),
             shims,
             config,
             images,

@@ -1,8 +1,7 @@
 //! Plans a container that can run containers. Its shim does the rest ([`sandkeeper_agent_shim::shim::nesting`]).
 
 use std::collections::BTreeSet;
-use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::IdMap;
@@ -13,16 +12,14 @@ use sandkeeper_agent_shim::shim::supervisor::NESTING_INIT;
 use sandkeeper_async::blocking;
 use serde_json::{Value, json};
 
-use super::Containers;
 use super::bundle::CGROUPS;
+use super::{Containers, nested_data};
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program;
-use crate::runtime::container::{class_of, disk, seccomp};
+use crate::runtime::container::{class_of, seccomp};
 use crate::runtime::images::StartError;
 use crate::runtime::oom_score;
 
-/// The directories of `/var/lib` in which container engines keep their layers. These cannot be on an overlay.
-const STORES: [&str; 4] = ["buildkit", "containerd", "containers", "docker"];
 /// They apply only to what the container's user namespace owns.
 const CAPABILITIES: &str = "AUDIT_CONTROL AUDIT_READ AUDIT_WRITE BLOCK_SUSPEND BPF CHECKPOINT_RESTORE CHOWN DAC_OVERRIDE \
     DAC_READ_SEARCH FOWNER FSETID IPC_LOCK IPC_OWNER KILL LEASE LINUX_IMMUTABLE MAC_ADMIN MAC_OVERRIDE MKNOD NET_ADMIN \
@@ -54,23 +51,13 @@ impl Containers {
         groups: &[Group],
     ) -> Result<(), StartError> {
         let (ids, work) = (self.ids.of(sandbox), self.shims.work(&sandbox.sandbox_id));
-        let parent = container.disk.clone().unwrap_or_else(|| work.clone());
-        let (upper, is_new) = (container.overlay.upper.clone(), container.disk.is_none());
-        let found = blocking(move || {
-            if is_new {
-                std::os::unix::fs::chown(upper, Some(ids.host(0)), Some(ids.host(0)))?;
-            }
-            Ok((create_stores(&parent, ids)?, Nesting::DEVICES.map(|(path, _)| Path::new(path).exists())))
-        });
-        let (stores, host_has) = found.await.map_err(|error: io::Error| {
-            StartError::Here(format!("cannot create the storage of nested containers: {error}"))
-        })?;
+        self.create_nested_data(sandbox, &container.overlay).await?;
+        let host_has = blocking(|| Nesting::DEVICES.map(|(path, _)| Path::new(path).exists())).await;
 
         // Volumes come later, and may cover these.
-        let mut mounts: Vec<Value> = stores
+        let mut mounts: Vec<Value> = nested_data::directories(&container.overlay)
             .iter()
-            .zip(STORES)
-            .map(|(store, name)| bind(store, &Path::new("/var/lib").join(name)))
+            .map(|data| bind(&data.path, &Path::new("/var/lib").join(data.name)))
             .collect();
         mounts.append(config["mounts"].as_array_mut().unwrap_or(&mut Vec::new()));
         mounts.retain(|mount| !path(&mount["destination"]).starts_with(CGROUPS));
@@ -122,16 +109,6 @@ impl Containers {
         container.nesting = Some(nesting);
         Ok(())
     }
-}
-
-/// Creates the directories of [`STORES`] beside the writable layer. Blocks.
-fn create_stores(parent: &Path, ids: IdMap) -> io::Result<Vec<PathBuf>> {
-    let create = |name: &str| {
-        let name = format!("nested-{name}");
-        disk::create_dir(parent, &name)?;
-        ids.adopt(&parent.join(&name)).map(|()| parent.join(name))
-    };
-    STORES.into_iter().map(create).collect()
 }
 
 /// The child of each of a sandbox's groups. Those with limits come first.

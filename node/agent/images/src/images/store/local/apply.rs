@@ -10,17 +10,19 @@ use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, ErrorKind, Read};
+use std::io::{self, ErrorKind, Read, Seek as _, SeekFrom};
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use rustix::fs::{
-    AtFlags, CWD, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags, lsetxattr, openat2, utimensat,
+    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags, lremovexattr,
+    lsetxattr, mknodat, openat2, utimensat,
 };
 use rustix::io::Errno;
 use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_builder::exact::{self, ATTRIBUTE, Content, MARK, MAX_HOLE_BYTES};
 use tar::{Entry, EntryType};
 
 use self::headers::{Extensions, Headers};
@@ -41,8 +43,8 @@ const STEP_BYTES: u64 = 4 << 20;
 pub(in crate::images) struct Limits<'a> {
     /// The most unpacked bytes.
     pub(in crate::images) bytes: u64,
-    /// Otherwise it is a plain archive, which may have neither whiteouts nor `..` in its paths.
-    pub(in crate::images) is_layer: bool,
+    /// Only a layer may have `..` in its paths.
+    pub(in crate::images) content: Content,
     /// Asked before up to this many more bytes are written.
     pub(in crate::images) check: &'a dyn Fn(u64) -> io::Result<()>,
 }
@@ -61,6 +63,7 @@ pub(in crate::images) fn apply(
         ids,
         limits,
         bytes: 0,
+        hole_bytes: 0,
         checked: 0,
         created: HashSet::new(),
         devices: HashSet::new(),
@@ -74,7 +77,7 @@ pub(in crate::images) fn apply(
             let stated = sparse::name(extensions).unwrap_or(&path);
             let has_parent = stated.components().any(|part| part == Component::ParentDir);
             path = clean(stated);
-            if has_parent && !limits.is_layer {
+            if has_parent && limits.content != Content::Layer {
                 return Err(io::Error::other("its path contains `..`"));
             }
             layer.entry(&path, &mut entry, extensions)?;
@@ -88,6 +91,14 @@ pub(in crate::images) fn apply(
     // The digest covers the padding after the last entry.
     layer.copy(tar, &mut io::sink()).map_err(unnamed)?;
     Ok(layer.bytes)
+}
+
+/// Puts the words that name an entry into an error of [`apply`].
+pub(in crate::images) fn with_entry((entry, error): (String, io::Error)) -> io::Error {
+    match entry.trim_start_matches([',', ' ']) {
+        "" => error,
+        entry => io::Error::new(error.kind(), format!("{entry}: {error}")),
+    }
 }
 
 /// An open directory below the root.
@@ -104,6 +115,7 @@ struct Applier<'a> {
     ids: IdMap,
     limits: &'a Limits<'a>,
     bytes: u64,
+    hole_bytes: u64,
     /// The value of `bytes` up to which the disk is known to have space.
     checked: u64,
     /// Hashes of this layer's paths and their parents. Whiteouts apply only to lower layers.
@@ -121,14 +133,20 @@ impl Applier<'_> {
         extensions: &Extensions,
     ) -> io::Result<()> {
         self.charge(ENTRY_BYTES)?;
-        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { return Ok(()) };
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            // Only a commit changes the root directory.
+            if self.is_exact(extensions) && entry.header().entry_type().is_dir() {
+                return self.set_attributes(&self.open(path)?.path().join("."), entry.header(), extensions);
+            }
+            return Ok(());
+        };
         if entry.header().entry_type() == EntryType::XGlobalHeader {
             return Ok(());
         }
         let directory = self.create_directories(parent)?;
         let before = fs::metadata(directory.path())?;
-        match name.as_bytes().strip_prefix(WHITEOUT) {
-            Some(_) if !self.limits.is_layer => {
+        match name.as_bytes().strip_prefix(WHITEOUT).filter(|_| self.limits.content != Content::Nested) {
+            Some(_) if self.limits.content == Content::Files => {
                 return Err(io::Error::other("an image cannot contain a name that starts with `.wh.`"));
             }
             Some(_) if name == OPAQUE => self.remove_lower(parent, true)?,
@@ -178,13 +196,18 @@ impl Applier<'_> {
                 }
                 let mut file = File::create_new(target)?;
                 match sparse::Map::read(extensions, entry)? {
+                    Some(map) if self.is_exact(extensions) => self.copy_parts(map, entry, &mut file)?,
                     Some(map) => self.copy(&mut map.expand(entry), &mut file)?,
                     None => self.copy(entry, &mut file)?,
                 }
             }
             EntryType::Symlink => symlink(link, target)?,
-            EntryType::Link => return self.hard_link(&clean(&link), target),
+            EntryType::Link => return self.hard_link(&clean(&link), target, extensions),
             EntryType::Fifo => nix::unistd::mkfifo(target, nix::sys::stat::Mode::empty())?,
+            // The number 0 is a whiteout, which opens no device. The entry's own number is ignored.
+            EntryType::Char if self.limits.content == Content::Nested => {
+                mknodat(CWD, target, FileType::CharacterDevice, Mode::empty(), 0)?;
+            }
             // A container gets its own /dev, and can open no other device.
             EntryType::Char | EntryType::Block => return Ok(()),
             other => return Err(io::Error::other(format!("unsupported entry type {other:?}"))),
@@ -192,7 +215,34 @@ impl Applier<'_> {
         self.set_attributes(target, entry.header(), extensions)
     }
 
-    fn hard_link(&mut self, existing: &Path, target: &Path) -> io::Result<()> {
+    /// Whether a commit has written the entry. See [`MARK`].
+    fn is_exact(&self, extensions: &Extensions) -> bool {
+        self.limits.content != Content::Files && extensions.iter().any(|(key, _)| key == MARK)
+    }
+
+    /// Writes a sparse file with its holes.
+    fn copy_parts(&mut self, map: sparse::Map, data: &mut dyn Read, file: &mut File) -> io::Result<()> {
+        let mut end = 0;
+        for part in map.parts() {
+            self.hole_bytes = self.hole_bytes.saturating_add(part.start - end);
+            if self.hole_bytes > MAX_HOLE_BYTES {
+                return Err(io::Error::other(format!("it has over {} GiB of holes", MAX_HOLE_BYTES >> 30)));
+            }
+            end = part.end;
+            if !part.is_empty() {
+                // A part takes whole blocks.
+                self.charge(part.start % ENTRY_BYTES + part.end.wrapping_neg() % ENTRY_BYTES)?;
+            }
+            file.seek(SeekFrom::Start(part.start))?;
+            self.copy(&mut data.take(end - part.start), file)?;
+            if file.stream_position()? != end {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+        }
+        file.set_len(end)
+    }
+
+    fn hard_link(&mut self, existing: &Path, target: &Path, extensions: &Extensions) -> io::Result<()> {
         let (parent, name) = existing.parent().zip(existing.file_name()).ok_or(ErrorKind::InvalidData)?;
         let directory = self.open(parent)?;
         let source = directory.path().join(name);
@@ -200,7 +250,8 @@ impl Applier<'_> {
             return Ok(());
         }
         // The overlay copies a file of a lower layer. A path of this layer can lead to one too, through a later link.
-        let bytes = fs::symlink_metadata(&source)?.len();
+        let found = fs::symlink_metadata(&source)?;
+        let bytes = if self.is_exact(extensions) { found.blocks() * 512 } else { found.len() };
         (self.limits.check)(bytes)?;
         if !self.created.contains(&self.hasher.hash_one(existing)) {
             self.charge(bytes)?;
@@ -214,6 +265,14 @@ impl Applier<'_> {
         header: &tar::Header,
         extensions: &Extensions,
     ) -> io::Result<()> {
+        let content = self.limits.content;
+        let is_exact = self.is_exact(extensions);
+        if is_exact {
+            // A directory has those of lower layers, and a new file inherits an access control list.
+            for name in exact::attribute_names(target)?.iter().filter(|name| content.keeps(name)) {
+                lremovexattr(target, name)?;
+            }
+        }
         // Some tools leave numeric fields empty.
         let id =
             |id: io::Result<u64>| Some(self.ids.host(id.ok().and_then(|id| id.try_into().ok()).unwrap_or(0)));
@@ -226,9 +285,14 @@ impl Applier<'_> {
         for (key, value) in extensions {
             if key == "mtime" {
                 time = str::from_utf8(value).ok().and_then(parse_time).unwrap_or(time);
-            } else if let Some(name) = key.strip_prefix("SCHILY.xattr.").filter(|name| is_kept(name)) {
+            } else if let Some(name) = key.strip_prefix(ATTRIBUTE).filter(|name| content.keeps(name)) {
                 self.charge(value.len() as u64)?;
-                match lsetxattr(target, name, value, XattrFlags::empty()) {
+                let value = exact::map_ids(name, value.clone(), |id| self.ids.host(id));
+                match lsetxattr(target, name, &value, XattrFlags::empty()) {
+                    Err(error) if is_exact => {
+                        let why = format!("cannot set the extended attribute {name:?} of a file: {error}");
+                        return Err(io::Error::new(ErrorKind::Unsupported, why));
+                    }
                     // The file system or the user namespace cannot represent it.
                     Ok(()) | Err(Errno::NOTSUP | Errno::PERM | Errno::INVAL) => {}
                     Err(error) => return Err(error.into()),
@@ -371,13 +435,6 @@ fn clean(path: &Path) -> PathBuf {
         }
     }
     clean
-}
-
-/// Whether an extended attribute is the file's own. Others would instruct overlayfs or the host's security modules.
-fn is_kept(name: &str) -> bool {
-    name == "security.capability"
-        || name.starts_with("system.posix_acl_")
-        || (name.starts_with("user.") && !name.starts_with("user.overlay."))
 }
 
 /// Parses seconds with an optional fraction.

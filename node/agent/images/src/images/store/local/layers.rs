@@ -5,13 +5,14 @@
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
 use flate2::bufread::MultiGzDecoder;
+use rustix::fs::{XattrFlags, lsetxattr};
 use rustix::io::Errno;
 use sandkeeper_agent_base::files::{self, Durability};
 use sandkeeper_agent_base::overlay::Overlay;
@@ -19,11 +20,12 @@ use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_shim::shim::{read_record, write_record};
 use sandkeeper_archive::Compression;
 use sandkeeper_async::blocking;
+use sandkeeper_builder::exact::{self, Content};
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::apply::{Limits, apply};
+use super::apply::{Limits, apply, with_entry};
 use super::read_ahead::ReadAhead;
 use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
 use crate::images::manifest::Digesting;
@@ -76,6 +78,45 @@ impl Layers {
         chown(&upper, Some(root), Some(root))?;
         Ok(Overlay { volatile: true, ..self.overlay(upper, work) })
     }
+
+    /// Gives a writable layer that is still empty the attributes of the image's root directory, which overlayfs ignores.
+    /// `ids`: those of the container. Blocks.
+    pub fn inherit_root(&self, upper: &Path, ids: IdMap) -> io::Result<()> {
+        if upper.read_dir()?.next().is_some() {
+            return Ok(());
+        }
+        let Some(top) = self.lower.first().filter(|top| top.ends_with(FILES)) else {
+            return chown(upper, Some(ids.host(0)), Some(ids.host(0)));
+        };
+        let root = fs::metadata(top)?;
+        let map = |id: u32| ids.host(id.saturating_sub(self.ids.host(0)));
+        chown(upper, Some(map(root.uid())), Some(map(root.gid())))?;
+        for name in exact::attribute_names(top)?.iter().filter(|name| Content::Layer.keeps(name)) {
+            lsetxattr(
+                upper,
+                name,
+                &exact::map_ids(name, exact::attribute(top, name)?, map),
+                XattrFlags::empty(),
+            )?;
+        }
+        fs::set_permissions(upper, root.permissions())
+    }
+}
+
+/// Unpacks the untrusted archive of a container engine's data into the directory `top`, within the limits of a layer.
+/// `check` is asked before more bytes are written. Blocks.
+pub fn unpack_nested(
+    archive: File,
+    top: &File,
+    ids: IdMap,
+    check: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let limits = Limits { bytes: max_unpacked(&archive)?, content: Content::Nested, check };
+    apply(&mut decompress(archive)?, top, ids, &limits).map(drop).map_err(with_entry)
+}
+
+fn max_unpacked(blob: &File) -> io::Result<u64> {
+    Ok(blob.metadata()?.len() * MAX_EXPANSION + EXPANSION_ALLOWANCE)
 }
 
 impl Store {
@@ -134,7 +175,7 @@ impl Store {
         let lower = self.layers(below).map_err(fault)?;
         let root = lower.scratch_overlay(dir).and_then(|overlay| overlay.open_detached()).map_err(fault)?;
         let blob = File::open(self.blob_path(&layer.blob.digest)).map_err(fault)?;
-        let bytes = blob.metadata().map_err(fault)?.len() * MAX_EXPANSION + EXPANSION_ALLOWANCE;
+        let bytes = max_unpacked(&blob).map_err(fault)?;
         let check = |bytes| {
             if cancelled.is_cancelled() {
                 Err(io::Error::other("cancelled"))
@@ -142,7 +183,7 @@ impl Store {
                 self.check_space(bytes)
             }
         };
-        let limits = Limits { bytes, is_layer: true, check: &check };
+        let limits = Limits { bytes, content: Content::Layer, check: &check };
         let pipeline = || {
             thread::scope(|threads| {
                 let mut tar = Digesting::like(&layer.diff_id, ReadAhead::new(threads, decompress(blob)?)?);
@@ -216,6 +257,6 @@ fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
 fn is_of_host(error: &io::Error) -> bool {
     let of_host =
         [Errno::IO, Errno::DQUOT, Errno::ROFS, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::UCLEAN];
-    error.kind() == ErrorKind::StorageFull
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::Unsupported)
         || Errno::from_io_error(error).is_some_and(|errno| of_host.contains(&errno))
 }

@@ -35,8 +35,8 @@ use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
 
-pub(in crate::images) use self::apply::{Limits, apply};
-pub use self::layers::Layers;
+pub(in crate::images) use self::apply::{Limits, apply, with_entry};
+pub use self::layers::{Layers, unpack_nested};
 pub(in crate::images) use self::writer::Writer;
 use crate::images::error::ImageError;
 use crate::images::free_space::{LEFT_TO_OTHERS, MIB};

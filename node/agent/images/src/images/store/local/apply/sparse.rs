@@ -63,6 +63,11 @@ impl Map {
         Ok(Some(Self(parts)))
     }
 
+    /// The parts in the order of the file.
+    pub(super) fn parts(self) -> impl Iterator<Item = Range<u64>> {
+        self.0.into_iter().rev()
+    }
+
     /// The whole file, with zeros for its holes.
     pub(super) fn expand(self, data: &mut dyn Read) -> impl Read {
         Expanded { parts: self.0, data, position: 0 }

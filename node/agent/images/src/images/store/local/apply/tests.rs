@@ -25,7 +25,7 @@ fn tar(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
 }
 
 fn apply_to(root: &Path, tar: &[u8]) -> Result<u64, String> {
-    let limits = Limits { is_layer: true, bytes: 1 << 20, check: &|_| Ok(()) };
+    let limits = Limits { content: Content::Layer, bytes: 1 << 20, check: &|_| Ok(()) };
     let applied = apply(&mut &*tar, &File::open(root).unwrap(), IdMap::Identity, &limits);
     applied.map_err(|(entry, error)| format!("{entry}: {error}"))
 }
@@ -139,7 +139,7 @@ fn the_disk_is_checked_before_a_link_can_copy_a_file() {
     File::create(root.path().join("lower/f")).unwrap().set_len(1 << 30).unwrap();
     let layer = tar(&[(Dir, "a", ""), (Regular, "a/f", ""), (Symlink, "a", "lower"), (Link, "b", "a/f")]);
     let limits = Limits {
-        is_layer: true,
+        content: Content::Layer,
         bytes: 1 << 20,
         check: &|bytes| if bytes < 1 << 30 { Ok(()) } else { Err(ErrorKind::StorageFull.into()) },
     };
