@@ -17,6 +17,7 @@ mod creates;
 mod divergence;
 mod drain;
 mod egress;
+mod eviction;
 mod exec;
 mod expiry;
 mod gateway;

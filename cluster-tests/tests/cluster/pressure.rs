@@ -10,9 +10,9 @@ use test_disks::{FileSystem, LoopDisk};
 
 use crate::builds::harness::{BASE, build, import, options};
 
-const MIB: u64 = 1 << 20;
+pub const MIB: u64 = 1 << 20;
 
-async fn start(disk: Option<&LoopDisk>, flags: &[&str]) -> Cluster {
+pub async fn start(disk: Option<&LoopDisk>, flags: &[&str]) -> Cluster {
     let mut options = options(1, 1);
     options.agent_flags = flags.iter().map(|flag| (*flag).to_owned()).collect();
     let mut cluster = Cluster::prepare(options).await;
@@ -24,13 +24,13 @@ async fn start(disk: Option<&LoopDisk>, flags: &[&str]) -> Cluster {
     cluster
 }
 
-async fn create(cluster: &Cluster, name_and_flags: &str) {
+pub async fn create(cluster: &Cluster, name_and_flags: &str) {
     cluster
         .cli(&format!("create {name_and_flags} --image {BASE} --mode strong -- trap '' TERM; sleep 600"))
         .await;
 }
 
-async fn shows(cluster: &Cluster, command: &str, parts: &[&str]) {
+pub async fn shows(cluster: &Cluster, command: &str, parts: &[&str]) {
     eventually(&format!("`{command}` shows {parts:?}"), || async {
         let text = cluster.cli(command).await;
         if parts.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }

@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Weak};
 use std::time::Instant;
 
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -19,6 +18,7 @@ use sandkeeper_proto::v1;
 use sandkeeper_telemetry::endpoint::{Endpoint, Monitored};
 use sandkeeper_telemetry::metrics::{Labels, encode, latency_histogram, timestamp};
 use sandkeeper_transport::tls::Credentials;
+use sandkeeper_volumes::disk_space::Space;
 use sandkeeper_volumes::{Inventory, Volumes};
 use tokio::sync::watch;
 
@@ -235,11 +235,9 @@ impl Monitored for Process {
             EVICTIONS.clone(),
         );
         register_volumes(to, &sources);
-        if let Ok(disk) = statvfs(&self.data_dir) {
-            let (free, size) = (disk.blocks_available(), disk.blocks());
-            let bytes = |blocks: u64| blocks * disk.fragment_size();
-            gauge(to, "agent_disk_free_bytes", "Free space for the data directory", bytes(free));
-            gauge(to, "agent_disk_size_bytes", "Size of the data directory's file system", bytes(size));
+        if let Ok(disk) = Space::of(&self.data_dir) {
+            gauge(to, "agent_disk_free_bytes", "Free space for the data directory", disk.free);
+            gauge(to, "agent_disk_size_bytes", "Size of the data directory's file system", disk.total);
         }
         register_credentials(to);
         encode(to)

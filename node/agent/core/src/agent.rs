@@ -111,7 +111,7 @@ pub async fn drive<R: Runtime>(
         grace: config.terminate_grace,
         max_tunnels: config.max_tunnels,
         marks,
-        activity,
+        activity: activity.clone(),
         jobs: Arc::clone(&jobs),
     });
     executor.perform(probed).await?;
@@ -127,6 +127,7 @@ pub async fn drive<R: Runtime>(
                 evicts: config.on_pressure == OnPressure::Evict,
                 runtime: Arc::clone(&runtime),
                 jobs: Arc::clone(&jobs),
+                activity: activity.clone(),
                 mailbox: sender.clone(),
                 pressure: sessions.pressure.clone(),
             };

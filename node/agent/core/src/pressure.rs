@@ -1,17 +1,20 @@
 //! Watches memory, disk space and inodes, and relieves a shortage.
 //!
 //! Each resource has its own task, so a scan of files never delays the response to a lack of memory. A task reads only
-//! the host's totals until they are short. It then tells the sessions, reclaims caches, measures the sandboxes, and evicts
-//! one victim at a time. The event loop performs the eviction, because only it changes the table.
+//! the host's totals until they are short. It then reports the pressure, and applies [`REMEDIES`] in order until it
+//! ends. The event loop performs the eviction, because only it changes the table.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_agent_base::metrics;
 use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_runtimes::activity::Activity;
 use sandkeeper_agent_runtimes::job::Jobs;
-use sandkeeper_agent_runtimes::pressure::{Demand, Gauge, KernelKills, Resource};
+use sandkeeper_agent_runtimes::pressure::{
+    Demand, Gauge, Generation, Growth, KernelKills, Resource, Shortage,
+};
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_async::Backoff;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -33,12 +36,63 @@ const RECLAIM_TIME: Duration = Duration::from_secs(5);
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE: Duration = Duration::from_secs(1);
 
+/// A way to end a shortage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Remedy {
+    JobData,
+    BuildSteps,
+    UnusedImages,
+    OldActivity,
+    ExitedSandboxes,
+    Eviction,
+}
+
+/// The least harmful comes first. Cached volumes are not listed, because they go long before pressure begins.
+const REMEDIES: [Remedy; 6] = [
+    Remedy::JobData,
+    Remedy::BuildSteps,
+    Remedy::UnusedImages,
+    Remedy::OldActivity,
+    Remedy::ExitedSandboxes,
+    Remedy::Eviction,
+];
+
+impl Remedy {
+    fn frees(self, resource: Resource) -> bool {
+        resource != Resource::Memory || self == Self::Eviction
+    }
+
+    /// Whether it deletes what cannot be fetched or built again.
+    fn loses_data(self) -> bool {
+        matches!(self, Self::OldActivity | Self::ExitedSandboxes | Self::Eviction)
+    }
+}
+
+/// What is known about the current shortage.
+#[derive(Default)]
+struct Episode {
+    /// When the first measurement of the sandboxes was complete.
+    first_measured: Option<Instant>,
+    growth: Growth,
+    /// The earlier victims. One that is blocked on a device must not shield the next.
+    evicted: HashSet<Generation>,
+}
+
+/// The result of one pass through the remedies.
+enum Outcome {
+    Evicted,
+    /// Another measurement is needed to see which sandbox grows.
+    Observing,
+    NoVictim,
+}
+
 /// Watches one resource.
 pub(crate) struct Monitor<R> {
     pub(crate) gauge: Gauge,
     pub(crate) evicts: bool,
     pub(crate) runtime: Arc<R>,
     pub(crate) jobs: Arc<Jobs>,
+    pub(crate) activity: Option<Activity>,
     pub(crate) mailbox: mpsc::Sender<Message>,
     /// The names of the resources that are short.
     pub(crate) pressure: watch::Sender<BTreeSet<&'static str>>,
@@ -56,21 +110,30 @@ impl<R: Runtime> Monitor<R> {
             );
             sleep(backoff.advance()).await;
         }
-        let (mut kills, mut evicted) = (KernelKills::default(), BTreeSet::new());
-        let (mut next_search, mut was_short) = (Instant::now(), false);
+        let mut kills = KernelKills::default();
+        let mut episode = Episode::default();
+        let mut next_search = Instant::now();
+        let mut was_short = false;
         loop {
-            let ((is_short, interval), began) = (self.check().await, Instant::now());
-            if !self.is_published() {
-                evicted.clear();
-            } else if began >= next_search || (is_short && !was_short) {
-                if self.relieve(&mut evicted).await.is_some() {
-                    // The victim has caused the kernel's kills so far.
-                    (kills, next_search) = (KernelKills::default(), began);
-                } else {
-                    next_search = Instant::now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR);
-                }
+            let (is_short, interval) = self.check().await;
+            let began = Instant::now();
+            if !is_short {
+                episode = Episode { evicted: episode.evicted, ..Episode::default() };
             }
-            if self.evicts && resource == Resource::Memory && !is_short && kills.are_new() {
+            if !self.is_published() {
+                episode.evicted.clear();
+            } else if began >= next_search || (is_short && !was_short) {
+                next_search = match self.relieve(&mut episode).await {
+                    Outcome::Evicted => {
+                        // The victim has caused the kernel's kills so far.
+                        kills = KernelKills::default();
+                        began
+                    }
+                    Outcome::Observing => began,
+                    Outcome::NoVictim => Instant::now() + PAUSE.max(began.elapsed() * PAUSE_FACTOR),
+                };
+            }
+            if self.evicts && resource == Resource::Memory && !is_short && kills.is_due() {
                 self.follow_kernel(&mut kills).await;
             }
             was_short = is_short;
@@ -103,27 +166,55 @@ impl<R: Runtime> Monitor<R> {
         (is_short, supply.map_or(PAUSE, |supply| resource.interval(supply)))
     }
 
-    /// Deletes caches and leftovers, and evicts one sandbox if that is not enough. `None`: there was no victim.
-    ///
-    /// `evicted`: the earlier victims and their generations. One that is blocked on a device must not shield the next.
-    async fn relieve(&self, evicted: &mut BTreeSet<(String, u64)>) -> Option<()> {
-        let resource = self.gauge.resource;
-        if resource != Resource::Memory {
-            self.reclaim().await;
+    /// Applies the remedies until the pressure ends. It evicts at most one sandbox.
+    async fn relieve(&self, episode: &mut Episode) -> Outcome {
+        for remedy in REMEDIES {
+            let is_allowed = self.evicts || !remedy.loses_data();
+            if !is_allowed || !remedy.frees(self.gauge.resource) || !self.pressure_lasts().await {
+                continue;
+            }
+            match remedy {
+                Remedy::JobData => self.jobs.empty_cache().await,
+                Remedy::BuildSteps => {
+                    if let Some(images) = self.runtime.images() {
+                        images.empty_build_cache().await;
+                    }
+                }
+                Remedy::UnusedImages => self.delete_images().await,
+                Remedy::OldActivity => self.delete_activity().await,
+                Remedy::ExitedSandboxes => self.clear_exited().await,
+                Remedy::Eviction => return self.evict_one(episode).await,
+            }
         }
-        if !self.evicts || !self.pressure_lasts().await {
-            return None;
+        Outcome::NoVictim
+    }
+
+    async fn delete_activity(&self) {
+        let Some(activity) = &self.activity else { return };
+        for bytes in Activity::reduced_sizes() {
+            if self.pressure_lasts().await {
+                activity.shrink(&self.runtime, bytes).await;
+            }
         }
-        let key = |one: &Resident| (one.spec.sandbox_id.clone(), one.spec.generation);
-        let (mut residents, mut demands) = (self.ask(Message::Residents).await?, Vec::new());
-        residents.retain(|one| one.has_exited || !evicted.contains(&key(one)));
-        for Resident { spec, has_exited } in &residents {
+    }
+
+    async fn measure(&self, residents: &[Resident]) -> Vec<Demand> {
+        let mut demands = Vec::new();
+        for Resident { spec, has_exited } in residents {
             demands.push(self.gauge.demand(&*self.runtime, spec, *has_exited).await);
         }
-        let (before, mut freed) = (self.gauge.read().await?, 0);
-        for exited in resource.leftovers(before, &demands) {
+        demands
+    }
+
+    async fn clear_exited(&self) {
+        let mut residents = self.ask(Message::Residents).await.unwrap_or_default();
+        residents.retain(|one| one.has_exited);
+        let demands = self.measure(&residents).await;
+        let Some(before) = self.gauge.read().await else { return };
+        let mut freed = 0;
+        for exited in self.gauge.resource.leftovers(before, &demands) {
             if !self.pressure_lasts().await {
-                return None;
+                return;
             }
             self.evict(&residents[exited].spec, demands[exited]).await;
             freed += demands[exited].used;
@@ -131,12 +222,30 @@ impl<R: Runtime> Monitor<R> {
         if freed > 0 {
             self.settle(before.available + freed).await;
         }
-        let supply = self.gauge.read().await.filter(|supply| resource.is_short(*supply))?;
-        let victim = resource.victim(supply, &demands)?;
+    }
+
+    async fn evict_one(&self, episode: &mut Episode) -> Outcome {
+        let resource = self.gauge.resource;
+        let mut residents = self.ask(Message::Residents).await.unwrap_or_default();
+        residents.retain(|one| !one.has_exited && !episode.evicted.contains(&Generation::of(&one.spec)));
+        let began = Instant::now();
+        let mut demands = self.measure(&residents).await;
+        for (one, demand) in residents.iter().zip(&mut demands) {
+            demand.growth = episode.growth.record(Generation::of(&one.spec), demand.used, began.into_std());
+        }
+        let observed =
+            began.saturating_duration_since(*episode.first_measured.get_or_insert_with(Instant::now));
+        let Some(supply) = self.gauge.read().await.filter(|supply| resource.is_short(*supply)) else {
+            return Outcome::NoVictim;
+        };
+        let shortage = Shortage { supply, overdraft: self.gauge.overdraft().await, observed };
+        let Some(victim) = resource.victim(shortage, &demands) else {
+            return if shortage.is_new() { Outcome::Observing } else { Outcome::NoVictim };
+        };
         self.evict(&residents[victim].spec, demands[victim]).await;
-        evicted.insert(key(&residents[victim]));
+        episode.evicted.insert(Generation::of(&residents[victim].spec));
         self.settle(supply.available + demands[victim].used).await;
-        Some(())
+        Outcome::Evicted
     }
 
     /// Waits briefly until `expected` is available. The kernel, containerd and the builder free some in the background.
@@ -150,11 +259,9 @@ impl<R: Runtime> Monitor<R> {
         }
     }
 
-    /// Deletes what can be fetched or built again, until the pressure ends.
-    async fn reclaim(&self) {
-        self.jobs.empty_cache().await;
-        let (Some(images), began) = (self.runtime.images(), Instant::now()) else { return };
-        images.empty_build_cache().await;
+    async fn delete_images(&self) {
+        let Some(images) = self.runtime.images() else { return };
+        let began = Instant::now();
         while began.elapsed() < RECLAIM_TIME && self.pressure_lasts().await {
             match images.reclaim().await {
                 Ok(true) => {}

@@ -99,7 +99,7 @@ impl AgentConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum OnPressure {
-    /// It reports the pressure, and fails the sandbox that is furthest beyond its reservation.
+    /// It reports the pressure, and fails a sandbox that is growing, or whose removal ends the shortage.
     #[default]
     Evict,
     /// It reports the pressure, so it gets no new sandboxes.

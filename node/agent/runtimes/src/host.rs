@@ -2,11 +2,13 @@
 
 use std::path::Path;
 
+use sandkeeper_volumes::disk_space::Space;
+
 pub use crate::network::check_egress;
 pub use crate::network::firewall::{Blockage, Firewall};
 use crate::pressure::Resource;
 pub use crate::runtime::oci::{CRIU_ADVICE, check_criu};
-use crate::supply;
+use crate::supply::{self, Supply};
 
 /// Checks whether this process could serve volumes. The error says what is missing.
 pub fn check_volumes() -> Result<(), String> {
@@ -23,14 +25,17 @@ pub struct Remaining {
     pub is_short: bool,
 }
 
-fn remaining(resource: Resource, supply: supply::Supply) -> Remaining {
+fn remaining(resource: Resource, supply: Supply) -> Remaining {
     Remaining { available: supply.available, is_short: resource.is_short(supply) }
 }
 
 /// The space and the inodes of the file system at `path`.
 pub fn disk(path: &Path) -> Option<(Remaining, Remaining)> {
-    let (space, inodes) = supply::disk(path)?;
-    Some((remaining(Resource::Disk, space), remaining(Resource::Inodes, inodes)))
+    let space = Space::of(path).ok()?;
+    Some((
+        remaining(Resource::Disk, Supply::bytes(space)),
+        remaining(Resource::Inodes, Supply::inodes(space)),
+    ))
 }
 
 /// The host's memory.

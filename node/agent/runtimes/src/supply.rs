@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::Path;
 
+use sandkeeper_volumes::disk_space::Space;
+
 /// The state of one resource.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Supply {
@@ -11,12 +13,14 @@ pub struct Supply {
     pub available: u64,
 }
 
-/// The space and the inodes of a file system. One without a fixed number of inodes has a total of 0. Blocks.
-pub(crate) fn disk(path: &Path) -> Option<(Supply, Supply)> {
-    let found = rustix::fs::statvfs(path).ok()?;
-    let [total, available] =
-        [found.f_blocks, found.f_bavail].map(|blocks| blocks.saturating_mul(found.f_frsize));
-    Some((Supply { total, available }, Supply { total: found.f_files, available: found.f_favail }))
+impl Supply {
+    pub(crate) fn bytes(space: Space) -> Self {
+        Self { total: space.total, available: space.free }
+    }
+
+    pub(crate) fn inodes(space: Space) -> Self {
+        Self { total: space.inodes, available: space.free_inodes }
+    }
 }
 
 /// The memory of the host, and of each control group with a limit from `group` upwards. Usable swap counts as available.
@@ -67,6 +71,12 @@ pub(crate) fn memory_and_swap(group: &Path) -> Option<u64> {
 /// How many processes of this host the kernel has killed for lack of memory.
 pub(crate) fn oom_kills() -> u64 {
     field(&read(Path::new("/proc"), "vmstat"), "oom_kill").unwrap_or(0)
+}
+
+/// How often a limit of this group, or of one below it, has invoked the OOM killer. Version 1 reports 0, but neither does
+/// it count the kills in lower groups.
+pub(crate) fn inner_ooms(group: &Path) -> u64 {
+    field(&read(group, "memory.events"), "oom").unwrap_or(0)
 }
 
 fn read(dir: &Path, file: &str) -> String {

@@ -12,6 +12,8 @@
 
 mod config;
 mod disk;
+#[doc(hidden)]
+pub mod disk_space;
 mod error;
 mod guest_sync;
 mod host;

@@ -9,6 +9,7 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_builder::exact::Content;
 use sandkeeper_builder::{BaseImage, Cache, Descriptor, Log};
 use sandkeeper_proto::v1;
+use sandkeeper_volumes::disk_space::Level;
 
 use super::disk_space::Urgency;
 use super::pull::{Request, final_error};
@@ -192,6 +193,11 @@ impl BuildStore {
     /// Fails unless the disk can take `bytes` more. Blocks.
     pub fn check_space(&self, bytes: u64) -> io::Result<()> {
         self.store.check_space(bytes)
+    }
+
+    /// Fails if the disk is below `level`. Blocks.
+    pub fn check_level(&self, level: Level) -> io::Result<()> {
+        self.store.check_level(level, 0)
     }
 
     /// See [`sandkeeper_builder::Host::unpack`]. `check` is asked before more bytes are written. Blocks.

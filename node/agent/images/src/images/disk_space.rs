@@ -8,11 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use containerd_api::services::images::v1::Image as Record;
 use jiff::Timestamp;
-use nix::sys::statvfs::statvfs;
 use parking_lot::{Mutex, MutexGuard};
 use sandkeeper_async::{blocking, try_blocking};
+use sandkeeper_volumes::disk_space::{Level, MIB, Space};
 
-use super::free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS, MIB, kept_free};
 use super::store::{PULLED, Store};
 use super::{Image, ImageError, ImageName, Images, Inner};
 
@@ -80,8 +79,7 @@ impl Drop for Reservation {
 
 struct Disk {
     path: PathBuf,
-    free: u64,
-    total: u64,
+    space: Space,
 }
 
 impl Images {
@@ -134,15 +132,16 @@ impl Inner {
         let needed = fetched.saturating_mul(SPACE_PER_BYTE);
         let (mut unused, mut only_needed) = (None, false);
         let mut has_build_cache = self.build_cache.get().is_some();
-        while let Some(Disk { path, free, total }) = self.store.disk().await? {
-            let free = self.reserve.usable(free, total);
+        while let Some(Disk { path, space }) = self.store.disk().await? {
+            let space = space.outside(self.reserve);
             let taken = self.disk_space.reserved.load(Ordering::Relaxed).saturating_add(needed);
-            let lacking = taken.saturating_add(LEFT_TO_OTHERS).saturating_sub(free);
-            let wished = taken.saturating_add(kept_free(total)).saturating_sub(free);
+            let lacking = space.lacking(Level::Writes, taken);
+            let wished = space.lacking(Level::CachedImages, taken);
             if wished == 0 || (only_needed && lacking == 0) {
                 break;
             }
-            let (needed_mib, free_mib) = (needed.div_ceil(MIB), free / MIB);
+            let needed_mib = needed.div_ceil(MIB);
+            let free_mib = space.free / MIB;
             let no_room =
                 ImageError::NoRoom { name: name.to_string(), needed_mib, free_mib, path: path.clone() };
             if urgency == Urgency::Prefetch {
@@ -156,7 +155,7 @@ impl Inner {
                 }
             }
             // The build cache stays unless emptying it could make the pull possible.
-            if has_build_cache && (1..=total / BUILD_CACHE_SHARE).contains(&lacking) {
+            if has_build_cache && (1..=space.cache_limit()).contains(&lacking) {
                 has_build_cache = false;
                 self.empty_build_cache().await;
                 continue;
@@ -247,11 +246,10 @@ impl Store {
         let Some(path) = self.directory().await? else { return Ok(None) };
         let looked = path.clone();
         // If containerd runs in a container, its directories may not exist here.
-        let Ok(Ok(disk)) = try_blocking(move || statvfs(&looked)).await else {
+        let Ok(Ok(space)) = try_blocking(move || Space::of(&looked)).await else {
             return Ok(None);
         };
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        Ok(Some(Disk { path, free: bytes(disk.blocks_available()), total: bytes(disk.blocks()) }))
+        Ok(Some(Disk { path, space }))
     }
 }
 

@@ -12,7 +12,6 @@ mod archive;
 mod builds;
 mod disk_space;
 mod error;
-mod free_space;
 #[cfg(test)]
 mod fuzz;
 mod heartbeat_list;
@@ -49,7 +48,6 @@ pub use builds::{Base, BuildStore};
 use containerd_api::Client;
 use containerd_api::types::Descriptor;
 pub use error::{ContainerdFault, ImageError};
-pub use free_space::{BUILD_CACHE_SHARE, LEFT_TO_OTHERS};
 pub use heartbeat_list::ImageList;
 use jiff::SignedDuration;
 pub use listed::ListedImage;

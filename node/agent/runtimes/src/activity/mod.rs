@@ -41,6 +41,8 @@ pub const FEATURE: &str = "activity";
 const LOG_BYTES: u64 = 64 << 10;
 /// What all sandboxes that are gone may take. A file counts in units, which bounds the number of files.
 const RETAINED_BYTES: u64 = 1 << 30;
+/// What they keep even when the disk is full, so that a sandbox cannot erase recent activity by filling it.
+const MIN_RETAINED_BYTES: u64 = 16 << 20;
 const UNIT_BYTES: u64 = 16 << 10;
 /// The bounds of the time between two sweeps.
 const SWEEP_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_mins(1));
@@ -142,12 +144,25 @@ impl Activity {
     /// Deletes what has expired, again and again.
     pub async fn keep_sweeping<R: Runtime>(self, runtime: Arc<R>) {
         loop {
-            let (activity, runtime) = (self.clone(), Arc::clone(&runtime));
-            let is_here = move |id: &str| runtime.guards().is_some_and(|guards| guards.path(id).exists());
-            if let Err(error) = blocking(move || activity.sweep(&is_here, RETAINED_BYTES)).await {
-                tracing::warn!(%error, "cannot delete expired activity");
-            }
+            self.shrink(&runtime, RETAINED_BYTES).await;
             sleep(self.retention.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1)).await;
+        }
+    }
+
+    /// Ever smaller sizes for [`Self::shrink`], when the disk is short of space.
+    pub fn reduced_sizes() -> impl Iterator<Item = u64> {
+        (1..u64::BITS)
+            .map(|halvings| RETAINED_BYTES >> halvings)
+            .take_while(|bytes| *bytes >= MIN_RETAINED_BYTES)
+    }
+
+    /// Deletes the oldest activity of sandboxes that are gone, until it takes at most `bytes`.
+    pub async fn shrink<R: Runtime>(&self, runtime: &Arc<R>, bytes: u64) {
+        let activity = self.clone();
+        let runtime = Arc::clone(runtime);
+        let is_here = move |id: &str| runtime.guards().is_some_and(|guards| guards.path(id).exists());
+        if let Err(error) = blocking(move || activity.sweep(&is_here, bytes)).await {
+            tracing::warn!(%error, "cannot delete old activity");
         }
     }
 

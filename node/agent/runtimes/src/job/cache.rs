@@ -10,22 +10,20 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt as _, TryStreamExt as _};
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use ring::digest::{Context, SHA256};
 use rustix::fs::{Mode, OFlags, openat};
 use sandkeeper_agent_base::files;
 use sandkeeper_agent_base::overlay::open_read_only;
 use sandkeeper_agent_images::cluster_client::ClusterClient;
-use sandkeeper_agent_images::images::{LEFT_TO_OTHERS, digest_of};
+use sandkeeper_agent_images::images::digest_of;
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
+use sandkeeper_volumes::disk_space::{Level, Space};
 use tempfile::{NamedTempFile, TempPath};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
-/// Blobs that no job uses may take one part in this many of the disk.
-const DISK_SHARE: u64 = 10;
 /// What the smallest blob counts. This bounds the number of entries.
 const MIN_BYTES: u64 = 256 << 10;
 /// How many messages of a download are written at once: about 4 MiB.
@@ -126,7 +124,7 @@ impl Cache {
 
     /// Evicts the least recently used blobs until the cache has its share of the disk. Blocks.
     pub(super) fn trim(&self) {
-        self.shrink_to(self.space().map_or(0, |(free, total)| free.min(total / DISK_SHARE)));
+        self.shrink_to(self.space().map_or(0, |space| space.above(Level::Writes).min(space.cache_limit())));
     }
 
     pub(super) fn shrink_to(&self, mut bytes: u64) {
@@ -150,20 +148,17 @@ impl Cache {
         drop(evicted);
     }
 
-    /// The bytes that jobs may still take, and the size of the disk.
-    fn space(&self) -> io::Result<(u64, u64)> {
-        let disk = statvfs(self.dir.parent().unwrap_or(&self.dir))?;
-        let [free, total] = [disk.blocks_available(), disk.blocks()]
-            .map(|blocks| blocks.saturating_mul(disk.fragment_size()));
-        Ok((self.reserve.usable(free, total).saturating_sub(LEFT_TO_OTHERS), total))
+    fn space(&self) -> io::Result<Space> {
+        Ok(Space::of(self.dir.parent().unwrap_or(&self.dir))?.outside(self.reserve))
     }
 
     /// Evicts blobs if the disk lacks space for `bytes`. Blocks.
     pub(super) fn require_space(&self, bytes: u64) -> io::Result<()> {
-        if self.space()?.0 <= bytes {
+        if self.space()?.above(Level::Writes) <= bytes {
             self.shrink_to(0);
-            if self.space()?.0 <= bytes {
-                let needed = (LEFT_TO_OTHERS + bytes) >> 20;
+            let space = self.space()?;
+            if space.above(Level::Writes) <= bytes {
+                let needed = space.needed(Level::Writes, bytes) >> 20;
                 return Err(io::Error::other(format!(
                     "the agent has less than {needed} MiB free outside its --disk-reserve"
                 )));

@@ -1,16 +1,21 @@
 //! Measures the pressure on an agent, and what each sandbox adds to it. [`Resource`] has the policy.
 
+mod growth;
+mod kernel_kills;
 mod policy;
 
-use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_shim::shim::cgroup::{Group, Hierarchy};
 use sandkeeper_async::blocking;
+use sandkeeper_volumes::disk_space::Space;
 
-pub use self::policy::{Demand, Resource};
+pub use self::growth::{Generation, Growth};
+pub use self::kernel_kills::KernelKills;
+pub use self::policy::{Demand, Resource, Shortage};
 use crate::runtime::{Footprint, Runtime};
 use crate::supply::{self, Supply};
 
@@ -21,6 +26,8 @@ pub struct Gauge {
     hierarchy: Arc<Hierarchy>,
     /// The control group around the sandboxes, or a directory on the disk of their files.
     place: Option<PathBuf>,
+    /// The size of that disk without the blocks that only root may use. It is visible only while other blocks are free.
+    usable: Arc<Mutex<Option<u64>>>,
 }
 
 impl Gauge {
@@ -29,7 +36,14 @@ impl Gauge {
         let Some(hierarchy) = runtime.hierarchy().cloned().map(Arc::new) else { return Vec::new() };
         let group = hierarchy.enclosing_memory_group();
         let places = [(Resource::Memory, group), (Resource::Disk, None), (Resource::Inodes, None)];
-        places.map(|(resource, place)| Self { resource, hierarchy: Arc::clone(&hierarchy), place }).into()
+        places
+            .map(|(resource, place)| Self {
+                resource,
+                hierarchy: Arc::clone(&hierarchy),
+                place,
+                usable: Arc::default(),
+            })
+            .into()
     }
 
     /// Finds the disk that it reads. False: the agent cannot see it now.
@@ -43,15 +57,36 @@ impl Gauge {
 
     /// The scarcest supply. `None`: it is unknown or unlimited.
     pub async fn read(&self) -> Option<Supply> {
-        let (resource, place) = (self.resource, self.place.clone());
-        let read = move || match resource {
+        let supply = match self.resource {
             Resource::Memory => {
-                supply::memory(place.as_deref()).into_iter().min_by_key(|one| resource.headroom(*one))
+                let group = self.place.clone();
+                let all = blocking(move || supply::memory(group.as_deref())).await;
+                all.into_iter().min_by_key(|one| self.resource.headroom(*one))?
             }
-            Resource::Disk => Some(supply::disk(&place?)?.0),
-            Resource::Inodes => Some(supply::disk(&place?)?.1),
+            Resource::Disk => Supply::bytes(self.space().await?),
+            Resource::Inodes => Supply::inodes(self.space().await?),
         };
-        blocking(read).await.filter(|supply| supply.total > 0)
+        (supply.total > 0).then_some(supply)
+    }
+
+    /// See [`Shortage::overdraft`].
+    pub async fn overdraft(&self) -> u64 {
+        if self.resource != Resource::Disk {
+            return 0;
+        }
+        let Some(space) = self.space().await else { return 0 };
+        // The disk has been full since the agent started. By default, ext4 keeps 5% for root.
+        let usable = self.usable.lock().unwrap_or(space.total / 20 * 19);
+        space.used.saturating_sub(usable)
+    }
+
+    async fn space(&self) -> Option<Space> {
+        let place = self.place.clone()?;
+        let space = blocking(move || Space::of(&place)).await.ok()?;
+        if space.free > 0 {
+            *self.usable.lock() = Some(space.used + space.free);
+        }
+        Some(space)
     }
 
     fn group(&self, sandbox: &SandboxSpec) -> Option<Group> {
@@ -69,7 +104,7 @@ impl Gauge {
             let limit = runtime.reserved_disk(id);
             let (used, reserved) =
                 if self.resource == Resource::Disk { (bytes, limit.bytes) } else { (inodes, limit.inodes) };
-            return Demand { used, reserved, has_exited };
+            return Demand { used, reserved, growth: 0, has_exited };
         }
         if has_exited {
             return Demand::default();
@@ -80,54 +115,6 @@ impl Gauge {
         {
             used = subject.memory_bytes(id.clone()).await;
         }
-        Demand { used: used.unwrap_or(0), reserved: runtime.reserved_memory(sandbox), has_exited }
-    }
-}
-
-/// Notices when the kernel's OOM killer was faster than the agent.
-#[derive(Debug, Default)]
-pub struct KernelKills {
-    of_host: Option<u64>,
-    /// By sandbox and generation. `None`: they have not been counted yet, so the kills may be old.
-    of_sandboxes: Option<HashMap<(String, u64), u64>>,
-}
-
-impl KernelKills {
-    /// Whether the kernel has killed any process of the host since the last call. True for the first call.
-    pub fn are_new(&mut self) -> bool {
-        let kills = supply::oom_kills();
-        self.of_host.replace(kills) != Some(kills)
-    }
-
-    /// The one of these sandboxes that has just exhausted the memory, with its peak use. They have no memory limit.
-    pub async fn culprit(
-        &mut self,
-        gauge: &Gauge,
-        sandboxes: Vec<Arc<SandboxSpec>>,
-    ) -> Option<(Arc<SandboxSpec>, Demand)> {
-        let reader = gauge.clone();
-        let count = move |sandbox: Arc<SandboxSpec>| {
-            let group = reader.group(&sandbox)?;
-            let kills = Some(group.oom_kills()).filter(|kills| *kills > 0)?;
-            let peak = supply::number(&group.path, &["memory.peak", "memory.max_usage_in_bytes"])?;
-            Some((
-                sandbox,
-                kills,
-                peak,
-                supply::number(&group.path, &["memory.current", "memory.usage_in_bytes"])?,
-            ))
-        };
-        let hit: Vec<_> = blocking(move || sandboxes.into_iter().filter_map(count).collect()).await;
-        let key = |sandbox: &SandboxSpec| (sandbox.sandbox_id.clone(), sandbox.generation);
-        let known = self
-            .of_sandboxes
-            .replace(hit.iter().map(|(sandbox, kills, ..)| (key(sandbox), *kills)).collect())?;
-        let now = gauge.read().await?;
-        hit.into_iter()
-            .filter(|(sandbox, kills, peak, used)| {
-                known.get(&key(sandbox)) != Some(kills) && policy::caused_kill(now, *peak, *used)
-            })
-            .map(|(sandbox, _, used, _)| (sandbox, Demand { used, ..Demand::default() }))
-            .max_by_key(|(_, demand)| demand.used)
+        Demand { used: used.unwrap_or(0), reserved: runtime.reserved_memory(sandbox), growth: 0, has_exited }
     }
 }

@@ -2,9 +2,14 @@
 
 use std::time::Duration;
 
+use sandkeeper_volumes::disk_space::{Level, MIB};
+
 use crate::supply::Supply;
 
-const MIB: u64 = 1 << 20;
+/// How long a shortage is watched for a sandbox that grows, before one that does not is evicted.
+const OBSERVATION: Duration = Duration::from_secs(10);
+/// The same once less than half of the threshold is left.
+const URGENT_OBSERVATION: Duration = Duration::from_millis(500);
 
 /// What an agent can run out of.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +24,38 @@ pub enum Resource {
 pub struct Demand {
     pub used: u64,
     pub reserved: u64,
+    /// The recent increase of `used`.
+    pub growth: u64,
     /// Its workload has ended, and only its files are left.
     pub has_exited: bool,
+}
+
+/// A resource that is below its threshold.
+#[derive(Clone, Copy, Debug)]
+pub struct Shortage {
+    pub supply: Supply,
+    /// What must be freed before anything becomes available: root has used blocks that are kept for it.
+    pub overdraft: u64,
+    /// The time between the first and the latest measurement of the sandboxes.
+    pub observed: Duration,
+}
+
+impl Shortage {
+    /// Whether the sandboxes should be measured again soon, because growth may not have shown yet.
+    pub fn is_new(self) -> bool {
+        self.observed < URGENT_OBSERVATION
+    }
+}
+
+/// The counters of a sandbox's control group.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct MemoryCounters {
+    pub(super) kills: u64,
+    /// How often it has hit a limit that it set itself.
+    pub(super) inner_ooms: u64,
+    /// Of its whole life, with the page cache.
+    pub(super) peak: u64,
+    pub(super) used: u64,
 }
 
 impl Demand {
@@ -41,12 +76,11 @@ impl Resource {
 
     /// The least that must be available: 5%, but no more than a large host needs.
     fn threshold(self, supply: Supply) -> u64 {
-        (supply.total / 20).min(match self {
-            Self::Memory => 256 * MIB,
-            // Builds begin to stop by themselves at 512 MiB, whoever has filled the disk.
-            Self::Disk => 768 * MIB,
-            Self::Inodes => 50_000,
-        })
+        match self {
+            Self::Memory => (supply.total / 20).min(256 * MIB),
+            Self::Disk => Level::Pressure.bytes(supply.total),
+            Self::Inodes => (supply.total / 20).min(50_000),
+        }
     }
 
     /// What can still be used before pressure begins.
@@ -69,15 +103,30 @@ impl Resource {
         Duration::from_millis((self.headroom(supply) / per_millisecond).clamp(100, 1_000))
     }
 
-    /// The position of the running sandbox that is furthest beyond its reservation.
+    /// The position of the running sandbox to evict: one that is growing, or else one whose removal ends the shortage.
     ///
-    /// `None`: no eviction would help, because each sandbox would free little and they are not the cause together.
-    pub fn victim(self, supply: Supply, demands: &[Demand]) -> Option<usize> {
+    /// `None`: no eviction would help, or it is too early to know.
+    pub fn victim(self, shortage: Shortage, demands: &[Demand]) -> Option<usize> {
+        let Shortage { supply, overdraft, observed } = shortage;
+        let threshold = self.threshold(supply);
+        let lacking = threshold.saturating_sub(supply.available) + overdraft;
         let (running, together) = ranked(demands, false);
-        let helps = |first: &usize| {
-            demands[*first].excess() > self.threshold(supply) / 2 || together >= supply.total / 2
-        };
-        running.first().copied().filter(helps)
+        let are_the_cause = together >= supply.total / 2;
+        let is_large = |at: &usize| demands[*at].excess() > threshold / 2;
+        let ends_it = |at: &usize| demands[*at].used >= lacking;
+        let growth = |at: &usize| demands[*at].growth;
+        // A log that gets a few lines is not growth, and neither is a heap that fluctuates.
+        let noise = threshold / if self == Self::Memory { 64 } else { 256 };
+        let growing = running.iter().copied().filter(|at| growth(at) > noise);
+
+        let hog = growing.clone().filter(|at| is_large(at) || ends_it(at)).max_by_key(growth);
+        let observation = if supply.available < threshold / 2 { URGENT_OBSERVATION } else { OBSERVATION };
+        if hog.is_some() || observed < observation {
+            return hog;
+        }
+        // Small sandboxes pay only if they are the cause together.
+        let largest = running.iter().copied().find(|at| ends_it(at) && (is_large(at) || are_the_cause));
+        largest.or_else(|| growing.max_by_key(growth).filter(|_| are_the_cause))
     }
 
     /// The positions of the exited sandboxes whose files are worth deleting, the largest first.
@@ -109,10 +158,14 @@ fn ranked(demands: &[Demand], has_exited: bool) -> (Vec<usize>, u64) {
     (positions, together)
 }
 
-/// Whether a sandbox in which the kernel has killed a process is what exhausted the memory: its fall from `peak` to `used`
-/// accounts for much of what is available now. Otherwise it was a bystander, or has hit a limit that it set itself.
-pub(super) fn caused_kill(supply: Supply, peak: u64, used: u64) -> bool {
-    !Resource::Memory.is_short(supply) && peak.saturating_sub(used) >= supply.available / 2
+/// Whether a sandbox has exhausted the memory between two readings: the kernel has killed one of its processes, and its
+/// fall from a new peak accounts for much of what is available now. Otherwise it was a bystander, or has hit its own limit.
+pub(super) fn caused_kill(supply: Supply, before: MemoryCounters, now: MemoryCounters) -> bool {
+    now.kills > before.kills
+        && now.inner_ooms == before.inner_ooms
+        && now.peak > before.peak
+        && !Resource::Memory.is_short(supply)
+        && now.peak.saturating_sub(now.used) >= supply.available / 2
 }
 
 #[cfg(test)]
@@ -123,14 +176,23 @@ mod tests {
         Supply { total: total * MIB, available: available * MIB }
     }
 
-    /// The victim when 1,000 MiB are exhausted.
-    fn victim(demands: &[(u64, u64, bool)]) -> Option<usize> {
-        let demand = |&(used, reserved, has_exited): &(u64, u64, bool)| Demand {
-            used: used * MIB,
-            reserved: reserved * MIB,
-            has_exited,
-        };
-        Resource::Disk.victim(supply(1_000, 0), &demands.iter().map(demand).collect::<Vec<_>>())
+    /// A shortage of 1,000 MiB, whose threshold is 50 MiB.
+    fn shortage(available: u64) -> Shortage {
+        Shortage { supply: supply(1_000, available), overdraft: 0, observed: OBSERVATION }
+    }
+
+    fn idle(used: u64) -> Demand {
+        Demand { used: used * MIB, ..Demand::default() }
+    }
+
+    fn growing(used: u64) -> Demand {
+        Demand { growth: MIB, ..idle(used) }
+    }
+
+    fn victim(shortage: Shortage, demands: &[Demand]) -> Option<usize> {
+        let victim = Resource::Disk.victim(shortage, demands);
+        assert_eq!(Resource::Memory.victim(shortage, demands), victim);
+        victim
     }
 
     #[test]
@@ -144,32 +206,64 @@ mod tests {
 
     #[test]
     fn the_victim_is_furthest_beyond_its_reservation() {
-        assert_eq!(victim(&[(500, 500, false), (100, 0, false), (300, 250, false)]), Some(1));
-        assert_eq!(victim(&[(990, 990, false), (1, 0, false)]), None);
+        let reserving = |reserved, demand| Demand { reserved: reserved * MIB, ..demand };
+        assert_eq!(
+            victim(shortage(0), &[reserving(500, idle(500)), idle(100), reserving(250, idle(300))]),
+            Some(1)
+        );
+        assert_eq!(victim(shortage(0), &[reserving(990, growing(990)), idle(1)]), None);
+    }
+
+    #[test]
+    fn an_idle_sandbox_is_evicted_only_if_that_ends_the_shortage() {
+        assert_eq!(victim(shortage(0), &[idle(27); 30]), None);
+        assert_eq!(victim(shortage(0), &[Demand { growth: 4_096, ..idle(27) }]), None);
+        assert_eq!(victim(shortage(0), &[idle(27), idle(60)]), Some(1));
+        assert_eq!(victim(Shortage { overdraft: 20 * MIB, ..shortage(0) }, &[idle(60)]), None);
+    }
+
+    #[test]
+    fn a_growing_sandbox_goes_first_unless_it_is_too_small_to_matter() {
+        assert_eq!(victim(shortage(0), &[idle(800), growing(30)]), Some(1));
+        assert_eq!(victim(shortage(48), &[idle(800), growing(5)]), Some(1));
+        assert_eq!(victim(shortage(0), &[idle(800), growing(5)]), Some(0));
+    }
+
+    #[test]
+    fn an_idle_sandbox_is_spared_until_growth_could_have_shown() {
+        let early = |available| Shortage { observed: URGENT_OBSERVATION, ..shortage(available) };
+        assert_eq!(victim(early(40), &[idle(800)]), None);
+        assert_eq!(victim(early(40), &[growing(800)]), Some(0));
+        assert_eq!(victim(early(10), &[idle(800)]), Some(0));
     }
 
     #[test]
     fn small_sandboxes_pay_only_if_they_are_the_cause_together() {
-        assert_eq!(victim(&[(10, 0, false); 20]), None);
-        assert!(victim(&[(10, 0, false); 90]).is_some());
+        assert_eq!(victim(shortage(0), &[growing(10); 20]), None);
+        assert!(victim(shortage(0), &[growing(10); 90]).is_some());
+        assert_eq!(victim(shortage(45), &[idle(10); 20]), None);
+        assert!(victim(shortage(45), &[idle(10); 90]).is_some());
     }
 
     #[test]
     fn the_files_of_exited_sandboxes_go_first_if_that_helps() {
-        let demands = [(800, false), (8, true), (9, true)].map(|(size, has_exited)| Demand {
-            used: size * MIB,
-            reserved: 0,
-            has_exited,
-        });
+        let exited = |used| Demand { has_exited: true, ..idle(used) };
+        let demands = [idle(800), exited(8), exited(9)];
         assert_eq!(Resource::Disk.leftovers(supply(1_000, 0), &demands), [2, 1]);
         assert!(Resource::Disk.leftovers(supply(1_000, 0), &demands[..2]).is_empty());
-        assert_eq!(victim(&[(800, 0, true), (1, 0, false)]), None);
+        assert_eq!(victim(shortage(0), &[exited(800), idle(1)]), None);
     }
 
     #[test]
     fn a_kill_by_the_kernel_counts_only_against_its_cause() {
-        assert!(caused_kill(supply(1_000, 600), 610 * MIB, 10 * MIB));
-        assert!(!caused_kill(supply(1_000, 600), 50 * MIB, 10 * MIB));
-        assert!(!caused_kill(supply(1_000, 20), 50 * MIB, 10 * MIB));
+        let healthy = supply(1_000, 600);
+        let before = MemoryCounters::default();
+        let hog = MemoryCounters { kills: 1, inner_ooms: 0, peak: 610 * MIB, used: 10 * MIB };
+        assert!(caused_kill(healthy, before, hog));
+        assert!(!caused_kill(supply(1_000, 20), before, hog));
+        assert!(!caused_kill(healthy, before, MemoryCounters { kills: 0, ..hog }));
+        assert!(!caused_kill(healthy, before, MemoryCounters { peak: 50 * MIB, ..hog }), "a bystander");
+        assert!(!caused_kill(healthy, before, MemoryCounters { inner_ooms: 1, ..hog }), "its own limit");
+        assert!(!caused_kill(healthy, MemoryCounters { kills: 0, ..hog }, hog), "an old peak");
     }
 }

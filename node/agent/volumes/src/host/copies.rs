@@ -15,9 +15,9 @@ use uuid::Uuid;
 
 use super::ext4::{self, Change, Superblock};
 use super::layout::{Host, commit, reflink, remove, sync, unnamed_file};
-use super::space::Space;
 use super::tools::{LONG, SHORT};
 use super::{freeze, loops, lost_files, raw};
+use crate::disk_space::{Level, Space};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Capture, Mounted, Outcome, Snapshot, Source, Step};
@@ -91,7 +91,8 @@ impl Host {
             Err(_) => raw::allocated_bytes(&self.image(id)).ok(),
         };
         let used = mounted.iter().filter_map(|id| Some((*id, used_bytes(*id)?)));
-        let (shortfall, used) = (self.space()?.shortfall(), used.collect());
+        let shortfall = self.space()?.lacking(Level::CachedVolumes, 0);
+        let used = used.collect();
         let failed = mounted.iter().copied().filter(|id| self.has_stopped(*id)).collect();
         Ok(Outcome::Measured { shortfall, used, failed })
     }

@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 
 use super::layout::Host;
 use super::loops;
+use crate::disk_space::{Level, Space};
 use crate::temp_file::TempFile;
 
 /// The time between two trims.
@@ -20,36 +21,6 @@ const TRIM_TIMEOUT: Duration = Duration::from_secs(5);
 /// A volume can take three times its size: its image, its last checkpoint and a snapshot that is being uploaded.
 /// With a quarter of the disk as the capacity, that leaves a quarter for everything else.
 const CAPACITY_DIVISOR: u64 = 4;
-/// Caches are evicted while less than a tenth of the disk, and less than this, is free.
-const MAX_MARGIN: u64 = 10 << 30;
-/// No volume is created or downloaded if that would leave less than this free.
-const MIN_FREE: u64 = 64 << 20;
-
-/// The size of a file system and its free space, in bytes.
-pub(super) struct Space {
-    pub total: u64,
-    pub free: u64,
-    pub used: u64,
-}
-
-impl Space {
-    pub(super) fn of(path: &Path) -> io::Result<Self> {
-        let found = rustix::fs::statvfs(path)?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        let used = bytes(found.f_blocks.saturating_sub(found.f_bfree));
-        Ok(Self { total: bytes(found.f_blocks), free: bytes(found.f_bavail), used })
-    }
-
-    /// The space that eviction keeps free.
-    fn margin(&self) -> u64 {
-        (self.total / 10).min(MAX_MARGIN)
-    }
-
-    /// The bytes that must be freed to restore that margin.
-    pub(super) fn shortfall(&self) -> u64 {
-        self.margin().saturating_sub(self.free)
-    }
-}
 
 /// The capacity for volumes in `dir` if none is configured: a quarter of its file system, in whole MiB. The
 /// directory need not exist.
@@ -66,12 +37,9 @@ pub fn default_capacity(dir: &Path) -> io::Result<u64> {
 impl Host {
     /// Measures the disk, after a trim if one is due. The configured reserve does not count as free.
     pub(super) fn space(&self) -> io::Result<Space> {
-        let measure = || {
-            Space::of(&self.dir)
-                .map(|space| Space { free: self.reserve.usable(space.free, space.total), ..space })
-        };
+        let measure = || Space::of(&self.dir).map(|space| space.outside(self.reserve));
         let space = measure()?;
-        let interval = match (self.ledger.lock().has_removed, space.shortfall() > 0) {
+        let interval = match (self.ledger.lock().has_removed, space.lacking(Level::CachedVolumes, 0) > 0) {
             // A shortfall that ignored the last eviction would cause another one.
             (true, true) => Duration::ZERO,
             (false, false) => TRIM_INTERVAL,
@@ -101,17 +69,17 @@ impl Host {
 
     /// Fails unless the disk has space for `bytes` more.
     pub(super) fn ensure_space(&self, bytes: u64) -> Result<()> {
-        self.ensure_free(self.space()?.free, bytes)
+        self.ensure_free(self.space()?, bytes)
     }
 
-    fn ensure_free(&self, free: u64, bytes: u64) -> Result<()> {
-        let needed = bytes.saturating_add(MIN_FREE);
+    fn ensure_free(&self, space: Space, bytes: u64) -> Result<()> {
+        let needed = space.needed(Level::Volumes, bytes);
         ensure!(
-            free >= needed,
+            space.free >= needed,
             "the disk of {} has {} MiB free outside the agent's --disk-reserve, and the volume needs {} MiB; free \
              some space",
             self.dir.display(),
-            free >> 20,
+            space.free >> 20,
             needed >> 20
         );
         Ok(())
@@ -125,15 +93,15 @@ impl Host {
         let free = space.free.saturating_sub(ledger.promised());
         if let Some(headroom) = headroom {
             ensure!(
-                free.saturating_sub(headroom) >= bytes.saturating_add(space.margin()),
+                free.saturating_sub(headroom) >= space.needed(Level::CachedVolumes, bytes),
                 "the disk of {} has too little free space for this snapshot ({} MiB), a margin ({} MiB) and the \
                  growth of its volumes; free some space, or keep fewer snapshots ready",
                 self.dir.display(),
                 bytes.div_ceil(1 << 20),
-                space.margin() >> 20
+                Level::CachedVolumes.bytes(space.total) >> 20
             );
         }
-        self.ensure_free(free, bytes)?;
+        self.ensure_free(Space { free, ..space }, bytes)?;
         ledger.downloads.push((Arc::downgrade(file), bytes));
         Ok(())
     }
@@ -147,7 +115,7 @@ mod tests {
     fn the_configured_reserve_is_not_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let host = Host::new(dir.path()).unwrap().with_reserve(crate::config::Reserve::Percent(100));
-        assert!(host.space().unwrap().shortfall() > 0, "caches are evicted");
+        assert!(host.space().unwrap().lacking(Level::CachedVolumes, 0) > 0, "caches are evicted");
         let error = host.reserve(&Arc::new(host.temp_file()), 1, None).unwrap_err();
         assert!(error.to_string().contains("--disk-reserve"), "{error}");
     }

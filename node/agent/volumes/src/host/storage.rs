@@ -8,9 +8,9 @@ use nix::mount::MntFlags;
 use rustix::io::Errno;
 
 use super::layout::{Host, commit, list, remove, split_name, sync, unnamed_file};
-use super::space::Space;
 use super::tools::SHORT;
 use super::{ext4, loops};
+use crate::disk_space::Space;
 
 fn has_reflinks(dir: &Path) -> bool {
     unnamed_file(dir).and_then(|source| rustix::fs::ioctl_ficlone(unnamed_file(dir)?, source)).is_ok()

@@ -6,15 +6,14 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use nix::sys::statvfs::statvfs;
 use ring::digest::{Context, SHA256};
+use sandkeeper_volumes::disk_space::{Level, MIB, Space};
 use tokio_util::sync::CancellationToken;
 
 use super::cache::Workspace;
 use super::error::RootImageError;
 use super::mount::Snapshot;
 use super::normalize::normalize;
-use crate::images::free_space::{LEFT_TO_OTHERS, MIB};
 use crate::images::manifest::digest_of;
 
 /// The longest that a build may take.
@@ -64,11 +63,14 @@ pub(super) fn build(
 
 /// The size of a root image is only estimated in advance.
 fn has_space(path: &Path) -> io::Result<()> {
-    let disk = statvfs(path)?;
-    if disk.blocks_available().saturating_mul(disk.fragment_size()) >= LEFT_TO_OTHERS {
+    let space = Space::of(path)?;
+    if space.lacking(Level::Writes, 0) == 0 {
         return Ok(());
     }
-    Err(io::Error::other(format!("less than {} MiB of disk space is left", LEFT_TO_OTHERS / MIB)))
+    Err(io::Error::other(format!(
+        "less than {} MiB of disk space is left",
+        Level::Writes.bytes(space.total) / MIB
+    )))
 }
 
 fn command(workspace: &Workspace, flags: &[&str]) -> Command {

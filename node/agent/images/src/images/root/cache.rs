@@ -12,15 +12,14 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use nix::sys::statvfs::statvfs;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_volumes::Reserve;
+use sandkeeper_volumes::disk_space::{Level, MIB, Space};
 use uuid::Uuid;
 
 use super::error::RootImageError;
 use super::mount;
-use crate::images::free_space::{LEFT_TO_OTHERS, MIB, kept_free};
 
 const IMAGE: &str = "image";
 const DIGEST: &str = "digest";
@@ -103,14 +102,13 @@ impl Cache {
     pub(super) fn make_space(&self, needed: u64, reserve: Reserve) -> Result<(), RootImageError> {
         let mut unused = self.unused()?.into_iter();
         loop {
-            let disk = statvfs(&self.dir).map_err(io::Error::from);
-            let disk = disk.map_err(FileFault::of("measure the free space of", &self.dir))?;
-            let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-            let free = reserve.usable(bytes(disk.blocks_available()), bytes(disk.blocks()));
-            if free >= needed.saturating_add(kept_free(bytes(disk.blocks()))) {
+            let space =
+                Space::of(&self.dir).map_err(FileFault::of("measure the free space of", &self.dir))?;
+            let space = space.outside(reserve);
+            if space.lacking(Level::CachedImages, needed) == 0 {
                 return Ok(());
             }
-            let spare = free.saturating_sub(LEFT_TO_OTHERS);
+            let spare = space.above(Level::Writes);
             match unused.next() {
                 Some(key) => self.remove(&key)?,
                 None if spare >= needed => return Ok(()),

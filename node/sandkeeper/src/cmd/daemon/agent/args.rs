@@ -80,7 +80,7 @@ pub struct AgentArgs {
     #[arg(long, env = "SANDKEEPER_DISK_RESERVE", value_name = "SIZE", value_parser = reserve, hide_env_values = true)]
     pub(super) disk_reserve: Option<Reserve>,
     /// What to do when memory, disk space or inodes are nearly exhausted: `report` it and get no new sandboxes, also
-    /// `evict` the sandbox that is furthest beyond its reservation, or `ignore` it [default: evict]
+    /// `evict` a sandbox that causes it and delete its files, or `ignore` it [default: evict]
     #[arg(long, env = "SANDKEEPER_ON_PRESSURE", value_name = "ACTION", value_parser = on_pressure, hide_env_values = true)]
     pub(super) on_pressure: Option<OnPressure>,
     /// How to reach the volume store: `relay` through the control nodes, which needs no credentials, or `direct`

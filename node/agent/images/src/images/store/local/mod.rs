@@ -28,18 +28,17 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
+use sandkeeper_volumes::disk_space::{INODES_LEFT, Level, MIB, Space};
 
 pub(in crate::images) use self::apply::{Limits, apply, with_entry};
 pub use self::layers::{Layers, unpack_nested};
 pub(in crate::images) use self::writer::Writer;
 use crate::images::error::ImageError;
-use crate::images::free_space::{LEFT_TO_OTHERS, MIB};
 use crate::images::manifest::{self, MAX_DOCUMENT};
 use crate::images::scope::Scope;
 
@@ -50,8 +49,6 @@ const PARTIAL: &str = "partial";
 const TMP: &str = "tmp";
 /// The only layer of an image that has none.
 const EMPTY: &str = "empty";
-/// The inodes that must stay free.
-const INODES_LEFT: u64 = 4_096;
 
 /// A store in a directory.
 #[derive(Clone, Debug)]
@@ -152,18 +149,19 @@ impl Store {
 
     /// Fails unless the disk can take `bytes` more.
     pub(in crate::images) fn check_space(&self, bytes: u64) -> io::Result<()> {
-        let disk = statvfs(&*self.dir)?;
-        let size = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        let free = self.reserve.usable(size(disk.blocks_available()), size(disk.blocks()));
-        // Some file systems have no fixed number of inodes, and report 0.
-        let has_inodes = disk.files() == 0 || disk.files_available() >= INODES_LEFT;
-        if has_inodes && free >= LEFT_TO_OTHERS.saturating_add(bytes) {
+        self.check_level(Level::Writes, bytes)
+    }
+
+    /// Fails if `bytes` more would take the disk below `level`.
+    pub(in crate::images) fn check_level(&self, level: Level, bytes: u64) -> io::Result<()> {
+        let space = Space::of(&self.dir)?.outside(self.reserve);
+        if space.has_inodes() && space.lacking(level, bytes) == 0 {
             return Ok(());
         }
         let reason = format!(
             "not enough disk space: the image would leave less than {} MiB or {INODES_LEFT} inodes free outside the \
              agent's --disk-reserve",
-            LEFT_TO_OTHERS / MIB
+            level.bytes(space.total) / MIB
         );
         Err(io::Error::new(ErrorKind::StorageFull, reason))
     }

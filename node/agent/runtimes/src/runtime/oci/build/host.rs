@@ -17,6 +17,7 @@ use sandkeeper_agent_base::userns::{IdMap, MAPPED_IDS};
 use sandkeeper_agent_images::images::{Base, BuildStore, digest_of, parse_configuration};
 use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, Repository, RootFs};
 use sandkeeper_proto::v1;
+use sandkeeper_volumes::disk_space::Level;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -36,8 +37,7 @@ use crate::runtime::oci::Containers;
 const UPLOAD_GRACE: Duration = Duration::from_secs(20);
 /// The most bytes of a failed download's message.
 const MAX_MESSAGE: usize = 1_024;
-/// A step that has written [`LARGE`] bytes is stopped this much earlier than the others, which can then go on.
-const MARGIN: u64 = 256 << 20;
+/// A step that has written this much is stopped at [`Level::LargeSteps`].
 const LARGE: u64 = 32 << 20;
 /// Linux starts no program with a variable of this size.
 const VARIABLE_BYTES: usize = 128 << 10;
@@ -147,8 +147,12 @@ impl<'a> BuildHost<'a> {
 
     /// `written`: the files and directories that the step can write to.
     fn run_step(&self, step: &Step<'_>, written: &[&Path], output: &mut dyn FnMut(&[u8])) -> io::Result<i32> {
-        let check =
-            || self.check(MARGIN).or_else(|full| if is_large(written) { Err(full) } else { self.check(0) });
+        let check = || {
+            self.check(0)?;
+            self.store
+                .check_level(Level::LargeSteps)
+                .or_else(|full| if is_large(written) { Err(full) } else { Ok(()) })
+        };
         self.journal.set_busy(false);
         let mut evidence = Evidence::begin(self.containers, self.sandbox);
         let code = step.run(&check, &mut |bytes| {

@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use nix::sys::statvfs::statvfs;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_images::images::{BUILD_CACHE_SHARE, Slots};
+use sandkeeper_agent_images::images::Slots;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::{Cache, Log};
 use sandkeeper_proto::{text, v1};
+use sandkeeper_volumes::disk_space::{Level, Space};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
@@ -40,8 +40,6 @@ use crate::runtime::stats::Footprint;
 
 /// The step cache and the files of running builds, in the agent's data directory.
 const DIRECTORY: &str = "builds";
-/// The cache is emptied when images have less space than this.
-const LOW_SPACE: u64 = 1 << 30;
 /// The limit of `BuildFailure.message`.
 const MAX_MESSAGE: usize = 4_096;
 /// A build fails at this many [`Journal::crashes`].
@@ -50,8 +48,7 @@ const MAX_CRASHES: u32 = 5;
 /// Opens the step cache. Blocks.
 pub(super) fn open_cache(data_dir: &Path) -> Result<Cache, FileFault> {
     let dir = data_dir.join(DIRECTORY);
-    let size = statvfs(data_dir).map(|disk| disk.blocks().saturating_mul(disk.fragment_size()));
-    let opened = size.map_err(Into::into).and_then(|size| Cache::open(&dir, size / BUILD_CACHE_SHARE));
+    let opened = Space::of(data_dir).and_then(|space| Cache::open(&dir, space.cache_limit()));
     opened.map_err(FileFault::of("open", &dir))
 }
 
@@ -146,7 +143,8 @@ impl Containers {
     pub(super) async fn trim_build_cache(&self) {
         let (Some(store), cache) = (self.images.for_builds(), Arc::clone(&self.build_cache)) else { return };
         if let Err(error) =
-            blocking(move || cache.shrink(store.check_space(LOW_SPACE).map_or(0, |()| u64::MAX))).await
+            blocking(move || cache.shrink(store.check_level(Level::CachedSteps).map_or(0, |()| u64::MAX)))
+                .await
         {
             tracing::warn!(%error, "cannot shrink the build cache");
         }
