@@ -192,3 +192,22 @@ fn sparse_files_of_every_pax_version_are_expanded_within_the_limit() {
         assert!(fs::read(root.path().join(name)).unwrap() == fs::read(&path).unwrap(), "{version}");
     }
 }
+
+#[test]
+fn nested_data_stays_in_its_directory_and_has_no_real_devices() {
+    let outer = tempfile::tempdir().unwrap();
+    let root = outer.path().join("root");
+    fs::create_dir(&root).unwrap();
+    let limits = Limits { content: Content::Nested, bytes: 1 << 20, check: &|_| Ok(()) };
+    let unpack = |tar: &[u8]| apply(&mut &*tar, &File::open(&root).unwrap(), IdMap::Identity, &limits);
+    unpack(&tar(&[(Regular, "../outside", "x")])).unwrap_err();
+    unpack(&tar(&[(Symlink, "up", ".."), (Regular, "up/.wh.up", ""), (Block, "disk", "")])).unwrap();
+    let mut device = tar::Header::from_byte_slice(&tar(&[(Char, "null", "")])[..512]).clone();
+    device.set_device_major(1).unwrap();
+    device.set_device_minor(3).unwrap();
+    device.set_cksum();
+    unpack(device.as_bytes()).unwrap();
+    assert_eq!(fs::metadata(root.join("null")).unwrap().rdev(), 0);
+    assert_eq!(names(&root), [".wh.up", "null", "up"]);
+    assert_eq!(names(outer.path()), ["root"]);
+}
