@@ -76,6 +76,8 @@ struct Episode {
     growth: Growth,
     /// The earlier victims. One that is blocked on a device must not shield the next.
     evicted: HashSet<Generation>,
+    /// See [`Shortage::has_idle_victim`].
+    has_idle_victim: bool,
 }
 
 /// The result of one pass through the remedies.
@@ -118,10 +120,11 @@ impl<R: Runtime> Monitor<R> {
             let (is_short, interval) = self.check().await;
             let began = Instant::now();
             if !is_short {
-                episode = Episode { evicted: episode.evicted, ..Episode::default() };
+                episode.first_measured = None;
+                episode.growth = Growth::default();
             }
             if !self.is_published() {
-                episode.evicted.clear();
+                episode = Episode::default();
             } else if began >= next_search || (is_short && !was_short) {
                 next_search = match self.relieve(&mut episode).await {
                     Outcome::Evicted => {
@@ -238,11 +241,17 @@ impl<R: Runtime> Monitor<R> {
         let Some(supply) = self.gauge.read().await.filter(|supply| resource.is_short(*supply)) else {
             return Outcome::NoVictim;
         };
-        let shortage = Shortage { supply, overdraft: self.gauge.overdraft().await, observed };
+        let shortage = Shortage {
+            supply,
+            overdraft: self.gauge.overdraft().await,
+            observed,
+            has_idle_victim: episode.has_idle_victim,
+        };
         let Some(victim) = resource.victim(shortage, &demands) else {
             return if shortage.is_new() { Outcome::Observing } else { Outcome::NoVictim };
         };
         self.evict(&residents[victim].spec, demands[victim]).await;
+        episode.has_idle_victim |= !resource.is_growing(supply, demands[victim]);
         episode.evicted.insert(Generation::of(&residents[victim].spec));
         self.settle(supply.available + demands[victim].used).await;
         Outcome::Evicted

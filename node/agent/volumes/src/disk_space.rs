@@ -22,11 +22,13 @@ pub enum Level {
     CachedImages,
     /// The step cache of builds is emptied.
     CachedSteps,
+    /// Commits, saves and the unpacking of saved data fail. They must not cause pressure, which could evict their source.
+    Copies,
     /// The agent gets no new sandboxes, and frees space by every means.
     Pressure,
     /// A build step that has written much fails, so that the others can go on.
     LargeSteps,
-    /// Pulls, builds, commits, saves and jobs fail.
+    /// Pulls, builds and jobs fail.
     Writes,
     /// No volume is created or downloaded.
     Volumes,
@@ -39,6 +41,7 @@ impl Level {
             Self::CachedVolumes => (total / 10).min(10_240 * MIB),
             Self::CachedImages => Self::CachedVolumes.bytes(total).max(Self::Writes.bytes(total)),
             Self::CachedSteps => 1_280 * MIB,
+            Self::Copies => (Self::Pressure.bytes(total) / 4 * 5).max(Self::Writes.bytes(total)),
             Self::Pressure => (total / 20).min(768 * MIB),
             Self::LargeSteps => 512 * MIB,
             Self::Writes => 256 * MIB,

@@ -195,6 +195,11 @@ impl BuildStore {
         self.store.check_space(bytes)
     }
 
+    /// Like [`Self::check_space`], at [`Level::Copies`]. Blocks.
+    pub fn check_space_for_copy(&self, bytes: u64) -> io::Result<()> {
+        self.store.check_level(Level::Copies, bytes)
+    }
+
     /// Fails if the disk is below `level`. Blocks.
     pub fn check_level(&self, level: Level) -> io::Result<()> {
         self.store.check_level(level, 0)

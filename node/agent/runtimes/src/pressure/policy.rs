@@ -38,6 +38,8 @@ pub struct Shortage {
     pub overdraft: u64,
     /// The time between the first and the latest measurement of the sandboxes.
     pub observed: Duration,
+    /// A sandbox that did not grow has been evicted since the pressure began.
+    pub has_idle_victim: bool,
 }
 
 impl Shortage {
@@ -94,7 +96,16 @@ impl Resource {
 
     /// Pressure ends somewhat above the threshold, so that it does not flap.
     pub fn is_relieved(self, supply: Supply) -> bool {
-        supply.available >= self.threshold(supply) / 4 * 5
+        supply.available >= self.relief(supply)
+    }
+
+    fn relief(self, supply: Supply) -> u64 {
+        self.threshold(supply) / 4 * 5
+    }
+
+    /// A log that gets a few lines is not growth, and neither is a heap that fluctuates.
+    pub fn is_growing(self, supply: Supply, demand: Demand) -> bool {
+        demand.growth > self.threshold(supply) / if self == Self::Memory { 64 } else { 256 }
     }
 
     /// The time until the next reading: what a fast sandbox needs to use up the headroom.
@@ -107,23 +118,21 @@ impl Resource {
     ///
     /// `None`: no eviction would help, or it is too early to know.
     pub fn victim(self, shortage: Shortage, demands: &[Demand]) -> Option<usize> {
-        let Shortage { supply, overdraft, observed } = shortage;
+        let Shortage { supply, overdraft, observed, has_idle_victim } = shortage;
         let threshold = self.threshold(supply);
-        let lacking = threshold.saturating_sub(supply.available) + overdraft;
         let (running, together) = ranked(demands, false);
         let are_the_cause = together >= supply.total / 2;
         let is_large = |at: &usize| demands[*at].excess() > threshold / 2;
-        let ends_it = |at: &usize| demands[*at].used >= lacking;
+        let restores = |at: &usize, level: u64| supply.available + demands[*at].used >= level + overdraft;
         let growth = |at: &usize| demands[*at].growth;
-        // A log that gets a few lines is not growth, and neither is a heap that fluctuates.
-        let noise = threshold / if self == Self::Memory { 64 } else { 256 };
-        let growing = running.iter().copied().filter(|at| growth(at) > noise);
+        let growing = running.iter().copied().filter(|at| self.is_growing(supply, demands[*at]));
 
-        let hog = growing.clone().filter(|at| is_large(at) || ends_it(at)).max_by_key(growth);
+        let hog = growing.clone().filter(|at| is_large(at) || restores(at, threshold)).max_by_key(growth);
         let observation = if supply.available < threshold / 2 { URGENT_OBSERVATION } else { OBSERVATION };
         if hog.is_some() || observed < observation {
             return hog;
         }
+        let ends_it = |at: &usize| !has_idle_victim && restores(at, self.relief(supply));
         // Small sandboxes pay only if they are the cause together.
         let largest = running.iter().copied().find(|at| ends_it(at) && (is_large(at) || are_the_cause));
         largest.or_else(|| growing.max_by_key(growth).filter(|_| are_the_cause))
@@ -178,7 +187,12 @@ mod tests {
 
     /// A shortage of 1,000 MiB, whose threshold is 50 MiB.
     fn shortage(available: u64) -> Shortage {
-        Shortage { supply: supply(1_000, available), overdraft: 0, observed: OBSERVATION }
+        Shortage {
+            supply: supply(1_000, available),
+            overdraft: 0,
+            observed: OBSERVATION,
+            has_idle_victim: false,
+        }
     }
 
     fn idle(used: u64) -> Demand {
@@ -193,6 +207,13 @@ mod tests {
         let victim = Resource::Disk.victim(shortage, demands);
         assert_eq!(Resource::Memory.victim(shortage, demands), victim);
         victim
+    }
+
+    #[test]
+    fn a_copy_fails_before_it_causes_pressure() {
+        for total in [1_000, 6_000, 17_000, 1_000_000].map(|size| size * MIB) {
+            assert!(Resource::Disk.is_relieved(Supply { total, available: Level::Copies.bytes(total) }));
+        }
     }
 
     #[test]
@@ -218,8 +239,10 @@ mod tests {
     fn an_idle_sandbox_is_evicted_only_if_that_ends_the_shortage() {
         assert_eq!(victim(shortage(0), &[idle(27); 30]), None);
         assert_eq!(victim(shortage(0), &[Demand { growth: 4_096, ..idle(27) }]), None);
-        assert_eq!(victim(shortage(0), &[idle(27), idle(60)]), Some(1));
-        assert_eq!(victim(Shortage { overdraft: 20 * MIB, ..shortage(0) }, &[idle(60)]), None);
+        assert_eq!(victim(shortage(0), &[idle(27), idle(70)]), Some(1));
+        assert_eq!(victim(Shortage { overdraft: 20 * MIB, ..shortage(0) }, &[idle(70)]), None);
+        assert_eq!(victim(shortage(0), &[idle(60)]), None, "the pressure would stay");
+        assert_eq!(victim(Shortage { has_idle_victim: true, ..shortage(0) }, &[idle(70)]), None);
     }
 
     #[test]
@@ -241,8 +264,8 @@ mod tests {
     fn small_sandboxes_pay_only_if_they_are_the_cause_together() {
         assert_eq!(victim(shortage(0), &[growing(10); 20]), None);
         assert!(victim(shortage(0), &[growing(10); 90]).is_some());
-        assert_eq!(victim(shortage(45), &[idle(10); 20]), None);
-        assert!(victim(shortage(45), &[idle(10); 90]).is_some());
+        assert_eq!(victim(shortage(45), &[idle(20); 10]), None);
+        assert!(victim(shortage(45), &[idle(20); 45]).is_some());
     }
 
     #[test]

@@ -109,7 +109,11 @@ fn pack(
 ) -> io::Result<Vec<(Descriptor, PathBuf)>> {
     let container = spec.container.as_ref().ok_or(io::ErrorKind::InvalidData)?;
     let check = |bytes| {
-        if ended.is_cancelled() { Err(io::Error::other(NOT_RUNNING)) } else { store.check_space(bytes) }
+        if ended.is_cancelled() {
+            Err(io::Error::other(NOT_RUNNING))
+        } else {
+            store.check_space_for_copy(bytes)
+        }
     };
     let nested = nested_data::directories(&container.overlay);
     let mut files =

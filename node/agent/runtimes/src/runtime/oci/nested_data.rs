@@ -60,7 +60,7 @@ impl Containers {
             if given_up.is_cancelled() {
                 return Err(io::Error::other(CANCELLED));
             }
-            store.as_ref().map_or(Ok(()), |store| store.check_space(bytes))
+            store.as_ref().map_or(Ok(()), |store| store.check_space_for_copy(bytes))
         };
         let mut work = std::pin::pin!(blocking(move || create(&overlay, ids, &check)));
         let step = "unpacking the data of nested containers";

@@ -111,7 +111,7 @@ impl Containers {
     /// Checks that the data directory can take this many more bytes of CRIU's files. The check blocks.
     fn space_check(&self) -> impl Fn(u64) -> io::Result<()> + Send + Sync + use<> {
         let store = self.images.for_builds();
-        move |bytes| store.as_ref().map_or(Ok(()), |store| store.check_space(bytes))
+        move |bytes| store.as_ref().map_or(Ok(()), |store| store.check_space_for_copy(bytes))
     }
 
     /// Rejects a sandbox that this agent could not save.
