@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
 
+use super::child_workload::saved_container;
+
 /// How often a guard is checked if it has no pidfd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -31,6 +33,12 @@ impl Liveness {
     pub(super) async fn is_frozen(&self) -> bool {
         let dir = SandboxDir::new(self.dir.clone());
         blocking(move || dir.is_marked_frozen()).await
+    }
+
+    /// Whether this is a container whose processes have been saved.
+    pub(super) async fn is_saved(&self) -> bool {
+        let dir = SandboxDir::new(self.dir.clone());
+        blocking(move || saved_container::read(&dir).is_ok_and(|memory| memory.is_some())).await
     }
 
     /// Returns when the guard has exited, in any process.

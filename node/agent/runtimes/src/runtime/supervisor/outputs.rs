@@ -58,7 +58,12 @@ impl Outputs {
         if let Some(output) = self.receive().await? {
             return Ok(output);
         }
-        // A command does not survive its connection, and no process survives its sandbox.
+        if matches!(self.protocol.kind, Kind::Detached | Kind::Attach) && self.liveness.is_saved().await {
+            let reason =
+                "the sandbox was saved; the process continues when it resumes, so attach to it again";
+            return Err(failure(TunnelFailureKind::NotRunning, reason));
+        }
+        // A command does not survive its connection, and no other process survives its sandbox.
         if self.protocol.kind != Kind::Command {
             let closed = self.closed().await;
             if self.protocol.kind == Kind::Operation || closed.kind() != TunnelFailureKind::NotRunning {

@@ -11,7 +11,7 @@ use axum::response::Response;
 use futures::{Stream, StreamExt};
 use sandkeeper_client::v1::process_ref::Process as Key;
 use sandkeeper_client::{Exec, ExecEvent, ExecOutput, v1};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::messages::{Base64, End, Event, EventResponse, Output};
@@ -25,6 +25,10 @@ use crate::wake;
 const MAX_REATTACHES: u32 = 10;
 /// The pause before the second such attempt. Later pauses are multiples of it.
 const REATTACH_PAUSE: Duration = Duration::from_millis(100);
+/// How long a stream waits for its saved sandbox to resume. This is the default retention of a paused sandbox.
+const RESUME_TIMEOUT: Duration = Duration::from_hours(24);
+/// How often it checks whether a save has ended.
+const SAVE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A request's options for its event stream.
 pub(super) struct Streaming {
@@ -95,14 +99,16 @@ fn events(
     }
 }
 
-/// Waits for output or the exit. The client resumes a task by itself. Where it cannot, as with an agent of release 0.2.0
-/// or a killed shim, the process still runs, so this attaches again at the same byte.
+/// Waits for output or the exit. The client resumes a task by itself. Where it cannot, as with an agent of release 0.2.0,
+/// a killed shim or a save, the process continues, so this attaches again at the same byte.
 async fn next_event(
     access: &SandboxAccess,
     process: &v1::Process,
     output: &mut ExecOutput,
 ) -> Result<ExecEvent, EnvdError> {
-    for attempt in 0..MAX_REATTACHES {
+    let mut presumed_exit = None;
+    let mut attempt = 0;
+    while attempt < MAX_REATTACHES {
         let event = output.next().await;
         if output.skipped() > 0 {
             let message = format!(
@@ -113,10 +119,18 @@ async fn next_event(
             return Err(ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "DATA_LOSS", message).into());
         }
         match event {
+            // A kill without a duration is the agent's guess. The sandbox may have been saved instead.
+            Ok(event @ ExecEvent::Exited(_)) if output.usage().is_some_and(may_be_saved) => {
+                presumed_exit = Some(event);
+            }
             Ok(event) => return Ok(event),
             Err(error) => tracing::debug!(%error, "the stream of a command broke"),
         }
         sleep(REATTACH_PAUSE * attempt).await;
+        let resumed =
+            timeout(RESUME_TIMEOUT, Box::pin(until_resumed(access))).await.map_err(|_| disconnected())?;
+        // A silent command can go through any number of saves.
+        attempt = if resumed { 0 } else { attempt + 1 };
         let task = v1::AttachTask {
             process: Some(v1::ProcessRef { process: Some(Key::ProcessId(process.process_id)) }),
             offset: Some(output.offset()),
@@ -125,8 +139,11 @@ async fn next_event(
             // A sandbox that has restarted uses the same ids again.
             Ok(exec) if exec.process().is_some_and(|found| found.start_time == process.start_time) => {
                 *output = exec.split().1;
+                presumed_exit = None;
             }
             Err(error) if error.reason() == Some("EXEC_BROKEN") => {}
+            // The next save has begun already.
+            Err(error) if resumed && error.reason() == Some("NOT_RUNNING") => {}
             Err(error) if error.code() == Some(sandkeeper_client::Code::Unauthenticated) => {
                 return Err(error.into());
             }
@@ -136,7 +153,31 @@ async fn next_event(
             _ => break,
         }
     }
-    Err(disconnected())
+    presumed_exit.ok_or_else(disconnected)
+}
+
+fn may_be_saved(usage: &v1::ProcessUsage) -> bool {
+    usage.wall_time.is_none() && usage.sandbox_end() == v1::SandboxEnd::Stopped
+}
+
+/// Waits while the sandbox is suspended or being restored. An attach would fail then, or undo the owner's pause.
+/// Returns whether it had to wait.
+async fn until_resumed(access: &SandboxAccess) -> bool {
+    use v1::Phase::{Allocated, Failed, Pending, Running, Stopped, Suspended, Terminating};
+    let mut has_waited = false;
+    while let Ok(found) = access.client.get(access.sandbox.clone(), v1::ReadOptions::default()).await
+        && let Some(sandbox) = found.sandbox
+        && (matches!(sandbox.phase(), Suspended | Pending | Allocated)
+            || sandbox.suspension() == v1::Suspension::Saving)
+    {
+        if has_waited {
+            sleep(SAVE_INTERVAL).await;
+        }
+        has_waited = true;
+        // The next read reports any error but the deadline again.
+        let _ = access.client.wait(access.sandbox.clone(), [Running, Stopped, Failed, Terminating]).await;
+    }
+    has_waited
 }
 
 async fn end(access: &SandboxAccess, exit_code: i32, usage: v1::ProcessUsage) -> Result<End, EnvdError> {
