@@ -53,6 +53,9 @@ pub struct Config {
     /// The sandbox's loopback interface is not the host's, so the supervisor may serve the variables there.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub own_network: bool,
+    /// The sandbox is a container that can be saved. Its restore gives the orphans of commands to process 1.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub saveable: bool,
 }
 
 impl Config {

@@ -2,21 +2,25 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use fork::{ProcessGroupId, ProcessId, Signal};
 use nix::sys::prctl;
+use nix::unistd::{setfsgid, setfsuid};
 
-/// Where monitors cannot adopt orphans, a command gets its id in this variable, and its descendants inherit it.
+use crate::config::Config;
+
+/// Where monitors can lose orphans, a command gets its id in this variable, and its descendants inherit it.
 pub(crate) const MARKER: &str = "SANDKEEPER_PROCESS_ID";
 /// The highest signal number of Linux.
 const MAX_SIGNAL: i32 = 64;
 /// How often a kill looks for new descendants. Its caller repeats it until none is left.
 const MAX_STOP_ROUNDS: usize = 8;
 
-/// Whether a monitor can adopt orphans. gVisor gives them all to process 1.
-fn can_adopt_orphans() -> bool {
-    prctl::get_child_subreaper().is_ok()
+/// Whether commands need [`MARKER`]. gVisor gives all orphans to process 1, and so does the restore of a saved container.
+pub(crate) fn needs_marker(config: &Config) -> bool {
+    config.saveable || prctl::get_child_subreaper().is_err()
 }
 
 /// Returns the signal with this number, including real-time signals.
@@ -41,8 +45,8 @@ pub(crate) fn signal_group(leader: i32, signal: Signal) {
 /// A command and its descendants.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tree {
-    /// The command's id in the table of processes.
-    pub(crate) process_id: u64,
+    /// The value of the command's [`MARKER`], if it has one.
+    pub(crate) marker: Option<u64>,
     /// The command's monitor. It adopts orphans, so they remain its descendants. `None` if it has died.
     pub(crate) monitor: Option<i32>,
     /// The command's process id, which is also that of its session. The session identifies orphans that the monitor
@@ -92,7 +96,7 @@ impl Tree {
     pub(crate) fn members(self) -> BTreeSet<i32> {
         let mut children = BTreeMap::<i32, Vec<i32>>::new();
         let mut found = Vec::new();
-        let marker = (!can_adopt_orphans()).then(|| format!("{MARKER}={}", self.process_id));
+        let marker = self.marker.map(|id| format!("{MARKER}={id}"));
         for (pid, parent, session) in processes() {
             children.entry(parent).or_default().push(pid);
             let is_marked = || parent == 1 && marker.as_ref().is_some_and(|marker| has_variable(pid, marker));
@@ -110,8 +114,20 @@ impl Tree {
 }
 
 fn has_variable(pid: i32, variable: &str) -> bool {
-    let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    let path = format!("/proc/{pid}/environ");
+    let environment = fs::read(&path).or_else(|_| read_as_owner(&path)).unwrap_or_default();
     environment.split(|byte| *byte == 0).any(|entry| entry == variable.as_bytes())
+}
+
+/// Without CAP_SYS_PTRACE, even root cannot read the environment of another user's process.
+fn read_as_owner(path: &str) -> std::io::Result<Vec<u8>> {
+    let owner = fs::metadata(path)?;
+    let gid = setfsgid(owner.gid().into());
+    let uid = setfsuid(owner.uid().into());
+    let content = fs::read(path);
+    setfsuid(uid);
+    setfsgid(gid);
+    content
 }
 
 /// The id, parent and session of every process.

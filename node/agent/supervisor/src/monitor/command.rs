@@ -33,7 +33,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
 pub(super) struct Command<'a> {
-    process_id: u64,
+    /// See [`Tree::marker`].
+    marker: Option<u64>,
     pid: i32,
     started: Instant,
     is_session: bool,
@@ -102,9 +103,8 @@ impl<'a> Command<'a> {
         }
 
         let adopts_orphans = prctl::set_child_subreaper(true).is_ok();
-        if !adopts_orphans {
-            envs.insert(tree::MARKER.to_owned(), process.process_id.to_string());
-        }
+        let marker = tree::needs_marker(config).then_some(process.process_id);
+        envs.extend(marker.map(|id| (tree::MARKER.to_owned(), id.to_string())));
         let oom_kills_at_start = oom_kills(&config.oom_counters);
         let (started, start_time) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default());
         let pid = Program {
@@ -125,7 +125,7 @@ impl<'a> Command<'a> {
         process.pid = pid;
         process.start_time = start_time.as_nanos() as i64;
         let command = Self {
-            process_id: process.process_id,
+            marker,
             pid,
             started,
             is_session,
@@ -149,11 +149,11 @@ impl<'a> Command<'a> {
 
     fn tree(&self) -> Tree {
         let session = (self.exit.is_none() || !self.adopts_orphans).then_some(self.pid);
-        Tree { process_id: self.process_id, monitor: Some(std::process::id() as i32), session }
+        Tree { marker: self.marker, monitor: Some(std::process::id() as i32), session }
     }
 
     fn has_descendants(&self) -> bool {
-        self.has_children || (!self.adopts_orphans && !self.tree().members().is_empty())
+        self.has_children || (self.marker.is_some() && !self.tree().members().is_empty())
     }
 
     /// Sends a signal to the command's process group. An invalid number is ignored.

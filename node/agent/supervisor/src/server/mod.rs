@@ -82,13 +82,14 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
         StartError { program_not_found: kind == TunnelFailureKind::ProgramNotFound, reason }
     });
     let (workload, signals) = started?;
+    let table = Table::new(tree::needs_marker(&config));
     let mut server = Server {
         config,
         workload,
         signals,
         listener: Listener::new(listener),
         connections: VecDeque::new(),
-        table: Table::default(),
+        table,
         watchers: Watchers::default(),
         variables,
         children: BTreeSet::new(),

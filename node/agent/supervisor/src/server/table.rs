@@ -49,9 +49,15 @@ pub(super) struct Table {
     /// by id gets its exit code from here, even if all processes exited at once.
     unlisted: VecDeque<Entry>,
     last_id: u64,
+    /// See [`tree::needs_marker`].
+    has_markers: bool,
 }
 
 impl Table {
+    pub(super) fn new(has_markers: bool) -> Self {
+        Self { has_markers, ..Self::default() }
+    }
+
     /// Checks that `task` may start, and describes its process.
     pub(super) fn admit(&mut self, task: &v1::StartTask) -> Result<v1::Process, Failure> {
         let name = &task.name;
@@ -131,7 +137,7 @@ impl Table {
                 }
                 Received::Closed => {
                     if process.pid != 0 && process.exit_code.is_none() {
-                        kill_unmonitored(process);
+                        kill_unmonitored(process, self.has_markers.then_some(id));
                     }
                     break (None, 0);
                 }
@@ -202,11 +208,12 @@ impl Table {
         let invalid = |reason: String| Failure::new(TunnelFailureKind::Invalid, reason);
         let signal = tree::signal(task.signal)
             .ok_or_else(|| invalid(format!("invalid signal {}: use a number from 1 to 64", task.signal)))?;
+        let has_markers = self.has_markers;
         let Entry { process, state } = self.find(task.process.as_ref())?;
+        let marker = has_markers.then_some(process.process_id);
         match (state, process.exit_code) {
             (State::Monitored { monitor, .. }, None) if task.tree => {
-                Tree { process_id: process.process_id, monitor: Some(*monitor), session: Some(process.pid) }
-                    .signal(signal);
+                Tree { marker, monitor: Some(*monitor), session: Some(process.pid) }.signal(signal);
             }
             (State::Monitored { .. }, None) => tree::signal_group(process.pid, signal),
             _ => return Err(invalid(format!("cannot signal process {}: it has exited", process.process_id))),
@@ -216,8 +223,8 @@ impl Table {
 }
 
 /// Ends a command whose monitor was killed. Nobody reads its output or enforces its timeout any more.
-fn kill_unmonitored(process: &mut v1::Process) {
-    Tree { process_id: process.process_id, monitor: None, session: Some(process.pid) }.signal(Signal::KILL);
+fn kill_unmonitored(process: &mut v1::Process, marker: Option<u64>) {
+    Tree { marker, monitor: None, session: Some(process.pid) }.signal(Signal::KILL);
     process.exit_code = Some(128 + Signal::KILL.get());
     process.usage = Some(v1::ProcessUsage { signal: Signal::KILL.get(), ..Default::default() });
 }

@@ -180,7 +180,7 @@ impl Containers {
         let mut container = ContainerSpec {
             other_groups: runc_group.map(|own| cgroup::in_every_hierarchy(&own.join(id))).unwrap_or_default(),
             program,
-            overlay,
+            overlay: Overlay { one_device: sandbox.saves_memory(), ..overlay },
             layers_lock: layers.lock_path.clone(),
             disk: inputs.disk.as_ref().map(|disk| disk.dir().to_owned()),
             sysfs: (is_shifted && network.namespace.is_some() && !sandbox.nesting())

@@ -87,8 +87,9 @@ pub fn first_error(log: &Path) -> Option<String> {
     let lines = BufReader::new(File::open(log).ok()?.take(MAX_LOG_BYTES)).split(b'\n').map_while(Result::ok);
     let errors =
         lines.filter_map(|line| Some(String::from_utf8_lossy(&line).split_once("Error (")?.1.to_owned()));
-    // CRIU goes on without a higher limit.
-    let mut causes = errors.filter(|error| !error.contains("RLIMIT_NOFILE"));
+    // CRIU goes on without a higher limit, and copies a deleted file that it cannot link.
+    let mut causes =
+        errors.filter(|error| !error.contains("RLIMIT_NOFILE") && !error.contains("trim failed"));
     Some(format!("CRIU: {:.500}", causes.next()?.split_once("): ")?.1.replace(char::is_control, " ")))
 }
 

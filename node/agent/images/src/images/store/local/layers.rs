@@ -65,7 +65,15 @@ impl Layers {
     /// An overlay of these layers whose changes last.
     pub fn overlay(&self, upper: PathBuf, work: PathBuf) -> Overlay {
         let rootless = matches!(self.ids, IdMap::Rootless(_));
-        Overlay { lower: self.lower.clone(), upper, work, volatile: false, rootless, no_redirects: false }
+        Overlay {
+            lower: self.lower.clone(),
+            upper,
+            work,
+            volatile: false,
+            rootless,
+            no_redirects: false,
+            one_device: false,
+        }
     }
 
     /// Creates an empty writable layer in `dir`, which need not survive a crash of the host. Blocks.

@@ -93,7 +93,8 @@ fn supervise(process: &mut Value, own_network: bool) {
             .last()
             .and_then(|limit| limit["hard"].as_u64());
     }
-    config.envs_file = config.envs.contains_key(SAVE_MEMORY_VARIABLE).then(|| ENVS_FILE.into());
+    config.saveable = config.envs.contains_key(SAVE_MEMORY_VARIABLE);
+    config.envs_file = config.saveable.then(|| ENVS_FILE.into());
     config.oom_counters = OOM_COUNTERS.map(Into::into).to_vec();
 
     process["env"] =

@@ -126,7 +126,15 @@ impl<'a> BuildHost<'a> {
 
     fn overlay(&self, root: &RootFs) -> Overlay {
         let RootFs { lower, upper, work } = root.clone();
-        Overlay { lower, upper, work, volatile: true, rootless: self.is_rootless(), no_redirects: true }
+        Overlay {
+            lower,
+            upper,
+            work,
+            volatile: true,
+            rootless: self.is_rootless(),
+            no_redirects: true,
+            one_device: false,
+        }
     }
 
     fn fetch(&self, fetch: Fetch, to: &Path) -> io::Result<()> {

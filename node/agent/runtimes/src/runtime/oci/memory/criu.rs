@@ -45,12 +45,7 @@ pub(super) fn run(command: &mut Command, log: &Path, timeout: Duration) -> io::R
         match criu.try_wait()? {
             Some(status) if status.success() => return Ok(()),
             Some(status) => {
-                let mut error = first_error(log).unwrap_or_else(|| format!("CRIU failed with {status}"));
-                if error.contains("Can't get rlimit") {
-                    error.push_str(
-                        "; the agent needs CAP_SYS_RESOURCE to save processes of other users than root",
-                    );
-                }
+                let error = first_error(log).unwrap_or_else(|| format!("CRIU failed with {status}"));
                 return Err(io::Error::other(error));
             }
             None if Instant::now() > deadline => {

@@ -20,7 +20,7 @@ fn the_recorded_key_opens_the_image_and_its_manifest() {
     let key = Key::from_slice(&saved.key).unwrap();
     image::open(&released.join(MEMORY_IMAGE), &key, files.path(), |_| Ok(())).unwrap();
     assert!(files.path().join("inventory.img").exists());
-    let manifest: Manifest = serde_json::from_slice(&fs::read(files.path().join(MANIFEST)).unwrap()).unwrap();
+    let manifest = Manifest::parse(&fs::read(files.path().join(MANIFEST)).unwrap()).unwrap();
     assert_eq!(manifest.version, 1);
     assert_eq!(manifest.output, "pipe:[88243]");
     assert_eq!(manifest.connections, [89_293]);
@@ -39,4 +39,11 @@ fn the_recorded_key_opens_the_image_and_its_manifest() {
             "--external=mnt[mount-2]:/dev/null",
         ]
     );
+}
+
+#[test]
+fn a_manifest_of_a_later_version_is_refused() {
+    let later = Manifest { version: MANIFEST_VERSION + 1, ..Manifest::default() };
+    let error = Manifest::parse(&serde_json::to_vec(&later).unwrap()).unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::Unsupported);
 }

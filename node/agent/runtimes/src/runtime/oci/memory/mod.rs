@@ -9,6 +9,7 @@
 //! in which the shim runs CRIU in place of the OCI runtime.
 
 mod criu;
+mod dump;
 #[cfg(test)]
 mod golden;
 mod image;
@@ -40,6 +41,8 @@ use crate::runtime::container::class_of;
 
 const SUPERVISOR: &str = "supervisor";
 const MEMORY_IMAGE: &str = "memory.img";
+/// The [`Manifest::version`] that this release writes, and the only one that it can restore.
+const MANIFEST_VERSION: u32 = 1;
 /// The name of the [`Manifest`] among CRIU's files.
 const MANIFEST: &str = "sandkeeper.json";
 /// Marks the directory of a container that can be saved.
@@ -62,6 +65,21 @@ struct Manifest {
     /// Its processes may have our AppArmor profile, which CRIU would require of the next host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     apparmor: bool,
+}
+
+impl Manifest {
+    /// Checks the version first, because another version may have other fields.
+    fn parse(bytes: &[u8]) -> io::Result<Self> {
+        let manifest: serde_json::Value = serde_json::from_slice(bytes)?;
+        let version = &manifest["version"];
+        if *version != MANIFEST_VERSION {
+            let reason = format!(
+                "its format has version {version}, which this agent does not support; upgrade the agent"
+            );
+            return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
+        }
+        Ok(serde_json::from_value(manifest)?)
+    }
 }
 
 /// What an agent with `--allow-save-memory` has found on its host.

@@ -62,8 +62,7 @@ impl Containers {
             let (files, memory_image) = (dir.path().join(FILES), machine.join(MEMORY_IMAGE));
             DirBuilder::new().mode(0o700).create(&files)?;
             image::open(&memory_image, &key, &files, check)?;
-            let manifest: Manifest =
-                serde_json::from_slice(&fs::read(files.join(MANIFEST))?).map_err(io::Error::from)?;
+            let manifest = Manifest::parse(&fs::read(files.join(MANIFEST))?)?;
             let empty = dir.path().join("empty");
             fs::create_dir(&empty)?;
             let mut arguments = mounts::restore_options(&manifest.mounts, &sources, &empty);

@@ -17,7 +17,11 @@ use sandkeeper_agent_shim::shim::freezer::{self, Freezer};
 use sandkeeper_agent_shim::shim::{SandboxDir, ShimSpec};
 use sandkeeper_async::blocking;
 
-use super::{IDENTITY, MANIFEST, MEMORY_IMAGE, Manifest, SUPERVISOR, Saver, criu, image, mounts, sockets};
+use super::dump::Dump;
+use super::{
+    IDENTITY, MANIFEST, MANIFEST_VERSION, MEMORY_IMAGE, Manifest, SUPERVISOR, Saver, criu, image, mounts,
+    sockets,
+};
 use crate::runtime::child_workload::saved_container;
 use crate::runtime::oci::{Containers, FreezerLock};
 
@@ -143,13 +147,16 @@ fn dump(
     let read = |name: &str| Ok((name.to_owned(), fs::read_to_string(dir.path().join(name))?));
     let mut manifest = Manifest {
         apparmor: sandkeeper_agent_base::apparmor::is_in_use(),
-        version: 1,
+        version: MANIFEST_VERSION,
         output: link("fd/1")?,
         connections: sockets::connections_to_agent(pid)?,
         mounts: mounts.values().cloned().collect(),
         identity: IDENTITY.into_iter().map(read).collect::<io::Result<_>>()?,
     };
-    sockets::reset_outside(pid, &spec.groups.first().ok_or(ErrorKind::NotFound)?.members()?)?;
+    let members = spec.groups.first().ok_or(ErrorKind::NotFound)?.members()?;
+    let dump = Dump::new(&files, pid, &members);
+    dump.check_attachable(freezer)?;
+    sockets::reset_outside(pid, &members)?;
 
     let mut command = Command::new(&saver.criu);
     command.args([
@@ -157,6 +164,7 @@ fn dump(
         "--leave-running",
         "--skip-in-flight",
         "--force-irmap",
+        "--link-remap",
         GHOST_LIMIT,
         "--tree",
         &pid.to_string(),
@@ -164,12 +172,14 @@ fn dump(
     command.arg("--images-dir").arg(&files).arg("--freeze-cgroup").arg(group);
     command.arg(format!("--external={}:{NETWORK}", link("ns/net")?.replace(':', "")));
     command.args(manifest.connections.iter().map(|inode| format!("--external=unix[{inode}]")));
-    command.args(mounts::dump_options(&mounts));
+    command.args(mounts::dump_options(&mounts)).args(dump.options());
     for path in watchable(pid)? {
         command.arg("--irmap-scan-path").arg(path);
     }
-    criu::run(command.stdin(lock.0.try_clone()?), &dir.path().join(LOG), DUMP_TIMEOUT)?;
-    let connected = sockets::with_peer(&files)?;
+    criu::run(command.stdin(lock.0.try_clone()?), &dir.path().join(LOG), DUMP_TIMEOUT)
+        .map_err(|error| dump.explain(error))?;
+    dump.make_restorable()?;
+    let connected = dump.sockets_with_peer()?;
     manifest.connections.retain(|inode| connected.contains(inode));
     fs::write(files.join(MANIFEST), serde_json::to_vec(&manifest)?)
 }

@@ -1,14 +1,13 @@
 //! The sockets that connect a container with the outside. Their peers do not move with it. Everything here blocks.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use nix::unistd::Pid;
 use procfs::net::{TcpState, UnixState};
 use procfs::process::{FDTarget, Process};
-use prost::Message as _;
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::overlay::with_own_directory;
@@ -30,37 +29,6 @@ pub(super) fn connections_to_agent(pid: i32) -> io::Result<Vec<u64>> {
         socket.state == UnixState::CONNECTED && socket.path.as_deref() == Some(Path::new(SOCKET))
     });
     Ok(accepted.map(|socket| socket.inode).collect())
-}
-
-/// The parts of an entry of CRIU's `files.img` that describe a Unix socket.
-#[derive(prost::Message)]
-struct FileEntry {
-    #[prost(message, tag = "16")]
-    socket: Option<UnixSocket>,
-}
-
-#[derive(prost::Message)]
-struct UnixSocket {
-    #[prost(uint64, tag = "2")]
-    inode: u64,
-    #[prost(uint64, tag = "8")]
-    peer: u64,
-}
-
-/// The inodes of the Unix sockets that have a peer in the dump in `files`. CRIU recreates one whose peer had closed, and
-/// its restore hangs if that socket is also inherited.
-pub(super) fn with_peer(files: &Path) -> io::Result<BTreeSet<u64>> {
-    const MAGIC_BYTES: usize = 8;
-    let (image, mut inodes) = (fs::read(files.join("files.img"))?, BTreeSet::new());
-    let mut rest = image.get(MAGIC_BYTES..).unwrap_or_default();
-    while let Some((length, after)) = rest.split_first_chunk() {
-        let (entry, after) = after
-            .split_at_checked(u32::from_le_bytes(*length) as usize)
-            .ok_or(io::ErrorKind::UnexpectedEof)?;
-        inodes.extend(FileEntry::decode(entry)?.socket.filter(|socket| socket.peer != 0).map(|it| it.inode));
-        rest = after;
-    }
-    Ok(inodes)
 }
 
 /// Resets the TCP and UDP connections of these processes, except those over loopback. `pid` is in their network.
