@@ -17,6 +17,7 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_grants.py",
     "test_interpreter.py",
     "test_interpreter_libraries.py",
+    "test_saved_commands.py",
     "test_saved_interpreter.py",
     "test_judge0.py",
     "test_laptop.py",

@@ -7,6 +7,7 @@ mod forks;
 mod options;
 pub mod rootless;
 pub mod saved;
+mod saved_programs;
 mod shown_limits;
 
 use std::fs;
