@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::unix::pipe;
 use tokio_util::sync::CancellationToken;
 
-use super::child_workload::saved_container;
+use super::saved_container;
 
 /// How often a guard is checked if it has no pidfd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);

@@ -11,6 +11,7 @@ pub mod native;
 pub mod oci;
 mod oom_score;
 pub mod qemu;
+mod saved_container;
 mod shim_client;
 pub mod simulated;
 mod stats;

@@ -10,7 +10,6 @@
 mod leftovers;
 mod recover;
 mod remove;
-pub(super) mod saved_container;
 mod virtual_machine;
 
 use std::collections::HashSet;
@@ -39,7 +38,7 @@ use super::exec::ExecError;
 use super::shim_client::{self, Guarded, Guards, Start, Traces};
 use super::stats::{Footprint, Scans, Subject};
 use super::waiting::Waiting;
-use super::{CreateError, Exited, Recovered, RuntimeFault, SandboxVolumes};
+use super::{CreateError, Exited, Recovered, RuntimeFault, SandboxVolumes, saved_container};
 use crate::config::{AgentConfig, RuntimeConfig};
 
 /// How often the sizes of changing logs are checked. This is the precision of their timestamps.

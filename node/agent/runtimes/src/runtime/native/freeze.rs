@@ -4,8 +4,8 @@ use sandkeeper_agent_shim::shim::freezer;
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shims};
-use crate::runtime::child_workload::saved_container;
 use crate::runtime::oci::FreezerLock;
+use crate::runtime::saved_container;
 
 /// Waits until no commit or save uses a container's freezer. One that is thawed then no longer counts as saved.
 pub(super) async fn take_turn(

@@ -6,7 +6,7 @@ use std::path::Path;
 use sandkeeper_vm::memory::Key;
 
 use super::*;
-use crate::runtime::child_workload::saved_container;
+use crate::runtime::saved_container;
 
 #[test]
 fn the_recorded_key_opens_the_image_and_its_manifest() {

@@ -17,12 +17,12 @@ use sandkeeper_vm::memory::{Key, ReadError};
 use serde_json::Value;
 
 use super::{IDENTITY, MANIFEST, MEMORY_IMAGE, Manifest, SAVEABLE, SUPERVISOR, criu, image, mounts};
-use crate::runtime::child_workload::saved_container;
 use crate::runtime::container::inputs::Inputs;
 use crate::runtime::container::supervisor::program::MOUNT;
 use crate::runtime::container::supervisor::spec::ENVS_FILE;
 use crate::runtime::images::StartError;
 use crate::runtime::oci::{Containers, bundle};
+use crate::runtime::saved_container;
 use crate::runtime::{CreateError, RuntimeFault};
 
 /// Begins the reason if a start failed after it had consumed an intact image. The leader keeps a golden snapshot then.

@@ -22,8 +22,8 @@ use super::{
     IDENTITY, MANIFEST, MANIFEST_VERSION, MEMORY_IMAGE, Manifest, SUPERVISOR, Saver, criu, image, mounts,
     sockets,
 };
-use crate::runtime::child_workload::saved_container;
 use crate::runtime::oci::{Containers, FreezerLock};
+use crate::runtime::saved_container;
 
 const DUMP_TIMEOUT: Duration = Duration::from_mins(10);
 /// The largest file that is open but deleted, and therefore goes into the image.

@@ -11,7 +11,8 @@ use nix::sys::stat::{makedev, minor};
 use procfs::process::{Process, Status};
 use rustix::thread::{CapabilitySet, capabilities};
 
-use super::obstacle::{Obstacle, printable};
+use super::obstacle::Obstacle;
+use crate::runtime::supervisor::printable;
 
 /// The device number of `/dev/tty`.
 pub(super) const DEV_TTY: u64 = makedev(5, 0);

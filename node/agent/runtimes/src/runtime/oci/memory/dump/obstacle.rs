@@ -43,8 +43,3 @@ impl From<Obstacle> for io::Error {
         Self::other(obstacle)
     }
 }
-
-/// Makes a name that the container has chosen safe for a message.
-pub(super) fn printable(name: &str) -> String {
-    format!("{:.200}", name.replace(char::is_control, " "))
-}

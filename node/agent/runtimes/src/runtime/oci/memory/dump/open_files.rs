@@ -11,7 +11,8 @@ use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use sandkeeper_agent_shim::shim::container::restore::among_files_of;
 
 use super::entries::{Entries, FILES, FileEntry, UnixSocket, Watch};
-use super::obstacle::{Obstacle, printable};
+use super::obstacle::Obstacle;
+use crate::runtime::supervisor::printable;
 
 /// The [`Remap::kind`] of a file that CRIU reaches through a temporary hard link.
 const LINKED: u32 = 0;

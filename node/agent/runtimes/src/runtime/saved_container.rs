@@ -22,16 +22,16 @@ struct Record {
 }
 
 /// Blocks, as does everything here.
-pub(in crate::runtime) fn record(dir: &SandboxDir, memory: SavedMemory) -> Result<(), FileFault> {
+pub(super) fn record(dir: &SandboxDir, memory: SavedMemory) -> Result<(), FileFault> {
     write_record(&dir.path().join(RECORD), &Record { version: 1, memory }, Durability::Durable)
 }
 
-pub(in crate::runtime) fn read(dir: &SandboxDir) -> Result<Option<SavedMemory>, FileFault> {
+pub(super) fn read(dir: &SandboxDir) -> Result<Option<SavedMemory>, FileFault> {
     let path = dir.path().join(RECORD);
     Ok(read_record::<Record>(&path).map_err(FileFault::of("read", &path))?.map(|record| record.memory))
 }
 
-pub(in crate::runtime) fn forget(dir: &SandboxDir) -> Result<(), FileFault> {
+pub(super) fn forget(dir: &SandboxDir) -> Result<(), FileFault> {
     let path = dir.path().join(RECORD);
     if !path.exists() {
         return Ok(());
@@ -46,7 +46,7 @@ pub(super) fn with_record(dir: &SandboxDir, ended: Ended) -> Result<Ended, FileF
 }
 
 /// Keeps a restore from consuming its memory image. Returns false if there is no restore, or it is too late.
-pub(in crate::runtime) fn cancel_restore(dir: &SandboxDir) -> Result<bool, FileFault> {
+pub(super) fn cancel_restore(dir: &SandboxDir) -> Result<bool, FileFault> {
     let path = dir.path().join(PENDING);
     match fs::remove_file(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
