@@ -30,11 +30,11 @@ files_are_copied() {
     terminate second
 }
 
-a_home_is_copied_alone_unless_asked() {
+a_home_is_copied_with_the_root() {
     create box --home-size 32MiB
     inside box 'echo home >~/note; echo root >/note'
-    sk fork box home --wait
-    sk fork box all --files-only --wait
+    sk fork box all --wait
+    sk fork box home --from-last-checkpoint --wait
     prints home inside home 'test ! -e /note; cat ~/note'
     prints 'home root' inside all 'cat ~/note /note'
     terminate box home all

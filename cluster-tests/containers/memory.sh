@@ -98,8 +98,9 @@ a_fork_can_leave_the_memory_out() {
     inside last 'test -p /tmp/in'
     prints 'gone 1' ask box
     sk suspend box
-    refuses 'resume it first' sk fork box other --files-only
-    terminate box files last
+    sk fork box other --files-only --wait
+    prints '' inside other 'test -p /tmp/in; ps | grep [m]kfifo || true'
+    terminate box files last other
 }
 
 a_template_starts_from_a_golden_instance() {

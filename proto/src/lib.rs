@@ -6,6 +6,7 @@
 mod codec;
 mod hash;
 pub mod image_name;
+pub mod legacy_reasons;
 pub mod multiplex;
 pub mod rpc;
 pub mod text;

@@ -20,6 +20,7 @@ use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
 use self::status::{change_status, check_transition, follow_pause};
+use crate::cause::StatusCause;
 use crate::entry::Entry;
 use crate::event::{Event, EventKind, Header, SandboxCreated, SandboxUpdate};
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
@@ -31,7 +32,7 @@ use crate::state::{
     Agent, AgentStatus, Cluster, Drain, Hashed, MeterRecord, Phase, Restored, Sandbox, SandboxRecord, State,
     Status,
 };
-use crate::version::{KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE};
+use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE};
 
 /// The result of applying an entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -321,6 +322,7 @@ impl State {
             suspension: None,
             resumed: None,
             wait: None,
+            recorded_cause: (self.cluster_version() >= CAUSES_SINCE).then(StatusCause::default),
             revision: self.revision,
         };
         let mut record = SandboxRecord { id, created: time, spec: Hashed::new(created.spec.clone()), status };
@@ -354,6 +356,9 @@ impl State {
         }
         self.review_trust(id, held);
         self.mark_pins_used(used.as_deref().unwrap_or_default());
+        if let EventKind::SandboxFilesKept(image) = kind {
+            self.change_spec(id, |_, spec| SharedSpec { kept_files: image.clone(), ..spec.clone() });
+        }
         if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
             self.change_spec(id, |_, spec| change.applied_to(spec));
         }

@@ -85,7 +85,7 @@ impl Missing<'_> {
                 "start an agent, or `sandkeeper dev`, as root with `--runtime oci --allow-save-memory`; a virtual \
                  machine needs only a volume",
             ),
-            Self::Feature(name @ (C::SHOW_LIMITS | C::IMAGE_MOUNTS)) => {
+            Self::Feature(name @ (C::SHOW_LIMITS | C::IMAGE_MOUNTS | C::KEEP_FILES)) => {
                 (name, "set an image, and use a current agent with `--runtime oci`")
             }
             Self::Feature(name) => (name, "upgrade the agents"),
@@ -168,6 +168,8 @@ impl Capabilities {
     pub const RESIZE: &str = "resize";
     /// The agent turns the files of a running container into a cluster image.
     pub const COMMIT: &str = "commit";
+    /// The agent's commits include nested containers, and it keeps the files on a container's machine volume at a cold start.
+    pub const KEEP_FILES: &str = "keep-files";
     /// The agent runs a job in the namespace that has claimed a warm instance.
     pub const CLAIM_NAMESPACE: &str = "claim-namespace";
     /// Every sandbox of the agent is a virtual machine.
@@ -229,6 +231,7 @@ impl Capabilities {
             Self::IMAGE_MOUNTS,
             Self::RESIZE,
             Self::COMMIT,
+            Self::KEEP_FILES,
         ]
         .contains(&feature);
         if needs_image && !shape.has_image && self.features.contains(Self::CONTAINERS) {
@@ -282,6 +285,9 @@ impl Capabilities {
             _ if shape.build.is_some() && !has(Self::BUILDS) => Some(Missing::Feature(Self::BUILDS)),
             _ if shape.cluster_image.is_some() && !has(Self::CLUSTER_IMAGES) => {
                 Some(Missing::Feature(Self::CLUSTER_IMAGES))
+            }
+            _ if shape.kept_files.is_some() && !has(Self::KEEP_FILES) => {
+                Some(Missing::Feature(Self::KEEP_FILES))
             }
             _ => self.missing_for_options(shape).map(|name| {
                 if self.features.contains(name) { Missing::ImageFor(name) } else { Missing::Feature(name) }

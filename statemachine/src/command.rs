@@ -17,14 +17,15 @@ use crate::ids::{
     AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
     Timestamp,
 };
+use crate::image::ImageContent;
 use crate::job::{JobInput, JobResult};
 use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::pressure::Pressure;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::{
-    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
-    TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE, PRESSURE_SINCE,
+    REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
@@ -46,6 +47,7 @@ impl Request {
             // Never forwarded, and recorded without the fields that the cluster's version lacks.
             Command::RegisterAgent(_) => 0,
             Command::ReportPressure { .. } => PRESSURE_SINCE,
+            Command::StopKeepingFiles { .. } | Command::KeepFiles { .. } => KEPT_FILES_SINCE,
             Command::Volume(command) if command.came_with_repairs() => REPAIRS_SINCE,
             Command::Volume(command) if command.names_machine_volume() => BOXES_SINCE,
             Command::DrainAgent { .. } => DRAINS_SINCE.max(version_of_tags(self)),
@@ -284,6 +286,21 @@ pub enum Command {
         /// None: nothing.
         pressure: Option<Pressure>,
     },
+    /// Like [`Command::StopSandbox`], but the next generation gets all of its files. A container that
+    /// [needs a commit](crate::State::needs_commit) is only frozen. Repeat the request after [`Command::KeepFiles`].
+    StopKeepingFiles {
+        /// The sandbox.
+        target: Target,
+        /// The time between SIGTERM and SIGKILL, in nanoseconds. None: 0 after a commit, or else the sandbox's own setting.
+        grace: Option<i64>,
+    },
+    /// Record the commit of a frozen container as its kept files.
+    KeepFiles {
+        /// The sandbox, with a revision from before the commit. That proves that it has not run since.
+        target: Target,
+        /// The image that its agent has uploaded.
+        image: Arc<ImageContent>,
+    },
 }
 
 impl Command {
@@ -347,6 +364,8 @@ impl Command {
             | Self::RecoverAgent(_)
             | Self::DrainAgent { .. }
             | Self::OpenStream { .. }
+            | Self::StopKeepingFiles { .. }
+            | Self::KeepFiles { .. }
             | Self::StopSandbox { .. }
             | Self::TerminateWithoutVolumes { .. }
             | Self::RemoveAgentDiscardingVolumes { .. }
@@ -557,6 +576,23 @@ pub enum ReportedState {
         /// A human-readable reason.
         reason: String,
     },
+    /// Its agent has killed it to end a shortage.
+    Evicted {
+        /// A human-readable reason.
+        reason: String,
+    },
+    /// The kernel has killed it for lack of memory.
+    OutOfMemory {
+        /// The exit code, if known.
+        exit_code: Option<i32>,
+        /// A human-readable reason.
+        reason: String,
+    },
+    /// Its memory image was intact, but the start failed after the agent had deleted it.
+    MemoryConsumed {
+        /// A human-readable reason.
+        reason: String,
+    },
 }
 
 impl Command {
@@ -574,6 +610,8 @@ impl Command {
             | Self::SuspendSandbox(target)
             | Self::ResumeSandbox(target)
             | Self::StopSandbox { target, .. }
+            | Self::StopKeepingFiles { target, .. }
+            | Self::KeepFiles { target, .. }
             | Self::TerminateWithoutVolumes { target, .. }
             | Self::StartSandbox { target, .. }
             | Self::ForkSandbox { target, .. }

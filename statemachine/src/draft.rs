@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use crate::access::Principal;
 use crate::actor::Actor;
+use crate::cause::{Reason, StatusCause};
 use crate::encoding::encode_into;
 use crate::entry::{Entry, FIXED_BYTES, MAX_ENTRY_BYTES};
 use crate::event::{Event, EventKind, Header, RequestRef, Subject};
@@ -18,7 +19,7 @@ use crate::placement::{Constraints, Shortage, shortage_under};
 use crate::shared_spec::Shape;
 use crate::state::digest::link;
 use crate::state::{Sandbox, State};
-use crate::version::CLUSTER_VERSION;
+use crate::version::{CAUSES_SINCE, CLUSTER_VERSION};
 
 /// An entry under construction. Each event is applied to the working copy as soon as it is decided, so that the next
 /// command sees its effect.
@@ -75,7 +76,7 @@ impl Cause {
             .as_mut()
             .map(|request| RequestRef { id: request.id.clone(), memory: request.memory.take() });
         let (actor, reason) = (self.actor.clone(), bounded(reason, MAX_REASON_BYTES));
-        Event { header: Header { actor, reason, request, subject, previous }, kind }
+        Event { header: Header { actor, reason, cause: None, request, subject, previous }, kind }
     }
 }
 
@@ -196,7 +197,7 @@ impl Draft {
         cause: &mut Cause,
         sandbox: &Sandbox,
         kind: EventKind,
-        reason: impl Into<String>,
+        reason: impl Into<Reason>,
     ) {
         let agent = sandbox.status.agent.clone();
         self.push_about(cause, sandbox, agent, kind, reason);
@@ -222,12 +223,17 @@ impl Draft {
         sandbox: &Sandbox,
         agent: Option<AgentId>,
         kind: EventKind,
-        reason: impl Into<String>,
+        reason: impl Into<Reason>,
     ) {
         let subject = Subject::of_sandbox(&sandbox.id, &sandbox.spec.name, agent);
         // The record may be older than the last event of this draft about it.
         let previous = self.state.sandbox(&sandbox.id).map_or(0, |now| now.status.revision);
-        self.push(cause, subject, previous, kind, reason.into());
+        let reason = reason.into();
+        let mut event = cause.event(subject, previous, kind, reason.text);
+        if reason.cause != StatusCause::default() && self.state.cluster_version() >= CAUSES_SINCE {
+            event.header.cause = Some(reason.cause);
+        }
+        self.push_all([event]);
         self.push_consequences(cause, sandbox);
     }
 

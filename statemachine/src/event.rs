@@ -10,12 +10,14 @@ use uuid::Uuid;
 use crate::access::AccessEvent;
 use crate::actor::Actor;
 use crate::agent_spec::AgentSpec;
+use crate::cause::StatusCause;
 use crate::egress::EgressChange;
 use crate::encoding::{tags, version_of_tags};
 use crate::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
 use crate::image::CatalogEvent;
+use crate::image_name::ClusterImage;
 use crate::job::JobEvent;
 use crate::named_template::{TemplateChange, TemplateEvent};
 use crate::network::Connection;
@@ -25,8 +27,8 @@ use crate::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
-    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE,
-    TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE, WAITS_SINCE,
+    BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE, PRESSURE_SINCE,
+    REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE, WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 use crate::wait::Wait;
@@ -57,6 +59,9 @@ pub struct Header {
     pub actor: Actor,
     /// A human-readable reason. May be empty.
     pub reason: String,
+    /// Why a sandbox enters its phase, unless that is the default.
+    #[serde(with = "tags::Cause")]
+    pub cause: Option<StatusCause>,
     /// The request that caused it, if one did.
     pub request: Option<RequestRef>,
     /// What it is about.
@@ -294,6 +299,8 @@ pub enum EventKind {
         /// The end of the wait.
         until: Option<Timestamp>,
     },
+    /// Replaces the sandbox's [kept files](SharedSpec::kept_files). None: they are discarded.
+    SandboxFilesKept(Option<Box<ClusterImage>>),
 }
 
 impl EventKind {
@@ -326,6 +333,8 @@ impl EventKind {
             {
                 BOXES_SINCE
             }
+            Self::Volume(event) if **event == VolumeEvent::FilesDiscarded => KEPT_FILES_SINCE,
+            Self::SandboxFilesKept(_) => KEPT_FILES_SINCE,
             Self::AgentDraining { .. } => DRAINS_SINCE,
             Self::AgentPressureChanged(_) => PRESSURE_SINCE,
             Self::SandboxStopping { .. }

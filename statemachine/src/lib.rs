@@ -12,6 +12,7 @@ mod actor;
 mod agent_spec;
 mod apply;
 mod capabilities;
+mod cause;
 mod command;
 mod context;
 mod credentials;
@@ -26,6 +27,7 @@ mod image;
 mod image_name;
 mod job;
 mod job_limits;
+mod legacy_reasons;
 mod lifecycle;
 pub mod limits;
 mod named_template;
@@ -58,6 +60,7 @@ pub use actor::Actor;
 pub use agent_spec::AgentSpec;
 pub use apply::Applied;
 pub use capabilities::{Capabilities, MissingCapability};
+pub use cause::{CauseKind, SaveState, StatusCause};
 pub use command::{
     BlobAction, CallerId, CatalogAction, CatalogCommand, Command, CreateSandbox, Expiry, JobCommand,
     NewBuild, Report, ReportedState, Request, SandboxRef, StartMode, StreamPosition, Target,
@@ -120,8 +123,8 @@ pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
     BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
-    KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, SECURITY_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE,
-    TEMPLATES_SINCE, VOLUMES_SINCE,
+    KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, SECURITY_SINCE,
+    TAGGED_FIELDS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
 };
 pub use volume::{
     Checkpoint, CheckpointChange, CheckpointOffer, CopyFault, Damage, FaultKind, Fork, ForkMemory, HOME_PATH,

@@ -34,8 +34,3 @@ impl fmt::Display for Pressure {
         write!(f, "short of {}", self.names().collect::<Vec<_>>().join(" and "))
     }
 }
-
-/// Begins the reason that an agent reports for a sandbox that it has evicted.
-pub(crate) const EVICTED: &str = "evicted: ";
-/// Ends that reason under AUTO_RECREATE, and exempts the sandbox from recovery: it would exhaust one agent after another.
-pub(crate) const NOT_RECREATED: &str = " (it is not recreated automatically)";

@@ -262,6 +262,9 @@ pub enum Rejection {
     /// The name of a new secret is taken.
     #[error("secret {0} already exists; replace its value or choose another name")]
     SecretExists(SmolStr),
+    /// A sandbox's files cannot be copied or kept, because it has no disk. Since version 18.
+    #[error("{0}")]
+    NeedsDisk(String),
 }
 
 impl Rejection {
@@ -284,7 +287,7 @@ impl Rejection {
             Self::TooManyRequests => "TOO_MANY_REQUESTS",
             Self::TooManyAgents => "TOO_MANY_AGENTS",
             Self::RevisionMoved { .. } | Self::TemplateChanged { .. } => "REVISION_MOVED",
-            Self::FailedPrecondition(_) => "FAILED_PRECONDITION",
+            Self::FailedPrecondition(_) | Self::NeedsDisk(_) => "FAILED_PRECONDITION",
             Self::InBatch { why, .. } => why.code(),
             Self::StreamForgotten(_) => "STREAM_FORGOTTEN",
             Self::StreamSuperseded(_) => "STREAM_SUPERSEDED",

@@ -74,6 +74,9 @@ pub struct SharedSpec {
     /// Replaces `lifetime_end` if its quota stops it instead. The decider fills this in.
     #[serde(with = "tags::RunLimit")]
     pub run_limit: Option<RunLimit>,
+    /// The image with the files of an earlier generation, which it starts from instead. The decider fills this in.
+    #[serde(with = "tags::KeptFiles")]
+    pub kept_files: Option<Box<ClusterImage>>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }
@@ -152,6 +155,7 @@ impl Default for SharedSpec {
             build: None,
             lifetime_end: None,
             run_limit: None,
+            kept_files: None,
             agent_selector: Labels::new(),
         }
     }
@@ -189,7 +193,17 @@ impl SharedSpec {
     /// The cluster images that it runs or mounts.
     pub(crate) fn cluster_images(&self) -> impl Iterator<Item = &ClusterImage> {
         let mounted = self.options().image_mounts().iter().filter_map(|mount| mount.image.as_ref());
-        self.cluster_image.as_deref().into_iter().chain(mounted)
+        self.cluster_image.as_deref().into_iter().chain(self.kept_files.as_deref()).chain(mounted)
+    }
+
+    /// The cluster image that its next generation starts from.
+    pub fn root_image(&self) -> Option<&ClusterImage> {
+        self.kept_files.as_deref().or(self.cluster_image.as_deref())
+    }
+
+    /// Whether it has files that outlast its current generation.
+    pub(crate) fn has_stored_files(&self) -> bool {
+        self.volumes.is_some() || self.kept_files.is_some()
     }
 
     /// Whether it was a warm instance, and a create has claimed it.
@@ -275,6 +289,7 @@ impl SharedSpec {
             job_needs: self.job_needs,
             cluster_image: self.cluster_image.as_ref().map(drop),
             build: self.build,
+            kept_files: self.kept_files.as_ref().map(drop),
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -320,6 +335,9 @@ pub struct Shape {
     /// See [`SharedSpec::build`].
     #[serde(with = "tags::Build")]
     pub build: Option<()>,
+    /// Set if it has kept files.
+    #[serde(with = "tags::KeptFiles")]
+    pub kept_files: Option<()>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }

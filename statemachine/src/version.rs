@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 17;
+pub const CLUSTER_VERSION: u32 = 18;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -81,3 +81,9 @@ pub(crate) const WAITS_SINCE: u32 = 17;
 
 /// The first version in which a container without volumes can be forked.
 pub(crate) const COMMITS_SINCE: u32 = 17;
+
+/// The first version that records causes as types.
+pub(crate) const CAUSES_SINCE: u32 = 18;
+
+/// The first version in which a container without a disk keeps its files from one generation to the next.
+pub const KEPT_FILES_SINCE: u32 = 18;

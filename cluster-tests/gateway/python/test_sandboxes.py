@@ -82,8 +82,11 @@ def test_life_cycle():
     assert process.pid in [running.pid for running in first.commands.list()]
 
     assert Sandbox.delete_snapshot(first.create_snapshot().snapshot_id)
-    with pytest.raises(Exception, match="no disk"):
-        first.pause(mode="filesystem")
+    first.files.write("/tmp/note", "kept")
+    assert first.pause(mode="filesystem")
+    assert first.connect().commands.list() == []
+    assert first.pause()
+    assert first.connect(on_resume="reboot").files.read("/tmp/note") == "kept"
 
     assert first.kill()
     assert not first.kill()

@@ -27,6 +27,7 @@ fn event(cluster: Option<u128>) -> Event {
         None => EventKind::RequestsPruned { until: Timestamp(0), limit: 1 },
     };
     let header = Header {
+        cause: None,
         actor: Actor::Leader,
         reason: "a test".to_owned(),
         request: None,

@@ -1,5 +1,7 @@
 //! The reference model: folds the history into a state, and shares no code with the product.
 
+mod rest;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
@@ -27,6 +29,8 @@ pub struct Record {
     suspended: bool,
     /// It is stopped, and continues from its memory.
     saved: bool,
+    /// Its idle timeout has suspended or stopped it.
+    idle: bool,
 }
 
 /// The resources allocated on an agent.
@@ -221,7 +225,7 @@ impl Fold {
         let named = self.take_name(event);
         let exclusive = self.volumes_are_free(event, &seen);
         let asked = (seen.network, seen.host_ports.clone());
-        let record = Record { seen, held: Vec::new(), asked, suspended: false, saved: false };
+        let record = Record { seen, held: Vec::new(), asked, suspended: false, saved: false, idle: false };
         self.spaces.entry(event.namespace.clone()).or_default().insert((u64::MAX, id.clone()));
         self.put(event.revision, &id, Some(record));
         self.count.push(event.revision, self.count.last().copied().unwrap_or(0) + 1);
@@ -283,9 +287,11 @@ impl Fold {
         };
         let mut record = (*record).clone();
         record.seen.revision = event.revision;
+        let before = record.rest();
         let done = self.transition(event, &mut record);
         record.suspended &= matches!(record.seen.phase(), Phase::Running | Phase::Lost);
         record.saved &= record.seen.phase() == Phase::Stopped;
+        record.follow_rest(before, event);
         if event.r#type() == EventType::SandboxRemoved {
             let left = std::mem::take(&mut record.held);
             self.free_name(event, &record);
@@ -476,7 +482,10 @@ impl Record {
             expected.set_phase(Phase::Suspended);
             expected.set_suspension(Suspension::Saved);
         }
+        expected.idle_timed_out = self.idle && expected.phase() != Phase::Lost;
         // The model does not track these.
+        expected.cause = told.cause;
+        expected.has_kept_files = told.has_kept_files;
         expected.endpoints.clone_from(&told.endpoints);
         expected.reason.clone_from(&told.reason);
         expected.saved_on_machine.clone_from(&told.saved_on_machine);

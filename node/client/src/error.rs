@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use sandkeeper_proto::legacy_reasons;
 use sandkeeper_proto::v1;
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
@@ -179,6 +180,19 @@ impl Refusal {
         }
     }
 
+    /// What distinguishes it from other errors with its reason.
+    pub fn error_cause(&self) -> v1::ErrorCause {
+        match self.details.get("cause") {
+            Some(name) => v1::ErrorCause::from_str_name(name).unwrap_or_default(),
+            None => legacy_reasons::error_cause(self.reason.as_deref().unwrap_or_default(), &self.message),
+        }
+    }
+
+    /// The capability that no agent has, if that is why there is no capacity.
+    pub fn missing_capability(&self) -> Option<&str> {
+        self.details.get("missing_capability").map(String::as_str).filter(|name| !name.is_empty())
+    }
+
     /// The canonical name of the gRPC code, such as `ALREADY_EXISTS`.
     pub fn code_name(&self) -> &'static str {
         code_name(self.code)
@@ -225,7 +239,7 @@ pub struct ServerFailure {
 
 impl ServerFailure {
     /// Whether the server sent no response at all.
-    pub(crate) fn is_silence(&self) -> bool {
+    pub fn is_silence(&self) -> bool {
         self.kind == ServerFailureKind::TimedOut && self.message.starts_with(NO_RESPONSE)
     }
 }

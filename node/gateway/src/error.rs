@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
+use sandkeeper_client::v1::ErrorCause;
 use sandkeeper_client::{ClientError, Code, UploadError, text};
 use serde::Serialize;
 
@@ -19,6 +20,8 @@ pub(crate) struct ApiError {
     pub status: StatusCode,
     /// Machine-readable, such as `NAME_TAKEN`.
     pub reason: String,
+    /// Distinguishes errors with the same reason.
+    pub cause: ErrorCause,
     /// Human-readable.
     pub message: String,
     /// The invalid field, parameter or header.
@@ -52,7 +55,16 @@ impl ApiError {
     pub(crate) fn new(status: StatusCode, reason: &str, message: impl Into<String>) -> Self {
         let (reason, message) = (reason.to_owned(), text::error(&message.into()));
         let is_own_refusal = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
-        Self { status, reason, message, field: None, retry_after: None, final_attempt: false, is_own_refusal }
+        Self {
+            status,
+            reason,
+            cause: ErrorCause::Unspecified,
+            message,
+            field: None,
+            retry_after: None,
+            final_attempt: false,
+            is_own_refusal,
+        }
     }
 
     /// An invalid field. `problem` continues its name, as in "must not be empty".
@@ -118,6 +130,7 @@ impl From<ClientError> for ApiError {
             _ => StatusCode::BAD_GATEWAY,
         };
         let error = Self {
+            cause: refusal.error_cause(),
             retry_after: refusal.retry_after,
             is_own_refusal: false,
             ..Self::new(status, reason, &refusal.message)

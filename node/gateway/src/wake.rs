@@ -67,8 +67,10 @@ where
 /// Wakes the sandbox if it timed out for being idle, and waits while it starts. Returns the sandbox, which is not RUNNING
 /// if it may not be woken or failed to start.
 pub(crate) async fn wake(client: &Client, sandbox_id: &str) -> Result<v1::Sandbox, ClientError> {
-    let timed_out = ClientError::Deadline { deadline: WAKE_TIMEOUT, failures: Vec::new(), request_id: None };
-    timeout(WAKE_TIMEOUT, Box::pin(settle(client, sandbox_id))).await.unwrap_or(Err(timed_out))
+    let mut timed_out =
+        ClientError::Deadline { deadline: WAKE_TIMEOUT, failures: Vec::new(), request_id: None };
+    let settled = timeout(WAKE_TIMEOUT, Box::pin(settle(client, sandbox_id, &mut timed_out))).await;
+    settled.unwrap_or(Err(timed_out))
 }
 
 /// Run this beside a stream that was just opened. The stream may have arrived after the agent reported the sandbox as idle,
@@ -83,19 +85,32 @@ pub(crate) async fn undo_late_suspend(client: &Client, sandbox_id: &str) -> Infa
     std::future::pending().await
 }
 
-async fn settle(client: &Client, sandbox_id: &str) -> Result<v1::Sandbox, ClientError> {
+/// Replaces `timed_out` if the sandbox has to wait for capacity or quota.
+async fn settle(
+    client: &Client,
+    sandbox_id: &str,
+    timed_out: &mut ClientError,
+) -> Result<v1::Sandbox, ClientError> {
     let mut pause = Duration::ZERO;
     loop {
         let found = client.get(by_id(sandbox_id), v1::ReadOptions::default()).await?;
         let sandbox = found.sandbox.unwrap_or_default();
         if sandbox.idle_timed_out {
-            match resume_or_start(client, &sandbox).await {
+            match resume_or_start(client, &sandbox, None).await {
+                Err(shortage) if shortage.code() == Some(Code::ResourceExhausted) => {
+                    let queued = resume_or_start(client, &sandbox, WAKE_TIMEOUT.try_into().ok()).await;
+                    if queued.is_err_and(|error| error.code() != Some(Code::Aborted)) {
+                        return Err(shortage);
+                    }
+                    *timed_out = shortage;
+                }
                 // Somebody else changed the sandbox first.
                 Err(error) if error.code() == Some(Code::Aborted) => {}
                 result => result?,
             }
         } else if matches!(sandbox.phase(), Phase::Pending | Phase::Allocated) {
-            client.with_deadline(WAKE_TIMEOUT).wait(by_id(sandbox_id), SETTLED).await?;
+            // The caller's timeout comes first.
+            client.with_deadline(2 * WAKE_TIMEOUT).wait(by_id(sandbox_id), SETTLED).await?;
         } else if sandbox.suspension() != v1::Suspension::Saving {
             // Only the end of a save shows whether the sandbox was resumed during it.
             return Ok(sandbox);
@@ -107,13 +122,26 @@ async fn settle(client: &Client, sandbox_id: &str) -> Result<v1::Sandbox, Client
     }
 }
 
-async fn resume_or_start(client: &Client, sandbox: &v1::Sandbox) -> Result<(), ClientError> {
+async fn resume_or_start(
+    client: &Client,
+    sandbox: &v1::Sandbox,
+    queue_timeout: Option<prost_types::Duration>,
+) -> Result<(), ClientError> {
     let target = v1::SandboxRef { namespace: sandbox.namespace.clone(), ..by_id(&sandbox.sandbox_id) };
     let (r#ref, expected_revision) = (Some(target), sandbox.revision);
     if sandbox.phase() == Phase::Suspended {
-        client.resume(v1::ResumeSandboxRequest { r#ref, expected_revision, ..Default::default() }).await?;
+        client
+            .resume(v1::ResumeSandboxRequest {
+                r#ref,
+                expected_revision,
+                queue_timeout,
+                ..Default::default()
+            })
+            .await?;
     } else {
-        client.start(v1::StartSandboxRequest { r#ref, expected_revision, ..Default::default() }).await?;
+        client
+            .start(v1::StartSandboxRequest { r#ref, expected_revision, queue_timeout, ..Default::default() })
+            .await?;
     }
     Ok(())
 }

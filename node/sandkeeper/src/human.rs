@@ -119,6 +119,7 @@ pub fn phase(sandbox: &v1::Sandbox) -> String {
         (v1::Phase::Failed, Some(code)) => format!("EXITED({code})"),
         _ if sandbox.suspension() == v1::Suspension::Saving => "SUSPENDED(saving)".to_owned(),
         _ if sandbox.suspension() == v1::Suspension::Saved => "SUSPENDED(saved)".to_owned(),
+        _ if sandbox.cause() == v1::SandboxCause::SaveFailed => "SUSPENDED(unsaved)".to_owned(),
         (phase, _) => phase.as_str_name().trim_start_matches("PHASE_").to_owned(),
     }
 }

@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use crate::legacy_reasons::{ASK_FOR_LESS, is_permanent_objection};
 use crate::resources::Capacity;
 use crate::volume::format_size;
 use crate::wait::Need;
@@ -83,9 +84,6 @@ impl Usage {
     }
 }
 
-/// The advice for a request that alone exceeds a quota or a maximum.
-const ASK_FOR_LESS: &str = "ask for less";
-
 impl Quota {
     pub(crate) fn changed(self, change: QuotaChange) -> Self {
         Self {
@@ -109,7 +107,7 @@ impl Quota {
     /// Whether a `QuotaExceeded` rejection with this `why` would also occur in an empty namespace. The rejection's
     /// released encoding has only the text. No decision depends on this.
     pub fn never_admits(why: &str) -> bool {
-        [ASK_FOR_LESS, "each sandbox needs", "its sandboxes must have"].iter().any(|part| why.contains(part))
+        is_permanent_objection(why)
     }
 
     /// Why a usage change is rejected. A namespace over its quota may still make changes that do not raise its usage.

@@ -1,10 +1,11 @@
 //! How events change a sandbox's status.
 
 use super::subject_agent;
+use crate::cause::{SaveState, StatusCause};
 use crate::event::{EventKind, Header};
 use crate::ids::{Generation, Revision, Timestamp};
 use crate::state::{Held, Phase, Sandbox, Status, Suspension};
-use crate::version::{KEPT_SETTINGS_SINCE, RESUME_TIME_SINCE};
+use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, RESUME_TIME_SINCE};
 use crate::wait::{Undo, Wait};
 
 /// Applies an event to a sandbox's status, as the cluster version `version` does.
@@ -17,6 +18,7 @@ pub(super) fn change_status(
     version: u32,
 ) {
     let kept_wait = status.wait_until.filter(|_| version >= KEPT_SETTINGS_SINCE);
+    let old_cause = status.cause();
     let mut new_reason = !matches!(
         kind,
         EventKind::SandboxUpdated(_) | EventKind::SandboxLeaseConfirmed { .. } | EventKind::SandboxResuming
@@ -123,6 +125,11 @@ pub(super) fn change_status(
             (status.phase, status.suspension) = (Phase::Stopped, Some(Suspension::Saved));
             status.endpoints = Box::default();
         }
+        EventKind::SandboxFilesKept(image) => {
+            let save = if image.is_some() { SaveState::FilesKept } else { SaveState::Unsaved };
+            status.recorded_cause = Some(StatusCause { save, ..old_cause });
+            new_reason = false;
+        }
         EventKind::SandboxResumed => {
             status.suspension = None;
             if version >= RESUME_TIME_SINCE {
@@ -140,8 +147,19 @@ pub(super) fn change_status(
     }
     if new_reason {
         status.reason.clone_from(&header.reason);
+        status.recorded_cause = (version >= CAUSES_SINCE).then(|| next_cause(old_cause, header, kind));
     }
     status.revision = revision;
+}
+
+/// The cause after an event that replaces the reason.
+fn next_cause(old: StatusCause, header: &Header, kind: &EventKind) -> StatusCause {
+    match kind {
+        // The agent reports a failed save again, and a commit is repeated.
+        EventKind::SandboxLost | EventKind::SandboxRunning { .. } => old.kind.into(),
+        EventKind::SandboxStopped | EventKind::SandboxQueued { .. } => old,
+        _ => header.cause.unwrap_or_default(),
+    }
 }
 
 /// The terms that still apply after an event has led to this status.

@@ -3,6 +3,7 @@
 use sandkeeper_failpoints::{Bug, planted};
 
 use super::subject_agent;
+use crate::cause::{CauseKind, StatusCause};
 use crate::event::Header;
 use crate::ids::{SandboxId, Timestamp};
 use crate::state::{Pin, State, Volume, VolumeSnapshot};
@@ -33,6 +34,7 @@ impl State {
                 vm_written: head.as_ref().and_then(|head| head.vm_written),
                 memory: None,
                 damage: None,
+                discarded: None,
                 revision,
             },
             (VolumeEvent::Created { .. }, Some(_)) => panic!("volume {id} is created twice"),
@@ -88,7 +90,9 @@ impl State {
                 assert!(volume.attached.is_none(), "volume {id} is emptied while it is attached");
                 (volume.pin, volume.head, volume.cached_on) = (None, None, None);
                 volume.damage = None;
+                volume.discarded = None;
             }
+            VolumeEvent::FilesDiscarded => volume.discarded = Some(()),
             VolumeEvent::HeadChanged(change) => {
                 volume.head = change.replacement().cloned().or(volume.head);
                 volume.damage = change.damage().cloned();
@@ -175,6 +179,11 @@ impl State {
                 if status.suspension.take().is_some() {
                     "its memory was discarded, because its volumes may be newer than the backup"
                         .clone_into(&mut status.reason);
+                    if let Some(cause) =
+                        status.recorded_cause.as_mut().filter(|cause| cause.kind != CauseKind::Idle)
+                    {
+                        *cause = StatusCause::default();
+                    }
                 }
             });
         }

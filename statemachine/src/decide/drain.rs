@@ -8,6 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::cause::CauseKind;
 use crate::context::{DecisionContext, Reservations, StoreStatus};
 use crate::decide::Outcome;
 use crate::decide::agent::is_new_reason;
@@ -89,7 +90,17 @@ impl Draft {
                     Leave::Move => self.move_away(&agent, &sandbox, over, &mut left, context),
                     Leave::End => {
                         let reason = format!("the drain deadline of agent {agent} has passed");
-                        self.terminate(&mut Cause::leader(), &sandbox, None, &reason);
+                        let cause = &mut Cause::leader();
+                        if sandbox.spec.template.has_stored_files() {
+                            self.push_sandbox(
+                                cause,
+                                &sandbox,
+                                EventKind::SandboxStopping { grace: None },
+                                reason,
+                            );
+                        } else {
+                            self.terminate(cause, &sandbox, None, reason);
+                        }
                     }
                 }
                 left.events = left.events.saturating_sub(self.len() - before);
@@ -116,6 +127,10 @@ impl Draft {
         if !over && (sandbox.is_saving() || self.state().saved_memory(sandbox).is_some()) {
             return;
         }
+        // The leader commits it meanwhile. See `State::commits_for_drains`.
+        if !over && self.state().awaits_commit(sandbox) {
+            return;
+        }
         let shape = sandbox.spec.template.shape();
         let has_store =
             || self.state().volume_store().is_some() && context.store_status(agent) == StoreStatus::Available;
@@ -138,7 +153,7 @@ impl Draft {
         let cause = &mut Cause::leader();
         let reason = format!("agent {agent} is draining");
         if !over && sandbox.status.suspension.is_none() && self.state().memory_source(sandbox).is_some() {
-            self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, reason);
+            self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, CauseKind::Drain.with(reason));
             return self.push_sandbox(cause, sandbox, EventKind::SandboxResuming, "");
         }
         self.discard_memory(cause, sandbox, &reason);

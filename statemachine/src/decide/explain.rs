@@ -159,7 +159,9 @@ fn pending(state: &State, sandbox: &Sandbox, shape: &Shape, ahead: Option<usize>
     let room =
         format!("free capacity in pool {pool}: add an agent, or terminate sandboxes that are not needed");
     let end = format!("or cancel it: sandkeeper terminate {}", named(name));
-    let advice = if sandbox.spec.template.volumes.is_some() {
+    let advice = if state.has_kept_files(sandbox) {
+        vec![room, format!("or stop it with its files: sandkeeper stop {} --keep-files", named(name))]
+    } else if sandbox.spec.template.volumes.is_some() {
         vec![room, format!("or stop it, which keeps its volumes: sandkeeper stop {}", named(name))]
     } else {
         vec![room, elsewhere.to_owned(), end]
@@ -336,6 +338,9 @@ fn failed(state: &State, sandbox: &Sandbox) -> Diagnosis {
             let anew = format!(" It will restart automatically {seconds} s after it stopped.");
             summary.push_str(&anew);
         }
+    } else if state.has_kept_files(sandbox) {
+        advice.push(format!("restart it with its kept files: sandkeeper start {name}"));
+        advice.push(format!("restart it from its image, discarding them: sandkeeper reset {name}"));
     } else if sandbox.spec.template.volumes.is_some() {
         advice.push(format!("restart it with its volumes: sandkeeper start {name}"));
         advice.push(format!("free its name, deleting its home and disk: sandkeeper terminate {name}"));
@@ -351,9 +356,10 @@ fn lost(state: &State, sandbox: &Sandbox) -> Diagnosis {
     let agent = status.agent.as_ref().map_or("?", |agent| agent.as_str());
     let back = format!("bring agent {agent} back: sandboxes that still run there return to RUNNING");
     let flags = status.agent.as_ref().map_or("--fenced", |agent| state.removal_flags(agent));
+    let restart = if state.has_kept_files(sandbox) { "start" } else { "reset" };
     let off = format!(
-        "if the agent is permanently shut down, remove it and reset the sandbox: sandkeeper agents remove {agent} \
-         {flags}; sandkeeper reset {name}"
+        "if the agent is permanently shut down, remove it and {restart} the sandbox: sandkeeper agents remove {agent} \
+         {flags}; sandkeeper {restart} {name}"
     );
     // Without a lease, nothing stops the sandbox, however long its agent is silent.
     let recreated = status.is_recoverable() && status.lease.is_some();

@@ -4,27 +4,31 @@
 //! which a control node has had the source's agent upload.
 
 use crate::capabilities::Capabilities;
+use crate::cause::CauseKind;
 use crate::command::{CreateSandbox, Expiry, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::stop::Queueing;
+use crate::decide::volumes::MachineCopy;
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind};
 use crate::ids::SandboxName;
 use crate::image_name::ClusterImage;
+use crate::legacy_reasons::FORK;
 use crate::rejection::Rejection;
 use crate::shared_spec::SharedSpec;
 use crate::spec::{Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
-use crate::state::{FORK_REASON, Phase, Sandbox};
-use crate::version::COMMITS_SINCE;
+use crate::state::{Phase, RootFiles, Sandbox};
+use crate::version::{COMMITS_SINCE, KEPT_FILES_SINCE};
 use crate::volume::{Fork, ForkMemory, VolumeKind};
 
 const NO_VOLUME: &str = "it has no home or disk to copy; create it with --home or --disk";
+const NOT_UPLOADED: &str = "its files are not in the volume store yet; `sandkeeper explain` shows why";
 
 impl Fork {
     /// Whether it gets the root file system of this source as an image, because no copied volume has it.
     pub fn copies_root(&self, source: &SharedSpec) -> bool {
-        let has_disk = source.mounts().iter().any(|mount| mount.kind == VolumeKind::Disk);
+        let has_disk = RootFiles::of(source) == RootFiles::Disk;
         !source.image.is_empty() && !has_disk && (source.mounts().is_empty() || self.files_only.is_some())
     }
 }
@@ -41,28 +45,29 @@ impl Draft {
         check_forkable(&source)?;
         let refused =
             |why| Err(Rejection::FailedPrecondition(format!("cannot fork {}: {why}", source.spec.name)));
-        let copies_root = fork.copies_root(&source.spec.template);
-        if copies_root
-            && fork.image.is_none()
-            && let Some(why) = self.obstacle_to_commit(&source)
-        {
-            return refused(why);
+        if fork.copies_root(&source.spec.template) && fork.image.is_none() {
+            self.check_commit(&source)?;
         }
         match fork.memory {
             Some(_) if source.status.is_suspended() && !source.is_saving() => {
-                return refused(format!(
-                    "it is {}; fork it from its last checkpoint instead",
-                    source.status.reason
-                ));
+                return refused(format!("it is {}; fork only its files instead", source.status.reason));
             }
             Some(ForkMemory::Save) => {
                 if source.status.phase == Phase::Running && source.status.suspension.is_none() {
-                    self.push_sandbox(cause, &source, EventKind::SandboxSuspended, FORK_REASON);
+                    self.push_sandbox(
+                        cause,
+                        &source,
+                        EventKind::SandboxSuspended,
+                        CauseKind::Fork.with(FORK),
+                    );
                 }
                 return Ok(self.answer_about(&source, self.state().revision()));
             }
             Some(ForkMemory::Copy) if self.state().has_memory_outside_store(&source) => {
                 return refused("it was resumed before its memory was copied; try again".to_owned());
+            }
+            Some(ForkMemory::Copy) if self.state().has_root_outside_store(&source) => {
+                return refused(NOT_UPLOADED.to_owned());
             }
             _ => {}
         }
@@ -98,15 +103,21 @@ impl Draft {
             create.spec.template = change.applied_to(&create.spec.template).into();
         }
         let id = self.attempt(|draft| {
-            if let Some(content) = fork.image.as_ref().filter(|_| copies_root) {
-                let (namespace, digest) = (spec.name.namespace.clone(), content.digest);
+            let mut root = spec.template.kept_files.clone();
+            if let Some(content) = &fork.image {
+                let namespace = spec.name.namespace.clone();
                 draft.put_image(&mut cause.consequence(), &namespace, content, &[])?;
-                let template = create.spec.template_mut();
-                template.image = format!("{}@{digest}", template.image.split('@').next().unwrap_or_default());
-                template.cluster_image = Some(Box::new(ClusterImage { namespace, digest }));
+                root = Some(Box::new(ClusterImage { namespace, digest: content.digest }));
             }
-            let mounts =
-                draft.copy_volumes(cause, &source, &create.spec.name, fork.files_only.is_none(), context)?;
+            if let Some(root) = root {
+                draft.replace_image(create.spec.template_mut(), root);
+            }
+            let machine = match (&fork.image, fork.files_only) {
+                (Some(_), _) => MachineCopy::Nothing,
+                (None, Some(())) => MachineCopy::Files,
+                (None, None) => MachineCopy::Memory,
+            };
+            let mounts = draft.copy_volumes(cause, &source, &create.spec.name, machine, context)?;
             if fork.memory.is_some() && status.is_suspended_for_fork() {
                 draft.start(&mut cause.consequence(), &source, Queueing::ForCapacity, context)?;
             }
@@ -118,33 +129,54 @@ impl Draft {
         Ok(self.answer_created(&id))
     }
 
-    /// Why a fork cannot get the root file system of a source without a disk.
-    fn obstacle_to_commit(&self, source: &Sandbox) -> Option<String> {
-        let (state, spec) = (self.state(), &source.spec.template);
-        let can_commit = || {
-            let agent = source.holder().and_then(|agent| state.agent(agent));
-            agent.is_some_and(|agent| {
-                agent.spec.effective_capabilities().offers(Capabilities::COMMIT, &spec.shape())
-            })
-        };
-        Some(match source.status.phase {
-            _ if state.cluster_version() < COMMITS_SINCE || spec.job.or(spec.build).is_some() => {
-                NO_VOLUME.to_owned()
-            }
+    fn replace_image(&self, spec: &mut SharedSpec, image: Box<ClusterImage>) {
+        spec.image = format!("{}@{}", spec.image.split('@').next().unwrap_or_default(), image.digest);
+        // This keeps it from an older agent, which would leave out the nested containers in the image.
+        let is_nested =
+            spec.options().nesting.is_some() && self.state().cluster_version() >= KEPT_FILES_SINCE;
+        spec.kept_files = is_nested.then(|| image.clone());
+        spec.cluster_image = Some(image);
+    }
+
+    /// Fails if a fork cannot get the root file system of a source without a disk.
+    fn check_commit(&self, source: &Sandbox) -> Result<(), Rejection> {
+        let state = self.state();
+        let spec = &source.spec.template;
+        let needed =
+            if spec.options().nesting.is_some() { Capabilities::KEEP_FILES } else { Capabilities::COMMIT };
+        let cannot = |why: &str| format!("cannot fork {}: {why}", source.spec.name);
+        let why = match source.status.phase {
+            _ if state.cluster_version() < COMMITS_SINCE || spec.job.or(spec.build).is_some() => NO_VOLUME,
+            _ if state.root_at_rest(source).is_some() && state.has_root_outside_store(source) => NOT_UPLOADED,
+            _ if state.root_at_rest(source).is_some() => return Ok(()),
             _ if state.saved_memory(source).is_some() => {
-                "its files are saved with its memory; resume it first".to_owned()
+                "its files are saved with its memory; resume it first"
             }
-            // Its files are those of its image.
-            Phase::Pending | Phase::Stopped => return None,
-            Phase::Running if can_commit() => return None,
-            Phase::Allocated if can_commit() => "it is starting; wait until it is running".to_owned(),
-            Phase::Allocated | Phase::Running => format!(
-                "it has no disk, and its agent lacks the capability {:?}; use an agent with `--runtime oci`, or create \
-                 it with --disk",
-                Capabilities::COMMIT
-            ),
-            phase => format!("it is {}, and has no disk that keeps its files", phase.as_str()),
-        })
+            // Its files are those of its image, or its kept ones.
+            Phase::Pending | Phase::Stopped => return Ok(()),
+            Phase::Stopping if spec.kept_files.is_some() => return Ok(()),
+            Phase::Allocated | Phase::Running if !state.holder_offers(source, needed) => {
+                let why = cannot(&format!(
+                    "it has no disk, and its agent lacks the capability {needed:?}; use an agent with `--runtime oci`, or \
+                     create it with --disk"
+                ));
+                let is_typed = state.cluster_version() >= KEPT_FILES_SINCE;
+                return Err(if is_typed {
+                    Rejection::NeedsDisk(why)
+                } else {
+                    Rejection::FailedPrecondition(why)
+                });
+            }
+            Phase::Running
+                if needed == Capabilities::KEEP_FILES && state.cluster_version() < KEPT_FILES_SINCE =>
+            {
+                "its nested containers can be copied only from cluster version 18 on; finish the upgrade, or create it with --disk"
+            }
+            Phase::Running => return Ok(()),
+            Phase::Allocated => "it is starting; wait until it is running",
+            phase => &format!("it is {}, and has no disk that keeps its files", phase.as_str()),
+        };
+        Err(Rejection::FailedPrecondition(cannot(why)))
     }
 }
 

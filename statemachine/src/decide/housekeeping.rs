@@ -1,11 +1,13 @@
 //! Time-driven work: expiry, capacity timeouts, pruning of requests and results, and warm pools.
 
+use crate::cause::CauseKind;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::templates::Budget;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
 use crate::ids::{AgentId, Timestamp};
+use crate::legacy_reasons::EXPIRED;
 use crate::limits::MAX_HOUSEKEEPING_EVENTS;
 use crate::state::Sandbox;
 
@@ -45,7 +47,7 @@ impl Draft {
                     self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace: None }, reason);
                 }
                 Some(policy) => self.pause_expired(cause, &sandbox, policy.action),
-                None => self.terminate(cause, &sandbox, None, "expired"),
+                None => self.terminate(cause, &sandbox, None, CauseKind::Expired.with(EXPIRED)),
             }
         }
         left = left.saturating_sub(self.recover_pinned(left));

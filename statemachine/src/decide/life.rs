@@ -1,9 +1,11 @@
 //! Updating, resetting and terminating a sandbox.
 
 use crate::capabilities::Capabilities;
+use crate::cause::Reason;
 use crate::command::{SandboxRef, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
+use crate::decide::stop::{Queueing, check_not_terminating};
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind, SandboxUpdate};
 use crate::limits::{check_grace, check_update};
@@ -11,7 +13,7 @@ use crate::options::IdleAction;
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
 use crate::shared_spec::SharedSpec;
-use crate::state::{Agent, Phase, Sandbox};
+use crate::state::{Agent, Phase, RootFiles, Sandbox};
 use crate::text_map::Labels;
 
 impl Draft {
@@ -53,9 +55,7 @@ impl Draft {
     ) -> Result<Outcome, Rejection> {
         check_update(update).map_err(Rejection::Invalid)?;
         let sandbox = self.owned_target(target)?;
-        if sandbox.status.phase == Phase::Terminating {
-            return Err(being_terminated(&sandbox));
-        }
+        check_not_terminating(&sandbox)?;
         let expire_time = update.expire_time.map(|time| self.admit_expiry(&sandbox, time)).transpose()?;
         let resources = update.resources.map_or(Ok(None), |asked| self.new_size(&sandbox, asked, context))?;
         let update = &SandboxUpdate { expire_time, resources, ..update.clone() };
@@ -101,16 +101,20 @@ impl Draft {
         }
         let changes_envs = new_envs.is_some();
         let restarts = new_envs.map_or(Ok(false), |envs| self.restarts_for(&sandbox, envs, context))?;
+        if let Some(resources) = resources {
+            self.make_room_for_save(cause, &sandbox, resources)?;
+        }
         self.push_sandbox(cause, &sandbox, EventKind::SandboxUpdated(update.clone()), "");
         let revision = self.state().revision();
         if changes_envs {
             self.invalidate_memory(cause, &sandbox, "its environment changed");
         }
         if restarts {
+            if RootFiles::of(old) == RootFiles::Agent && status.phase == Phase::Running {
+                self.discard_files(cause, &sandbox, "its environment changed");
+            }
             self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "its environment changed");
-            // The update may have changed what it needs of an agent.
-            let updated = self.state().sandbox(&sandbox.id).expect("a reset keeps the sandbox").clone();
-            self.place_again(cause, &updated, None, context);
+            self.place_again(cause, &sandbox, None, context);
         }
         Ok(self.answer_about(&sandbox, revision))
     }
@@ -150,8 +154,16 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let sandbox = self.owned_target(target)?;
+        if sandbox.status.is_stopped() && self.state().has_kept_files(&sandbox) {
+            return self.attempt(|draft| {
+                draft.discard_files(cause, &sandbox, "the sandbox was reset");
+                draft.push_consequences(cause, &sandbox);
+                let fresh = draft.state().sandbox(&sandbox.id).expect("it is not removed").clone();
+                draft.start(cause, &fresh, Queueing::ForCapacity, context)
+            });
+        }
         self.check_reset(&sandbox, context)?;
-        self.discard_memory(cause, &sandbox, "the sandbox was reset");
+        self.discard_files(cause, &sandbox, "the sandbox was reset");
         self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "reset by the caller");
         let revision = self.state().revision();
         self.place_again(cause, &sandbox, None, context);
@@ -161,7 +173,7 @@ impl Draft {
     fn check_reset(&self, sandbox: &Sandbox, context: &dyn DecisionContext) -> Result<(), Rejection> {
         match sandbox.status.phase {
             Phase::Allocated | Phase::Running | Phase::Failed => {}
-            Phase::Terminating => return Err(being_terminated(sandbox)),
+            Phase::Terminating => return check_not_terminating(sandbox),
             Phase::Stopped if sandbox.status.is_saved() => {
                 return Err(Rejection::FailedPrecondition(format!(
                     "sandbox {} is suspended; boot it again with `sandkeeper start {} --cold`",
@@ -229,6 +241,12 @@ impl Draft {
                 "{name} has volumes, so it was not terminated"
             )));
         }
+        if sandbox.status.is_stopped() && sandbox.spec.template.has_stored_files() {
+            let name = &sandbox.spec.name;
+            return Err(Rejection::FailedPrecondition(format!(
+                "{name} has kept files, so it was not terminated"
+            )));
+        }
         self.terminate_sandbox(cause, target, grace)
     }
 
@@ -264,9 +282,10 @@ impl Draft {
         cause: &mut Cause,
         sandbox: &Sandbox,
         grace: Option<i64>,
-        reason: &str,
+        reason: impl Into<Reason>,
     ) {
-        self.push_sandbox(cause, sandbox, EventKind::SandboxTerminating { grace }, reason);
+        let reason = reason.into();
+        self.push_sandbox(cause, sandbox, EventKind::SandboxTerminating { grace }, reason.clone());
         if sandbox.status.held.is_empty() {
             self.push_sandbox(cause, sandbox, EventKind::SandboxRemoved { released: None }, reason);
         }
@@ -285,8 +304,4 @@ pub fn check_not_warm(sandbox: &Sandbox) -> Result<(), Rejection> {
         ))),
         None => Ok(()),
     }
-}
-
-pub(super) fn being_terminated(sandbox: &Sandbox) -> Rejection {
-    Rejection::FailedPrecondition(format!("sandbox {} is being terminated", sandbox.id))
 }

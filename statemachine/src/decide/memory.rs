@@ -3,15 +3,15 @@
 //! Architecture invariant: memory is restored only with the disks that it was saved with. The agent deletes the image
 //! before the guest continues, and every decision that changes or reverts a sandbox's volumes discards the image's key.
 
+use crate::cause::{CauseKind, Reason, SaveState, StatusCause};
 use crate::context::DecisionContext;
+use crate::decide::suspend::idle_reason;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
+use crate::legacy_reasons;
 use crate::rejection::Rejection;
-use crate::state::{Phase, SAVE_FAILED, Sandbox, Suspension};
+use crate::state::{Phase, Sandbox, Suspension};
 use crate::volume::{SavedMemory, VolumeEvent};
-
-/// The prefix of an agent's reason if the image was intact, but the start failed after the agent had deleted it.
-const IMAGE_CONSUMED: &str = "the restored guest did not continue";
 
 impl Draft {
     /// Records that the current generation has saved itself and ended.
@@ -43,13 +43,13 @@ impl Draft {
             VolumeEvent::MemorySaved(memory.clone()),
             "",
         );
-        // The reason says whether the idle policy has suspended it.
-        let reason = status
-            .reason
-            .split(SAVE_FAILED)
-            .next()
-            .filter(|_| status.is_suspended())
-            .unwrap_or("its memory is saved");
+        let StatusCause { kind, save } = status.cause();
+        let reason = kind.with(match kind {
+            _ if status.is_suspended() && save != SaveState::Failed => status.reason.clone(),
+            CauseKind::Idle => idle_reason(sandbox),
+            CauseKind::Fork => legacy_reasons::FORK.to_owned(),
+            _ => "its memory is saved".to_owned(),
+        });
         self.push_sandbox(cause, sandbox, EventKind::SandboxSaved { generation }, reason);
         if status.suspension != Some(Suspension::Frozen) {
             self.push_sandbox(cause, sandbox, EventKind::SandboxStarted, "resumed while it was being saved");
@@ -57,9 +57,9 @@ impl Draft {
         }
     }
 
-    /// Records why a virtual machine is only frozen.
+    /// Records why a sandbox is only frozen.
     pub(super) fn hear_save_failed(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) {
-        let why = why.strip_prefix(SAVE_FAILED.trim_start_matches("; ")).unwrap_or(why);
+        let why = legacy_reasons::without_save_prefix(why);
         // A drain would try to save a resumed one again. It restarts a frozen one.
         let is_draining = sandbox.holder().is_some_and(|agent| self.state().drain(agent).is_some());
         if sandbox.spec.template.is_golden() {
@@ -68,31 +68,41 @@ impl Draft {
         } else if sandbox.status.suspension == Some(Suspension::Resuming) && !is_draining {
             self.push_sandbox(cause, sandbox, EventKind::SandboxResumed, "");
         } else {
-            let reason = format!("{}{SAVE_FAILED}{why}", sandbox.status.reason);
+            let reason = Reason {
+                cause: StatusCause { save: SaveState::Failed, ..sandbox.status.cause() },
+                text: legacy_reasons::with_failed_save(&sandbox.status.reason, why),
+            };
             self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, reason);
         }
     }
 
-    /// Fails a generation whose memory cannot be restored. A golden snapshot with the same image is replaced.
+    /// Fails a generation whose memory image is damaged or missing. A golden snapshot with the same image is replaced.
     pub(super) fn hear_memory_lost(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str) {
         let state = self.state();
         let template =
             sandbox.spec.template.origin.as_ref().map(|origin| origin.template_name(&sandbox.spec.name));
         let golden = template.and_then(|name| state.golden_instance(state.template(&name)?));
-        let lost = state.saved_memory(sandbox).filter(|_| !reason.starts_with(IMAGE_CONSUMED));
+        let lost = state.saved_memory(sandbox);
         let golden = golden
             .filter(|golden| golden.id != sandbox.id && lost.is_some() && state.saved_memory(golden) == lost)
             .cloned();
-        self.discard_memory(cause, sandbox, reason);
-        let reason = if sandbox.status.ever_ran {
-            format!("{reason}; `sandkeeper start` boots it with the files on its volumes")
-        } else {
-            reason.to_owned()
-        };
-        self.fail(cause, sandbox, Some(sandbox.status.generation), None, &reason);
+        self.fail_without_memory(cause, sandbox, reason);
         if let Some(golden) = golden {
             self.terminate(&mut Cause::leader(), &golden, Some(0), "its memory snapshot cannot be restored");
         }
+    }
+
+    /// Fails a generation whose memory cannot be restored. Its files stay.
+    pub(super) fn fail_without_memory(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str) {
+        self.discard_memory(cause, sandbox, reason);
+        let advice = if !sandbox.status.ever_ran {
+            ""
+        } else if self.state().has_kept_files(sandbox) {
+            "; `sandkeeper start` boots it with its files, and `sandkeeper reset` from its image"
+        } else {
+            "; `sandkeeper start` boots it with the files on its volumes"
+        };
+        self.fail(cause, sandbox, Some(sandbox.status.generation), None, format!("{reason}{advice}"));
     }
 
     /// Discards a sandbox's saved memory as a side effect of a command. A suspended sandbox becomes STOPPED.
@@ -102,8 +112,10 @@ impl Draft {
         }
         self.discard_memory(cause, sandbox, why);
         if self.state().sandbox(&sandbox.id).is_some_and(|now| now.status.phase == Phase::Stopped) {
-            let (kind, reason) =
-                (EventKind::SandboxStopping { grace: None }, format!("its memory was discarded: {why}"));
+            // An idle sandbox still wakes on use.
+            let rest = if sandbox.status.idle_timed_out() { CauseKind::Idle } else { CauseKind::Other };
+            let reason = rest.with(format!("its memory was discarded: {why}"));
+            let kind = EventKind::SandboxStopping { grace: None };
             self.push_sandbox(&mut cause.consequence(), sandbox, kind, reason);
         } else {
             self.push_consequences(cause, sandbox);

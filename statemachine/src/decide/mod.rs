@@ -19,6 +19,7 @@ mod fork;
 mod holds;
 mod housekeeping;
 mod jobs;
+mod kept_files;
 mod life;
 mod memory;
 mod quota_waits;
@@ -281,6 +282,8 @@ impl Draft {
                 self.terminate_without_volumes(cause, target, *grace)
             }
             Command::StopSandbox { target, grace } => self.stop_sandbox(cause, target, *grace),
+            Command::StopKeepingFiles { target, grace } => self.stop_keeping_files(cause, target, *grace),
+            Command::KeepFiles { target, image } => self.keep_files(cause, target, image),
             Command::StartSandbox { target, mode: Some(StartMode::Resume), wait, queue } => {
                 self.resume_sandbox(cause, target, Queueing::of(*wait, *queue), context)
             }
@@ -389,6 +392,7 @@ fn is_callers(command: &Command) -> bool {
         | Command::RecoverAgent(_)
         | Command::DrainAgent { .. }
         | Command::StopSandbox { .. }
+        | Command::StopKeepingFiles { .. }
         | Command::TerminateWithoutVolumes { .. }
         | Command::StartSandbox { .. }
         | Command::ForkSandbox { .. }
@@ -422,6 +426,7 @@ fn is_callers(command: &Command) -> bool {
         | Command::UpgradeCluster { .. }
         | Command::AdoptSandboxes { .. }
         | Command::OpenStream { .. }
+        | Command::KeepFiles { .. }
         | Command::KeepStream { .. } => false,
     }
 }

@@ -88,10 +88,10 @@ impl Draft {
         avoid: Option<&AgentId>,
         context: &mut dyn DecisionContext,
     ) {
+        // The decision may have changed what it needs of an agent.
+        let Some(sandbox) = self.state().sandbox(&sandbox.id).cloned() else { return };
         let shape = sandbox.spec.template.shape();
-        let lacks_quota =
-            self.state().sandbox(&sandbox.id).is_some_and(|now| now.status.quota_need().is_some());
-        if lacks_quota || self.state().queue_length(&shape) != 1 {
+        if sandbox.status.quota_need().is_some() || self.state().queue_length(&shape) != 1 {
             return;
         }
         let preferred = Preference::of(context, &sandbox.spec.template);

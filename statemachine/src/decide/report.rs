@@ -2,15 +2,17 @@
 
 use sandkeeper_failpoints::{Bug, planted};
 
+use crate::cause::{CauseKind, Reason};
 use crate::command::{Report, ReportedState};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
+use crate::decide::suspend::idle_reason;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{Generation, Revision, SandboxId};
+use crate::legacy_reasons::{EXPIRED, NOT_RECREATED};
 use crate::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS, MAX_REFUSALS};
 use crate::placement::{Preference, place};
-use crate::pressure::{EVICTED, NOT_RECREATED};
 use crate::spec::Mode;
 use crate::state::{AgentStatus, Phase, Sandbox};
 use crate::version::PRESSURE_SINCE;
@@ -56,17 +58,12 @@ impl Draft {
                         cause,
                         &sandbox,
                         EventKind::SandboxTerminating { grace: None },
-                        "expired",
+                        CauseKind::Expired.with(EXPIRED),
                     );
                 } else if *lease_over && sandbox.status.wanted_lease().is_some() {
                     self.push_sandbox(cause, &sandbox, EventKind::AllocationReleased { generation }, reason);
                     // Avoid this agent: the lease renewal did not reach it in time, and may fail to again.
                     self.place_again(cause, &sandbox, Some(&report.agent), context);
-                } else if reason.starts_with(EVICTED)
-                    && sandbox.status.wanted_lease().is_some()
-                    && self.state().cluster_version() >= PRESSURE_SINCE
-                {
-                    self.fail(cause, &sandbox, Some(generation), None, &format!("{reason}{NOT_RECREATED}"));
                 } else {
                     if exit_code.is_some() {
                         self.catch_up_running(cause, &sandbox);
@@ -75,6 +72,15 @@ impl Draft {
                     let reason = if *expired { late } else { reason };
                     self.fail(cause, &sandbox, Some(generation), *exit_code, reason);
                 }
+            }
+            ReportedState::Evicted { reason } if wanted => self.hear_evicted(cause, &sandbox, reason),
+            ReportedState::OutOfMemory { exit_code, reason } if wanted => {
+                self.discard_memory(cause, &sandbox, "the sandbox has run");
+                self.catch_up_running(cause, &sandbox);
+                self.fail(cause, &sandbox, Some(generation), *exit_code, CauseKind::OutOfMemory.with(reason));
+            }
+            ReportedState::MemoryConsumed { reason } if wanted => {
+                self.fail_without_memory(cause, &sandbox, reason)
             }
             ReportedState::StartFailed { reason } if wanted => {
                 self.fail(cause, &sandbox, Some(generation), None, reason);
@@ -99,6 +105,14 @@ impl Draft {
         Outcome::Done
     }
 
+    fn hear_evicted(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str) {
+        let is_exempted =
+            sandbox.status.wanted_lease().is_some() && self.state().cluster_version() >= PRESSURE_SINCE;
+        let reason = format!("{reason}{}", if is_exempted { NOT_RECREATED } else { "" });
+        self.discard_memory(cause, sandbox, "the sandbox has run");
+        self.fail(cause, sandbox, Some(sandbox.status.generation), None, CauseKind::Evicted.with(reason));
+    }
+
     fn hear_running(&mut self, cause: &mut Cause, sandbox: &Sandbox, endpoints: &[String]) {
         let status = &sandbox.status;
         let within = endpoints.iter().filter(|endpoint| endpoint.len() <= MAX_ENDPOINT_BYTES);
@@ -107,11 +121,16 @@ impl Draft {
             return;
         }
         let reason = match status.phase {
+            _ if status.cause().kind == CauseKind::Idle => idle_reason(sandbox),
             Phase::Lost => "its agent reconnected and it is still running".to_owned(),
             _ => self.older_files(sandbox),
         };
         let kind = EventKind::SandboxRunning { generation: status.generation, endpoints };
         self.push_sandbox(cause, sandbox, kind, reason);
+        // The stop has failed, and could not resume a LOST sandbox.
+        if status.phase == Phase::Lost && status.cause().kind == CauseKind::KeepingFiles {
+            self.push_sandbox(cause, sandbox, EventKind::SandboxResumed, "");
+        }
         if sandbox.spec.template.is_golden() && status.suspension.is_none() {
             self.push_sandbox(
                 cause,
@@ -149,11 +168,12 @@ impl Draft {
         sandbox: &Sandbox,
         released: Option<Generation>,
         exit_code: Option<i32>,
-        reason: &str,
+        reason: impl Into<Reason>,
     ) {
-        self.push_sandbox(cause, sandbox, EventKind::SandboxFailed { released, exit_code }, reason);
+        let reason = reason.into();
+        self.push_sandbox(cause, sandbox, EventKind::SandboxFailed { released, exit_code }, reason.clone());
         self.roll_back(cause, &sandbox.id);
-        self.back_off(sandbox, reason);
+        self.back_off(sandbox, &reason.text);
     }
 
     /// Removes a failed STRONG sandbox that never ran, once it holds no allocation.

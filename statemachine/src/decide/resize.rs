@@ -3,11 +3,11 @@
 use crate::access::Amounts;
 use crate::capabilities::Capabilities;
 use crate::context::DecisionContext;
-use crate::draft::Draft;
+use crate::draft::{Cause, Draft};
 use crate::rejection::Rejection;
 use crate::resources::Resources;
-use crate::state::{Agent, Phase, Sandbox};
-use crate::volume::format_size;
+use crate::state::{Agent, Phase, RootFiles, Sandbox};
+use crate::volume::{VolumeEvent, format_size, machine_volume_bytes};
 
 impl Draft {
     /// The limits that a sandbox gets when a caller asks for these amounts. None: it has them.
@@ -50,6 +50,45 @@ impl Draft {
             |why| Rejection::FailedPrecondition(format!("cannot resize {}: {why}", sandbox.spec.name));
         obstacle.map_or(Ok(Some(new)), |why| Err(refused(why)))
     }
+
+    /// Enlarges the machine volume of a container, so that it can still be saved with these limits.
+    pub(super) fn make_room_for_save(
+        &mut self,
+        cause: &Cause,
+        sandbox: &Sandbox,
+        new: Resources,
+    ) -> Result<(), Rejection> {
+        let state = self.state();
+        let Some(volume) = state.machine_volume(sandbox) else { return Ok(()) };
+        let has_disk = RootFiles::of(&sandbox.spec.template) == RootFiles::Disk;
+        let size_bytes = machine_volume_bytes(new.memory_bytes, has_disk, false)
+            .map_err(|why| Rejection::invalid("resources.memory_bytes", why))?;
+        if size_bytes <= volume.size_bytes {
+            return Ok(());
+        }
+        let growth = size_bytes - volume.size_bytes;
+        if let Some(agent) = volume.pinned_to().and_then(|agent| state.agent(agent))
+            && state.disk_of(agent).free < growth
+        {
+            return Err(Rejection::FailedPrecondition(format!(
+                "cannot resize {}: saving it would need {} more of disk capacity, which its agent {} lacks; ask for less",
+                sandbox.spec.name,
+                format_size(growth),
+                agent.spec.agent_id
+            )));
+        }
+        let id = volume.id;
+        let event = VolumeEvent::Resized { size_bytes };
+        self.push_volume(
+            &mut cause.consequence(),
+            &id,
+            Some(sandbox),
+            None,
+            event,
+            "its sandbox has more memory",
+        );
+        Ok(())
+    }
 }
 
 /// Why a running sandbox cannot get the limits `new` on its agent.
@@ -61,7 +100,9 @@ fn obstacle_on(
 ) -> Option<String> {
     let (spec, id, free) = (&sandbox.spec.template, &agent.spec.agent_id, agent.free());
     // A stop terminates a sandbox without volumes.
-    let advice = if spec.mounts().is_empty() {
+    let advice = if agent.spec.effective_capabilities().offers(Capabilities::KEEP_FILES, &spec.shape()) {
+        "stop it with --keep-files, resize it, and start it again"
+    } else if spec.mounts().is_empty() {
         "create another sandbox"
     } else {
         "stop it, resize it, and start it again"

@@ -1,15 +1,16 @@
 //! Stopping a sandbox and starting it again.
 
+use crate::cause::CauseKind;
 use crate::command::Target;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
-use crate::decide::life::being_terminated;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
+use crate::legacy_reasons::IDLE;
 use crate::limits::check_grace;
 use crate::placement::{Preference, instances_to_evict, place, shortage_under, waits_for_store};
 use crate::rejection::Rejection;
-use crate::state::{IDLE_REASON, Phase, Sandbox};
+use crate::state::{Phase, Sandbox};
 use crate::version::JOBS_SINCE;
 use crate::wait::{Need, Undo, Wait};
 
@@ -37,32 +38,31 @@ impl Draft {
         target: &Target,
         grace: Option<i64>,
     ) -> Result<Outcome, Rejection> {
-        check_grace(grace).map_err(Rejection::Invalid)?;
         let sandbox = self.owned_target(target)?;
-        let reason = match sandbox.status.phase {
-            Phase::Terminating => return Err(being_terminated(&sandbox)),
-            // It would then count towards a quota that has not admitted it.
-            _ if sandbox.status.quota_need().is_some_and(|need| need.is_new) => {
-                return Err(Rejection::FailedPrecondition(format!(
-                    "cannot stop {}: it is new and waits for its quota; terminate it instead",
-                    sandbox.spec.name
-                )));
-            }
-            _ if sandbox.status.is_saved() => "stopped by the caller",
-            // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
-            _ if sandbox.status.idle_timed_out() && self.state().cluster_version() >= JOBS_SINCE => {
-                "stopped by the caller"
-            }
-            Phase::Stopping if sandbox.is_shorter_grace(grace) => &sandbox.status.reason,
-            Phase::Stopping | Phase::Stopped => {
-                return Ok(self.answer_about(&sandbox, sandbox.status.revision));
-            }
-            _ => "stopped by the caller",
+        check_stoppable(&sandbox, grace)?;
+        // Repeating a stop must not erase what the first one has kept.
+        if !sandbox.status.is_stopped() {
+            self.discard_files(cause, &sandbox, "the sandbox was stopped");
+        }
+        Ok(self.stop(cause, &sandbox, grace))
+    }
+
+    /// Stops a sandbox for its caller, and discards its memory.
+    pub(super) fn stop(&mut self, cause: &mut Cause, sandbox: &Sandbox, grace: Option<i64>) -> Outcome {
+        let status = &sandbox.status;
+        // The repeated event replaces the cause, so that nothing wakes the sandbox any more.
+        let wakes = status.idle_timed_out() && self.state().cluster_version() >= JOBS_SINCE;
+        let reason = if wakes || !status.is_stopped() {
+            "stopped by the caller"
+        } else if status.phase == Phase::Stopping && sandbox.is_shorter_grace(grace) {
+            &status.reason
+        } else {
+            return self.answer_about(sandbox, status.revision);
         };
-        self.discard_memory(cause, &sandbox, "the sandbox was stopped");
+        self.discard_memory(cause, sandbox, "the sandbox was stopped");
         let revision = self.state().revision() + 1;
-        self.push_sandbox(cause, &sandbox, EventKind::SandboxStopping { grace }, reason);
-        Ok(self.answer_about(&sandbox, revision))
+        self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace }, reason);
+        self.answer_about(sandbox, revision)
     }
 
     pub(super) fn start_sandbox(
@@ -79,7 +79,7 @@ impl Draft {
         }
         if !sandbox.status.held.is_empty() {
             return Err(Rejection::FailedPrecondition(format!(
-                "cannot start {} cold: its memory is being restored; stop it first",
+                "cannot start {} cold: its memory is being restored; stop it first, with --keep-files",
                 sandbox.spec.name
             )));
         }
@@ -101,9 +101,7 @@ impl Draft {
         context: &mut dyn DecisionContext,
     ) -> Result<Outcome, Rejection> {
         let (state, status) = (self.state(), &sandbox.status);
-        if status.phase == Phase::Terminating {
-            return Err(being_terminated(sandbox));
-        }
+        check_not_terminating(sandbox)?;
         if let Some(agent) = status.held.iter().map(|held| &held.agent).find(|agent| state.is_lost(agent)) {
             return Err(Rejection::FailedPrecondition(format!(
                 "cannot start {}: it may still be running on agent {agent}, which is lost; wait until the agent \
@@ -161,11 +159,11 @@ impl Draft {
     /// Returns a sandbox to rest, if it is PENDING after a start with a queue timeout. Returns whether it was.
     pub(super) fn undo_start(&mut self, cause: &mut Cause, sandbox: &Sandbox, why: &str) -> bool {
         let reason = match sandbox.status.undo().filter(|_| sandbox.status.phase == Phase::Pending) {
-            Some(Undo::Stop) => why.to_owned(),
-            Some(Undo::Idle) => format!("{IDLE_REASON} too long, and then {why}"),
+            Some(Undo::Stop) => CauseKind::Other.with(why),
+            Some(Undo::Idle) => CauseKind::Idle.with(format!("{IDLE} too long, and then {why}")),
             Some(Undo::Remove) | None => return false,
         };
-        self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, &reason);
+        self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, reason.clone());
         if sandbox.status.held.is_empty() && self.state().saved_memory(sandbox).is_some() {
             self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, reason);
         }
@@ -206,4 +204,24 @@ impl Draft {
         }
         self.check_queue(&shape)
     }
+}
+
+pub(super) fn check_stoppable(sandbox: &Sandbox, grace: Option<i64>) -> Result<(), Rejection> {
+    check_grace(grace).map_err(Rejection::Invalid)?;
+    check_not_terminating(sandbox)?;
+    // It would then count towards a quota that has not admitted it.
+    if sandbox.status.quota_need().is_some_and(|need| need.is_new) {
+        return Err(Rejection::FailedPrecondition(format!(
+            "cannot stop {}: it is new and waits for its quota; terminate it instead",
+            sandbox.spec.name
+        )));
+    }
+    Ok(())
+}
+
+pub(super) fn check_not_terminating(sandbox: &Sandbox) -> Result<(), Rejection> {
+    if sandbox.status.phase == Phase::Terminating {
+        return Err(Rejection::FailedPrecondition(format!("sandbox {} is being terminated", sandbox.id)));
+    }
+    Ok(())
 }

@@ -3,15 +3,17 @@
 use std::time::Duration;
 
 use crate::capabilities::Capabilities;
+use crate::cause::CauseKind;
 use crate::command::Target;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::stop::Queueing;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
+use crate::legacy_reasons::IDLE;
 use crate::options::IdleAction;
 use crate::rejection::Rejection;
-use crate::state::{IDLE_REASON, Phase, Sandbox, Suspension};
+use crate::state::{Phase, Sandbox, Suspension};
 
 impl Draft {
     pub(super) fn suspend_sandbox(
@@ -27,7 +29,7 @@ impl Draft {
         if !is_saved {
             require_running(&sandbox, "suspend")?;
         }
-        // The repeated event replaces the reason, so that nothing wakes the sandbox any more.
+        // The repeated event replaces the cause, so that nothing wakes the sandbox any more.
         if sandbox.status.stays_suspended() {
             return Ok(self.answer_about(&sandbox, sandbox.status.revision));
         }
@@ -66,17 +68,23 @@ impl Draft {
         {
             return;
         }
-        let timeout = humantime::format_duration(Duration::from_nanos(idle.timeout.unsigned_abs()));
+        let reason = CauseKind::Idle.with(idle_reason(sandbox));
         let kind = match idle.action {
             IdleAction::Suspend => EventKind::SandboxSuspended,
-            IdleAction::Stop => EventKind::SandboxStopping { grace: None },
+            IdleAction::Stop => {
+                self.discard_files(cause, sandbox, &reason.text);
+                EventKind::SandboxStopping { grace: None }
+            }
         };
-        self.push_sandbox(cause, sandbox, kind, format!("{IDLE_REASON} {timeout}"));
+        self.push_sandbox(cause, sandbox, kind, reason);
     }
 
     /// Applies the expiry policy of a sandbox that runs, is idle or has failed.
     pub(super) fn pause_expired(&mut self, cause: &mut Cause, sandbox: &Sandbox, action: IdleAction) {
         const REASON: &str = "its time to live has ended";
+        // A stop is about to keep its files.
+        let action =
+            if sandbox.status.cause().kind == CauseKind::KeepingFiles { IdleAction::Suspend } else { action };
         let has_memory = sandbox.status.phase == Phase::Running || sandbox.status.is_saved();
         if action == IdleAction::Suspend && has_memory && self.require_freezer(sandbox).is_ok() {
             return self.push_sandbox(cause, sandbox, EventKind::SandboxSuspended, REASON);
@@ -85,7 +93,9 @@ impl Draft {
         let stays_saved = action == IdleAction::Suspend
             && sandbox.status.held.is_empty()
             && self.state().saved_memory(sandbox).is_some();
-        if !stays_saved {
+        if action == IdleAction::Stop && has_memory {
+            self.discard_files(cause, sandbox, REASON);
+        } else if !stays_saved {
             self.discard_memory(cause, sandbox, REASON);
         }
         self.push_sandbox(cause, sandbox, EventKind::SandboxStopping { grace: None }, REASON);
@@ -108,6 +118,11 @@ impl Draft {
             Capabilities::FREEZE
         )))
     }
+}
+
+pub(super) fn idle_reason(sandbox: &Sandbox) -> String {
+    let timeout = sandbox.idle_policy().map_or(0, |idle| idle.timeout.unsigned_abs());
+    format!("{IDLE} {}", humantime::format_duration(Duration::from_nanos(timeout)))
 }
 
 fn require_running(sandbox: &Sandbox, verb: &str) -> Result<(), Rejection> {

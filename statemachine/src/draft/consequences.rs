@@ -6,6 +6,7 @@
 use sandkeeper_failpoints::{Bug, planted};
 
 use super::{Cause, Draft};
+use crate::capabilities::Capabilities;
 use crate::event::{EventKind, Subject};
 use crate::ids::AgentId;
 use crate::state::{Phase, Sandbox, Volume};
@@ -44,7 +45,7 @@ impl Draft {
             self.push_volume(cause, id, holder, None, VolumeEvent::Detached { generation }, "");
         }
         if kind == VolumeKind::Machine && !gone {
-            self.follow_machine(cause, sandbox);
+            self.follow_machine(cause, sandbox, changes && attached.is_some());
         }
         if changes {
             if let Some(held) = writer {
@@ -59,15 +60,44 @@ impl Draft {
         }
     }
 
-    /// Empties a detached machine volume that has no memory to continue from, so that it is never uploaded.
-    fn follow_machine(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
-        let is_useless = |volume: &&Volume| {
-            volume.attached.is_none()
-                && volume.memory.is_none()
-                && (volume.pin.is_some() || volume.head.is_some())
-        };
-        if let Some(id) = self.state.machine_volume(sandbox).filter(is_useless).map(|volume| volume.id) {
+    /// Empties a detached machine volume that has neither memory nor files to continue from, so that it is never uploaded.
+    fn follow_machine(&mut self, cause: &mut Cause, sandbox: &Sandbox, was_attached: bool) {
+        let Some(volume) = self.state.machine_volume(sandbox) else { return };
+        // A sandbox that has run on an older agent restarts as it always has, instead of waiting for an upgrade.
+        let has_run = volume.is_ahead_of_store()
+            && !self
+                .state
+                .sandbox(&sandbox.id)
+                .is_some_and(|now| now.status.phase == Phase::Failed && now.status.running_since.is_none());
+        let agent =
+            volume.pinned_to().and_then(|agent| self.state.agent(agent)).filter(|_| was_attached && has_run);
+        let has_files = self.state.volume_with_root(sandbox).is_some()
+            && agent.is_none_or(|agent| {
+                agent.spec.effective_capabilities().features.contains(Capabilities::KEEP_FILES)
+            });
+        let is_needed = volume.attached.is_some() || volume.memory.is_some() || has_files;
+        if !is_needed && (volume.pin.is_some() || volume.head.is_some()) {
+            let id = volume.id;
             self.push_volume(cause, &id, Some(sandbox), None, VolumeEvent::Emptied, "");
+        }
+    }
+
+    /// Makes the next generation of a sandbox start from its image, without saved memory. Only a caller's command or
+    /// policy may lead here. An event about the sandbox must follow.
+    pub(crate) fn discard_files(&mut self, cause: &Cause, sandbox: &Sandbox, reason: &str) {
+        self.discard_memory(cause, sandbox, reason);
+        let cause = &mut cause.consequence();
+        if let Some(id) = self.state.volume_with_root(sandbox).map(|volume| volume.id) {
+            self.push_volume(cause, &id, Some(sandbox), None, VolumeEvent::FilesDiscarded, reason);
+        }
+        let spec = &sandbox.spec.template;
+        if spec.root_image() != spec.cluster_image.as_deref() {
+            self.push_sandbox(
+                cause,
+                sandbox,
+                EventKind::SandboxFilesKept(None),
+                "its kept files are discarded",
+            );
         }
     }
 

@@ -1,14 +1,12 @@
 //! Events about jobs, and the rule that a job fails with its sandbox.
 
 use super::{Cause, Draft};
+use crate::cause::CauseKind;
 use crate::event::{EventKind, Subject};
 use crate::ids::{SandboxId, SandboxName};
 use crate::job::{JobEvent, JobResult, Verdict};
 use crate::limits::{MAX_REASON_BYTES, bounded};
 use crate::state::{Job, Phase};
-
-/// The prefix of the reason that agents report for a sandbox that the kernel has killed for lack of memory.
-const OUT_OF_MEMORY: &str = "out of memory";
 
 impl Draft {
     pub(crate) fn push_job(
@@ -47,7 +45,7 @@ impl Draft {
         if let Some(status) = self.state.sandbox(id).map(|sandbox| &sandbox.status)
             && status.phase == Phase::Failed
             && status.ever_ran
-            && status.reason.starts_with(OUT_OF_MEMORY)
+            && status.cause().kind == CauseKind::OutOfMemory
         {
             result.verdict = Verdict::MemoryLimit;
         }

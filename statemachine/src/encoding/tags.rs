@@ -146,6 +146,12 @@ pub(crate) type ForkFilesOnly = Tag<17, 104>;
 pub(crate) type ForkImage = Tag<17, 105>;
 /// [`crate::JobOptions::scores`].
 pub(crate) type JobScores = Tag<17, 110>;
+/// [`crate::Header::cause`] and [`crate::Status::recorded_cause`].
+pub(crate) type Cause = Tag<18, 1>;
+/// [`crate::SharedSpec::kept_files`].
+pub(crate) type KeptFiles = Tag<18, 2>;
+/// [`crate::Volume::discarded`].
+pub(crate) type Discarded = Tag<18, 3>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

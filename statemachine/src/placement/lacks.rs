@@ -55,6 +55,9 @@ pub(crate) fn lacks(
     if let Some(memory) = volumes::incompatible_memory(state, agent, shape) {
         lacks.push(format!("it cannot restore memory that was saved on {}", memory.machine_name()));
     }
+    if volumes::erases_files(state, agent, shape) {
+        lacks.push("it would erase the sandbox's files, so it needs an upgrade".to_owned());
+    }
     let (free, wanted) = (agent.free(), agent.spec.taken_by(shape.resources));
     if free.slots == 0 {
         lacks.push(format!("all {} of its slots are in use", agent.spec.capacity.slots));

@@ -174,7 +174,9 @@ fn fit_beside_reserved(
 fn fit_volumes(state: &State, agent: &Agent, shape: &Shape, ignore_pins: bool) -> Result<(), Misfit> {
     if shape.volumes.is_none() {
         Ok(())
-    } else if volumes::incompatible_memory(state, agent, shape).is_some() {
+    } else if volumes::incompatible_memory(state, agent, shape).is_some()
+        || volumes::erases_files(state, agent, shape)
+    {
         Err(Misfit::Runtime)
     } else if !ignore_pins && volumes::pinned_elsewhere(state, agent, shape).is_some() {
         Err(Misfit::Pinned)
@@ -298,7 +300,7 @@ pub(crate) struct Preference<'a> {
 impl<'a> Preference<'a> {
     /// For a sandbox of this spec.
     pub(crate) fn of(context: &'a dyn DecisionContext, spec: &SharedSpec) -> Self {
-        let of_cluster = spec.cluster_image.as_ref().map(|image| image.name_on_agents());
+        let of_cluster = spec.root_image().map(crate::image_name::ClusterImage::name_on_agents);
         let image = of_cluster.as_ref().unwrap_or(&spec.image);
         Self {
             with_image: context.agents_with_image(image),

@@ -1,9 +1,10 @@
 //! What a sandbox's volumes require of an agent.
 
+use crate::capabilities::Capabilities;
 use crate::ids::AgentId;
 use crate::shared_spec::Shape;
 use crate::state::{Agent, State, Volume};
-use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory};
+use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory, VolumeKind};
 
 pub(super) fn volumes<'a>(state: &'a State, shape: &Shape) -> impl Iterator<Item = &'a Volume> {
     shape.mounts().iter().filter_map(|mount| state.volume(&mount.volume))
@@ -22,6 +23,18 @@ pub(super) fn incompatible_memory<'a>(
 ) -> Option<&'a SavedMemory> {
     let memory = volumes(state, shape).find_map(|volume| volume.memory.as_ref())?;
     (!agent.spec.effective_capabilities().features.contains(&memory.machine)).then_some(memory)
+}
+
+/// Whether the agent would erase the files on the shape's machine volume, as older ones do unless they restore memory.
+pub(super) fn erases_files(state: &State, agent: &Agent, shape: &Shape) -> bool {
+    let has_only_files = |volume: &Volume| {
+        let holder = volume.holder.as_ref().and_then(|holder| state.sandbox(holder));
+        // The volumes of a fork have no holder yet.
+        let has_root = holder.map_or(volume.has_data(), |holder| state.volume_with_root(holder).is_some());
+        has_root && volume.memory.is_none() && volume.attached.is_none()
+    };
+    volumes(state, shape).filter(|volume| volume.name.kind == VolumeKind::Machine).any(has_only_files)
+        && !agent.spec.effective_capabilities().features.contains(Capabilities::KEEP_FILES)
 }
 
 /// The bytes and the number of the shape's volumes that the agent does not have yet.

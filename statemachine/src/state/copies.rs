@@ -1,7 +1,8 @@
 //! Decides what to do with the volume images that an agent reports.
 
-use super::{Phase, Reference, State};
+use super::{Phase, Reference, RootFiles, State};
 use crate::ids::AgentId;
+use crate::version::KEPT_FILES_SINCE;
 use crate::volume::{CopyFault, FaultKind, LocalCopy, VolumeKind, checkpoint_key};
 
 /// What to do with a copy.
@@ -50,7 +51,10 @@ impl State {
             return CopyVerdict::Keep;
         }
         let unsaved = foreign || volume.is_some_and(|volume| volume.broken_pins.contains(&copy.pin));
-        match (unsaved && copy.name.kind != VolumeKind::Machine, self.volume_store()) {
+        let holder = volume.and_then(|volume| self.sandbox(volume.holder.as_ref()?));
+        let has_root = self.cluster_version() >= KEPT_FILES_SINCE
+            && holder.is_some_and(|holder| RootFiles::of(&holder.spec.template) == RootFiles::MachineVolume);
+        match (unsaved && (copy.name.kind != VolumeKind::Machine || has_root), self.volume_store()) {
             (false, _) if is_needed => CopyVerdict::Keep,
             (false, _) => CopyVerdict::Remove,
             (true, Some(_)) => CopyVerdict::StartSalvage,

@@ -27,7 +27,7 @@ pub struct Drain {
 pub(crate) enum Leave {
     /// Its next generation goes to another agent.
     Move,
-    /// It is waited for, or terminated.
+    /// It is waited for. At the deadline it is terminated, or stopped if it has kept files.
     End,
 }
 
@@ -94,6 +94,14 @@ impl State {
                 Phase::Lost if current && !recreated => Some((sandbox, Leave::End)),
                 _ => None,
             }
+        })
+    }
+
+    /// The frozen containers that a drain moves once their files are kept.
+    pub fn commits_for_drains(&self) -> impl Iterator<Item = &Sandbox> {
+        let leaving = self.drains().flat_map(|(agent, _)| self.leaving(agent));
+        leaving.filter_map(|(sandbox, leave)| {
+            (leave == Leave::Move && self.awaits_commit(sandbox)).then_some(sandbox)
         })
     }
 

@@ -26,10 +26,19 @@ impl State {
             && self.volumes_of(sandbox).all(|volume| volume.pin.is_none())
     }
 
+    /// Whether the store has the memory and the files that a sandbox continues from. That holds until it is RUNNING
+    /// again, so concurrent forks share one save.
+    pub(crate) fn can_copy_memory(&self, sandbox: &Sandbox) -> bool {
+        let status = &sandbox.status;
+        (status.is_saved() || matches!(status.phase, Phase::Pending | Phase::Allocated))
+            && self.saved_memory(sandbox).is_some()
+            && !self.volumes_of(sandbox).any(Volume::is_ahead_of_store)
+    }
+
     /// Whether a sandbox with a machine volume runs, is about to continue, or is still being uploaded.
     pub fn has_memory_outside_store(&self, sandbox: &Sandbox) -> bool {
         let continues = self.saved_memory(sandbox).is_some() && sandbox.status.phase != Phase::Failed;
-        (sandbox.status.phase == Phase::Running || continues) && !self.is_saved_in_store(sandbox)
+        (sandbox.status.phase == Phase::Running || continues) && !self.can_copy_memory(sandbox)
     }
 
     /// Whether a sandbox has saved memory that none of the agents that could run it can restore. Lost agents count only

@@ -7,22 +7,16 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
+use crate::cause::{CauseKind, SaveState, StatusCause};
 use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
+use crate::legacy_reasons;
 use crate::network::{Connection, NetworkMode};
 use crate::options::{ExpiryPolicy, IdlePolicy};
-use crate::pressure::NOT_RECREATED;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
 use crate::text_map::Labels;
 use crate::wait::{Need, Undo, Wait};
-
-/// The prefix of the reason of a sandbox that its idle policy has suspended or stopped. Stored states contain it.
-pub(crate) const IDLE_REASON: &str = "idle for";
-/// The reason of a sandbox that a fork has suspended and will resume. Stored states contain it.
-pub(crate) const FORK_REASON: &str = "suspended for a fork";
-/// Is added to the reason of a virtual machine that stays frozen. Stored states contain it.
-pub(crate) const SAVE_FAILED: &str = "; cannot save the memory: ";
 
 /// The lifecycle phase of a sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -184,6 +178,9 @@ pub struct Status {
     /// Set while it waits for its quota, or under a queue timeout, or is provisional.
     #[serde(with = "tags::Wait")]
     pub wait: Option<Box<Wait>>,
+    /// None if its reason is from before cluster version 18. Read it through [`Self::cause`].
+    #[serde(with = "tags::Cause")]
+    pub recorded_cause: Option<StatusCause>,
     /// The revision of the last change.
     pub revision: Revision,
 }
@@ -194,6 +191,22 @@ fn read_held<'de, D: Deserializer<'de>>(from: D) -> Result<SmallVec<[Held; 1]>, 
 }
 
 impl Status {
+    /// Why it is in its phase. The cause of a suspension outlasts the loss of its agent.
+    pub fn cause(&self) -> StatusCause {
+        self.recorded_cause.unwrap_or_else(|| match self.phase {
+            Phase::Failed => legacy_reasons::cause_of_failure(&self.reason),
+            _ => legacy_reasons::cause_of(&self.reason),
+        })
+    }
+
+    /// Whether the cluster itself ends the suspension or stop, if it has one.
+    fn rests_temporarily(&self) -> bool {
+        matches!(
+            self.cause().kind,
+            CauseKind::Idle | CauseKind::Fork | CauseKind::KeepingFiles | CauseKind::Drain
+        )
+    }
+
     pub(crate) fn record_resume(&mut self, time: Timestamp) {
         self.resumed = u32::try_from(time.0 / SECOND + 1).ok().and_then(NonZeroU32::new);
     }
@@ -240,6 +253,11 @@ impl Status {
         self.suspension == Some(Suspension::Saved) && self.phase == Phase::Stopped
     }
 
+    /// Whether the API shows it as STOPPING or STOPPED.
+    pub(crate) fn is_stopped(&self) -> bool {
+        matches!(self.phase, Phase::Stopping | Phase::Stopped) && !self.is_saved()
+    }
+
     /// Whether it is LOST, and its current generation was never reported running.
     pub fn is_lost_while_starting(&self) -> bool {
         self.phase == Phase::Lost && self.running_since.is_none()
@@ -248,29 +266,27 @@ impl Status {
     /// Whether its idle policy has suspended or stopped it.
     pub fn idle_timed_out(&self) -> bool {
         let is_asleep = self.is_suspended() || matches!(self.phase, Phase::Stopping | Phase::Stopped);
-        is_asleep && self.reason.starts_with(IDLE_REASON)
+        is_asleep && self.cause().kind == CauseKind::Idle
     }
 
     /// Whether it was running until a fork suspended it.
     pub fn is_suspended_for_fork(&self) -> bool {
-        (self.is_suspended() || self.is_saved()) && self.reason.starts_with(FORK_REASON)
+        (self.is_suspended() || self.is_saved()) && self.cause().kind == CauseKind::Fork
     }
 
     /// Whether a caller has suspended it, so that nothing wakes it but a resume.
     pub(crate) fn stays_suspended(&self) -> bool {
-        matches!(self.suspension, Some(Suspension::Frozen | Suspension::Saved))
-            && !self.idle_timed_out()
-            && !self.is_suspended_for_fork()
+        matches!(self.suspension, Some(Suspension::Frozen | Suspension::Saved)) && !self.rests_temporarily()
     }
 
-    /// Whether a caller or its expiry has suspended or stopped it. An idle timeout or a fork does not pause a sandbox.
+    /// Whether a caller or its expiry has suspended or stopped it. An idle timeout, a copy or a drain does not pause a sandbox.
     pub fn is_paused(&self) -> bool {
         let is_down = match self.phase {
             Phase::Running | Phase::Lost => self.suspension == Some(Suspension::Frozen),
             Phase::Stopping | Phase::Stopped => true,
             Phase::Pending | Phase::Allocated | Phase::Terminating | Phase::Failed => false,
         };
-        is_down && !self.idle_timed_out() && !self.is_suspended_for_fork()
+        is_down && !self.rests_temporarily()
     }
 
     /// The name of the phase that the API shows.
@@ -288,7 +304,7 @@ impl Status {
     pub(crate) fn is_recoverable(&self) -> bool {
         let down = match self.phase {
             Phase::Lost => true,
-            Phase::Failed if self.reason.ends_with(NOT_RECREATED) => false,
+            Phase::Failed if self.cause().kind == CauseKind::Evicted => false,
             Phase::Failed => self.generation > 0 && self.exit_code != Some(0) && self.wait_until.is_none(),
             _ => false,
         };
@@ -341,7 +357,7 @@ impl Sandbox {
     pub fn is_saving(&self) -> bool {
         self.status.is_suspended()
             && self.spec.template.machine_mount().is_some()
-            && !self.status.reason.contains(SAVE_FAILED)
+            && self.status.cause().save != SaveState::Failed
     }
 
     /// The idle policy in force. That of a warm instance begins with its claim.
@@ -354,9 +370,9 @@ impl Sandbox {
         self.spec.template.options().on_expiry.filter(|_| !self.spec.template.is_warm())
     }
 
-    /// The expiry policy, if it has yet to pause the sandbox. Of a FAILED one, only volumes can be kept.
+    /// The expiry policy, if it has yet to pause the sandbox. Of a FAILED one, only volumes and kept files remain.
     fn pending_pause(&self) -> Option<ExpiryPolicy> {
-        let is_useless = self.status.phase == Phase::Failed && self.spec.template.volumes.is_none();
+        let is_useless = self.status.phase == Phase::Failed && !self.spec.template.has_stored_files();
         self.expiry_policy().filter(|_| !self.status.is_paused() && !is_useless)
     }
 
@@ -422,7 +438,7 @@ impl Sandbox {
         // The failure of a job repeats the reason. A machine volume may lose its memory, and be emptied.
         let extras = usize::from(template.job.or(template.build).is_some())
             + usize::from(template.machine_mount().is_some());
-        1 + template.mounts().len() + 2 * extras
+        1 + template.mounts().len() + 2 * extras + usize::from(template.kept_files.is_some())
     }
 
     pub(crate) fn digest(&self) -> Digest {

@@ -21,6 +21,8 @@ pub(super) struct TemplateTable {
     records: OrdMap<TemplateName, Arc<NamedTemplate>>,
     /// Those that may have a warm pool.
     pub(super) pooled: OrdSet<TemplateName>,
+    /// Those of containers that save their memory. They need a golden instance even without a pool.
+    pub(super) saving: OrdSet<TemplateName>,
     pub(super) counts: Counts<Label>,
     bytes: Counts<Label>,
     /// The number of those with a cluster image, and the sum of their revisions.
@@ -145,6 +147,9 @@ impl State {
         if template.warm.min > 0 || template.warm.max > 0 {
             self.templates.pooled.insert(template.name.clone());
         }
+        if template.spec.instance.template.options().save_memory.is_some() {
+            self.templates.saving.insert(template.name.clone());
+        }
         self.templates.records.insert(template.name.clone(), Arc::new(template));
     }
 
@@ -154,6 +159,7 @@ impl State {
         self.sum.remove(|| old.digest());
         self.count_template(&old, -1);
         self.templates.pooled.remove(name);
+        self.templates.saving.remove(name);
         Some(old)
     }
 }

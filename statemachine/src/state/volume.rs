@@ -52,6 +52,9 @@ pub struct Volume {
     /// Set while the head cannot be restored. A new head inherits it, because the two may share the damaged object.
     #[serde(with = "tags::Damage")]
     pub damage: Option<Damage>,
+    /// Of a machine volume: it is emptied as soon as it is detached.
+    #[serde(with = "tags::Discarded")]
+    pub discarded: Option<()>,
     /// The revision of the last event about it.
     pub revision: Revision,
 }
@@ -83,6 +86,16 @@ impl Volume {
     /// The agent to which it is pinned.
     pub fn pinned_to(&self) -> Option<&AgentId> {
         self.pin.as_ref().map(|pin| &pin.agent)
+    }
+
+    /// Whether a sandbox is known to have written to it or to its source.
+    pub(crate) fn has_data(&self) -> bool {
+        self.head.is_some() || self.is_ahead_of_store()
+    }
+
+    /// Whether a sandbox is known to have run on it since its last final checkpoint.
+    pub(crate) fn is_ahead_of_store(&self) -> bool {
+        self.pin.as_ref().is_some_and(|pin| pin.used)
     }
 
     /// The newest request for a checkpoint, unless it is fulfilled.

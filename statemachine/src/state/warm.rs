@@ -322,7 +322,9 @@ impl State {
         if !is_worth_selecting || self.agents().any(|agent| agent.spec.runs_virtual_machines()) {
             return self.templates().collect();
         }
-        self.templates_with_pools().collect()
+        let pooled = self.templates_with_pools().map(|template| &template.name);
+        let names: BTreeSet<_> = pooled.chain(&self.templates.saving).collect();
+        names.into_iter().filter_map(|name| self.template(name)).collect()
     }
 
     /// The templates that have warm instances or a target for them, by name.

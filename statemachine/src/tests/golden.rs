@@ -156,6 +156,7 @@ fn header(index: usize) -> Header {
         _ => RequestId::Stream { client: Uuid::from_u128(2), sequence: index as u64 },
     };
     Header {
+        cause: None,
         actor: actors[index % 3].clone(),
         reason: if index.is_multiple_of(2) { String::new() } else { format!("reason {index}") },
         request: (!index.is_multiple_of(5)).then_some(RequestRef { id: request_id, memory }),
@@ -220,6 +221,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::Catalog(_) => 42,
         EventKind::AgentPressureChanged(_) => 43,
         EventKind::SandboxQueued { .. } => 44,
+        EventKind::SandboxFilesKept(_) => 45,
     }
 }
 

@@ -190,6 +190,7 @@ fn the_number_of_agents_is_limited() {
         let spec = AgentSpec { agent_id: id.clone(), pool: pool.clone(), ..agent("a", 1) };
         let event = Event {
             header: Header {
+                cause: None,
                 actor: Actor::Leader,
                 reason: String::new(),
                 request: None,

@@ -40,7 +40,8 @@ impl Follower {
 
     fn push(&mut self, subject: Subject, request: Option<RequestRef>, previous: u64, kind: EventKind) {
         let (actor, reason) = (Actor::Client("10.0.0.1".into()), String::new());
-        self.events.push(Event { header: Header { actor, reason, request, subject, previous }, kind });
+        self.events
+            .push(Event { header: Header { cause: None, actor, reason, request, subject, previous }, kind });
     }
 
     fn apply(&mut self) {

@@ -40,18 +40,21 @@ fn pressure_needs_version_17_and_keeps_its_bytes() {
 
 #[test]
 fn an_evicted_sandbox_is_not_recreated() {
-    for (reason, is_recreated) in [("evicted: its agent ran short of disk", false), ("vanished", true)] {
-        let mut world = World::new();
+    let evicted = || ReportedState::Evicted { reason: "short of disk".into() };
+    let exited = ReportedState::Exited {
+        exit_code: None,
+        reason: "evicted: says the program".into(),
+        expired: false,
+        lease_over: false,
+    };
+    for (version, state, is_recreated) in
+        [(17, evicted(), false), (CLUSTER_VERSION, evicted(), false), (CLUSTER_VERSION, exited, true)]
+    {
+        let mut world = World::of_version(version);
         world.must(Command::RegisterAgent(Box::new(agent("a1", 4))));
         let create = CreateSandbox { failure_policy: FailurePolicy::AutoRecreate, ..create("web") };
         world.must(Command::CreateSandbox(Box::new(create)));
         let id = world.state.sandbox_named(&name("web")).unwrap().id.clone();
-        let state = ReportedState::Exited {
-            exit_code: None,
-            reason: reason.into(),
-            expired: false,
-            lease_over: false,
-        };
         let (agent, incarnation) = (agent_id("a1"), incarnation(1, 1));
         world.must(Command::Report(Report {
             agent,

@@ -34,7 +34,7 @@ fn the_event_of_a_wait_keeps_its_bytes() {
 
 #[test]
 fn records_with_a_wait_or_pressure_keep_their_bytes() {
-    let mut world = World::new();
+    let mut world = World::of_version(17);
     world.must(Command::RegisterAgent(Box::new(agent("a1", 1))));
     let mut record = Agent::clone(world.state.agent(&agent_id("a1")).unwrap());
     (record.pressure, record.revision) = (Pressure::of(&["memory", "disk"]), 9);

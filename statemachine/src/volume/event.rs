@@ -88,6 +88,8 @@ pub enum VolumeEvent {
     Emptied,
     /// Its head has changed other than by a new checkpoint. Since version 11.
     HeadChanged(CheckpointChange),
+    /// The next generation does not get the files on this machine volume. Since version 18.
+    FilesDiscarded,
 }
 
 /// What happened to a volume snapshot.

@@ -18,7 +18,7 @@ fn a_fork_gets_the_files_of_a_container() {
         let cluster = start(options).await;
         step(&cluster, SCRIPT, &["files_are_copied"]).await;
         step(&cluster, SCRIPT, &["files_are_copied", "--nesting"]).await;
-        step(&cluster, SCRIPT, &["a_home_is_copied_alone_unless_asked"]).await;
+        step(&cluster, SCRIPT, &["a_home_is_copied_with_the_root"]).await;
         step(&cluster, SCRIPT, &["a_failed_copy_leaves_the_source_running"]).await;
     });
 }

@@ -4,6 +4,7 @@ mod bursts;
 mod commits;
 mod crashes;
 mod forks;
+mod kept_files;
 mod options;
 pub mod rootless;
 pub mod saved;

@@ -45,6 +45,8 @@ pub struct Sandbox {
     pub expired: bool,
     /// It was killed because its lease expired.
     pub lease_over: bool,
+    /// Why it was killed, if that was for a shortage.
+    pub kill: Option<Kill>,
     /// The deadline of its start. `None`: no limit.
     pub start_by: Option<BootTime>,
     /// What its start is waiting for, or why its repeated probe fails, for users. Empty: nothing is known.
@@ -183,6 +185,18 @@ pub struct StartFailure {
     pub elsewhere: bool,
     /// The memory that it was to continue from is damaged, missing or used up.
     pub memory_lost: bool,
+    /// That memory was intact, so its other copies can still be restored.
+    pub memory_consumed: bool,
+}
+
+/// Who has killed a sandbox for a shortage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Kill {
+    /// The agent.
+    Evicted,
+    /// The kernel.
+    OutOfMemory,
 }
 
 impl Sandbox {
@@ -201,6 +215,7 @@ impl Sandbox {
             phase: Phase::Creating { late: false },
             expired: false,
             lease_over: false,
+            kill: None,
             start_by: None,
             waits_for: String::new(),
             keep_probing: false,

@@ -13,6 +13,8 @@ use crate::network::Connection;
 
 /// How long a new tunnel waits for a thaw. A control node may see a resume before the agent has received it.
 const THAW_WAIT: Duration = Duration::from_secs(3);
+/// How long the leader may still act on an idle report that is being withdrawn.
+const LATE_FREEZE: Duration = Duration::from_secs(2);
 /// Connections are sampled four times per idle timeout, and at least this often. The kernel remembers a closed
 /// connection for a minute.
 const LONGEST_SAMPLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -28,6 +30,8 @@ pub struct Usage {
     /// The number of open tunnels that count as use.
     tunnels: watch::Sender<usize>,
     frozen: watch::Sender<bool>,
+    /// When a save last became possible although the sandbox is in use.
+    save_expected: watch::Sender<Option<Instant>>,
     resumes: watch::Sender<()>,
     claim_delivered: Arc<OnceCell<()>>,
 }
@@ -50,7 +54,12 @@ impl InUse {
 
     /// Waits briefly for a thaw, and returns whether the sandbox can serve the tunnel.
     pub(crate) async fn is_thawed(&self) -> bool {
-        timeout(THAW_WAIT, self.0.frozen.subscribe().wait_for(|frozen| !frozen)).await.is_ok()
+        let mut frozen = self.0.frozen.subscribe();
+        let expected = *self.0.save_expected.borrow();
+        if let Some(rest) = expected.and_then(|since| LATE_FREEZE.checked_sub(since.elapsed())) {
+            let _ = timeout(rest, frozen.wait_for(|frozen| *frozen)).await;
+        }
+        timeout(THAW_WAIT, frozen.wait_for(|frozen| !frozen)).await.is_ok()
     }
 }
 
@@ -64,6 +73,12 @@ impl Usage {
     pub fn enter(&self) -> InUse {
         self.tunnels.send_modify(|open| *open += 1);
         InUse(self.clone())
+    }
+
+    /// Holds new tasks back for a moment, because the sandbox was reported as idle. A task that has not started is
+    /// repeated after the save, whereas one that has started would end with it.
+    pub fn expect_save(&self) {
+        self.save_expected.send_replace(Some(Instant::now()));
     }
 
     pub fn set_frozen(&self, frozen: bool) {
@@ -198,6 +213,21 @@ mod tests {
             () = script => {}
         }
         reports.into_inner()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_task_does_not_start_just_before_an_idle_save() {
+        let usage = Usage::default();
+        usage.expect_save();
+        let task = usage.enter();
+        let freeze = async {
+            tokio::time::sleep(LATE_FREEZE / 2).await;
+            usage.set_frozen(true);
+        };
+        assert!(!tokio::join!(task.is_thawed(), freeze).0);
+        usage.set_frozen(false);
+        usage.expect_save();
+        assert!(task.is_thawed().await);
     }
 
     #[tokio::test(start_paused = true)]

@@ -17,13 +17,14 @@ const MAX_REASON_BYTES: usize = 2048;
 pub(crate) struct Failure {
     pub(crate) kind: TunnelFailureKind,
     pub(crate) reason: String,
+    pub(crate) cause: v1::ErrorCause,
 }
 
 impl Failure {
     pub(crate) fn new(kind: TunnelFailureKind, reason: impl Into<String>) -> Self {
         let mut reason = reason.into();
         reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
-        Self { kind, reason }
+        Self { kind, reason, cause: v1::ErrorCause::Unspecified }
     }
 
     /// A system call that was needed to start a task has failed. `what` reads like "cannot create a pipe".
@@ -56,8 +57,11 @@ impl From<io::Error> for Failure {
 }
 
 impl From<Failure> for v1::TunnelUp {
-    fn from(Failure { kind, reason }: Failure) -> Self {
-        Self { failure: Some(v1::TunnelFailure { kind: kind.into(), reason }), ..Self::default() }
+    fn from(Failure { kind, reason, cause }: Failure) -> Self {
+        Self {
+            failure: Some(v1::TunnelFailure { kind: kind.into(), reason, cause: cause.into() }),
+            ..Self::default()
+        }
     }
 }
 

@@ -76,7 +76,7 @@ impl Program<'_> {
         let pid = match fork().map_err(|error| Failure::cannot_start("cannot create a process", error))? {
             Fork::Parent(pid) => pid,
             Fork::Child => {
-                let Failure { kind, reason } = match self.prepare(writer.as_raw_fd()) {
+                let Failure { kind, reason, .. } = match self.prepare(writer.as_raw_fd()) {
                     Ok(()) if self.launch == Launch::Program => self.exec(),
                     Ok(()) => {
                         login::fill_home(self.home());
@@ -94,7 +94,10 @@ impl Program<'_> {
                     Err(failure) => failure,
                 };
                 let mut bytes = Vec::new();
-                frame::encode(&v1::TunnelFailure { kind: kind.into(), reason }, &mut bytes);
+                frame::encode(
+                    &v1::TunnelFailure { kind: kind.into(), reason, ..Default::default() },
+                    &mut bytes,
+                );
                 let _ = writer.write_all(&bytes);
                 exit(127)
             }

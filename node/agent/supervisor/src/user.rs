@@ -10,7 +10,7 @@ use nix::fcntl::OFlag;
 use nix::sys::prctl;
 use nix::unistd::{Gid, Uid, geteuid, seteuid, setgid, setgroups, setuid};
 use rustix::thread::{CapabilitySets, capabilities, set_capabilities};
-use sandkeeper_proto::v1::TunnelFailureKind;
+use sandkeeper_proto::v1::{ErrorCause, TunnelFailureKind};
 use serde::{Deserialize, Serialize};
 
 use crate::message::Failure;
@@ -45,7 +45,10 @@ impl User {
             return Err(Failure::new(TunnelFailureKind::NotSupported, reason));
         }
         let found = Accounts::load().find(name);
-        found.map(Some).map_err(|reason| Failure::new(TunnelFailureKind::NotFound, reason))
+        found.map(Some).map_err(|reason| Failure {
+            cause: ErrorCause::NoSuchUser,
+            ..Failure::new(TunnelFailureKind::NotFound, reason)
+        })
     }
 
     /// Switches the calling process to this user permanently. A user other than root loses all capabilities.

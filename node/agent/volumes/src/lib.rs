@@ -32,7 +32,7 @@ mod transfer;
 
 pub use config::{Config, Reserve};
 pub use error::{MountError, Unsupported};
-pub use host::{clean_up, default_capacity, supported};
+pub use host::{Overflow, clean_up, default_capacity, supported};
 pub use manager::Volumes;
 pub use plan::Inventory;
 pub use step::Mounted;

@@ -14,6 +14,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::config::Config;
 use crate::error::MountError;
+use crate::host::Overflow;
 use crate::host::{self, Host};
 use crate::plan::{Access, Inventory, Scope, State};
 use crate::reconcile::Shared;
@@ -217,6 +218,14 @@ impl Volumes {
         let state = self.shared.state.lock();
         let record = state.mounted_copy(volume_id, attachment).filter(|record| !record.vm_written)?;
         Some(self.shared.host.as_ref()?.data(record.copy_id))
+    }
+
+    /// Where files can wait for their space, if this attachment of a machine volume was enlarged after its mount.
+    pub fn overflow(&self, volume_id: &str, attachment: i64) -> Option<Overflow> {
+        let state = self.shared.state.lock();
+        let record = state.mounted_copy(volume_id, attachment).filter(|record| record.is_machine)?;
+        let growth = state.pending_growth(record);
+        self.shared.host.as_ref().filter(|_| growth > 0).map(|host| host.overflow(record.copy_id, growth))
     }
 
     /// The image of a volume, if a virtual machine has this attachment of it.

@@ -128,12 +128,17 @@ impl Client {
         change!(self, Kind::SHORT, request)
     }
 
-    /// Stops a sandbox. It keeps its name, ID, specification and volumes. The call does not wait for STOPPED.
+    /// Stops a sandbox. It keeps its name, ID, specification and volumes. The call does not wait for STOPPED. With
+    /// `keep_files`, it may wait for an upload; see [`Client::with_upload_deadline`].
     pub async fn stop(
         &self,
         request: v1::StopSandboxRequest,
     ) -> Result<v1::StopSandboxResponse, ClientError> {
-        change!(self, Kind::SHORT, request)
+        if request.keep_files {
+            self.require_version(crate::versions::KEPT_FILES, "a stop that keeps all files").await?;
+        }
+        let (client, kind) = self.for_upload(request.keep_files);
+        change!(client, kind, request)
     }
 
     /// Starts a stopped or failed sandbox as its next generation. The call does not wait for RUNNING.

@@ -133,7 +133,8 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
             if command.command == [MISSING] =>
         {
             let kind = v1::TunnelFailureKind::ProgramNotFound.into();
-            let failure = Some(v1::TunnelFailure { kind, reason: "no such program".into() });
+            let failure =
+                Some(v1::TunnelFailure { kind, reason: "no such program".into(), ..Default::default() });
             up.send(v1::TunnelUp { failure, ..v1::TunnelUp::default() }).await.unwrap();
         }
         Kind::Exec(_) => {

@@ -23,7 +23,9 @@ impl From<ClientError> for ToolError {
             Some("NOT_RUNNING") => {
                 "Only a running sandbox can be used. Call list_sandboxes or create_sandbox."
             }
-            Some("NO_CAPACITY") if error.to_string().contains("no agent can run") => {
+            Some("NO_CAPACITY")
+                if error.refusal().is_some_and(|refusal| refusal.missing_capability().is_some()) =>
+            {
                 "Do not retry with the same options. Tell the user what the cluster lacks."
             }
             Some("NO_CAPACITY" | "QUOTA_EXCEEDED") => {

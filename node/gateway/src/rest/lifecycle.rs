@@ -22,10 +22,22 @@ pub(super) fn routes() -> Vec<Operation> {
 }
 
 #[derive(Default, Deserialize)]
-#[cfg_attr(test, derive(utoipa::IntoParams, utoipa::ToSchema))]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(default, deny_unknown_fields)]
+struct StopOptions {
+    /// The time between SIGTERM and SIGKILL, at most one hour. Defaults to the sandbox's.
+    termination_grace: Option<Seconds>,
+    /// Also keep the files outside its volumes, or fail without stopping it.
+    keep_files: bool,
+    /// Fail with 409 unless the sandbox is still at this revision.
+    expected_revision: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(test, into_params(parameter_in = Query))]
-struct StopOptions {
+struct TerminateOptions {
     /// The time between SIGTERM and SIGKILL, at most one hour. Defaults to the sandbox's.
     termination_grace: Option<Seconds>,
     /// Fail with 409 unless the sandbox is still at this revision.
@@ -38,7 +50,7 @@ struct StopOptions {
 struct StartOptions {
     /// Queue the sandbox as `pending` if no agent has capacity.
     wait_for_capacity: bool,
-    /// Discard the saved memory of a virtual machine, and boot it with the files on its volumes.
+    /// Discard the saved memory. A container keeps its files, and a virtual machine its volumes.
     cold: bool,
     /// Fail with 409 unless the sandbox is still at this revision.
     expected_revision: u64,
@@ -66,9 +78,9 @@ struct Precondition {
 ///
 /// Deletes its home and disk. Its name is free at once.
 #[cfg_attr(test, utoipa::path(delete, path = "/v1/sandboxes/{sandbox}", tag = "sandboxes",
-    params(Namespace, StopOptions, IdempotencyKey), responses((status = 200, body = Sandbox))))]
+    params(Namespace, TerminateOptions, IdempotencyKey), responses((status = 200, body = Sandbox))))]
 async fn terminate_sandbox(
-    call: Call<StopOptions>,
+    call: Call<TerminateOptions>,
     Path(sandbox): Path<String>,
     IdempotencyKey(request_id): IdempotencyKey,
 ) -> Result<Json<Sandbox>, ApiError> {
@@ -98,6 +110,7 @@ async fn stop_sandbox(
         r#ref: Some(call.sandbox(sandbox)),
         expected_revision: options.expected_revision,
         termination_grace: options.termination_grace.map(Into::into),
+        keep_files: options.keep_files,
     };
     Ok(Sandbox::json(call.client().stop(request).await?.sandbox))
 }

@@ -80,6 +80,10 @@ pub(super) struct Sandbox {
     suspension: Option<Suspension>,
     /// While it has saved memory: the kind of machine that an agent needs to restore it.
     saved_on_machine: String,
+    /// It is only frozen, because its memory could not be saved. `reason` says why.
+    save_failed: bool,
+    /// It has no disk, but a start gives it files that it has written.
+    has_kept_files: bool,
     /// Present if a change is recorded, but the sandbox's agent has not confirmed it yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     warning: Option<String>,
@@ -165,6 +169,8 @@ impl From<v1::Sandbox> for Sandbox {
             reason: wire.reason,
             exit_code: wire.exit_code,
             saved_on_machine: wire.saved_on_machine,
+            save_failed: wire.cause == i32::from(v1::SandboxCause::SaveFailed),
+            has_kept_files: wire.has_kept_files,
             warning: None,
             revision: wire.revision,
             agent_id: wire.agent_id,

@@ -138,8 +138,12 @@ impl Start<'_> {
     ) -> Result<Option<v1::Sandbox>, BoxError> {
         let (name, has_memory) = (self.name, !sandbox.saved_on_machine.is_empty());
         let discards_memory = self.cold && has_memory;
+        // Its kept files may be damaged.
+        let cannot_start =
+            sandbox.phase() == Phase::Failed && sandbox.has_kept_files && sandbox.running_timestamp == 0;
+        let restarts_fresh = cannot_start || matches!(sandbox.phase(), Phase::Running | Phase::Suspended);
         match sandbox.phase() {
-            Phase::Running | Phase::Suspended if self.cold && !has_memory && !attempts.has_started => {
+            _ if restarts_fresh && self.cold && !has_memory && !attempts.has_started => {
                 let (r#ref, expected_revision) = (Some(reference(&sandbox)), sandbox.revision);
                 let request = v1::StopSandboxRequest { r#ref, expected_revision, ..Default::default() };
                 self.boxes.client().stop(request).await?;
@@ -164,7 +168,15 @@ impl Start<'_> {
                 Ok(resumed)
             }
             Phase::Failed if attempts.has_started && (has_memory || !attempts.was_restore) => {
-                let advice = if has_memory { self.cold_advice() } else { "log in again to retry".to_owned() };
+                let advice = if has_memory {
+                    self.cold_advice()
+                } else if cannot_start {
+                    format!(
+                        "log in again to retry, or run `spinup {name} --cold`, which erases the files outside its volumes"
+                    )
+                } else {
+                    "log in again to retry".to_owned()
+                };
                 Err(BoxError::Other(format!(
                     "box {name} failed to start: {}; {advice}",
                     cause(&sandbox.reason)

@@ -41,6 +41,8 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         | Command::TerminateSandbox { target, .. }
         | Command::TerminateWithoutVolumes { target, .. }
         | Command::StopSandbox { target, .. }
+        | Command::StopKeepingFiles { target, .. }
+        | Command::KeepFiles { target, .. }
         | Command::StartSandbox { target, .. }
         | Command::ForkSandbox { target, .. } => Needs::Writer(namespace_of(&target.sandbox)),
         Command::Template(command) if matches!(command.action, TemplateAction::Share(_)) => Needs::Admin,

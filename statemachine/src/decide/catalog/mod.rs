@@ -12,7 +12,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::Label;
 use crate::image::{BuildFailure, CatalogChange, ImageContent, Item, ItemKey, MAX_BLOBS, MAX_CATALOG_BYTES};
-use crate::image_name::{BlobDigest, ImageName};
+use crate::image_name::{BlobDigest, ClusterImage, ImageName};
 use crate::rejection::Rejection;
 
 /// One collection stops after about this many items and released blobs, so that it fits into an entry.
@@ -154,6 +154,11 @@ impl Draft {
             self.push_catalog(cause, namespace, change, format!("image {name}: {digest}"));
         }
         Ok(replaced)
+    }
+
+    /// Removes an image unless something still uses it.
+    pub(super) fn collect_image(&mut self, cause: &mut Cause, image: &ClusterImage) {
+        self.collect(cause, &image.namespace, Among::Images([image.digest].into()));
     }
 
     fn collect(&mut self, cause: &mut Cause, namespace: &Label, among: Among) {

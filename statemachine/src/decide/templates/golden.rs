@@ -3,6 +3,7 @@
 
 use crate::command::CreateSandbox;
 use crate::context::DecisionContext;
+use crate::decide::volumes::MachineCopy;
 use crate::draft::{Cause, Draft};
 use crate::ids::SandboxId;
 use crate::rejection::Rejection;
@@ -31,7 +32,13 @@ impl Draft {
                 (restore.wait, restore.queue) = (None, None);
             }
             let restored = self.attempt(|draft| {
-                let mounts = draft.copy_volumes(&own_cause, &golden, &create.spec.name, true, context)?;
+                let mounts = draft.copy_volumes(
+                    &own_cause,
+                    &golden,
+                    &create.spec.name,
+                    MachineCopy::Memory,
+                    context,
+                )?;
                 draft.make_with_mounts(&mut own_cause, &restore, mounts, context)
             });
             if !matches!(restored, Err(Rejection::NoCapacity(_))) {

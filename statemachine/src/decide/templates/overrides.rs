@@ -118,6 +118,7 @@ fn merged_template(base: &SharedSpec, own: &SharedSpec, from: &FromTemplate) -> 
         build: None,
         lifetime_end: None,
         run_limit: None,
+        kept_files: None,
         agent_selector: overlaid(&base.agent_selector, &own.agent_selector),
     }
 }

@@ -169,7 +169,7 @@ impl Draft {
             self.holder_of(&volume).filter(|holder| self.state().saved_memory(holder).is_some())
         {
             let advice = format!(
-                "its saved memory depends on the size; stop {} first, which discards the memory",
+                "its saved memory depends on the size; stop {} first, which discards the memory; --keep-files keeps the rest",
                 holder.spec.name.name
             );
             return Err(Self::in_use(&volume, &holder, advice));

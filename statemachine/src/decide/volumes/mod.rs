@@ -9,6 +9,7 @@ mod revert;
 mod salvage;
 mod snapshots;
 
+pub(super) use self::mounts::MachineCopy;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};

@@ -16,6 +16,15 @@ use crate::volume::{
     machine_volume_bytes,
 };
 
+/// The most that a new sandbox gets of its source's machine volume.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::decide) enum MachineCopy {
+    Nothing,
+    Files,
+    /// The memory with the files.
+    Memory,
+}
+
 impl Draft {
     /// Looks up the named volumes of a create, and creates its own volumes. May fail after it has added events.
     pub(in crate::decide) fn prepare_mounts(
@@ -88,13 +97,15 @@ impl Draft {
         cause: &Cause,
         source: &Sandbox,
         copy: &SandboxName,
-        wants_memory: bool,
+        machine: MachineCopy,
         context: &mut dyn DecisionContext,
     ) -> Result<Vec<Mount>, Rejection> {
-        let with_memory = wants_memory && self.state().is_saved_in_store(source);
+        let with_memory = machine == MachineCopy::Memory && self.state().can_copy_memory(source);
+        let with_root = machine != MachineCopy::Nothing
+            && self.state().volume_with_root(source).is_some_and(|volume| !volume.is_ahead_of_store());
         let mut mounts = Vec::new();
         for volume in self.state().volumes_of(source).cloned().collect::<Vec<_>>() {
-            let is_copied = with_memory || volume.name.kind != VolumeKind::Machine;
+            let is_copied = with_memory || with_root || volume.name.kind != VolumeKind::Machine;
             let head = if is_copied { self.head_to_copy(&volume)? } else { None };
             let cached_on = volume.cached_on.filter(|_| is_copied);
             let created =

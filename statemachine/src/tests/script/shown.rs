@@ -25,7 +25,7 @@ impl Stage {
     }
 
     pub(super) fn event(&self, revision: Revision, event: &Event) -> String {
-        let Header { actor, reason, request, subject, previous } = &event.header;
+        let Header { actor, reason, request, subject, previous, .. } = &event.header;
         let mut line = format!("{revision:>2} {}", kind(&event.kind));
         if let Some((id, _)) = &subject.sandbox {
             write!(line, " #{}", self.alias(id)).unwrap();

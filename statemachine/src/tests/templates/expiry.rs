@@ -176,3 +176,26 @@ fn version_13_matches_its_golden_file() {
     assert_eq!(state.snapshot_chunks().map(|chunk| hex(&chunk)).collect::<Vec<_>>(), lines[1..]);
     assert_eq!(state.sandbox_named(&name("web")).unwrap().expiry_policy(), Some(automatic()));
 }
+
+#[test]
+fn an_idle_sandbox_stays_idle_while_its_agent_is_lost() {
+    // In the older cluster, only the reason says that it is idle.
+    for version in [17, CLUSTER_VERSION] {
+        let register = || Command::RegisterAgent(Box::new(capable_agent("a1", 1)));
+        let mut world = World::of_version(version);
+        world.must(register());
+        world.created(expiring(
+            with_options(create("web"), idle(IdleAction::Suspend)),
+            policy(IdleAction::Suspend),
+        ));
+        world.settle();
+        world.report_all(Phase::Running, &ReportedState::Idle);
+        world.must(Command::UpgradeCluster { version: CLUSTER_VERSION });
+        world.must(Command::LoseAgent { agent: agent_id("a1"), incarnation: incarnation(1, 1) });
+        assert_eq!(world.web_after(10), ("LOST", Some(90)));
+        world.must(register());
+        world.report_all(Phase::Lost, &running());
+        assert_eq!(world.web_after(10), ("SUSPENDED", Some(80)));
+        assert!(world.named("web").wakes_on_use());
+    }
+}

@@ -121,7 +121,15 @@ fn a_job_fails_when_its_sandbox_cannot_finish_it() {
         ("was stopped", &|sandbox| Command::StopSandbox { target: by_id(&sandbox.id), grace: None }),
         ("was terminated", &|sandbox| terminate(by_id(&sandbox.id))),
         ("failed: killed", &|sandbox| report(sandbox, exited("killed"))),
-        ("out of memory", &|sandbox| report(sandbox, exited("out of memory (limit 8 MiB)"))),
+        ("out of memory", &|sandbox| {
+            report(
+                sandbox,
+                ReportedState::OutOfMemory {
+                    exit_code: Some(137),
+                    reason: "out of memory (limit 8 MiB)".into(),
+                },
+            )
+        }),
         ("restored from a backup", &|_| restore.clone()),
     ];
     for (error, fault) in cases {

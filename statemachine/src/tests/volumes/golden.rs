@@ -110,6 +110,7 @@ fn version_5_matches_its_golden_file() {
         "build",
         "lifetime_end",
         "run_limit",
+        "kept_files",
         "on_expiry",
         "egress",
         "resources",

@@ -124,6 +124,7 @@ fn a_fork_has_the_memory_only_if_all_of_it_is_in_the_store() {
     assert!(world.volume("twin.home").vm_written.is_some());
 
     world.must(resume("box"));
+    world.hear("box", running());
     world.must(fork("box", "cold"));
     assert_eq!((world.memory_of("cold"), world.volume("cold.machine").head), (None, None));
 }

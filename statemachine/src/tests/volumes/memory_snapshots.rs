@@ -88,10 +88,7 @@ fn a_damaged_or_incompatible_snapshot_is_built_again() {
     assert!(world.state.next_deadline().is_some_and(|due| due <= world.state.last_time()));
     world.build_snapshot("k1");
     world.must(from_template("slow"));
-    world.hear(
-        "slow",
-        ReportedState::MemoryLost { reason: "the restored guest did not continue: cancelled".into() },
-    );
+    world.hear("slow", ReportedState::MemoryConsumed { reason: "cancelled".into() });
     assert_eq!(world.snapshot_status(), Some(MemorySnapshot::Ready));
     world.must(from_template("first"));
     world.hear("first", ReportedState::MemoryLost { reason: "damaged".into() });

@@ -13,6 +13,7 @@ mod memory_snapshots;
 mod properties;
 mod queues;
 mod repairs;
+mod saved_files;
 
 use uuid::Uuid;
 

@@ -60,7 +60,7 @@ impl<R: Runtime> Executor<R> {
             let failure = |reason: String, elsewhere| StartFailure {
                 reason: order.spec.for_user(&reason),
                 elsewhere,
-                memory_lost: false,
+                ..StartFailure::default()
             };
             let result = match created {
                 Ok(()) => Ok(()),
@@ -68,6 +68,11 @@ impl<R: Runtime> Executor<R> {
                 Err(CreateError::Here(reason)) => Err(failure(reason, true)),
                 Err(CreateError::MemoryLost(reason)) => {
                     Err(StartFailure { memory_lost: true, ..failure(reason, false) })
+                }
+                Err(CreateError::MemoryConsumed(reason)) => {
+                    // An older leader recognizes these words.
+                    let reason = format!("the restored guest did not continue: {reason}");
+                    Err(StartFailure { memory_lost: true, memory_consumed: true, ..failure(reason, false) })
                 }
                 Err(CreateError::Fault(fault)) => {
                     // "Failed" means that nothing is left.

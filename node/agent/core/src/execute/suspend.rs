@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_agent_base::spec::SandboxSpec;
+use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_agent_base::table::{IdleCount, Sandbox};
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_agent_runtimes::usage::{InUse, Usage};
@@ -108,7 +108,13 @@ impl<R: Runtime> Executor<R> {
 
     /// Counts the sandbox as in use. `None`: it is unknown.
     pub(super) fn enter(&mut self, sandbox_id: &str) -> Option<InUse> {
-        Some(self.track(sandbox_id)?.usage.enter())
+        let sandbox = self.state.table.get(sandbox_id)?;
+        let may_be_saved = sandbox.idle && sandbox.order.spec.volume(VolumeKind::Machine).is_some();
+        let usage = &self.track(sandbox_id)?.usage;
+        if may_be_saved {
+            usage.expect_save();
+        }
+        Some(usage.enter())
     }
 
     /// Tells waiting tunnels whether the sandbox is frozen.

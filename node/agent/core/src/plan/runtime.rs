@@ -6,7 +6,7 @@ use std::time::Duration;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::lease::LeaseTerms;
-use sandkeeper_agent_base::table::{Order, Phase, Sandbox, StartFailure};
+use sandkeeper_agent_base::table::{Kill, Order, Phase, Sandbox, StartFailure};
 
 use super::{Action, State};
 
@@ -85,7 +85,9 @@ pub(super) fn evict(state: &State, id: &str, generation: u64, reason: &str) -> V
     let (Some(sandbox), grace) = (found, Some(Duration::ZERO)) else { return Vec::new() };
     let hurried = Sandbox { grace, ..sandbox.clone() };
     match sandbox.phase {
-        Phase::Probing | Phase::Running => fail(&hurried, reason.to_owned()),
+        Phase::Probing | Phase::Running => {
+            fail(&Sandbox { kill: Some(Kill::Evicted), ..hurried }, reason.to_owned())
+        }
         // It keeps its reason, and loses the rest of its grace period.
         Phase::Ending { .. } | Phase::Stopping { creating: false, .. } if sandbox.grace != grace => {
             vec![Action::Put(Box::new(hurried)), Action::End { sandbox_id: id.to_owned(), grace }]
@@ -137,7 +139,8 @@ pub(super) fn exited(state: &State, id: &str, exit: &Ended) -> Vec<Action> {
     // The agent was already stopping any other sandbox, so that one must not be resumed.
     let saved_memory = exit.memory_to_resume().filter(|_| sandbox.phase == Phase::Running);
     let phase = Phase::Exited { exit_code, reason, saved_memory };
-    let exited = Sandbox { expired, lease_over: exit.lease_over, ..sandbox.in_phase(phase) };
+    let kill = sandbox.kill.or((exit.out_of_memory && exit_code.is_some()).then_some(Kill::OutOfMemory));
+    let exited = Sandbox { expired, kill, lease_over: exit.lease_over, ..sandbox.in_phase(phase) };
     let report = Action::Report { sandbox_id: id.to_owned(), generation: sandbox.generation };
     vec![Action::Put(Box::new(exited)), report]
 }
@@ -221,7 +224,7 @@ mod tests {
         let mut state = fresh_state(Capacity { slots: 1, cpu_millis: 0, memory_bytes: 0 });
         state.table.put(Sandbox::creating(order.clone()).in_phase(Phase::Creating { late }));
         let failure =
-            StartFailure { reason: "the disk is full".to_owned(), elsewhere: true, memory_lost: false };
+            StartFailure { reason: "the disk is full".to_owned(), elsewhere: true, ..Default::default() };
         match created(&state, &order, &Err(failure), BootTime(0)).remove(0) {
             Action::Put(sandbox) => sandbox.phase,
             other => panic!("{other}"),
@@ -231,7 +234,7 @@ mod tests {
     #[test]
     fn a_timed_out_start_is_not_retried_elsewhere() {
         let failure = |reason: &str, elsewhere| {
-            Phase::Failed(StartFailure { reason: reason.to_owned(), elsewhere, memory_lost: false })
+            Phase::Failed(StartFailure { reason: reason.to_owned(), elsewhere, ..Default::default() })
         };
         assert_eq!(reported(false), failure("the disk is full", true));
         assert_eq!(

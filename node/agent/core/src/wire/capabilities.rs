@@ -63,6 +63,8 @@ const IDLE_CPU: &str = "idle-cpu";
 const IMAGE_MOUNTS: &str = "image-mounts";
 /// The agent turns a running container's files into a cluster image.
 const COMMIT: &str = "commit";
+/// The agent's commits include nested containers, and a cold start keeps the files on a container's machine volume.
+const KEEP_FILES: &str = "keep-files";
 /// Each sandbox of the agent is a virtual machine.
 const VIRTUAL_MACHINES: &str = "virtual-machines";
 
@@ -100,7 +102,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend((!matches!(runtime, RuntimeConfig::Process(_))).then_some(CLUSTER_IMAGES));
     features.extend(features.contains(&CLUSTER_IMAGES).then_some(ALWAYS_PULL));
     if matches!(runtime, RuntimeConfig::Oci(_)) {
-        features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK, IMAGE_MOUNTS, COMMIT, JOB_SCORES]);
+        features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK, IMAGE_MOUNTS, COMMIT, KEEP_FILES, JOB_SCORES]);
         features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }

@@ -6,7 +6,7 @@ use prost::Message as _;
 use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
-use sandkeeper_agent_base::table::{Phase, Sandbox};
+use sandkeeper_agent_base::table::{Kill, Phase, Sandbox, Save};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::address::join_host_port;
 
@@ -121,6 +121,17 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         saved_memory,
         egress_digest: sandbox.egress.enforced,
         resources: limits(sandbox.order.spec.needs()),
+        cause: cause(sandbox).into(),
+    }
+}
+
+fn cause(sandbox: &Sandbox) -> v1::SandboxCause {
+    match (&sandbox.phase, sandbox.kill) {
+        (_, Some(Kill::Evicted)) => v1::SandboxCause::Evicted,
+        (_, Some(Kill::OutOfMemory)) => v1::SandboxCause::OutOfMemory,
+        (Phase::Running, _) if matches!(sandbox.save, Save::Failed(_)) => v1::SandboxCause::SaveFailed,
+        (Phase::Failed(failure), _) if failure.memory_consumed => v1::SandboxCause::MemoryConsumed,
+        _ => v1::SandboxCause::Other,
     }
 }
 

@@ -128,10 +128,12 @@ pub enum CreateError {
     /// This host is at fault, so another one may succeed. Nothing of the sandbox is left.
     #[error("{0}")]
     Here(String),
-    /// The memory to restore is damaged or missing, or was deleted before the start failed. Nothing of the sandbox is
-    /// left.
+    /// The memory to restore is damaged or missing. Nothing of the sandbox is left.
     #[error("{0}")]
     MemoryLost(String),
+    /// The memory to restore was intact, but was deleted before the start failed. Nothing of the sandbox is left.
+    #[error("{0}")]
+    MemoryConsumed(String),
     /// The start failed, and may have left something behind.
     #[error(transparent)]
     Fault(#[from] RuntimeFault),

@@ -25,8 +25,6 @@ use crate::config::VolumesConfig;
 
 /// The manager's directory, in the data directory.
 pub(super) const DIRECTORY: &str = "volumes";
-/// Begins the reason of a failure that is not the volume's fault.
-pub(super) const CANCELLED: &str = "the start was cancelled";
 
 /// Thaws and unmounts the volumes in an agent's data directory, and keeps their data. The agent and its sandboxes must
 /// have ended. Blocks.
@@ -58,15 +56,21 @@ pub(super) struct MountedVolume {
 
 /// Why the volumes of a sandbox were not mounted.
 #[derive(Debug)]
-pub(super) struct MountFailure {
-    pub(super) reason: String,
+pub(super) enum MountFailure {
+    /// The volume is unusable on any host.
+    Volume(String),
     /// This host is at fault, so another one may succeed.
-    pub(super) elsewhere: bool,
+    Host(String),
+    /// The start was given up.
+    Cancelled(String),
 }
 
 impl From<MountFailure> for CreateError {
-    fn from(MountFailure { reason, elsewhere }: MountFailure) -> Self {
-        if elsewhere { Self::Here(reason) } else { Self::Start(reason) }
+    fn from(failure: MountFailure) -> Self {
+        match failure {
+            MountFailure::Host(reason) => Self::Here(reason),
+            MountFailure::Volume(reason) | MountFailure::Cancelled(reason) => Self::Start(reason),
+        }
     }
 }
 
@@ -96,12 +100,15 @@ impl Drop for Hold<'_> {
 /// Converts the result of waiting for a volume. `None` means that the start was given up.
 fn outcome<T>(volume: &VolumeSpec, result: Option<Result<T, MountError>>) -> Result<T, MountFailure> {
     let Some(result) = result else {
-        let reason = format!("{CANCELLED} while waiting for {volume}");
-        return Err(MountFailure { reason, elsewhere: false });
+        return Err(MountFailure::Cancelled(format!("the start was cancelled while waiting for {volume}")));
     };
-    result.map_err(|error| MountFailure {
-        reason: format!("cannot mount {volume}: {error}"),
-        elsewhere: !matches!(error, MountError::Volume(_)),
+    result.map_err(|error| {
+        let reason = format!("cannot mount {volume}: {error}");
+        if matches!(error, MountError::Volume(_)) {
+            MountFailure::Volume(reason)
+        } else {
+            MountFailure::Host(reason)
+        }
     })
 }
 
@@ -198,7 +205,7 @@ impl SandboxVolumes {
         volume: &VolumeSpec,
         waiting: &Waiting,
     ) -> Result<MountedVolume, MountFailure> {
-        let manager = self.required_manager().map_err(|reason| MountFailure { reason, elsewhere: true })?;
+        let manager = self.required_manager().map_err(MountFailure::Host)?;
         let span = Span::current().child(SpanKind::Internal, "mount volume");
         span.set("sandkeeper.volume.id", &volume.volume_id);
         let mounting = manager.mount(&volume.volume_id, volume.attachment);

@@ -175,7 +175,10 @@ impl Failure {
 
 impl From<Failure> for v1::TunnelUp {
     fn from(Failure { kind, reason }: Failure) -> Self {
-        Self { failure: Some(v1::TunnelFailure { kind: kind.into(), reason }), ..Self::default() }
+        Self {
+            failure: Some(v1::TunnelFailure { kind: kind.into(), reason, ..Default::default() }),
+            ..Self::default()
+        }
     }
 }
 

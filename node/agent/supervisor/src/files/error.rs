@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 
 use nix::errno::Errno;
-use sandkeeper_proto::v1::TunnelFailureKind;
+use sandkeeper_proto::v1::{ErrorCause, TunnelFailureKind};
 
 use crate::message::Failure;
 
@@ -36,5 +36,10 @@ pub(super) fn cannot(what: &str, error: &io::Error) -> Failure {
         _ => TunnelFailureKind::Invalid,
     };
     let why = errno.map_or_else(|| error.to_string(), |errno| errno.desc().to_lowercase());
-    Failure::new(kind, format!("cannot {what}: {why}"))
+    let cause = match error.kind() {
+        ErrorKind::NotFound => ErrorCause::NoSuchFile,
+        ErrorKind::NotADirectory => ErrorCause::NotADirectory,
+        _ => ErrorCause::Unspecified,
+    };
+    Failure { cause, ..Failure::new(kind, format!("cannot {what}: {why}")) }
 }

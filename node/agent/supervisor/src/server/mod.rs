@@ -78,9 +78,10 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
     // The workload may ask for the variables at once.
     let mut variables = Variables::default();
     variables.update(&config);
-    let started = start(&config, &listener, &variables, on_started).map_err(|Failure { kind, reason }| {
-        StartError { program_not_found: kind == TunnelFailureKind::ProgramNotFound, reason }
-    });
+    let started =
+        start(&config, &listener, &variables, on_started).map_err(|Failure { kind, reason, .. }| {
+            StartError { program_not_found: kind == TunnelFailureKind::ProgramNotFound, reason }
+        });
     let (workload, signals) = started?;
     let table = Table::new(tree::needs_marker(&config));
     let mut server = Server {

@@ -48,6 +48,7 @@ impl Host {
             Step::Unmount(record) => self.unmount(record)?,
             Step::Save(record) => self.save(record)?,
             Step::Remove(record) => {
+                self.remove_overflow(record.copy_id)?;
                 self.forget(record.copy_id)?;
                 self.remove_image(&self.image(record.copy_id))?;
             }
@@ -153,6 +154,7 @@ impl Host {
                 fs::set_permissions(&data, fs::Permissions::from_mode(0o755))?;
             }
             ensure!(fs::symlink_metadata(&data)?.is_dir(), "it is not a directory");
+            self.absorb_overflow(record.copy_id)?;
             let is_new = fs::read_dir(&data)?.next().is_none();
             let has_moved =
                 !was_mounted && lost_files::expose(&self.mount_point(record.copy_id), &data, record);
@@ -242,6 +244,13 @@ impl Host {
             Snapshot { file: self.temp_file(), repaired: capture.record.repaired, ..Snapshot::default() };
         let (clone, mut time) = (snapshot.file.path(), SystemTime::now());
         if !capture.mounted {
+            if self.has_overflow(copy_id) {
+                self.mount(&capture.record)?;
+            }
+            // An earlier attempt may have failed to unmount it.
+            if capture.record.is_machine && loops::is_mounted(&self.mount_point(copy_id))? {
+                self.unmount(&capture.record)?;
+            }
             self.ensure_released(&capture.record)?;
             if capture.purpose.offer.is_none() {
                 time = fs::metadata(&image).and_then(|found| found.modified()).unwrap_or(time);

@@ -9,6 +9,7 @@ mod layout;
 mod ledger;
 mod loops;
 mod lost_files;
+mod overflow;
 mod raw;
 mod recovery;
 mod sources;
@@ -17,6 +18,7 @@ mod storage;
 mod tools;
 
 pub(crate) use layout::Host;
+pub use overflow::Overflow;
 pub use recovery::clean_up;
 pub use space::default_capacity;
 pub use tools::supported;

@@ -251,13 +251,20 @@ impl State {
         let (done_bytes, total_bytes) = running.or(failure.map(|failure| failure.progress))?;
         let error =
             failure.map(|failure| failure.error.chars().take(MAX_ERROR_CHARS).collect()).unwrap_or_default();
-        Some(Transfer { done_bytes, total_bytes, error, ..idle(direction) })
+        let store_unavailable = failure.map(|failure| failure.is_outage);
+        Some(Transfer { done_bytes, total_bytes, error, store_unavailable, ..idle(direction) })
     }
 
     /// The copy that is mounted for this attachment of a volume.
     pub(crate) fn mounted_copy(&self, volume_id: &str, attachment: i64) -> Option<&Record> {
         let mut records = self.copies_of(volume_id).filter(|copy| copy.mounted).map(|copy| &copy.record);
         records.find(|record| record.attachment == attachment)
+    }
+
+    /// By how many bytes the plan has enlarged a copy's volume since its mount.
+    pub(crate) fn pending_growth(&self, record: &Record) -> u64 {
+        let assignment = self.plan.as_ref().and_then(|plan| plan.assignment_of(record));
+        assignment.map_or(0, |assignment| assignment.size_bytes.saturating_sub(record.size_bytes))
     }
 
     /// What the mount of a volume waits for, and how many bytes it has downloaded.

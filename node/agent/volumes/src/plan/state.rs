@@ -230,6 +230,8 @@ pub(super) struct Failure {
     pub error: String,
     /// The store lacks a part of a checkpoint.
     pub is_damage: bool,
+    /// The store was unreachable.
+    pub is_outage: bool,
     pub attempts: u32,
     pub retry_at: Instant,
     /// The bytes that the attempt had transferred, and the total.

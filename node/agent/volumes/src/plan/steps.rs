@@ -252,10 +252,10 @@ fn capture_step(plan: &Plan, copy: &LocalCopy, has_failed: bool, now: Instant) -
     let clean = copy.clean.as_ref().zip(purpose.parent.as_ref());
     let clean_at = clean.filter(|((name, _), head)| *name == head.name).map(|((_, counter), _)| *counter);
     let clean_at = clean_at.filter(|_| !purpose.is_repair());
-    Some(Step::Capture(Box::new(Capture {
-        record: copy.record.clone(),
-        mounted: copy.mounted,
-        clean_at,
-        purpose,
-    })))
+    let mut record = copy.record.clone();
+    // The copy may have to grow for its overflow.
+    if let Some(assignment) = plan.assignment_of(&record).filter(|_| record.is_machine && !copy.mounted) {
+        record.size_bytes = record.size_bytes.max(assignment.size_bytes);
+    }
+    Some(Step::Capture(Box::new(Capture { record, mounted: copy.mounted, clean_at, purpose })))
 }

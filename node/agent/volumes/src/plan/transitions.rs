@@ -183,6 +183,7 @@ impl State {
         {
             self.scope = Scope::All;
         }
+        let is_outage = matches!(result, Err(Fault::Unavailable(_)));
         let is_damage = matches!(result, Err(Fault::DamagedAmong(..)));
         let error = match result {
             Ok(outcome) => {
@@ -235,7 +236,14 @@ impl State {
             let progress = (done.progress.done(), done.progress.total());
             self.failures.insert(
                 key,
-                Failure { error, is_damage, attempts: attempts + 1, retry_at: now + delay, progress },
+                Failure {
+                    error,
+                    is_damage,
+                    is_outage,
+                    attempts: attempts + 1,
+                    retry_at: now + delay,
+                    progress,
+                },
             );
         }
         self.drop_obsolete();

@@ -66,6 +66,11 @@ impl Problem {
         }
     }
 
+    /// Distinguishes it from other errors with its reason.
+    pub(crate) fn caused_by(self, cause: v1::ErrorCause) -> Self {
+        if cause == v1::ErrorCause::Unspecified { self } else { self.with("cause", &cause.as_str_name()) }
+    }
+
     /// Sets the suggested retry delay.
     pub(crate) fn retry_after(mut self, delay: Duration) -> Self {
         self.details.set_retry_info(Some(delay));
@@ -131,6 +136,7 @@ fn code_of(rejection: &Rejection) -> Code {
         | Rejection::StreamSuperseded(_) => Code::Aborted,
         Rejection::RolledBack { .. }
         | Rejection::FailedPrecondition(_)
+        | Rejection::NeedsDisk(_)
         | Rejection::StreamForgotten(_)
         | Rejection::VolumeInUse { .. }
         | Rejection::SnapshotInUse { .. }
@@ -223,6 +229,7 @@ fn describe(mut problem: Problem, rejection: &Rejection) -> Problem {
         Rejection::TemplateChanged { name, expected, actual } => {
             problem.with("template", name).with("expected_revision", expected).with("actual_revision", actual)
         }
+        Rejection::NeedsDisk(_) => problem.caused_by(v1::ErrorCause::NeedsDisk),
         Rejection::JobNotFound(id) => problem.with("job_id", id),
         Rejection::BlobNotFound(digest) => problem.with("digest", digest),
         Rejection::BuildNotFound(id) => problem.with("build_id", id),

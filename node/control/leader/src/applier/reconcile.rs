@@ -38,11 +38,8 @@ pub enum Actual {
     },
     /// The virtual machine has saved its memory and ended; the record is kept. The key is not sealed yet.
     Saved(SavedMemory),
-    /// It could not be restored; the record is kept.
-    MemoryLost {
-        /// A human-readable reason.
-        reason: String,
-    },
+    /// It was killed for a shortage, or could not be restored; the record is kept.
+    Ended(ReportedState),
     /// It could not be started; the record is kept.
     Failed {
         /// A human-readable reason.
@@ -253,9 +250,7 @@ fn reconcile_held(
             Some(Step::Report(generation, exited))
         }
         Some(Actual::Saved(memory)) => Some(Step::Report(generation, ReportedState::Saved(memory.clone()))),
-        Some(Actual::MemoryLost { reason }) => {
-            Some(Step::Report(generation, ReportedState::MemoryLost { reason: reason.clone() }))
-        }
+        Some(Actual::Ended(state)) => Some(Step::Report(generation, state.clone())),
         // It never ran, so it can be placed elsewhere.
         Some(Actual::Failed { reason, elsewhere: true })
             if status.phase == Phase::Allocated || status.is_lost_while_starting() =>
@@ -280,7 +275,7 @@ fn reconcile_unheld(
     match (sandbox, actual) {
         (_, Actual::Stopping) => None,
         // The log and exit code of a failed sandbox are kept until it is terminated or reset.
-        (Some(sandbox), Actual::Exited { .. } | Actual::Failed { .. } | Actual::MemoryLost { .. })
+        (Some(sandbox), Actual::Exited { .. } | Actual::Failed { .. } | Actual::Ended(_))
             if sandbox.status.phase == Phase::Failed
                 && sandbox.status.generation == generation
                 && sandbox.status.agent.as_ref() == Some(agent) =>
@@ -291,10 +286,9 @@ fn reconcile_unheld(
             terminate_once(view, &id_of(sandbox), generation, sandbox.status.termination_grace)
         }
         // It is neither running nor known, so it is safe to remove.
-        (
-            None,
-            Actual::Exited { .. } | Actual::Failed { .. } | Actual::Saved(_) | Actual::MemoryLost { .. },
-        ) => Some(Step::Terminate(generation)),
+        (None, Actual::Exited { .. } | Actual::Failed { .. } | Actual::Saved(_) | Actual::Ended(_)) => {
+            Some(Step::Terminate(generation))
+        }
         (None, _) => Some(Step::Orphan(generation)),
     }
 }

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_proto::legacy_reasons::report_cause;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
-    Adoptable, Generation, Label, Lifecycle, Mode, Network, Origin, RequestId, Resources, Sandbox, SandboxId,
-    SandboxName, SandboxSpec, SharedSpec, State,
+    Adoptable, Generation, Label, Lifecycle, Mode, Network, Origin, ReportedState, RequestId, Resources,
+    Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
 };
 use uuid::Uuid;
 
@@ -62,7 +63,7 @@ pub(super) fn create_command(
         options: wire_options(spec.template.options()),
         idle_timeout_millis: idle_timeout_millis(sandbox),
         restore,
-        cluster_image: spec.template.cluster_image.as_deref().map(cluster_image).map(Box::new),
+        cluster_image: spec.template.root_image().map(cluster_image).map(Box::new),
         build: spec.template.build.is_some(),
         image_mounts: (spec.template.options().image_mounts().iter())
             .map(|mount| v1::ImageMount {
@@ -153,6 +154,8 @@ fn adoptable(create: &v1::CreateCommand) -> Result<Adoptable, String> {
 /// `None` if the sandbox is absent.
 fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
     let reason = || report.reason.clone();
+    let cause = report_cause(report);
+    let is_overdue = report.expired || report.lease_over;
     let actual = match report.state() {
         v1::SandboxState::Creating => Some(Actual::Creating),
         v1::SandboxState::Running => {
@@ -166,7 +169,18 @@ fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
         v1::SandboxState::Exited if let Some(memory) = &report.saved_memory => {
             Some(Actual::Saved(memory_keys::unsealed(memory)))
         }
-        v1::SandboxState::Failed if report.memory_lost => Some(Actual::MemoryLost { reason: reason() }),
+        v1::SandboxState::Failed if cause == v1::SandboxCause::MemoryConsumed => {
+            Some(Actual::Ended(ReportedState::MemoryConsumed { reason: reason() }))
+        }
+        v1::SandboxState::Failed if report.memory_lost => {
+            Some(Actual::Ended(ReportedState::MemoryLost { reason: reason() }))
+        }
+        v1::SandboxState::Exited if cause == v1::SandboxCause::Evicted && !is_overdue => {
+            Some(Actual::Ended(ReportedState::Evicted { reason: reason() }))
+        }
+        v1::SandboxState::Exited if cause == v1::SandboxCause::OutOfMemory && !is_overdue => {
+            Some(Actual::Ended(ReportedState::OutOfMemory { exit_code: report.exit_code, reason: reason() }))
+        }
         v1::SandboxState::Exited => {
             let (exit_code, expired, lease_over) = (report.exit_code, report.expired, report.lease_over);
             Some(Actual::Exited { exit_code, reason: reason(), expired, lease_over })
@@ -176,4 +190,26 @@ fn actual(report: &v1::SandboxReport) -> Result<Option<Actual>, String> {
         v1::SandboxState::Unspecified => return Err("report.state is not set".into()),
     };
     Ok(actual)
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_proto::legacy_reasons::is_store_unavailable;
+    use v1::SandboxCause;
+
+    use super::*;
+
+    #[test]
+    fn a_text_counts_only_without_a_cause() {
+        let mut report = v1::SandboxReport { reason: "evicted: it used 1 GiB".into(), ..Default::default() };
+        assert_eq!(report_cause(&report), SandboxCause::Evicted);
+        report.set_cause(SandboxCause::Other);
+        assert_eq!(report_cause(&report), SandboxCause::Other);
+
+        let mut transfer =
+            v1::Transfer { error: "s3://b is unavailable: timeout".into(), ..Default::default() };
+        assert!(is_store_unavailable(&transfer));
+        transfer.store_unavailable = Some(false);
+        assert!(!is_store_unavailable(&transfer));
+    }
 }

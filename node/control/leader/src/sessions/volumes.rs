@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use parking_lot::Mutex;
+use sandkeeper_proto::legacy_reasons::is_store_unavailable;
 use sandkeeper_proto::v1;
 use uuid::Uuid;
 
@@ -72,8 +73,7 @@ impl VolumeActivities {
         let activities = self.by_id.lock();
         let transfers = activities.values().filter_map(|activity| activity.transfer.as_ref());
         let uploads = transfers.filter(|transfer| transfer.direction() == v1::TransferDirection::Upload);
-        // Agents report `sandkeeper_store::Error::Unavailable` only as text.
-        uploads.map(|upload| &upload.error).filter(|error| error.contains(" is unavailable: ")).min().cloned()
+        uploads.filter(|upload| is_store_unavailable(upload)).map(|upload| &upload.error).min().cloned()
     }
 
     /// How many transfers have failed in their last attempt.

@@ -170,13 +170,9 @@ pub(super) async fn copy_files(
 ) -> Result<v1::Sandbox, ApiError> {
     let saves_memory = source.options.as_ref().is_some_and(|options| options.save_memory);
     let files_only = if saves_memory { !with_memory } else { !sandbox::has_disk(source) };
-    copy(caller, v1::ForkSandboxRequest { files_only, ..request }).await.or_else(|error| {
-        // Only the decider knows whether the source's agent can do without a disk.
-        if error.message.contains("the capability \"commit\"") {
-            sandbox::require_disk(source, action)?;
-        }
-        Err(error)
-    })
+    copy(caller, v1::ForkSandboxRequest { files_only, ..request })
+        .await
+        .map_err(|error| sandbox::with_disk_advice(error, source, action))
 }
 
 /// Like [`copy`], but the copy gets other egress rules before it starts.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::extract;
 use axum::http::StatusCode;
 use sandkeeper_client::v1::{self, Phase};
-use sandkeeper_client::{Client, ClientError};
+use sandkeeper_client::{Client, ClientError, versions};
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;
 
@@ -21,9 +21,15 @@ use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::{Gateway, by_id};
 
-/// Whether a caller or its timeout has paused the sandbox. An idle sandbox instead wakes when it is used.
+/// The least time to live of a sandbox whose files are about to be copied.
+const COPY_TIME: Duration = Duration::from_mins(3);
+
+/// Whether a caller or its timeout has paused the sandbox. An idle sandbox instead wakes when it is used, and
+/// one that is being copied may continue.
 fn is_paused(sandbox: &v1::Sandbox) -> bool {
-    State::of(sandbox) == Some(State::Paused) && !sandbox.idle_timed_out
+    State::of(sandbox) == Some(State::Paused)
+        && !sandbox.idle_timed_out
+        && sandbox.cause() != v1::SandboxCause::Copying
 }
 
 /// Whether the sandbox's expiry is the end of its retention.
@@ -65,7 +71,7 @@ fn extend(sandbox: &v1::Sandbox, time: i64) -> Change {
 #[derive(Deserialize)]
 pub(super) struct ConnectRequest {
     timeout: Option<NonZeroU32>,
-    /// False: restart a paused sandbox from its disk.
+    /// False: restart a paused sandbox with its files.
     memory: Option<bool>,
     #[serde(flatten)]
     other: OtherOptions,
@@ -121,8 +127,11 @@ async fn run(
     let was_retained = is_retained(&sandbox);
     let starting = match sandbox.phase() {
         Phase::Suspended if reboot => {
-            sandbox::require_disk(&sandbox, "reboot")?;
-            if sandbox.suspension() == v1::Suspension::Saved {
+            let has_disk = sandbox::has_disk(&sandbox);
+            if !has_disk {
+                stop_keeping_files(&client, &sandbox, "reboot").await?;
+            }
+            if !has_disk || sandbox.suspension() == v1::Suspension::Saved {
                 client
                     .start(v1::StartSandboxRequest { r#ref, cold: true, queue_timeout, ..Default::default() })
                     .await?
@@ -188,9 +197,41 @@ async fn withdraw(client: &Client, id: &str) -> Result<(), ClientError> {
     Ok(())
 }
 
+/// `action` is what needs the files.
+async fn stop_keeping_files(
+    client: &Client,
+    sandbox: &v1::Sandbox,
+    action: &str,
+) -> Result<v1::Sandbox, ApiError> {
+    if sandbox::has_disk(sandbox) || !client.has_version(versions::KEPT_FILES).await? {
+        sandbox::require_disk(sandbox, action)?;
+        return Ok(sandbox::stop(client, &sandbox.sandbox_id).await?);
+    }
+    // Its timeout must not delete it during the copy. A quota may allow no more time.
+    let copied_by = sandbox::from_now(COPY_TIME);
+    if let Err(error) = sandbox::update(client, sandbox.clone(), |sandbox| extend(sandbox, copied_by)).await {
+        tracing::debug!(
+            id = sandbox.sandbox_id,
+            error = error.message,
+            "cannot extend a timeout for a pause"
+        );
+    }
+    let request = v1::StopSandboxRequest {
+        r#ref: Some(by_id(&sandbox.sandbox_id)),
+        termination_grace: Some(prost_types::Duration::default()),
+        keep_files: true,
+        ..Default::default()
+    };
+    let stopped = client.stop(request).await;
+    Ok(stopped
+        .map_err(|error| sandbox::with_disk_advice(error.into(), sandbox, action))?
+        .sandbox
+        .unwrap_or_default())
+}
+
 #[derive(Deserialize)]
 pub(super) struct PauseRequest {
-    /// False: stop the sandbox, and keep only its disk.
+    /// False: stop the sandbox, and keep only its files.
     memory: Option<bool>,
     #[serde(flatten)]
     other: OtherOptions,
@@ -214,8 +255,7 @@ pub(super) async fn pause(
             // This keeps an idle sandbox from being woken.
             Phase::Stopping | Phase::Stopped => sandbox::stop(client, &sandbox.sandbox_id).await?,
             _ if request.memory == Some(false) => {
-                sandbox::require_disk(&sandbox, "keep the files of")?;
-                sandbox::stop(client, &sandbox.sandbox_id).await?
+                stop_keeping_files(client, &sandbox, "keep the files of").await?
             }
             _ => {
                 let r#ref = Some(by_id(&sandbox.sandbox_id));

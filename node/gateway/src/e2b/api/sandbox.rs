@@ -152,6 +152,10 @@ pub(super) fn origin_label(source: &v1::Sandbox) -> Option<(String, String)> {
 pub(super) fn metadata(sandbox: &v1::Sandbox) -> BTreeMap<String, String> {
     let mut labels = sandbox.labels.clone();
     labels.retain(|key, _| !key.starts_with(RESERVED_PREFIX));
+    // E2B's states cannot show that a pause has only frozen the sandbox.
+    if sandbox.cause() == v1::SandboxCause::SaveFailed {
+        labels.insert(format!("{RESERVED_PREFIX}not-saved"), sandbox.reason.clone());
+    }
     labels
 }
 
@@ -288,6 +292,11 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
     );
     // The SDKs take a 409 from a pause to mean that the sandbox is already paused.
     Err(ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message))
+}
+
+/// Says how a template gets a disk, if the decider has found that the sandbox's agent cannot do without one.
+pub(super) fn with_disk_advice(error: ApiError, sandbox: &v1::Sandbox, action: &str) -> ApiError {
+    require_disk(sandbox, action).err().filter(|_| error.cause == v1::ErrorCause::NeedsDisk).unwrap_or(error)
 }
 
 /// Waits until a sandbox that was requested with this queue timeout has an agent, or the request is undone.

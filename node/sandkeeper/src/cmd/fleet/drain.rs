@@ -233,12 +233,21 @@ fn progress(agent: &v1::Agent, left: u64, here: &[v1::Sandbox], obstacle: Option
     let staying: Vec<_> = here.iter().filter(stays).collect();
     let one = |sandbox: &&v1::Sandbox| {
         let has_volumes = !sandbox.volumes.is_empty();
+        let moves = has_volumes || sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate;
+        let needs_copy = sandbox.suspension() == v1::Suspension::Frozen
+            && !sandbox.image.is_empty()
+            && !sandbox
+                .volumes
+                .iter()
+                .any(|mount| matches!(mount.kind(), v1::VolumeKind::Disk | v1::VolumeKind::Machine));
         let waits = match obstacle.filter(|_| has_volumes) {
             Some(StoreObstacle::NoStore) => ", cannot move without a volume store",
             Some(StoreObstacle::Unavailable(_)) => ", waiting for the volume store",
-            None if has_volumes || sandbox.failure_policy() == v1::FailurePolicy::AutoRecreate => {
-                ", waiting for capacity elsewhere"
+            None if needs_copy && moves => {
+                ", waiting for capacity or a copy of its files; try `stop --keep-files`"
             }
+            None if needs_copy => "; `stop --keep-files` moves its files away",
+            None if moves => ", waiting for capacity elsewhere",
             None => "",
         };
         format!("{}/{} ({}{waits})", sandbox.namespace, sandbox.name, human::phase(sandbox))

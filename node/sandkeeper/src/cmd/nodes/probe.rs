@@ -133,7 +133,7 @@ pub fn reason(error: &ClientError) -> String {
     match error {
         ClientError::Config(ConfigError::BadAddress { reason, .. }) => format!("invalid address: {reason}"),
         ClientError::Deadline { deadline, failures, .. }
-            if failures.iter().all(|failure| failure.message.starts_with("no response")) =>
+            if failures.iter().all(sandkeeper_client::ServerFailure::is_silence) =>
         {
             no_response(*deadline)
         }

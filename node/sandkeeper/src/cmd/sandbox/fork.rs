@@ -10,13 +10,14 @@ use crate::cmd::durations::proto_duration;
 use crate::cmd::volume::{checkpoints, transfers};
 use crate::context::Context;
 use crate::error::CliError;
+use crate::output::warning;
 use crate::parse;
 
 /// Create a sandbox from the files of another one
 ///
 /// The source keeps running. The new sandbox gets the source's specification, labels and failure policy, and its own
-/// copy of the home and disk; its command starts from the beginning. A container of the runtime `oci` needs neither:
-/// it is frozen briefly, and its files become an image. The source must have no named volumes or fixed host ports, and
+/// copy of the home and disk; its command starts from the beginning. A container of the runtime `oci` needs no disk:
+/// it is frozen briefly, and its other files become an image. The source must have no named volumes or fixed host ports, and
 /// the cluster must have a volume store.
 ///
 /// The fork of a virtual machine, or of a container with --save-memory, also gets its memory, so the same processes
@@ -44,7 +45,7 @@ pub struct ForkArgs {
     /// Use the last recorded checkpoints instead of making new ones
     #[arg(long)]
     from_last_checkpoint: bool,
-    /// Copy no memory, and copy the root file system even of a container that has a home but no disk
+    /// Copy no memory, and fail unless the root file system can be copied too
     #[arg(long)]
     files_only: bool,
     /// Idempotency key: repeating a request with the same ID returns the same sandbox [default: generated]
@@ -68,13 +69,22 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
         queue_timeout: None,
         files_only: args.files_only,
     };
+    let mut source_image = None;
     if !args.from_last_checkpoint {
         let source =
             context.client.get(source.clone(), v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
         let has = |kind| source.volumes.iter().any(|mount| mount.kind() == kind);
+        let has_own_files = !source.image.is_empty()
+            && !has(v1::VolumeKind::Disk)
+            && !has(v1::VolumeKind::Machine)
+            && !matches!(source.phase(), v1::Phase::Stopping | v1::Phase::Stopped | v1::Phase::Pending);
+        source_image = (has_own_files && has(v1::VolumeKind::Home)).then(|| source.image_digest.clone());
         // Only the server can save memory and disks as one unit, or commit a container. It rejects a source with named volumes, so the
         // checkpoints of that would be wasted.
-        if has(v1::VolumeKind::Machine) || source.volumes.is_empty() {
+        if has(v1::VolumeKind::Machine)
+            || source.volumes.is_empty()
+            || (!source.image.is_empty() && !has(v1::VolumeKind::Disk))
+        {
             request.from_last_checkpoint = false;
         } else if !has(v1::VolumeKind::Named) {
             checkpoints::make(&transfers::refs(&source, |_| true), context).await?;
@@ -83,5 +93,12 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
     let (doing, fork) = (format!("forking {}", source.name), Box::pin(context.client.fork(request)));
     let v1::ForkSandboxResponse { header, sandbox } =
         transfers::of_sandbox(&doing, &context.client, &source, fork).await?;
+    // A copy of the root file system is another image.
+    if sandbox.as_ref().is_some_and(|fork| Some(&fork.image_digest) == source_image.as_ref()) {
+        warning(&format!(
+            "the fork has the home of {}, but nothing else that it has written since its start",
+            source.name
+        ));
+    }
     wait::print_started(header, sandbox, args.wait, context).await
 }

@@ -66,6 +66,7 @@ fn details(sandbox: &v1::Sandbox, volumes: &[v1::Volume]) -> String {
         ("phase", human::phase(sandbox)),
         ("suspension", suspension(sandbox).to_owned()),
         ("saved on machine", sandbox.saved_on_machine.clone()),
+        ("kept files", if sandbox.has_kept_files { "yes" } else { "" }.to_owned()),
         ("reason", sandbox.reason.clone()),
         ("exit code", sandbox.exit_code.map_or_else(String::new, |code| code.to_string())),
         ("agent", sandbox.agent_id.clone()),

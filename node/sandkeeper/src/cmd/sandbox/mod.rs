@@ -3,6 +3,7 @@
 pub mod create;
 pub mod create_batch;
 pub mod create_stream;
+mod discards;
 pub mod explain;
 pub mod fork;
 pub mod get;

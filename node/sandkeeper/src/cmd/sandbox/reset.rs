@@ -3,14 +3,15 @@
 use clap::Args;
 use sandkeeper_client::v1;
 
+use super::discards;
 use crate::cmd::target::{self, ChangeArgs, Target};
 use crate::context::Context;
 use crate::error::CliError;
 
 /// Restart a sandbox as its next generation, possibly on another agent
 ///
-/// The sandbox keeps its volumes. Files outside them are lost; copy out any that you need first, while it runs
-/// (`sandkeeper cp`).
+/// The sandbox keeps its volumes. Files outside them are discarded, also those that an earlier stop has kept. To restart
+/// it with them, use `sandkeeper stop --keep-files` and `sandkeeper start`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper reset web\n  sandkeeper reset web --expected-revision 17")]
 pub struct ResetArgs {
@@ -27,6 +28,9 @@ pub async fn run(args: ResetArgs, context: &Context) -> Result<(), CliError> {
         r#ref: Some(args.target.to_ref(context.namespace())),
         expected_revision: args.guard.expected_revision,
     };
+    let before = discards::before(args.target.to_ref(context.namespace()), context).await.unwrap_or_default();
     let answer = context.client.reset(request).await?;
+    discards::note_memory(&before);
+    discards::note_files(&before, "");
     context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))
 }

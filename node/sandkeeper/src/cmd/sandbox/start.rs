@@ -3,12 +3,12 @@
 use clap::Args;
 use sandkeeper_client::v1;
 
-use super::wait;
+use super::{discards, wait};
 use crate::cmd::target::{ChangeArgs, Target};
 use crate::context::Context;
 use crate::error::CliError;
 
-/// Start a stopped or exited sandbox as its next generation, with its volumes
+/// Start a stopped or exited sandbox as its next generation, with its volumes and kept files
 ///
 /// The sandbox may start on another agent, unless one of its volumes is pinned. Starting a sandbox that is already
 /// running has no effect. A sandbox with saved memory continues from that, unless you give --cold.
@@ -24,7 +24,7 @@ pub struct StartArgs {
     /// Queue the sandbox instead of failing when no agent has capacity
     #[arg(long)]
     wait_for_capacity: bool,
-    /// Discard the saved memory, and start the sandbox with the files on its volumes
+    /// Discard the saved memory, and run the command from the beginning. A container keeps its files
     #[arg(long)]
     cold: bool,
     #[command(flatten)]
@@ -41,6 +41,21 @@ pub async fn run(args: StartArgs, context: &Context) -> Result<(), CliError> {
         cold: args.cold,
         queue_timeout: None,
     };
+    let before = discards::before(args.target.to_ref(context.namespace()), context).await.unwrap_or_default();
     let v1::StartSandboxResponse { header, sandbox } = context.client.start(request).await?;
+    let restarts = if before.saved_on_machine.is_empty() {
+        before.phase() == v1::Phase::Failed && before.running_timestamp != 0
+    } else {
+        args.cold
+    };
+    if restarts {
+        discards::note_memory(&before);
+        if !discards::has_root_on_volume(&before) {
+            discards::note_files(
+                &before,
+                if before.has_kept_files { ", except those that its last stop has kept" } else { "" },
+            );
+        }
+    }
     wait::print_started(header, sandbox, args.wait, context).await
 }

@@ -5,6 +5,7 @@ use clap::Args;
 use sandkeeper_client::{Code, v1};
 use tokio::time::{Instant, sleep};
 
+use super::discards;
 use super::terminate::{self, Ended, Selection};
 use crate::cmd::target;
 use crate::cmd::volume::checkpoints::{self, Obstacle, POLL_INTERVAL};
@@ -21,9 +22,14 @@ use crate::output::{note, with_progress};
 /// suspended sandbox. Run `sandkeeper start` to start it again.
 ///
 /// For a sandbox without volumes, this command is the same as `sandkeeper terminate`, unless you add --keep.
+///
+/// With --keep-files, a container gets all of its files back at its next start, on any agent. If it has neither a disk nor
+/// --save-memory, it is frozen, its files are copied to the volume store, and it is then killed.
 #[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  sandkeeper stop dev\n  sandkeeper stop dev db --wait\n  \
-    sandkeeper stop dev --grace 0s")]
+#[command(
+    after_help = "Examples:\n  sandkeeper stop dev\n  sandkeeper stop dev --keep-files\n  sandkeeper stop dev db --wait\n  \
+    sandkeeper stop dev --grace 0s"
+)]
 pub struct StopArgs {
     #[command(flatten)]
     selection: Selection,
@@ -37,6 +43,9 @@ pub struct StopArgs {
     /// Also keep sandboxes without volumes, as STOPPED
     #[arg(long)]
     keep: bool,
+    /// Keep all files of a container, also outside its volumes, or fail without stopping it. Implies --keep
+    #[arg(long)]
+    keep_files: bool,
 }
 
 /// Stops or terminates the sandboxes and prints them.
@@ -62,29 +71,83 @@ pub async fn run(args: &StopArgs, context: &Context) -> Result<(), CliError> {
 /// Stops or terminates one sandbox.
 async fn stop(
     target: v1::SandboxRef,
-    StopArgs { selection, keep, .. }: &StopArgs,
+    StopArgs { selection, keep, keep_files, .. }: &StopArgs,
     context: &Context,
 ) -> Result<Ended, CliError> {
     let client = &context.client;
-    let has_volumes = match client.get(target.clone(), v1::ReadOptions::default()).await {
-        Ok(found) => found
-            .sandbox
-            .is_some_and(|found| !found.volumes.is_empty() && found.phase() != v1::Phase::Terminating),
+    let before = match client.get(target.clone(), v1::ReadOptions::default()).await {
+        Ok(found) => found.sandbox.unwrap_or_default(),
         // This may be the retry of a request that terminated the sandbox. The cluster then repeats its response.
-        Err(error) if error.code() == Some(Code::NotFound) && selection.has_request_id() => false,
+        Err(error) if error.code() == Some(Code::NotFound) && selection.has_request_id() => {
+            v1::Sandbox::default()
+        }
         Err(error) => return Err(error.into()),
     };
+    let is_stopped = matches!(before.phase(), v1::Phase::Stopping | v1::Phase::Stopped);
+    let has_volumes = !before.volumes.is_empty() && before.phase() != v1::Phase::Terminating;
+    let stays = has_volumes || *keep || *keep_files || (is_stopped && before.has_kept_files);
     let request = selection.request(target)?;
-    if !has_volumes && !keep {
+    let ended = if stays {
+        let v1::TerminateSandboxRequest { request_id, r#ref, expected_revision, termination_grace, .. } =
+            request;
+        let request = v1::StopSandboxRequest {
+            request_id,
+            r#ref,
+            expected_revision,
+            termination_grace,
+            keep_files: *keep_files,
+        };
+        let v1::StopSandboxResponse { header, sandbox } = if *keep_files {
+            stop_keeping_files(request, &before, context).await?
+        } else {
+            client.stop(request).await?
+        };
+        Ended { header, sandbox }
+    } else {
         // A sandbox with volumes may have taken the name since the lookup.
-        return Ok(client
-            .terminate(v1::TerminateSandboxRequest { only_without_volumes: true, ..request })
-            .await?);
+        client.terminate(v1::TerminateSandboxRequest { only_without_volumes: true, ..request }).await?
+    };
+    discards::note_memory(&before);
+    if !keep_files && !is_stopped {
+        discards::note_files(&before, "; `stop --keep-files` keeps those of a container");
     }
-    let v1::TerminateSandboxRequest { request_id, r#ref, expected_revision, termination_grace, .. } = request;
-    let request = v1::StopSandboxRequest { request_id, r#ref, expected_revision, termination_grace };
-    let v1::StopSandboxResponse { header, sandbox } = client.stop(request).await?;
-    Ok(Ended { header, sandbox })
+    Ok(ended)
+}
+
+/// Stops a sandbox, and reports where its files are.
+async fn stop_keeping_files(
+    request: v1::StopSandboxRequest,
+    before: &v1::Sandbox,
+    context: &Context,
+) -> Result<v1::StopSandboxResponse, CliError> {
+    let name = &before.name;
+    let client = &context.client;
+    let client =
+        context.chosen_deadline().map_or_else(|| client.clone(), |limit| client.with_upload_deadline(limit));
+    let stopped =
+        with_progress(&format!("keeping the files of {name}"), Box::pin(client.stop(request))).await;
+    let after = match &stopped {
+        Ok(response) => response.sandbox.clone(),
+        Err(error) if error.refusal().is_some() && !error.may_have_taken_effect() => return Ok(stopped?),
+        Err(_) => discards::before(target::by_id(before), context).await,
+    };
+    let agent = &before.agent_id;
+    match after {
+        None => note(format!(
+            "If {name} is STOPPED, its files are kept. Otherwise they are still on agent {agent}."
+        )),
+        Some(after)
+            if matches!(after.phase(), v1::Phase::Running | v1::Phase::Suspended | v1::Phase::Lost) =>
+        {
+            note(format!("{name} is {}, and its files are still on agent {agent}.", human::phase(&after)));
+        }
+        Some(after) if discards::has_root_on_volume(&after) => {
+            note(format!("The files of {name} are on its volumes."))
+        }
+        Some(after) if after.has_kept_files => note(format!("The files of {name} are in the volume store.")),
+        Some(_) => {}
+    }
+    Ok(stopped?)
 }
 
 /// Waits until the sandbox is STOPPED and its volumes are unpinned, and warns about those that stay pinned.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use clap::Args;
 use sandkeeper_client::v1;
 
+use super::discards;
 use super::targets::Targets;
 use crate::cmd::durations::proto_duration;
 use crate::cmd::target::{self, ChangeArgs};
@@ -16,8 +17,6 @@ use crate::parse;
 
 /// How long `--wait` waits beyond the grace period.
 const GONE_DEADLINE: Duration = Duration::from_mins(2);
-/// The timeout for looking up a sandbox's volumes. They are only reported, so the command continues without them.
-const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The response to a terminate. The response to a stop has the same fields.
 pub type Ended = v1::TerminateSandboxResponse;
@@ -108,12 +107,14 @@ async fn terminate(
 ) -> Result<Ended, CliError> {
     let request = selection.request(target.clone())?;
     // A stopped sandbox is removed at once, and the response about a removed sandbox lists no volumes.
-    let before = context.client.with_deadline(LOOKUP_TIMEOUT).get(target, v1::ReadOptions::default()).await;
+    let before = discards::before(target, context).await;
     let ended = context.client.terminate(request).await?;
     let id = ended.sandbox.as_ref().map(|sandbox| &sandbox.sandbox_id);
-    let before =
-        before.ok().and_then(|found| found.sandbox).filter(|sandbox| Some(&sandbox.sandbox_id) == id);
+    let before = before.filter(|sandbox| Some(&sandbox.sandbox_id) == id);
     if let Some(sandbox) = before.as_ref().or(ended.sandbox.as_ref()) {
+        if sandbox.has_kept_files {
+            discards::note_files(sandbox, "");
+        }
         for volume in transfers::refs(sandbox, |kind| kind != v1::VolumeKind::Named) {
             note(format!("Volume {} is deleted with {}.", volume.name, sandbox.name));
         }

@@ -197,7 +197,14 @@ fn effect(before: &v1::Sandbox, after: &v1::Sandbox, sets_secrets: bool) -> Stri
     if before.envs == after.envs && same_secrets {
         format!("The environment of {name} is unchanged.")
     } else if is_active(after) && before.phase() != v1::Phase::Pending {
-        format!("Restarting {name} with the new environment; files outside its volumes are lost.")
+        let files = if super::discards::has_root_on_volume(after) {
+            "it keeps its files"
+        } else {
+            "files outside its volumes are lost"
+        };
+        format!("Restarting {name} with the new environment; {files}.")
+    } else if !before.saved_on_machine.is_empty() {
+        format!("{name} gets the new environment at its next start; its saved memory is discarded.")
     } else {
         format!("{name} gets the new environment at its next start.")
     }

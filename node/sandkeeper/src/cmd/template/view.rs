@@ -147,6 +147,8 @@ fn as_sandbox(template: &v1::Template, spec: v1::CreateSandboxRequest) -> v1::Sa
         claimed: false,
         suspension: 0,
         idle_timed_out: false,
+        cause: 0,
+        has_kept_files: false,
         saved_on_machine: String::new(),
         golden: false,
         no_memory_snapshot: false,

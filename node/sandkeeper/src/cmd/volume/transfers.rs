@@ -109,6 +109,7 @@ mod tests {
         let volume = |name: &str, direction: v1::TransferDirection, error: &str| v1::Volume {
             name: name.into(),
             transfer: Some(v1::Transfer {
+                store_unavailable: None,
                 direction: direction.into(),
                 done_bytes: 1,
                 total_bytes: 4,

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_client::v1::{self, Phase};
+use sandkeeper_proto::legacy_reasons::sandbox_cause;
 
 use super::logs::{copy, since_when};
 use crate::cmd::sandbox::wait;
@@ -110,8 +111,9 @@ pub async fn follow(
     }
     // The exit code does not give the cause, such as running out of memory.
     let cause = sandbox.reason.split_once(": ").map(|(why, _)| why);
-    let cause =
-        cause.or_else(|| sandbox.reason.starts_with("out of memory").then_some(sandbox.reason.as_str()));
+    let cause = cause.or_else(|| {
+        (sandbox_cause(&sandbox) == v1::SandboxCause::OutOfMemory).then_some(sandbox.reason.as_str())
+    });
     if let Some(why) = cause.filter(|_| sandbox.exit_code.is_some()) {
         note(format!("{name}: {why}"));
     }

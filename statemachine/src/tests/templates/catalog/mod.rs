@@ -4,6 +4,7 @@ mod builds;
 mod containers;
 mod images;
 mod jobs;
+mod kept_files;
 
 use std::convert::Infallible;
 use std::sync::Arc;

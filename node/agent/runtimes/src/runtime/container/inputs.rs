@@ -15,7 +15,7 @@ use sandkeeper_async::blocking;
 use super::disk::{self, Disk};
 use super::user::User;
 use crate::runtime::images::{StartError, ensure, ensure_pinned, pin};
-use crate::runtime::volumes::{CANCELLED, MountFailure, MountedVolume, SandboxVolumes};
+use crate::runtime::volumes::{MountFailure, MountedVolume, SandboxVolumes};
 use crate::runtime::waiting::Waiting;
 
 /// The directory of a machine volume that has the writable layer of a container without a disk.
@@ -74,23 +74,21 @@ pub(in crate::runtime) async fn obtain(
     Ok(Inputs { image, disk, machine, binds })
 }
 
-/// Mounts a machine volume. Unless the container is restored, this removes what an earlier generation has left on it.
+/// Mounts a machine volume. Unless the container is restored, this removes the memory of an earlier generation. The files
+/// stay: for a fresh start, the leader empties the volume.
 async fn open_machine(
     sources: Sources<'_>,
     spec: &SandboxSpec,
     volume: &VolumeSpec,
 ) -> Result<PathBuf, StartError> {
-    let dir = match mount(sources, spec, volume).await {
-        Err(StartError::Permanent(why)) if spec.restore.is_some() && !why.starts_with(CANCELLED) => {
-            return Err(StartError::MemoryLost(format!("the saved memory is damaged or missing: {why}")));
-        }
-        mounted => mounted?.source,
-    };
+    let dir = mount(sources, spec, volume).await?.source;
     let is_restored = spec.restore.is_some();
     let opened = blocking(move || {
         if !is_restored {
             for entry in fs::read_dir(&dir).map_err(FileFault::of("read", &dir))?.flatten() {
-                files::remove(&entry.path())?;
+                if entry.file_name() != ROOT {
+                    files::remove(&entry.path())?;
+                }
             }
         }
         disk::create_dir(&dir, ROOT).map_err(FileFault::of("create a directory in", &dir))?;
@@ -105,12 +103,13 @@ async fn mount(
     volume: &VolumeSpec,
 ) -> Result<MountedVolume, StartError> {
     let mounted = sources.volumes.mount(&spec.sandbox_id, volume, sources.waiting).await;
-    let mounted =
-        mounted.map_err(
-            |MountFailure { reason, elsewhere }| {
-                if elsewhere { StartError::Here(reason) } else { StartError::Permanent(reason) }
-            },
-        )?;
+    let mounted = mounted.map_err(|failure| match failure {
+        MountFailure::Volume(why) if volume.kind == VolumeKind::Machine && spec.restore.is_some() => {
+            StartError::MemoryLost(format!("the saved memory is damaged or missing: {why}"))
+        }
+        MountFailure::Volume(reason) | MountFailure::Cancelled(reason) => StartError::Permanent(reason),
+        MountFailure::Host(reason) => StartError::Here(reason),
+    })?;
     if !volume.read_only && !matches!(volume.kind, VolumeKind::Disk | VolumeKind::Machine) {
         adopt(sources.ids, volume, mounted.source.clone()).await?;
     }

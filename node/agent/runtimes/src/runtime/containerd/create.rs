@@ -64,7 +64,10 @@ pub(super) async fn create(shared: &Arc<Shared>, order: Order) -> Result<(), Cre
         // A failed start leaves nothing behind.
         shared.guards.dismiss(id).await?;
         let wanted = match &start_error {
-            StartError::Permanent(_) | StartError::Here(_) | StartError::MemoryLost(_) => false,
+            StartError::Permanent(_)
+            | StartError::Here(_)
+            | StartError::MemoryLost(_)
+            | StartError::MemoryConsumed(_) => false,
             StartError::Transient(reason) => {
                 tracing::warn!(
                     sandbox_id = id,

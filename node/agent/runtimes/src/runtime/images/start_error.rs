@@ -48,6 +48,8 @@ pub(in crate::runtime) enum StartError {
     Transient(String),
     /// See [`CreateError::MemoryLost`].
     MemoryLost(String),
+    /// See [`CreateError::MemoryConsumed`].
+    MemoryConsumed(String),
 }
 
 impl StartError {
@@ -102,6 +104,7 @@ impl From<StartError> for CreateError {
             StartError::Permanent(reason) => Self::Start(reason),
             StartError::Here(reason) | StartError::Transient(reason) => Self::Here(reason),
             StartError::MemoryLost(reason) => Self::MemoryLost(reason),
+            StartError::MemoryConsumed(reason) => Self::MemoryConsumed(reason),
         }
     }
 }

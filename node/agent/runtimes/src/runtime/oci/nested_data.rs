@@ -24,7 +24,6 @@ use super::Containers;
 use crate::runtime::container::disk;
 use crate::runtime::container::layers::{locate, path_of};
 use crate::runtime::images::StartError;
-use crate::runtime::volumes::CANCELLED;
 
 /// Their names in `/var/lib`.
 const ENGINES: [&str; 4] = ["buildkit", "containerd", "containers", "docker"];
@@ -58,7 +57,7 @@ impl Containers {
         let cancel_on_drop = given_up.clone().drop_guard();
         let check = move |bytes| {
             if given_up.is_cancelled() {
-                return Err(io::Error::other(CANCELLED));
+                return Err(io::Error::other("the start was cancelled"));
             }
             store.as_ref().map_or(Ok(()), |store| store.check_space_for_copy(bytes))
         };

@@ -25,9 +25,6 @@ use crate::runtime::shim_client::{self, Start, create_empty_dir};
 use crate::runtime::volumes::{self, RawDisk, VmVolumes};
 use crate::runtime::{CreateError, images};
 
-/// Begins the reason if an intact memory image was consumed by a start that then failed. The leader keeps a golden
-/// snapshot in that case.
-const NOT_CONTINUED: &str = "the restored guest did not continue: ";
 /// The link to the root image, in the sandbox's directory.
 const ROOT_IMAGE: &str = "root.img";
 /// The most threads of the runner and QEMU, whose pool for disk I/O has up to 64.
@@ -45,7 +42,7 @@ pub(super) async fn create(runtime: &QemuRuntime, order: Order) -> Result<(), Cr
     let record = vm_record(shims.guards.dir(id)).await?;
     shims.undo_start(id).await?;
     Err(match error {
-        error if record.memory_consumed => CreateError::MemoryLost(format!("{NOT_CONTINUED}{error}")),
+        error if record.memory_consumed => CreateError::MemoryConsumed(error.to_string()),
         // The guest may have changed its volumes.
         CreateError::Here(reason) if record.started => CreateError::Start(reason),
         error => error,

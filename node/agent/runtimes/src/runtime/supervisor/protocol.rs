@@ -96,7 +96,10 @@ impl Protocol {
         }
         let message: v1::TunnelUp = frame::decode(frame).map_err(|_| undecodable())?;
         if let Some(reported) = message.failure {
-            return Err(failure(reported.kind(), printable(&reported.reason)));
+            return Err(TunnelFailure {
+                cause: reported.cause().into(),
+                ..failure(reported.kind(), printable(&reported.reason))
+            });
         }
         let Some(mut output) = message.output.and_then(|output| output.output) else {
             return self.count_empty().map(|()| None);
@@ -155,7 +158,7 @@ pub(in crate::runtime) fn printable(text: &str) -> String {
 }
 
 pub(super) fn failure(kind: TunnelFailureKind, reason: impl Into<String>) -> TunnelFailure {
-    TunnelFailure { kind: kind.into(), reason: reason.into() }
+    TunnelFailure { kind: kind.into(), reason: reason.into(), ..Default::default() }
 }
 
 pub(super) fn violation(what: impl std::fmt::Display) -> TunnelFailure {

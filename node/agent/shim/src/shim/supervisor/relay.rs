@@ -90,7 +90,11 @@ fn copy(mut from: impl Read, mut to: impl Write) -> io::Result<()> {
 /// The frame that fails the task.
 fn failure(error: &io::Error) -> Vec<u8> {
     let reason = format!("cannot reach the sandbox's supervisor: {error}");
-    let failure = Some(v1::TunnelFailure { kind: v1::TunnelFailureKind::CanNotStart.into(), reason });
+    let failure = Some(v1::TunnelFailure {
+        kind: v1::TunnelFailureKind::CanNotStart.into(),
+        reason,
+        ..Default::default()
+    });
     let mut bytes = Vec::new();
     frame::encode(&v1::TunnelUp { failure, ..v1::TunnelUp::default() }, &mut bytes);
     bytes

@@ -1,4 +1,4 @@
-//! Turns the files of a running container into an image, for a fork.
+//! Turns the files of a running container into an image, for a fork, a stop or a drain.
 //!
 //! Its agent uploads the blobs through any node, and may do so only meanwhile. The state shows that time as an empty
 //! upload whose id begins with a hash of the sandbox's id. It lapses by itself if this node dies.
@@ -15,11 +15,13 @@ use sandkeeper_statemachine::{
 use tonic::Status;
 use uuid::Uuid;
 
+use super::store_unavailable;
 use crate::api::Api;
 use crate::api::call::Call;
 use crate::api::status::{fault, rejected};
 
 const RENEWAL: Duration = Duration::from_nanos(UPLOAD_LEASE.unsigned_abs() / 3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 fn mark_of(id: &SandboxId) -> u64 {
     let hash = ring::digest::digest(&ring::digest::SHA256, id.to_string().as_bytes());
@@ -40,7 +42,7 @@ pub(super) fn in_progress<'a>(
 }
 
 impl Api {
-    /// Rejects a commit task that no fork has asked for. It may have come through another node, like a caller's task.
+    /// Rejects a commit task that none of these has asked for. It may have come through another node, like a caller's task.
     pub(in crate::api) async fn check_commit(&self, source: &Sandbox, call: &Call) -> Result<(), Status> {
         let state = self.read(None, call.deadline).await?.state;
         let mut uploads = state.blob_uploads_in(&source.spec.name.namespace);
@@ -50,6 +52,17 @@ impl Api {
         Err(rejected(Rejection::FailedPrecondition("only ForkSandbox commits a container".to_owned())))
     }
 
+    /// Fails if the store is down. The agent would retry for minutes, perhaps with the container frozen.
+    async fn probe_store(&self, state: &State) -> Result<(), Status> {
+        let store = self.blob_store(state).await?;
+        let Some((url, cluster)) = state.volume_store().zip(state.cluster()) else { return Ok(()) };
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, store.require_marker(cluster.id, url)).await;
+        let silent = |_| {
+            store_unavailable(format_args!("the volume store has not responded within {PROBE_TIMEOUT:?}"))
+        };
+        probed.map_err(silent)?.map_err(store_unavailable)
+    }
+
     /// Has a container's agent upload its files. Returns the image, which is not recorded yet.
     pub(in crate::api) async fn commit(
         &self,
@@ -57,7 +70,7 @@ impl Api {
         call: &Call,
     ) -> Result<Arc<ImageContent>, Status> {
         let namespace = &source.spec.name.namespace;
-        self.blob_store(&self.read(None, call.deadline).await?.state).await?;
+        self.probe_store(&self.read(None, call.deadline).await?.state).await?;
         let object = Uuid::from_u64_pair(mark_of(&source.id), Uuid::new_v4().as_u64_pair().1);
         let change = |action| self.change_catalog(&call.actor, namespace, CatalogAction::Blob(action));
         change(BlobAction::Reserve { object, bytes: 0, renew: false }).await?;

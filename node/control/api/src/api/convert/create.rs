@@ -80,6 +80,7 @@ pub(super) fn what(
             job: None,
             job_needs: None,
             cluster_image: None,
+            kept_files: None,
             build: None,
             lifetime_end: None,
             run_limit: None,

@@ -136,7 +136,9 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
         EventKind::SandboxRunning { .. } => v1::EventType::SandboxRunning,
         EventKind::SandboxFailed { .. } => v1::EventType::SandboxFailed,
         EventKind::SandboxLost => v1::EventType::SandboxLost,
-        EventKind::SandboxUpdated(_) | EventKind::SandboxQueued { .. } => v1::EventType::SandboxUpdated,
+        EventKind::SandboxUpdated(_) | EventKind::SandboxQueued { .. } | EventKind::SandboxFilesKept(_) => {
+            v1::EventType::SandboxUpdated
+        }
         EventKind::SandboxReset => v1::EventType::SandboxReset,
         EventKind::SandboxTerminating { .. } => v1::EventType::SandboxTerminating,
         EventKind::AllocationReleased { .. } => v1::EventType::AllocationReleased,
@@ -291,6 +293,10 @@ pub(crate) fn event(revision: Revision, time: Timestamp, event: &Event) -> v1::E
                     vec!["reason".to_owned()],
                     Some(v1::Sandbox { reason: header.reason.clone(), ..Default::default() }),
                 );
+            }
+            EventKind::SandboxFilesKept(image) => {
+                wire.changed = vec!["has_kept_files".to_owned()];
+                wire.sandbox = Some(v1::Sandbox { has_kept_files: image.is_some(), ..Default::default() });
             }
             EventKind::SandboxUpdated(update) => {
                 let (changed, values) = sandbox::updated(update);

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use sandkeeper_control_leader::wire::{allocated, duration, egress, resources, wire_options, wire_probe};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentId, FailurePolicy, Mode, Phase, Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxOptions,
-    SandboxRef, SandboxSpec, SandboxUpdate, State, TextMap, Timestamp,
+    AgentId, CauseKind, FailurePolicy, Mode, Phase, Sandbox, SandboxCreated, SandboxId, SandboxName,
+    SandboxOptions, SandboxRef, SandboxSpec, SandboxUpdate, SaveState, State, TextMap, Timestamp,
 };
 use sandkeeper_transport::address::join_host_port;
 
@@ -47,6 +47,19 @@ fn suspension(sandbox: &Sandbox) -> v1::Suspension {
         Phase::Running if sandbox.status.is_suspended() => v1::Suspension::Frozen,
         Phase::Stopped if sandbox.status.is_saved() => v1::Suspension::Saved,
         _ => v1::Suspension::Unspecified,
+    }
+}
+
+fn cause(sandbox: &Sandbox) -> v1::SandboxCause {
+    let cause = sandbox.status.cause();
+    match cause.kind {
+        _ if cause.save == SaveState::Failed => v1::SandboxCause::SaveFailed,
+        CauseKind::Idle => v1::SandboxCause::Idle,
+        CauseKind::Fork | CauseKind::KeepingFiles | CauseKind::Drain => v1::SandboxCause::Copying,
+        CauseKind::Expired => v1::SandboxCause::Expired,
+        CauseKind::Evicted => v1::SandboxCause::Evicted,
+        CauseKind::OutOfMemory => v1::SandboxCause::OutOfMemory,
+        _ => v1::SandboxCause::Other,
     }
 }
 
@@ -111,6 +124,8 @@ pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
         termination_grace: status.termination_grace.map(duration).or(asked.termination_grace),
         restart_count: status.restarts,
         idle_timed_out: status.idle_timed_out(),
+        cause: cause(sandbox).into(),
+        has_kept_files: agents.has_kept_files(sandbox),
         ..asked
     }
 }
@@ -301,6 +316,8 @@ fn of_spec(id: &SandboxId, spec: &SandboxSpec, created: Timestamp) -> v1::Sandbo
         envs_redacted: false,
         suspension: 0,
         idle_timed_out: false,
+        cause: 0,
+        has_kept_files: false,
         saved_on_machine: String::new(),
         provisional: false,
     }

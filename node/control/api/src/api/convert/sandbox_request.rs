@@ -154,7 +154,13 @@ pub(crate) fn stop(
     let mut fields = Fields::default();
     let grace = grace(&mut fields, wire.termination_grace);
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
-    let stop = target.map(|target| Command::StopSandbox { target, grace });
+    let stop = target.map(|target| {
+        if wire.keep_files {
+            Command::StopKeepingFiles { target, grace }
+        } else {
+            Command::StopSandbox { target, grace }
+        }
+    });
     let caller = retention.caller_id(&mut fields, &wire.request_id);
     finish(fields, actor, caller, stop)
 }

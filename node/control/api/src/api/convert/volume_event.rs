@@ -24,6 +24,7 @@ pub(super) fn volume_event_type(event: &VolumeEvent) -> EventType {
         VolumeEvent::MemorySaved(_)
         | VolumeEvent::MemoryDiscarded
         | VolumeEvent::Emptied
+        | VolumeEvent::FilesDiscarded
         | VolumeEvent::HeadChanged(_) => EventType::VolumeUpdated,
     }
 }
@@ -77,6 +78,7 @@ fn changed_volume(mut volume: v1::Volume, event: &VolumeEvent, wire: &mut v1::Ev
         VolumeEvent::Resized { size_bytes } => volume.size_bytes = *size_bytes,
         VolumeEvent::MemorySaved(_) => wire.changed.push("memory_saved".to_owned()),
         VolumeEvent::MemoryDiscarded => wire.changed.push("memory_discarded".to_owned()),
+        VolumeEvent::FilesDiscarded => wire.changed.push("files_discarded".to_owned()),
         VolumeEvent::Emptied => wire.changed.push("emptied".to_owned()),
         VolumeEvent::HeadChanged(change) => {
             (volume.last_checkpoint, volume.damage) = changed_checkpoint(change, wire)

@@ -45,7 +45,14 @@ fn agent(number: u64) -> AgentId {
 fn event(number: u64, previous: Revision) -> Event {
     let subject = Subject { volume: None, sandbox: Some(sandbox(number)), agent: Some(agent(number)) };
     let reason = "terminated by the caller".to_owned();
-    let header = Header { actor: Actor::Client("somebody".into()), reason, request: None, subject, previous };
+    let header = Header {
+        cause: None,
+        actor: Actor::Client("somebody".into()),
+        reason,
+        request: None,
+        subject,
+        previous,
+    };
     Event { header, kind: EventKind::RequestsPruned { until: Timestamp(0), limit: 1 } }
 }
 

@@ -5,6 +5,7 @@ pub(super) mod batch;
 pub(super) mod create_stream;
 pub(super) mod explain;
 pub(super) mod fork;
+mod kept_files;
 pub(super) mod list;
 pub(super) mod pages;
 mod resize;
@@ -268,8 +269,15 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::StopSandboxRequest>,
     ) -> Answer<v1::StopSandboxResponse> {
-        let (command, deadline) = self.command(request, sandbox_request::stop)?;
-        let Written { sandbox, at, .. } = self.change(command, deadline).await?;
+        let Written { sandbox, at, .. } = if request.get_ref().keep_files {
+            let (call, wire) = Call::confined(request, DEFAULT_CHECKPOINT_DEADLINE)?;
+            let command = sandbox_request::stop(&wire, call.actor.clone(), &self.parts().retention);
+            let deadline = call.deadline;
+            self.written(self.stop_keeping_files(command.map_err(rejected)?, call).await?, deadline).await?
+        } else {
+            let (command, deadline) = self.command(request, sandbox_request::stop)?;
+            self.change(command, deadline).await?
+        };
         let header = Some(self.header_written(at));
         Ok(Response::new(v1::StopSandboxResponse { header, sandbox: Some(sandbox) }))
     }

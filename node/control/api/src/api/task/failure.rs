@@ -1,6 +1,6 @@
 //! The statuses of failed tunnels.
 
-use sandkeeper_proto::v1::{TunnelFailure, TunnelFailureKind as Kind};
+use sandkeeper_proto::v1::{ErrorCause, TunnelFailure, TunnelFailureKind as Kind};
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
 
@@ -26,15 +26,22 @@ const STATUSES: [(Kind, Code, &str); 11] = [
 pub(in crate::api) fn failed(failure: TunnelFailure, broken: &'static str) -> Status {
     let known = STATUSES.iter().find(|(kind, ..)| *kind == failure.kind());
     let (code, reason) = known.map_or((Code::Aborted, broken), |(_, code, reason)| (*code, *reason));
-    Problem::new(code, reason, failure.reason).status()
+    let cause = failure.cause();
+    Problem::new(code, reason, failure.reason).caused_by(cause).status()
 }
 
 /// The failure that another node has reported as `status`.
 pub(in crate::api) fn failure_of(status: &Status) -> TunnelFailure {
-    let reported = status.get_details_error_info().map(|info| info.reason).unwrap_or_default();
+    let info = status.get_details_error_info();
+    let cause = info.as_ref().and_then(|info| ErrorCause::from_str_name(info.metadata.get("cause")?));
+    let reported = info.map(|info| info.reason).unwrap_or_default();
     let known = STATUSES.iter().find(|(.., reason)| *reason == reported);
     let kind = known.map_or(Kind::Unspecified, |(kind, ..)| *kind);
-    TunnelFailure { kind: kind.into(), reason: status.message().to_owned() }
+    TunnelFailure {
+        kind: kind.into(),
+        reason: status.message().to_owned(),
+        cause: cause.unwrap_or_default().into(),
+    }
 }
 
 #[cfg(test)]
@@ -44,7 +51,11 @@ mod tests {
     #[test]
     fn every_kind_survives_a_detour() {
         for kind in (0..).map_while(|number: i32| Kind::try_from(number).ok()) {
-            let failure = TunnelFailure { kind: kind.into(), reason: "why".into() };
+            let failure = TunnelFailure {
+                kind: kind.into(),
+                reason: "why".into(),
+                cause: ErrorCause::NoSuchUser.into(),
+            };
             assert_eq!(failure_of(&failed(failure.clone(), "EXEC_BROKEN")), failure);
         }
     }

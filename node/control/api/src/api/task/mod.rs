@@ -243,6 +243,9 @@ fn agent_of_running(sandbox: &Sandbox, enters: bool) -> Result<&AgentId, Status>
         Phase::Running => "resume it first (`sandkeeper resume`)",
         Phase::Pending | Phase::Allocated => "wait until it runs (`sandkeeper wait`)",
         Phase::Stopping | Phase::Stopped => "start it first (`sandkeeper start`)",
+        Phase::Failed if sandbox.spec.template.kept_files.is_some() => {
+            "`sandkeeper explain` shows why; `sandkeeper start` restarts it with its kept files"
+        }
         Phase::Failed if sandbox.spec.template.volumes.is_some() => {
             "`sandkeeper explain` shows why; `sandkeeper start` restarts it with the files on its volumes"
         }

@@ -9,7 +9,7 @@ use futures::{StreamExt as _, stream};
 use sandkeeper_control_consensus::replica::View;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, SandboxEnd};
-use sandkeeper_statemachine::{Phase, Sandbox};
+use sandkeeper_statemachine::{CauseKind, Phase, Sandbox};
 use tokio::time::Instant;
 
 use super::TaskOutputs;
@@ -72,7 +72,7 @@ fn end_of(before: &Sandbox, now: Option<&Sandbox>) -> Option<SandboxEnd> {
         return Some(if is_due(before) { SandboxEnd::Expired } else { SandboxEnd::Terminated });
     };
     match now.status.phase {
-        Phase::Terminating if now.status.reason.starts_with("expired") => Some(SandboxEnd::Expired),
+        Phase::Terminating if now.status.cause().kind == CauseKind::Expired => Some(SandboxEnd::Expired),
         Phase::Terminating => Some(SandboxEnd::Terminated),
         Phase::Failed => Some(SandboxEnd::Failed),
         Phase::Running | Phase::Lost if now.status.generation == before.status.generation => None,

@@ -2,6 +2,7 @@
 //!
 //! They ignore the field, so the command gets a first word that names no program. A current supervisor skips that word.
 
+use sandkeeper_proto::legacy_reasons::has_run_marker;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, SessionKind, TunnelFailure, TunnelFailureKind};
 
@@ -20,13 +21,16 @@ pub(super) fn marked(mut task: v1::ExecTask) -> v1::ExecTask {
 
 /// Explains the failure to run the marker as a program.
 pub(super) fn explained(failure: TunnelFailure) -> TunnelFailure {
-    let kinds = [TunnelFailureKind::ProgramNotFound, TunnelFailureKind::CanNotStart];
-    if !kinds.contains(&failure.kind()) || !failure.reason.contains(MARKER) {
+    if !has_run_marker(&failure, MARKER) {
         return failure;
     }
     let reason =
         "this sandbox does not support SSH sessions; upgrade its agent, and then restart the sandbox";
-    TunnelFailure { kind: TunnelFailureKind::NotSupported.into(), reason: reason.to_owned() }
+    TunnelFailure {
+        kind: TunnelFailureKind::NotSupported.into(),
+        reason: reason.to_owned(),
+        ..Default::default()
+    }
 }
 
 #[cfg(test)]
@@ -44,7 +48,12 @@ mod tests {
         };
         let reported = |session| {
             let reason = format!("{}: No such file or directory", program(session));
-            explained(TunnelFailure { kind: TunnelFailureKind::ProgramNotFound.into(), reason }).kind()
+            explained(TunnelFailure {
+                kind: TunnelFailureKind::ProgramNotFound.into(),
+                reason,
+                ..Default::default()
+            })
+            .kind()
         };
         assert_eq!(program(SessionKind::Unspecified), "reboot");
         assert_eq!(reported(SessionKind::Unspecified), TunnelFailureKind::ProgramNotFound);

@@ -25,6 +25,8 @@ use crate::api::status::rejected;
 const LATE_SUSPEND: Duration = Duration::from_mins(1);
 /// The length of one wait for a pause. The waits repeat for as long as the connection is open.
 const PAUSE_WAIT: Duration = Duration::from_hours(1);
+/// How long a wake stays queued after its caller may have gone. A caller that is still there queues again.
+const MAX_QUEUE_TIME: Duration = Duration::from_mins(5);
 
 impl Api {
     /// Finds a sandbox. If it is about to run, this waits for that until the deadline. A task that `enters` the sandbox
@@ -37,6 +39,7 @@ impl Api {
     ) -> Result<(State, Sandbox), Status> {
         let mut state = self.read(None, call.deadline).await?.state;
         let mut sandbox = call.scope().find(&state, wanted).map_err(rejected)?.clone();
+        let mut shortage = None;
         loop {
             let wakes = enters && !call.forwarded && sandbox.wakes_on_use();
             let is_resuming = enters && sandbox.status.suspension == Some(Suspension::Resuming);
@@ -49,7 +52,7 @@ impl Api {
             // Holding a state forces copy-on-write.
             drop(state);
             if wakes {
-                self.wake(&sandbox, &call.actor, call.deadline).await?;
+                shortage = self.wake(&sandbox, &call.actor, call.deadline).await?;
             }
             let changed =
                 self.unless_cut_off(self.changed(&sandbox, call.deadline - RESPONSE_MARGIN)).await?;
@@ -57,16 +60,17 @@ impl Api {
             let gone = || rejected(Rejection::SandboxNotFound(sandbox.spec.name.to_string()));
             sandbox = state.sandbox(&sandbox.id).ok_or_else(gone)?.clone();
             if !changed {
-                return Ok((state, sandbox));
+                let shortage = shortage.filter(|_| sandbox.status.phase == Phase::Pending);
+                return shortage.map_or(Ok((state, sandbox)), Err);
             }
         }
     }
 
-    /// Whether the agent refused a task because the sandbox fell asleep after it was found running, or is still thawing.
+    /// Whether the agent refused a task because the sandbox fell asleep after it was found running, or is still waking.
     pub(super) fn was_asleep(&self, sandbox: &Sandbox, refusal: &Status) -> bool {
         let is_asleep = |now: &Sandbox| {
             now.wakes_on_use()
-                || (now.status.phase == Phase::Running && now.status.generation == sandbox.status.generation)
+                || matches!(now.status.phase, Phase::Pending | Phase::Allocated | Phase::Running)
         };
         (sandbox.idle_policy().is_some() || resumes_automatically(sandbox))
             && failure_of(refusal).kind() == v1::TunnelFailureKind::NotRunning
@@ -120,21 +124,44 @@ impl Api {
         })
     }
 
-    /// Resumes or starts a sandbox, unless it has changed.
+    /// Resumes or starts a sandbox, unless it has changed. Without capacity or quota, it is queued until the deadline, and
+    /// this returns what it lacks.
     pub(super) async fn wake(
         &self,
         sandbox: &Sandbox,
         actor: &Actor,
+        deadline: Instant,
+    ) -> Result<Option<Status>, Status> {
+        // A queue timeout would also undo a start that only waits for its checkpoints.
+        match self.resume_or_start(sandbox, actor, None, deadline).await {
+            Err(shortage) if shortage.code() == Code::ResourceExhausted => {
+                let timeout = deadline.saturating_duration_since(Instant::now()).min(MAX_QUEUE_TIME);
+                match self.resume_or_start(sandbox, actor, timeout.try_into().ok(), deadline).await {
+                    Ok(()) => Ok(Some(shortage)),
+                    Err(_) => Err(shortage),
+                }
+            }
+            started => started.map(|()| None),
+        }
+    }
+
+    async fn resume_or_start(
+        &self,
+        sandbox: &Sandbox,
+        actor: &Actor,
+        queue_timeout: Option<prost_types::Duration>,
         deadline: Instant,
     ) -> Result<(), Status> {
         let (namespace, sandbox_id) = (sandbox.spec.name.namespace.to_string(), sandbox.id.to_string());
         let r#ref = Some(v1::SandboxRef { namespace, sandbox_id, ..Default::default() });
         let (expected_revision, retention) = (sandbox.status.revision, &self.parts().retention);
         let request = if sandbox.status.is_suspended() || sandbox.status.is_saved() {
-            let resume = v1::ResumeSandboxRequest { r#ref, expected_revision, ..Default::default() };
+            let resume =
+                v1::ResumeSandboxRequest { r#ref, expected_revision, queue_timeout, ..Default::default() };
             sandbox_request::resume(&resume, actor.clone(), retention)
         } else {
-            let start = v1::StartSandboxRequest { r#ref, expected_revision, ..Default::default() };
+            let start =
+                v1::StartSandboxRequest { r#ref, expected_revision, queue_timeout, ..Default::default() };
             sandbox_request::start(&start, actor.clone(), retention)
         };
         match self.submit(request.map_err(rejected)?, deadline).await {

@@ -19,7 +19,14 @@ fn event(number: u8) -> Event {
     };
     let subject =
         Subject { volume: None, sandbox: Some((id(number), name)), agent: Some("a1".parse().unwrap()) };
-    let header = Header { actor: Actor::Leader, reason: String::new(), request: None, subject, previous: 0 };
+    let header = Header {
+        cause: None,
+        actor: Actor::Leader,
+        reason: String::new(),
+        request: None,
+        subject,
+        previous: 0,
+    };
     Event { header, kind: EventKind::SandboxTerminating { grace: None } }
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use sandkeeper_proto::legacy_reasons::report_cause;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{Phase, Sandbox, SandboxId};
 
@@ -58,8 +59,8 @@ impl Activity {
         let is_notable =
             terms != SuspensionTerms::default() || not_ready.is_some() || report.egress_digest != 0;
         if report.state() == v1::SandboxState::Running && is_notable {
-            let save_error =
-                (terms.frozen && report.reason.starts_with("cannot save")).then(|| report.reason.clone());
+            let save_error = (terms.frozen && report_cause(report) == v1::SandboxCause::SaveFailed)
+                .then(|| report.reason.clone());
             self.0.insert(
                 id.clone(),
                 Reported {

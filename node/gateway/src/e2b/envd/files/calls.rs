@@ -48,8 +48,7 @@ fn described(file: Option<v1::FileInfo>) -> Json<EntryResponse> {
 
 /// Whether the path does not exist. That includes a path that leads through a regular file.
 fn is_missing(EnvdError(error): &EnvdError) -> bool {
-    error.status == StatusCode::NOT_FOUND
-        || (error.reason == "INVALID_OPERATION" && error.message.ends_with("not a directory"))
+    error.status == StatusCode::NOT_FOUND || error.cause == v1::ErrorCause::NotADirectory
 }
 
 pub(super) async fn stat(

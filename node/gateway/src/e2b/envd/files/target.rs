@@ -50,9 +50,7 @@ where
 pub(super) fn with_envd_status(error: ApiError) -> ApiError {
     let status = match error.reason.as_str() {
         // An unknown user or group must not be mistaken for a missing file.
-        "NOT_FOUND_IN_SANDBOX" if ["user ", "group "].iter().any(|word| error.message.starts_with(word)) => {
-            StatusCode::UNAUTHORIZED
-        }
+        "NOT_FOUND_IN_SANDBOX" if error.cause == v1::ErrorCause::NoSuchUser => StatusCode::UNAUTHORIZED,
         "INVALID_OPERATION" => StatusCode::BAD_REQUEST,
         "NO_SPACE_IN_SANDBOX" => StatusCode::INSUFFICIENT_STORAGE,
         _ => error.status,

@@ -367,6 +367,7 @@ impl Cluster {
             let mut left = self.sandboxes(&client).await?;
             left.retain(|one| one.phase() != v1::Phase::Stopped && one.suspension() != v1::Suspension::Saved);
             if !self.layout.is_temporary() {
+                left.retain(|one| !(one.has_kept_files && one.phase() == v1::Phase::Failed));
                 left = without_waiting_resumes(&client, left).await?;
             }
             // A stopped agent cannot confirm that its sandboxes are gone; `stop_leftovers` handles those.
@@ -393,6 +394,13 @@ impl Cluster {
     /// Stops a sandbox whose volumes are kept, and terminates any other.
     async fn end(&self, client: &Client, sandbox: v1::Sandbox) -> Result<(), ClientError> {
         let r#ref = Some(v1::SandboxRef { sandbox_id: sandbox.sandbox_id, ..Default::default() });
+        if sandbox.has_kept_files && !self.layout.is_temporary() {
+            let request = v1::StopSandboxRequest { r#ref, keep_files: true, ..Default::default() };
+            if let Err(error) = client.stop(request).await {
+                output::warning(&format!("{} keeps only the files of its last stop: {error}", sandbox.name));
+            }
+            return Ok(());
+        }
         let ended = if self.layout.is_temporary() || sandbox.volumes.is_empty() {
             client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() }).await.map(drop)
         } else {

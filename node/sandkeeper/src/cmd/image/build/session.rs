@@ -32,7 +32,7 @@ pub async fn start(
     loop {
         let started = Box::pin(client.start_build((*request).clone())).await;
         let lacks_agent = started.as_ref().is_err_and(|error| {
-            error.reason() == Some("NO_CAPACITY") && error.to_string().contains("build-options")
+            error.refusal().is_some_and(|refusal| refusal.missing_capability() == Some("build-options"))
         });
         if let Some(secrets) = request.secrets.as_mut().filter(|_| lacks_agent)
             && secrets.registries.extract_if(.., |key, login| !login.is_basic(key)).count() > 0

@@ -153,10 +153,9 @@ fn same_sandbox(source: &SandboxPath, destination: &str) -> Result<SandboxPath, 
     }
 }
 
-/// Whether the file does not exist. An unknown user has the same reason, with another message.
+/// Whether the file does not exist. An unknown user has the same reason, with another cause.
 fn is_missing(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(refusal)
-        if refusal.reason.as_deref() == Some("NOT_FOUND_IN_SANDBOX") && refusal.message.contains("no such file"))
+    error.refusal().is_some_and(|refusal| refusal.error_cause() == v1::ErrorCause::NoSuchFile)
 }
 
 /// A change prints nothing for people, like the Unix command of the same name.

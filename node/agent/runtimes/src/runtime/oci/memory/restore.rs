@@ -25,9 +25,6 @@ use crate::runtime::oci::{Containers, bundle};
 use crate::runtime::saved_container;
 use crate::runtime::{CreateError, RuntimeFault};
 
-/// Begins the reason if a start failed after it had consumed an intact image. The leader keeps a golden snapshot then.
-const NOT_CONTINUED: &str = "the restored guest did not continue";
-
 impl Containers {
     /// Completes the description of a container with `--save-memory`. `environment` is that of its workload.
     pub(in crate::runtime::oci) async fn prepare_memory(
@@ -100,7 +97,7 @@ impl Containers {
         Ok(match looked.await? {
             None => error,
             Some(true) => StartError::Here(format!("cannot restore the saved memory: {}", reason_of(error))),
-            Some(false) => StartError::MemoryLost(format!("{NOT_CONTINUED}: {}", reason_of(error))),
+            Some(false) => StartError::MemoryConsumed(reason_of(error)),
         })
     }
 }

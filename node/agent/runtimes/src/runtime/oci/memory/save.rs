@@ -16,6 +16,7 @@ use sandkeeper_agent_shim::shim::container::restore::{FILES, LOG, NETWORK, among
 use sandkeeper_agent_shim::shim::freezer::{self, Freezer};
 use sandkeeper_agent_shim::shim::{SandboxDir, ShimSpec};
 use sandkeeper_async::blocking;
+use sandkeeper_volumes::Overflow;
 
 use super::dump::Dump;
 use super::{
@@ -67,8 +68,16 @@ impl Containers {
             let dir = manager.and_then(|manager| manager.mounted_at(&volume.volume_id, volume.attachment));
             dir.ok_or_else(|| io::Error::other(format!("{volume} is not mounted")))
         };
-        let machine = mounted_at(spec.sandbox.volume(VolumeKind::Machine).ok_or(ErrorKind::NotFound)?)?;
-        let (files, memory_image) = (dir.path().join(FILES), machine.join(MEMORY_IMAGE));
+        let volume = spec.sandbox.volume(VolumeKind::Machine).ok_or(ErrorKind::NotFound)?;
+        let machine = mounted_at(volume)?;
+        let overflow = self
+            .shims
+            .volumes
+            .manager()
+            .and_then(|manager| manager.overflow(&volume.volume_id, volume.attachment));
+        let memory_image =
+            overflow.as_ref().map_or(Ok(machine.as_path()), Overflow::create)?.join(MEMORY_IMAGE);
+        let files = dir.path().join(FILES);
         let write = || {
             let container = spec.container.as_ref().ok_or(ErrorKind::InvalidData)?;
             // A restored container runs the copy on its volume.
@@ -85,6 +94,7 @@ impl Containers {
             }
             dumped?;
             let key = image::seal(&files, &memory_image)?;
+            overflow.iter().try_for_each(Overflow::commit)?;
             for volume in &spec.sandbox.volumes {
                 rustix::fs::syncfs(File::open(mounted_at(volume)?)?)?;
             }
