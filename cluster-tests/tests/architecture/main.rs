@@ -5,5 +5,6 @@ mod failpoints;
 mod manifests;
 mod module_graph;
 mod modules;
+mod reasons;
 mod transport;
 mod workspace;

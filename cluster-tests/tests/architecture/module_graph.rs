@@ -19,6 +19,8 @@ struct Module {
     imports: BTreeMap<String, Segments>,
     /// Every path in the module, as written.
     paths: BTreeSet<Segments>,
+    /// Its items, without its modules.
+    items: Vec<Item>,
 }
 
 /// All modules of a crate.
@@ -49,7 +51,10 @@ impl ModuleGraph {
                     };
                     self.add(&[path, &[name]].concat(), &items, &below);
                 }
-                other => module.visit_item(other),
+                other => {
+                    module.visit_item(other);
+                    module.items.push(other.clone());
+                }
             }
         }
         self.0.insert(path.to_vec(), module);
@@ -68,6 +73,11 @@ impl ModuleGraph {
             (_, Some(import)) if import[0] != *first => self.resolve(from, &[import, rest].concat()),
             _ => from.to_vec(),
         }
+    }
+
+    /// Every item outside test modules, with its module.
+    pub fn items(&self) -> impl Iterator<Item = (&Segments, &Item)> {
+        self.0.iter().flat_map(|(name, module)| module.items.iter().map(move |item| (name, item)))
     }
 
     /// Every path in `module` and below it, with the module that contains it. Imported names are expanded.
