@@ -107,6 +107,7 @@ fn draw_mix(load: Load) -> Mix {
         streams: one_of(&[0, 0, 1]),
         watchers: one_of(&[0, 1, 3]),
         jobs: one_of(&[0, 2]),
+        idlers: one_of(&[0, 1, 3]),
         commands: false,
         drains: random_bool(0.3),
         liar: random_bool(0.3),

@@ -17,6 +17,8 @@ pub struct Mix {
     pub watchers: usize,
     /// Clients that run jobs.
     pub jobs: usize,
+    /// Clients whose sandboxes have idle timeouts, and are paused when they expire.
+    pub idlers: usize,
     /// Whether clients run commands. That needs real processes.
     pub commands: bool,
     /// Whether an operator drains the process agents.
@@ -36,6 +38,7 @@ impl Mix {
         streams: 1,
         watchers: 4,
         jobs: 0,
+        idlers: 0,
         commands: true,
         drains: true,
         liar: true,

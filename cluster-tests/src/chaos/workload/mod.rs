@@ -147,6 +147,9 @@ impl Workload {
             workers.spawn(images::work(caller("images".to_owned(), 700), target.apis.clone()));
             observers.spawn(missing_copies::work(caller("unpinner".to_owned(), 501), target.apis.clone()));
         }
+        for index in 0..mix.idlers {
+            workers.spawn(sleepers::idle(caller(format!("i{index}"), 470 + index as u64), REAL));
+        }
         if mix.drains {
             let evicts = target.write_logs.is_none();
             workers.spawn(drains::work(

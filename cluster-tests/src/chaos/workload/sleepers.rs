@@ -1,4 +1,4 @@
-//! Clients that save, resume and resize containers at random.
+//! Clients that save, resume and resize containers at random, and others whose sandboxes idle and expire.
 
 use std::time::Duration;
 
@@ -6,8 +6,8 @@ use rand::RngExt;
 use sandkeeper_client::{Client, v1};
 
 use super::caller::{Caller, create, sandbox};
-use crate::by_id;
 use crate::chaos::record::{Action, Outcome};
+use crate::{by_id, shell};
 
 /// The number of calls about one sandbox, after which the client replaces it.
 const CALLS: i64 = 30;
@@ -19,6 +19,10 @@ enum Call {
     Suspend,
     Resume,
     Resize(v1::Resources),
+    Stop,
+    Start,
+    /// Changes nothing, but gets the record.
+    Touch,
     Terminate,
 }
 
@@ -42,6 +46,51 @@ pub(super) async fn work(mut caller: Caller, pool: &'static str) {
             Box::pin(change(&mut caller, &sandbox.sandbox_id, call)).await;
         }
         Box::pin(change(&mut caller, &sandbox.sandbox_id, Call::Terminate)).await;
+    }
+}
+
+/// Like [`work`], for sandboxes that are mostly left alone. The oracle checks their expiry times in every response.
+pub(super) async fn idle(mut caller: Caller, pool: &'static str) {
+    while !caller.is_over() {
+        let request = idle_request(&mut caller, pool);
+        pause(&mut caller).await;
+        let Outcome::Created { sandbox, .. } = Box::pin(create(&mut caller, request)).await else { continue };
+        for _ in 0..3 * CALLS {
+            pause(&mut caller).await;
+            let call = match caller.rng.random_range(0..80) {
+                _ if caller.is_over() => break,
+                0 => Call::Suspend,
+                1 => Call::Stop,
+                2..5 => Call::Resume,
+                5..8 => Call::Start,
+                _ => Call::Touch,
+            };
+            Box::pin(change(&mut caller, &sandbox.sandbox_id, call)).await;
+        }
+        Box::pin(change(&mut caller, &sandbox.sandbox_id, Call::Terminate)).await;
+    }
+}
+
+fn idle_request(caller: &mut Caller, pool: &str) -> v1::CreateSandboxRequest {
+    let request_id = caller.request_id("c-");
+    let rng = &mut caller.rng;
+    let on_idle = if rng.random_bool(0.75) { v1::IdleAction::Suspend } else { v1::IdleAction::Stop };
+    let on_expiry = if rng.random() { v1::ExpiryAction::Suspend } else { v1::ExpiryAction::Stop };
+    let mut seconds = |most| Some(prost_types::Duration { seconds: rng.random_range(1..=most), nanos: 0 });
+    let options = v1::SandboxOptions {
+        on_expiry: on_expiry.into(),
+        paused_retention: seconds(20),
+        resume_ttl: seconds(30),
+        ..Default::default()
+    };
+    v1::CreateSandboxRequest {
+        request_id: request_id.clone(),
+        namespace: "idlers".to_owned(),
+        pool_ref: pool.to_owned(),
+        expiry: seconds(40).map(v1::create_sandbox_request::Expiry::Ttl),
+        idle: Some(v1::IdlePolicy { timeout: seconds(3), action: on_idle.into() }),
+        options: Some(Box::new(options)),
+        ..shell(&request_id, "sleep 3600")
     }
 }
 
@@ -91,6 +140,20 @@ async fn change(caller: &mut Caller, id: &str, call: Call) {
                 };
                 client.update(request).await.map(|response| sandbox(response.header, response.sandbox))
             }
+            Call::Stop => {
+                let request = v1::StopSandboxRequest { request_id, r#ref, ..Default::default() };
+                client.stop(request).await.map(|response| sandbox(response.header, response.sandbox))
+            }
+            Call::Start => {
+                let request = v1::StartSandboxRequest { request_id, r#ref, ..Default::default() };
+                client.start(request).await.map(|response| sandbox(response.header, response.sandbox))
+            }
+            Call::Touch => {
+                let update_mask = Some(prost_types::FieldMask { paths: vec!["labels".to_owned()] });
+                let request =
+                    v1::UpdateSandboxRequest { request_id, r#ref, update_mask, ..Default::default() };
+                client.update(request).await.map(|response| sandbox(response.header, response.sandbox))
+            }
             Call::Terminate => {
                 let request = v1::TerminateSandboxRequest { request_id, r#ref, ..Default::default() };
                 client.terminate(request).await.map(|response| sandbox(response.header, response.sandbox))
@@ -101,6 +164,9 @@ async fn change(caller: &mut Caller, id: &str, call: Call) {
         Call::Suspend => "suspend",
         Call::Resume => "resume",
         Call::Resize(_) => "resize",
+        Call::Stop => "stop",
+        Call::Start => "start",
+        Call::Touch => "update",
         Call::Terminate => "terminate",
     };
     caller.until_known(Action::Change { call: name, sandbox_id: id.to_owned() }, send).await;
