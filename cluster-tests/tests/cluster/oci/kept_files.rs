@@ -79,7 +79,6 @@ fn a_kill_during_a_stop_leaves_the_files_where_it_says() {
                 cluster.start_node(leader);
             }
             let ended = stopping.await.unwrap();
-            println!("round {round}: {}", ended.stderr);
             cluster.wait_ready().await;
             if ended.stderr.contains("are in the volume store") {
                 cluster.cli("start box --wait").await;

@@ -5,6 +5,7 @@ mod commits;
 mod crashes;
 mod forks;
 mod kept_files;
+mod model;
 mod options;
 pub mod rootless;
 pub mod saved;
