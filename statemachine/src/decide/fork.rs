@@ -152,8 +152,6 @@ impl Draft {
             _ if state.saved_memory(source).is_some() => {
                 "its files are saved with its memory; resume it first"
             }
-            // Its files are those of its image, or its kept ones.
-            Phase::Pending | Phase::Stopped => return Ok(()),
             Phase::Stopping if spec.kept_files.is_some() => return Ok(()),
             Phase::Allocated | Phase::Running if !state.holder_offers(source, needed) => {
                 let why = cannot(&format!(
@@ -172,7 +170,8 @@ impl Draft {
             {
                 "its nested containers can be copied only from cluster version 18 on; finish the upgrade, or create it with --disk"
             }
-            Phase::Running => return Ok(()),
+            // Unless it runs, its files are those of its image, or its kept ones.
+            Phase::Running | Phase::Pending | Phase::Stopped => return Ok(()),
             Phase::Allocated => "it is starting; wait until it is running",
             phase => &format!("it is {}, and has no disk that keeps its files", phase.as_str()),
         };

@@ -221,7 +221,7 @@ mod tests {
         usage.expect_save();
         let task = usage.enter();
         let freeze = async {
-            tokio::time::sleep(LATE_FREEZE / 2).await;
+            sleep(LATE_FREEZE / 2).await;
             usage.set_frozen(true);
         };
         assert!(!tokio::join!(task.is_thawed(), freeze).0);
