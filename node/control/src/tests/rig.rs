@@ -75,6 +75,20 @@ impl Rig {
     pub(super) async fn restart(mut self, change: impl FnOnce(&mut Config)) -> Self {
         self.cancel.cancel();
         self.node.await.unwrap().unwrap();
+        // The API's runtimes end in the background, and the child of another test holds our descriptors until its exec.
+        let Config { listen_api, listen_peer, listen_http, data_dir, .. } = &self.config;
+        let is_released = || {
+            [listen_api, listen_peer, listen_http]
+                .iter()
+                .all(|address| std::net::TcpListener::bind(address).is_ok())
+                && std::fs::File::open(data_dir.join("LOCK")).unwrap().try_lock().is_ok()
+        };
+        let released = async {
+            while !is_released() {
+                sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(LONG, released).await.expect("the node releases its ports and its directory");
         change(&mut self.config);
         Self::launch(self.config, self.resources).await
     }
@@ -83,11 +97,12 @@ impl Rig {
         let (api, cancel) = (config.listen_api, CancellationToken::new());
         let node = tokio::spawn(server::run(config.clone(), cancel.clone()));
         let channel = Endpoint::from_shared(format!("http://{api}")).unwrap().connect_lazy();
-        let rig = Self { channel, config, cancel, node, resources };
+        let mut rig = Self { channel, config, cancel, node, resources };
         let connected = async {
             // The node binds its listener first. Until then, connections are refused.
             while TcpStream::connect(api).await.is_err() {
-                tokio::task::yield_now().await;
+                assert!(!rig.node.is_finished(), "the node has ended: {:?}", (&mut rig.node).await);
+                sleep(Duration::from_millis(1)).await;
             }
             rig.until_serving("").await;
         };
