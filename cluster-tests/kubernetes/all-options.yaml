@@ -13,6 +13,11 @@ server:
   tolerations: [{ operator: Exists }]
   priorityClassName: high
   serviceAccountName: store
+nonVoters:
+  replicas: 1
+  serviceType: NodePort
+  serviceAnnotations: { example.com/note: non-voters }
+  tolerations: [{ key: example.com/data, operator: Exists }]
 agent:
   updateStrategy: OnDelete
   monitoringPort: 0

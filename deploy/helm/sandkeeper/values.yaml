@@ -49,6 +49,17 @@ server:
   priorityClassName: ""
   serviceAccountName: ""
 
+# Control nodes that serve reads, watches and tasks, but do not vote. They take all other values from `server`.
+nonVoters:
+  # Read "Add non-voters" in docs/operate/kubernetes.md before you change this. Each needs a certificate in server.tlsSecret.
+  replicas: 0
+  # For their own Service, RELEASE-non-voter.
+  serviceType: ClusterIP
+  serviceAnnotations: {}
+  # Default: those of `server`.
+  nodeSelector: {}
+  tolerations: []
+
 agent:
   enabled: true
   # One certificate for all agents, with which each can reach the others' volumes. Default: RELEASE-agent-tls.

@@ -1,4 +1,4 @@
-{{/* Templates that take a list expect the root context, and then the component: server, agent, gateway or renewal. */}}
+{{/* Templates that take a list expect the root context, and then the component: server, non-voter, agent, gateway or renewal. */}}
 
 {{- define "sandkeeper.labels" -}}
 app.kubernetes.io/name: sandkeeper
@@ -6,9 +6,9 @@ app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
 app.kubernetes.io/component: {{ last . }}
 {{- end }}
 
-{{/* The headless Service. The namespace is filled in when a pod starts, so that kustomize can change it. */}}
+{{/* The headless Service of the named StatefulSet. The namespace is filled in when a pod starts, so that kustomize can change it. */}}
 {{- define "sandkeeper.peers" -}}
-{{ .Release.Name }}-peers.$(POD_NAMESPACE).svc
+{{ . }}-peers.$(POD_NAMESPACE).svc
 {{- end }}
 
 {{/* How many pods form the cluster. Further pods only ever join it, so scaling changes no command line. */}}
@@ -20,7 +20,7 @@ app.kubernetes.io/component: {{ last . }}
 {{- define "sandkeeper.addresses" -}}
 {{- $root := first . }}
 {{- range $index := until (include "sandkeeper.founders" $root | int) }}
-{{- if $index }},{{ end }}{{ $root.Release.Name }}-{{ $index }}.{{ include "sandkeeper.peers" $root }}:{{ last $ }}
+{{- if $index }},{{ end }}{{ $root.Release.Name }}-{{ $index }}.{{ include "sandkeeper.peers" $root.Release.Name }}:{{ last $ }}
 {{- end }}
 {{- end }}
 

@@ -95,7 +95,7 @@ spec:
           args:
             - agent
             - --config=/etc/sandkeeper/config/agent.toml
-            - --servers={{ include "sandkeeper.peers" . }}:7600
+            - --servers={{ include "sandkeeper.peers" .Release.Name }}:7600
             - --host=$(NODE_IP)
           {{- with $values.monitoringPort }}
             - --listen-http=$(NODE_IP):{{ . }}

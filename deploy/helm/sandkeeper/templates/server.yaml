@@ -1,19 +1,43 @@
-{{- $name := .Release.Name }}
-{{- $this := list . "server" }}
-{{- $values := .Values.server }}
-{{- include "sandkeeper.reserve" (list . "name data_dir tls_dir join bootstrap_expect advertise_api advertise_peer" "server") }}
+{{- $release := .Release.Name }}
+{{- include "sandkeeper.reserve" (list . "name data_dir tls_dir join bootstrap_expect non_voter advertise_api advertise_peer" "server") }}
 {{- $settings := dict "data_dir" "/data/server" "tls_dir" "/etc/sandkeeper/tls" }}
 {{- $_ := merge $settings (dict "listen_api" "0.0.0.0:7600" "listen_peer" "0.0.0.0:7601" "listen_http" "0.0.0.0:7602") }}
-{{- $config := mergeOverwrite $settings $values.settings | include "sandkeeper.toml" | trim -}}
+{{- $config := mergeOverwrite $settings .Values.server.settings | include "sandkeeper.toml" | trim }}
+{{- $components := list "server" }}
+{{- $root := dict "Release" .Release "Chart" .Chart "Values" (deepCopy .Values) }}
+{{- /* `helm upgrade --reuse-values` from an older chart leaves nonVoters unset. */}}
+{{- if (.Values.nonVoters).replicas }}
+{{- /* The name of a StatefulSet has at most 52 characters. */}}
+{{- if gt (len $release) 42 }}
+{{- fail "nonVoters.replicas needs a release name of at most 42 characters" }}
+{{- end }}
+{{- /* Non-voters have the voters' values, except for the Service's, because two load balancers cannot share an address. */}}
+{{- $values := omit .Values.server "serviceAnnotations" }}
+{{- $_ := set $values "serviceType" "ClusterIP" }}
+{{- range $key, $value := .Values.nonVoters }}
+{{- if $value }}
+{{- $_ := set $values $key $value }}
+{{- end }}
+{{- end }}
+{{- $_ := set $root.Values "non-voter" $values }}
+{{- $components = append $components "non-voter" }}
+{{- end -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}-server
+  name: {{ $release }}-server
   labels:
-    {{- include "sandkeeper.labels" $this | nindent 4 }}
+    {{- include "sandkeeper.labels" (list . "server") | nindent 4 }}
 data:
   server.toml: |
     {{- $config | nindent 4 }}
+{{- /* Voters and non-voters each get these objects. Their labels differ, so no selector matches both. */}}
+{{- range $component := $components }}
+{{- with $root }}
+{{- $voters := eq $component "server" }}
+{{- $name := ternary $release (print $release "-non-voter") $voters }}
+{{- $this := list . $component }}
+{{- $values := get .Values $component }}
 ---
 apiVersion: v1
 kind: Service
@@ -79,7 +103,7 @@ spec:
       {{- include "sandkeeper.labels" $this | nindent 6 }}
   template:
     metadata:
-      {{- include "sandkeeper.podMetadata" (list . 7602 $config "server") | nindent 6 }}
+      {{- include "sandkeeper.podMetadata" (list . 7602 $config $component) | nindent 6 }}
     spec:
       {{- include "sandkeeper.pod" $this | nindent 6 }}
       {{- include "sandkeeper.restrictedPod" . | nindent 6 }}
@@ -91,14 +115,22 @@ spec:
               labelSelector:
                 matchLabels:
                   {{- include "sandkeeper.labels" $this | nindent 18 }}
-          {{- else }}
+          {{- end }}
+          {{- /* Non-voters only prefer machines without a voter. A requirement would also keep voters off their machines. */}}
+          {{- $avoided := ternary (list) (list "server") $voters }}
+          {{- if ne $values.antiAffinity "required" }}
+          {{- $avoided = append $avoided $component }}
+          {{- end }}
+          {{- with $avoided }}
           preferredDuringSchedulingIgnoredDuringExecution:
+            {{- range . }}
             - weight: 100
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
                   matchLabels:
-                    {{- include "sandkeeper.labels" $this | nindent 20 }}
+                    {{- include "sandkeeper.labels" (list $root .) | nindent 20 }}
+            {{- end }}
           {{- end }}
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
@@ -140,9 +172,13 @@ spec:
             - server
             - --config=/etc/sandkeeper/config/server.toml
             - --name=$(POD_NAME)
-            - --advertise-api=$(POD_NAME).{{ include "sandkeeper.peers" . }}:7600
-            - --advertise-peer=$(POD_NAME).{{ include "sandkeeper.peers" . }}:7601
+            - --advertise-api=$(POD_NAME).{{ include "sandkeeper.peers" $name }}:7600
+            - --advertise-peer=$(POD_NAME).{{ include "sandkeeper.peers" $name }}:7601
+            {{- if $voters }}
             - --bootstrap-expect={{ include "sandkeeper.founders" . }}
+            {{- else }}
+            - --non-voter
+            {{- end }}
             - --join={{ include "sandkeeper.addresses" (list . 7601) }}
           ports:
             - { name: api, containerPort: 7600 }
@@ -157,10 +193,10 @@ spec:
             - { name: tmp, mountPath: /tmp }
       volumes:
         - name: config
-          configMap: { name: {{ $name }}-server }
+          configMap: { name: {{ $release }}-server }
         - name: secret
           # Mode 0440.
-          secret: { secretName: {{ $values.tlsSecret | default (print $name "-server-tls") | quote }}, defaultMode: 288 }
+          secret: { secretName: {{ $values.tlsSecret | default (print $release "-server-tls") | quote }}, defaultMode: 288 }
         - name: tls
           emptyDir: { medium: Memory, sizeLimit: 4Mi }
         - name: tmp
@@ -172,3 +208,5 @@ spec:
         name: data
       spec:
         {{- include "sandkeeper.claim" . | nindent 8 }}
+{{- end }}
+{{- end }}
