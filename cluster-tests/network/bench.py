@@ -23,8 +23,9 @@ PARTS = {
     "agent": round_trips.to_agent,
     "nodes": round_trips.between_nodes,
     "uploads": uploads.compare,
-    "elections": congestion.elections,
+    # This part comes first, because earlier downloads could slow its idle baseline.
     "fairness": congestion.fairness,
+    "elections": congestion.elections,
 }
 
 EPILOG = """\
@@ -32,12 +33,12 @@ parts:
   agent      round trips to the agent, for E2B's commands and files
   nodes      round trips between control nodes, for a preview and an SSH login
   uploads    cp, E2B and SSH on a long link, relative to OpenSSH
-  elections  new Raft terms while downloads fill the nodes' links
-  fairness   the slowdown of another user's command during such downloads
+  fairness   the slowdown of another user's command while downloads fill the nodes' links
+  elections  new Raft terms during such downloads
 
 examples:
   target/python/bin/python cluster-tests/network/bench.py --binary target/release/sandkeeper
-  target/python/bin/python cluster-tests/network/bench.py elections fairness
+  target/python/bin/python cluster-tests/network/bench.py fairness elections
 """
 
 

@@ -2,6 +2,7 @@
 
 import statistics
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -48,7 +49,7 @@ def fairness(cluster: Cluster, url: str) -> None:
                 busy = statistics.median(samples)
                 medians = f"{idle[name] * 1000:.0f} ms when idle, {busy * 1000:.0f} ms under load"
                 failures = f"{samples.count(float('inf'))} of {len(samples)} failed"
-                row(name, f"{busy / idle[name]:.1f}", f"{medians}; {failures}")
+                row(name, f"{busy / idle[name]:.1f}", f"{medians}; slowest {max(samples):.1f} s; {failures}")
             _print_throughput(downloads)
     box.kill()
 
@@ -100,7 +101,8 @@ def _sample(command: Operation, duration: float) -> list[float]:
     while time.monotonic() < deadline:
         try:
             samples.append(seconds(command))
-        except (CommandError, e2b.SandboxException):
+        except (CommandError, e2b.SandboxException) as error:
+            print(str(error).strip(), file=sys.stderr)
             samples.append(float("inf"))
         time.sleep(0.1)
     return samples
