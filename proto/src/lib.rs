@@ -56,6 +56,9 @@ pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "
 /// The maximum size in bytes of a gRPC message from a client or agent: a 1 MiB request plus its envelope.
 pub const MAX_MESSAGE_BYTES: usize = 1024 * 1024 + 64 * 1024;
 
+/// The metadata key under which a control node names itself when it refuses a tunnel.
+pub const NODE_NAME_KEY: &str = "sandkeeper-node";
+
 /// Returns the descriptors as a pool, for printing messages as canonical JSON.
 ///
 /// # Panics

@@ -1,7 +1,8 @@
 //! Outgoing connections.
 
 use std::io::{self, ErrorKind};
-use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -40,6 +41,21 @@ pub struct Keepalive {
     pub timeout: Duration,
 }
 
+/// The source port of a channel's newest connection. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct SourcePort(Arc<AtomicU16>);
+
+impl SourcePort {
+    /// `None` before the first connection, and in a simulation.
+    pub fn get(&self) -> Option<u16> {
+        Some(self.0.load(Ordering::Relaxed)).filter(|port| *port != 0)
+    }
+
+    pub(crate) fn record(&self, socket: &TcpStream) {
+        self.0.store(socket.local_addr().map_or(0, |address| address.port()), Ordering::Relaxed);
+    }
+}
+
 /// The gRPC endpoint at `address` (`host:port`), pinged even while idle.
 ///
 /// # Errors
@@ -61,13 +77,21 @@ pub fn endpoint(address: &str, keepalive: Keepalive) -> Result<Endpoint, Error> 
 /// # Panics
 /// Outside of a tokio runtime.
 pub fn connect_lazy(endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+    connect_lazy_from(endpoint, connect_timeout, SourcePort::default())
+}
+
+/// Like [`connect_lazy`], and records each connection in `port`.
+pub(crate) fn connect_lazy_from(endpoint: &Endpoint, connect_timeout: Duration, port: SourcePort) -> Channel {
     if let Some(network) = SIMULATED.get() {
         return network.channel(endpoint, connect_timeout);
     }
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(connect_timeout));
-    let coalescing = |socket: TokioIo<TcpStream>| TokioIo::new(CoalescingSocket::new(socket.into_inner()));
+    let coalescing = move |socket: TokioIo<TcpStream>| {
+        port.record(socket.inner());
+        TokioIo::new(CoalescingSocket::new(socket.into_inner()))
+    };
     endpoint.connect_with_connector_lazy(connector.map_response(coalescing))
 }
 
@@ -84,11 +108,17 @@ pub fn connect_lazy_direct(endpoint: Endpoint, connect_timeout: Duration) -> Cha
 
 /// Whether the host at `address` actively refuses a connection within `limit`. Silence is not a refusal.
 pub async fn refuses_connections(address: &str, limit: Duration) -> bool {
-    let dial = async {
-        match SIMULATED.get() {
-            Some(network) => network.probe(address).await,
-            None => TcpStream::connect(address).await.map(drop),
-        }
-    };
-    matches!(timeout(limit, dial).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+    matches!(timeout(limit, probe(address)).await, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused)
+}
+
+/// Whether the host at `address` neither accepts nor refuses a connection within `limit`.
+pub async fn is_silent(address: &str, limit: Duration) -> bool {
+    timeout(limit, probe(address)).await.is_err()
+}
+
+async fn probe(address: &str) -> io::Result<()> {
+    match SIMULATED.get() {
+        Some(network) => network.probe(address).await,
+        None => TcpStream::connect(address).await.map(drop),
+    }
 }

@@ -16,7 +16,8 @@ pub mod tls;
 
 pub use coalescing::CoalescingSocket;
 pub use dial::{
-    Keepalive, Network, connect_lazy, connect_lazy_direct, dial_through, endpoint, refuses_connections,
+    Keepalive, Network, SourcePort, connect_lazy, connect_lazy_direct, dial_through, endpoint, is_silent,
+    refuses_connections,
 };
 pub use listen::{Http2Limits, Listener, bind, grpc_server, incoming};
 pub use tls::ConnectionInfo;

@@ -9,6 +9,12 @@ use std::time::Duration;
 pub const WINDOW: usize = 2 * 1024 * 1024;
 /// An end acknowledges once it has consumed this weight.
 pub const ACKNOWLEDGE_AFTER: usize = WINDOW / 4;
+/// What a task adds to the window for its inputs once they flow. The total fills 400 Mbit/s at a round trip of 100 ms.
+pub const EXTRA_WINDOW: usize = 4 * 1024 * 1024;
+/// How long a task waits after its caller has disconnected, and the most that a caller behind a proxy can ask for.
+pub const DISCONNECT_GRACE: Duration = Duration::from_secs(2);
+/// See [`DISCONNECT_GRACE`].
+pub const LONGEST_DISCONNECT_GRACE: Duration = Duration::from_secs(15);
 /// How long a task waits for its caller, and a caller tries to resume it.
 pub const RESUME_WITHIN: Duration = Duration::from_mins(2);
 
@@ -39,6 +45,7 @@ impl Position {
 pub struct Replay<T> {
     kept: VecDeque<(T, usize)>,
     weight: usize,
+    window: usize,
     acknowledged: u64,
     /// How many of the kept messages were sent on the current connection.
     sent: usize,
@@ -46,14 +53,19 @@ pub struct Replay<T> {
 
 impl<T> Default for Replay<T> {
     fn default() -> Self {
-        Self { kept: VecDeque::new(), weight: 0, acknowledged: 0, sent: 0 }
+        Self { kept: VecDeque::new(), weight: 0, window: WINDOW, acknowledged: 0, sent: 0 }
     }
 }
 
 impl<T> Replay<T> {
     /// Whether the window has space for another message.
     pub fn has_space(&self) -> bool {
-        self.weight < WINDOW
+        self.weight < self.window
+    }
+
+    /// Makes the window `extra` larger than [`WINDOW`].
+    pub fn widen(&mut self, extra: usize) {
+        self.window = WINDOW + extra;
     }
 
     /// The number of the last acknowledged message.

@@ -23,7 +23,7 @@ use super::connection::{Connection, ConnectionInfo, Policy, Trust, socket};
 use super::credentials::Credentials;
 use super::failure::TlsFailure;
 use super::verify::{Servers, Side};
-use crate::dial;
+use crate::dial::{self, SourcePort};
 
 type BoxError = Box<dyn StdError + Send + Sync>;
 
@@ -133,9 +133,22 @@ impl Dialer {
     /// # Panics
     /// Outside of a tokio runtime.
     pub fn connect_lazy(&self, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+        self.connect_lazy_from(endpoint, connect_timeout, SourcePort::default())
+    }
+
+    /// Like [`Self::connect_lazy`], and records each connection in `port`.
+    ///
+    /// # Panics
+    /// Outside of a tokio runtime.
+    pub fn connect_lazy_from(
+        &self,
+        endpoint: &Endpoint,
+        connect_timeout: Duration,
+        port: SourcePort,
+    ) -> Channel {
         match self.mode {
-            Mode::Plain => dial::connect_lazy(endpoint, connect_timeout),
-            _ => self.channel(endpoint, connect_timeout, true),
+            Mode::Plain => dial::connect_lazy_from(endpoint, connect_timeout, port),
+            _ => self.channel(endpoint, connect_timeout, true, port),
         }
     }
 
@@ -146,19 +159,21 @@ impl Dialer {
     pub fn connect_lazy_direct(&self, endpoint: Endpoint, connect_timeout: Duration) -> Channel {
         match self.mode {
             Mode::Plain => dial::connect_lazy_direct(endpoint, connect_timeout),
-            _ => self.channel(&endpoint, connect_timeout, false),
+            _ => self.channel(&endpoint, connect_timeout, false, SourcePort::default()),
         }
     }
 
     /// Makes one connection to `address` (`host:port`), and returns the peer's details.
     pub async fn probe(&self, address: &str, limit: Duration) -> Result<ConnectionInfo, BoxError> {
-        Ok(self.connect(format!("http://{address}").parse()?, limit, false).await?.info().clone())
+        let uri = format!("http://{address}").parse()?;
+        Ok(self.connect(uri, limit, false, &SourcePort::default()).await?.info().clone())
     }
 
-    fn channel(&self, endpoint: &Endpoint, limit: Duration, coalesce: bool) -> Channel {
+    fn channel(&self, endpoint: &Endpoint, limit: Duration, coalesce: bool, port: SourcePort) -> Channel {
         let dialer = self.clone();
         endpoint.connect_with_connector_lazy(service_fn(move |uri| {
             let dialer = dialer.clone();
+            let port = port.clone();
             async move {
                 let reloaded = match dialer.reload.clone() {
                     Some(Reload(reload)) => {
@@ -166,13 +181,19 @@ impl Dialer {
                     }
                     None => None,
                 };
-                reloaded.unwrap_or(dialer).connect(uri, limit, coalesce).await.map(TokioIo::new)
+                reloaded.unwrap_or(dialer).connect(uri, limit, coalesce, &port).await.map(TokioIo::new)
             }
         }))
     }
 
-    async fn connect(&self, uri: Uri, limit: Duration, coalesce: bool) -> Result<Connection, BoxError> {
-        let handshake = self.handshake(&uri, tcp(&uri, limit).await?, coalesce);
+    async fn connect(
+        &self,
+        uri: Uri,
+        limit: Duration,
+        coalesce: bool,
+        port: &SourcePort,
+    ) -> Result<Connection, BoxError> {
+        let handshake = self.handshake(&uri, tcp(&uri, limit, port).await?, coalesce);
         let error = match timeout(limit, handshake).await.map_err(|_| "the TLS handshake timed out")? {
             Ok(connection) => return Ok(connection),
             Err(error) => error,
@@ -184,7 +205,7 @@ impl Dialer {
             && (closed || failure == Some(TlsFailure::NoTls))
             && Policy::admits(self.policy.as_ref(), &ConnectionInfo::default())
         {
-            return Ok(self.plain(tcp(&uri, limit).await?, coalesce));
+            return Ok(self.plain(tcp(&uri, limit, port).await?, coalesce));
         }
         Err(match failure {
             Some(failure) => failure.into(),
@@ -234,12 +255,14 @@ impl Dialer {
     }
 }
 
-async fn tcp(uri: &Uri, limit: Duration) -> Result<TcpStream, BoxError> {
+async fn tcp(uri: &Uri, limit: Duration, port: &SourcePort) -> Result<TcpStream, BoxError> {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(limit));
-    Ok(connector.oneshot(uri.clone()).await?.into_inner())
+    let socket = connector.oneshot(uri.clone()).await?.into_inner();
+    port.record(&socket);
+    Ok(socket)
 }
 
 /// The certificate authorities that the host trusts. Blocks while it reads them.
