@@ -16,8 +16,8 @@ groups:
 
       - alert: SandkeeperQuorumAtRisk
         expr: |
-          sum by (cluster) (sandkeeper_raft_has_leader)
-          == floor((max by (cluster) (sandkeeper_raft_members and on (job, instance) sandkeeper_raft_has_leader == 1) > 2) / 2) + 1
+          sum by (cluster) (sandkeeper_raft_has_leader unless on (job, instance) sandkeeper_raft_is_voter == 0)
+          == floor((max by (cluster) ((sandkeeper_raft_voters or sandkeeper_raft_members) and on (job, instance) sandkeeper_raft_has_leader == 1) > 2) / 2) + 1
         for: 15m
         labels: {severity: critical}
         annotations:

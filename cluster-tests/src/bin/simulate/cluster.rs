@@ -22,7 +22,7 @@ use crate::node::Node;
 use crate::process::Main;
 use crate::world::{self, Machine, Software};
 
-const NODES: [&str; 6] = ["n0", "n1", "n2", "n3", "n4", "n5"];
+const NODES: [&str; 8] = ["n0", "n1", "n2", "n3", "n4", "n5", "n6", "n7"];
 /// Each agent's name, pool, slots, start time in milliseconds, and share of failing starts. Faults spare the last.
 const AGENTS: [(&str, &str, u32, u64, f64); 6] = [
     ("a0", REAL, 32, 20, 0.0),
@@ -70,6 +70,7 @@ impl Software for Agent {
 }
 
 pub struct Cluster {
+    /// The voters, and then up to two non-voters.
     pub nodes: Vec<Node>,
     /// A node that is down until a fault adds it.
     pub spare: Node,
@@ -102,9 +103,14 @@ impl Cluster {
             |name, ip| Machine::new(&mut net, name, ip, Duration::from_secs(random_range(10..1_000_000)));
         let mut node = |index: usize| {
             let sync_time = Duration::from_millis(one_of(&[1, 1, 5, 20]));
-            Node::new(machine(NODES[index], ip(0, index)), settings.clone(), sync_time)
+            let non_voter = index >= size;
+            let bootstrap_expect = settings.bootstrap_expect.filter(|_| !non_voter);
+            let settings = Config { non_voter, bootstrap_expect, ..settings.clone() };
+            Node::new(machine(NODES[index], ip(0, index)), settings, sync_time)
         };
-        let (nodes, spare) = ((0..size).map(&mut node).collect(), node(size));
+        let members = size + one_of(&[0, 0, 1, 2]);
+        let nodes = (0..members).map(&mut node).collect();
+        let spare = node(members);
         spare.machine.killed.set(1);
         let agents =
             AGENTS.into_iter().enumerate().map(|(index, (name, pool, slots, start, failure_rate))| {

@@ -192,7 +192,7 @@ impl Injector<'_> {
                 self.note(&format!("{} is killed, to be replaced", node.machine.name));
                 raise(&node.machine.killed, self.remove(node)).await?;
                 node.wipe()?;
-                self.until_voter(node).await.map(|()| true)?
+                self.until_member(node).await.map(|()| true)?
             }
         })
     }
@@ -276,12 +276,23 @@ impl Injector<'_> {
         let spare = &self.cluster.spare;
         spare.wipe()?;
         spare.machine.may_fail.set(false);
+        spare.set_non_voter(random());
         spare.machine.killed.set(0);
-        self.until_voter(spare).await?;
+        self.until_member(spare).await?;
+        if spare.is_non_voter() && random() {
+            self.note(&format!("{} asks for a vote", spare.machine.name));
+            spare.set_non_voter(false);
+            self.kill(&spare.machine, millis(100..500)).await;
+            self.until_member(spare).await?;
+        }
         if random_bool(0.3) {
             self.transfer(spare).await;
         }
         sleep(lasts).await;
+        anyhow::ensure!(
+            !spare.is_non_voter() || self.role(spare).await != Some(v1::MemberRole::Voter),
+            "a non-voter was promoted"
+        );
         spare.machine.may_fail.set(true);
         self.remove(spare).await?;
         spare.machine.killed.set(1);
@@ -301,10 +312,11 @@ impl Injector<'_> {
         )
     }
 
-    async fn until_voter(&self, node: &Node) -> anyhow::Result<()> {
-        self.note(&format!("{} joins with an empty disk", node.machine.name));
-        let votes = async || self.role(node).await == Some(v1::MemberRole::Voter);
-        until(&format!("{} is a voter", node.machine.name), votes).await
+    async fn until_member(&self, node: &Node) -> anyhow::Result<()> {
+        let role = if node.is_non_voter() { v1::MemberRole::Learner } else { v1::MemberRole::Voter };
+        self.note(&format!("{} joins as a {role:?}", node.machine.name));
+        until(&format!("{} is a {role:?}", node.machine.name), async || self.role(node).await == Some(role))
+            .await
     }
 
     async fn remove(&self, node: &Node) -> anyhow::Result<()> {

@@ -30,6 +30,7 @@ const RARE_PATHS: &[(&str, &str)] = &[
     ("leader's disk stalled", "the leader's disk is stalled"),
     ("clock skew noticed", "clock is skewed"),
     ("learner promoted", "promoted the node to voter"),
+    ("non-voter joined", "the non-voter has caught up"),
     ("command refused by an agent", "command refused"),
     ("sandbox rescheduled", "rescheduling the sandbox"),
     ("recovery paused", "recovery is paused"),

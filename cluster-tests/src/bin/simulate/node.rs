@@ -54,6 +54,15 @@ impl Node {
         self.disk.borrow().set_sync_time(self.sync_time.get());
     }
 
+    /// Sets whether it asks for a vote, from its next start on.
+    pub fn set_non_voter(&self, non_voter: bool) {
+        self.config.borrow_mut().non_voter = non_voter;
+    }
+
+    pub fn is_non_voter(&self) -> bool {
+        self.config.borrow().non_voter
+    }
+
     /// Empties the disk of a node that is down. It will join as a new member.
     pub fn wipe(&self) -> io::Result<()> {
         self.disk.take();

@@ -1,8 +1,10 @@
 //! Changes to the set of control nodes and to their addresses.
 
 mod addresses;
+mod distant;
 mod hosts;
 mod joining;
+mod non_voters;
 mod resizing;
 
 use std::collections::BTreeSet;

@@ -140,6 +140,8 @@ pub struct Config {
     pub join: Vec<String>,
     /// Start a new cluster as soon as this many nodes (this one included) see each other. None: join one that exists.
     pub bootstrap_expect: Option<usize>,
+    /// Join as a learner, and stay one.
+    pub non_voter: bool,
     /// See [`DEFAULT_RETAIN_ENTRIES`].
     pub history_retain_entries: u64,
     /// See [`DEFAULT_RETAIN_BYTES`].
@@ -209,6 +211,7 @@ impl Config {
             advertise_peer: address(api_port + 1).to_string(),
             join: Vec::new(),
             bootstrap_expect: None,
+            non_voter: false,
             history_retain_entries: DEFAULT_RETAIN_ENTRIES,
             history_retain_bytes: DEFAULT_RETAIN_BYTES,
             catch_up_entries: DEFAULT_CATCH_UP_ENTRIES,

@@ -69,6 +69,8 @@ pub struct Metrics {
     pub digest_disagreements: Counter,
     /// How far this node's clock was ahead of the agreed time at its last measurement as leader, seconds.
     pub clock_skew_seconds: Gauge<f64, AtomicU64>,
+    /// The rate to which bulk data is slowed down, in bytes per second. 0: it is not.
+    pub bulk_rate_limit: Gauge,
     /// Calls that were denied or cut off for their credentials, by reason.
     pub access_denied: Family<OneLabel, Counter>,
     pub creates: CreateMetrics,
@@ -122,6 +124,7 @@ impl Metrics {
             digest_confirmed_revision: Number::default(),
             digest_disagreements: Counter::default(),
             clock_skew_seconds: Gauge::default(),
+            bulk_rate_limit: Gauge::default(),
             access_denied: Family::default(),
             creates: CreateMetrics::default(),
             volumes: VolumeMetrics::default(),
@@ -191,6 +194,11 @@ impl Metrics {
             "clock_skew_seconds",
             "Offset of this node's clock ahead of the agreed time, as last measured by the leader",
             self.clock_skew_seconds.clone(),
+        );
+        to.register(
+            "bulk_rate_limit_bytes",
+            "Bytes per second to which this node limits bulk data, because its link was delayed; 0 without a limit",
+            self.bulk_rate_limit.clone(),
         );
         to.register(
             "access_denied",

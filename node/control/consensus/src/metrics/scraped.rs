@@ -29,6 +29,8 @@ pub(super) struct Scraped {
     snapshot_index: Number,
     purged_index: Number,
     members: Number,
+    voters: Number,
+    is_voter: Number,
     sandboxes: Numbers,
     agents: Numbers,
     agents_cordoned: Number,
@@ -98,6 +100,8 @@ impl Scraped {
         );
         to.register("raft_purged_index", "Index of the last purged log entry", self.purged_index.clone());
         to.register("raft_members", "Members of the cluster", self.members.clone());
+        to.register("raft_voters", "Members that have a vote", self.voters.clone());
+        to.register("raft_is_voter", "1 if this node has a vote", self.is_voter.clone());
         to.register("revision", "Current revision of the state", self.revision.clone());
         to.register(
             "oldest_revision",
@@ -192,6 +196,9 @@ impl Scraped {
     fn compute_raft(&self, status: &NodeStatus, serves: bool) {
         let index = |id: Option<sandkeeper_control_log::raft_types::LogId>| id.map_or(0, |id| id.index());
         self.term.set(status.term);
+        let voters = || status.members.iter().filter(|member| member.voter);
+        self.voters.set(voters().count() as u64);
+        self.is_voter.set(voters().any(|member| member.node_id == status.node_id).into());
         // Raft's own view is not enough: a leader keeps its role without a majority, and followers remember a dead one.
         self.is_leader.set(u64::from(serves && status.role == Role::Leader));
         self.has_leader.set(u64::from(serves));

@@ -36,6 +36,8 @@ const LOOKS: u32 = 20;
 const REPORT_ROUNDS: u32 = 40;
 /// Joining includes catching up.
 const JOIN_TIMEOUT: Duration = Duration::from_mins(10);
+/// Before this cluster version, the leader may be one that promotes every learner.
+const NON_VOTERS_VERSION: u32 = 18;
 
 /// A configuration error that keeps a node from entering any cluster.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -81,7 +83,7 @@ pub enum Entered {
     Restarted,
     /// It formed it, or was made a member by the node that did.
     Formed,
-    /// It joined it, and has a vote.
+    /// It joined it, and has a vote unless it is a non-voter.
     Joined,
 }
 
@@ -99,11 +101,22 @@ struct Seen {
 /// # Errors
 /// If it can't come into any; see [`BootstrapError`].
 pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
+    let entered = form_or_join(node, join).await?;
+    if node.local().non_voter && node.voters().contains(&node.local().node_id) {
+        tracing::warn!(
+            "this node has a vote despite --non-voter; to give it up, remove the node from the cluster, and start it with \
+             an empty data directory"
+        );
+    }
+    Ok(entered)
+}
+
+async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
     node.not_a_copy().await.map_err(BootstrapError::Refused)?;
     let expect = node.local().bootstrap_expect;
     let at_start = join_status(node).await?;
     match at_start {
-        JoinStatus::Voter => {
+        JoinStatus::Member => {
             tracing::info!("this node is already a cluster member");
             return Ok(Entered::Restarted);
         }
@@ -118,11 +131,12 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
         let known = if let JoinStatus::Between { others, .. } = &now { &others[..] } else { &[] };
         let seen = look(node, &[join, known].concat()).await;
         match (join_status(node).await?, &at_start) {
-            (JoinStatus::Voter, JoinStatus::New) => {
+            (JoinStatus::Member, JoinStatus::New) if node.local().non_voter => return Ok(Entered::Joined),
+            (JoinStatus::Member, JoinStatus::New) => {
                 tracing::info!("the cluster has formed");
                 return Ok(Entered::Formed);
             }
-            (JoinStatus::Voter, _) => return Ok(Entered::Restarted),
+            (JoinStatus::Member, _) => return Ok(Entered::Restarted),
             // A removed node does not rejoin by itself.
             (JoinStatus::Between { membership, .. }, JoinStatus::Between { .. })
                 if is_missing(node.local(), membership, seen.nodes.values()) =>
@@ -139,7 +153,14 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
         let inside: Vec<_> = seen.nodes.values().filter(|other| other.initialized).collect();
         let turn = round % inside.len().max(1);
         round += 1;
-        if let Some(member) = inside.get(turn) {
+        let is_too_old = |member: &&&DescribeResponse| member.active_cluster_version < NON_VOTERS_VERSION;
+        if let Some(member) = inside.get(turn).filter(|member| node.local().non_voter && is_too_old(member)) {
+            progress.log(format!(
+                "a non-voter needs cluster version {NON_VOTERS_VERSION}, which {} does not have yet; upgrade every \
+                 control node",
+                member.name
+            ));
+        } else if let Some(member) = inside.get(turn) {
             tracing::info!(through = %member.name, "joining the cluster");
             match join_through(node, member.node_id, &member.peer_address).await {
                 Ok(()) => {
@@ -218,20 +239,21 @@ enum JoinStatus {
         /// The addresses of the other members.
         others: Vec<String>,
     },
-    /// It has a vote.
-    Voter,
+    /// It has a vote, or is a member that wants none.
+    Member,
 }
 
 async fn join_status(node: &RaftNode) -> Result<JoinStatus, BootstrapError> {
     let me = node.local().node_id;
+    let non_voter = node.local().non_voter;
     let stopped = |fatal: Fatal<TypeConfig>| BootstrapError::Stopped(fatal.to_string());
     if !node.inner.raft.is_initialized().await.map_err(stopped)? {
         return Ok(JoinStatus::New);
     }
     let found = node.inner.raft.with_raft_state(move |state| {
         let known = state.membership_state.effective();
-        if known.voter_ids().any(|voter| voter == me) {
-            return JoinStatus::Voter;
+        if known.voter_ids().any(|voter| voter == me) || (non_voter && known.get_node(&me).is_some()) {
+            return JoinStatus::Member;
         }
         let others = known.nodes().filter(|(id, _)| **id != me);
         JoinStatus::Between {
@@ -328,7 +350,7 @@ enum JoinError {
     NotNow(String),
 }
 
-/// Asks a member to add this node or update its addresses. The leader responds once this node is a voter.
+/// Asks a member to add this node or update its addresses. The leader responds once this node has its role.
 async fn join_through(node: &RaftNode, member: NodeId, address: &str) -> Result<(), JoinError> {
     let add = ChangeMembershipRequest { change: Some(Change::Add(node.local().member.peer_address.clone())) };
     let mut client = node

@@ -29,6 +29,8 @@ pub struct LocalNode {
     pub member: Member,
     /// How many nodes it waits for before it forms a cluster; 0 if it forms none.
     pub bootstrap_expect: u64,
+    /// Whether it is to stay a learner.
+    pub non_voter: bool,
     /// The newest version of the cluster's history that it reads.
     pub reads_version: u32,
     cluster_id: OnceLock<String>,
@@ -57,6 +59,7 @@ impl LocalNode {
             node_id,
             member,
             bootstrap_expect,
+            non_voter: false,
             reads_version: CLUSTER_VERSION,
             secrets_key_id: Mutex::default(),
             cluster_id: known,

@@ -162,11 +162,7 @@ impl RaftNetworkV2<TypeConfig> for PeerLink {
     ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let limit = option.hard_ttl();
         let exchange = async {
-            let mut exchange = match self.exchange.take() {
-                Some(exchange) => exchange,
-                None => Exchange::open(self).await?,
-            };
-            let answer = exchange.ask(self, &rpc).await?;
+            let (exchange, answer) = Exchange::ask(self.exchange.take(), self, &rpc).await?;
             if answer.is_ok() {
                 self.exchange = Some(exchange);
             }

@@ -38,6 +38,7 @@ use crate::security::{NodeSecurity, SecurityError};
 mod confirm;
 mod copy_check;
 mod dead_leader;
+mod delays;
 pub(super) mod describe;
 mod elections;
 mod hand_over;
@@ -133,6 +134,7 @@ pub(super) struct Inner {
     leader_changes: LeaderChanges,
     standing: watch::Sender<standing::Standing>,
     copy_check: copy_check::Verdict,
+    delays: delays::Delays,
     /// Whether a node without a cluster has asked who this one is, which shows that its `--join` leads here.
     pub(super) looked_up: AtomicBool,
     #[cfg(test)]
@@ -159,7 +161,8 @@ impl RaftNode {
         };
         let Disk { identity, log, snapshots: store, space, security } = disk;
         let expect = config.bootstrap_expect.unwrap_or(0) as u64;
-        let local = LocalNode::new(identity.node_id, member, expect, identity.cluster_id.clone());
+        let mut local = LocalNode::new(identity.node_id, member, expect, identity.cluster_id.clone());
+        local.non_voter = config.non_voter;
         let local = Arc::new(local.up_to_version(config.max_cluster_version));
         let peers = Arc::new(Peers::new(Arc::clone(&local)).with_dialer(security.dialer()));
         let raft_config = raft_config(config)?;
@@ -212,6 +215,7 @@ impl RaftNode {
             transfer_target: transfer_target::TransferTarget::new(config.election),
             standing: watch::Sender::default(),
             copy_check: watch::Sender::default(),
+            delays: delays::Delays::new(config.election, heartbeats::timeout(config)),
             looked_up: AtomicBool::new(false),
             #[cfg(test)]
             tamper: parking_lot::Mutex::default(),
@@ -248,6 +252,7 @@ impl RaftNode {
         self.spawn("the copy check", copy_check::run(self.clone(), config.join.clone()));
         self.spawn("the join watch", standing::watch(self.clone()));
         self.spawn("the removal watch", removal::watch(self.clone()));
+        self.spawn("the delay survey", delays::survey(self.clone()));
         self.spawn("the stalled disk watch", hung_disk::watch(self.clone()));
         self.spawn("the election timer", elections::run(self.clone(), config.election));
         self.spawn("the heartbeat timer", heartbeats::run(raft.clone(), config.heartbeat));

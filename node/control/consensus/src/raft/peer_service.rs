@@ -40,6 +40,7 @@ use super::node::RaftNode;
 use super::node::membership::PASSED_ON;
 use super::page_service::{PageApi, PageReader};
 use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, names_cluster, sender};
+use super::reads::Witness;
 use super::transfer::{self, Announcement, TransferError};
 use crate::config::DEFAULT_UPLOAD_TIMEOUT;
 use crate::replica::WaitError;
@@ -278,6 +279,11 @@ impl PeerService for PeerApi {
             member_ids: membership.nodes().map(|(id, _)| *id).collect(),
             cluster_version: local.reads_version,
             secrets_key_id: local.secrets_key_id(),
+            non_voter: local.non_voter,
+            active_cluster_version: self
+                .node
+                .replica()
+                .look(|view| view.state.cluster().map_or(0, |it| it.version)),
         }))
     }
 
@@ -361,8 +367,10 @@ impl PeerService for PeerApi {
         Ok(Response::new(message(&answer)))
     }
 
-    async fn read_index(&self, _request: Request<ReadIndexRequest>) -> Answer<ReadIndexResponse> {
-        let found = self.node.inner.reads.as_leader().await;
+    async fn read_index(&self, request: Request<ReadIndexRequest>) -> Answer<ReadIndexResponse> {
+        let witness = sender(&request).ok().zip(request.get_ref().term);
+        let witness = witness.map(|(node_id, term)| Witness { node_id, term });
+        let found = self.node.inner.reads.for_peer(witness).await;
         let log_id = found.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(ReadIndexResponse { log_id: codec::encode(&log_id) }))
     }

@@ -1,18 +1,25 @@
 //! Linearizable reads: finding the read index. Many reads share one round to a quorum.
 //!
-//! A read may join only a round that starts after it arrived, so reads that arrive during a round use the next one.
+//! A read may join only a round that starts after it arrived, so reads that arrive during a round use the next one. On a
+//! long link, that starts before the previous one has ended.
+//!
+//! A round needs a majority that has not left the leader's term since the read began. A follower that asks is one of them,
+//! so with three voters the leader responds at once, and a read takes one round trip on every node.
+//!
 //! There are deliberately no lease reads, because they depend on clocks.
 
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use openraft::errors::{LinearizableReadError, RaftError};
 use openraft::{LinearizerOption, Raft};
-use sandkeeper_control_log::raft_types::{LogId, TypeConfig};
+use sandkeeper_control_log::raft_types::{LogId, NodeId, TypeConfig};
 use sandkeeper_proto::internal::ReadIndexRequest;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -33,6 +40,10 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 const HEARTBEATS_GATHER: Duration = Duration::from_millis(100);
 /// The most reads queued for a round. Further callers wait to enqueue.
 const QUEUE: usize = 8192;
+/// A round that has taken this long no longer delays the next one.
+const STAGGER: Duration = Duration::from_millis(10);
+/// The most rounds in progress.
+const CONCURRENT_ROUNDS: usize = 16;
 
 /// Why a linearizable read was not possible.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -54,6 +65,13 @@ pub enum ReadError {
 type Found = Result<LogId, ReadError>;
 type Waiting = oneshot::Sender<Found>;
 
+/// A peer that asks for a read index, and its term after its reads began.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Witness {
+    pub(super) node_id: NodeId,
+    pub(super) term: u64,
+}
+
 /// One queue of reads, and the task that serves it.
 #[derive(Clone)]
 struct Rounds {
@@ -65,6 +83,7 @@ impl Rounds {
         tasks: &TaskTracker,
         fatal: &FatalFault,
         cancel: CancellationToken,
+        concurrent: usize,
         round: impl Fn() -> F + Send + 'static,
     ) -> Self
     where
@@ -74,25 +93,34 @@ impl Rounds {
         let guard = fatal.on_panic("the read index task");
         tasks.spawn(async move {
             let _guard = guard;
-            let mut served = Vec::new();
+            let mut running = FuturesUnordered::new();
+            let mut readers = Vec::new();
+            let mut paused_until = Instant::now();
+            let mut overlaps_from = Instant::now();
             loop {
-                let some = tokio::select! {
+                let due = if running.is_empty() { paused_until } else { paused_until.max(overlaps_from) };
+                let next_readers = async {
+                    // Even a timer that is due waits for the next millisecond.
+                    if due > Instant::now() {
+                        sleep_until(due).await;
+                    }
+                    waiting.recv_many(&mut readers, QUEUE).await
+                };
+                tokio::select! {
+                    biased;
                     () = cancel.cancelled() => return,
-                    count = waiting.recv_many(&mut served, QUEUE) => count > 0,
-                };
-                if !some {
-                    return;
-                }
-                let found = tokio::select! {
-                    () = cancel.cancelled() => Err(ReadError::Stopped),
-                    found = round() => found,
-                };
-                for reader in served.drain(..) {
-                    // A reader whose deadline has passed is gone.
-                    let _ = reader.send(found.clone());
-                }
-                if found.is_err() && cancel.run_until_cancelled(sleep(RETRY_PAUSE)).await.is_none() {
-                    return;
+                    Some(has_failed) = running.next() => {
+                        if has_failed {
+                            paused_until = Instant::now() + RETRY_PAUSE;
+                        }
+                    }
+                    count = next_readers, if running.len() < concurrent => {
+                        if count == 0 {
+                            return;
+                        }
+                        overlaps_from = Instant::now() + STAGGER;
+                        running.push(serve(round(), std::mem::take(&mut readers)));
+                    }
                 }
             }
         });
@@ -106,6 +134,16 @@ impl Rounds {
     }
 }
 
+/// Gives the result of a round to its readers, and returns whether it has failed.
+async fn serve(round: impl Future<Output = Found>, readers: Vec<Waiting>) -> bool {
+    let found = round.await;
+    for reader in readers {
+        // A reader whose deadline has passed is gone.
+        let _ = reader.send(found.clone());
+    }
+    found.is_err()
+}
+
 /// Finds read indexes, on the leader and on every other replica.
 #[derive(Clone)]
 pub(super) struct ReadIndexes {
@@ -116,6 +154,8 @@ pub(super) struct ReadIndexes {
     any: Rounds,
     /// Like `own`, for callers that tolerate a batching delay.
     gathered: Rounds,
+    raft: Raft<TypeConfig, StateMachine>,
+    node_id: NodeId,
     replica: Replica,
 }
 
@@ -130,23 +170,59 @@ impl ReadIndexes {
     ) -> Self {
         let fatal = peers.local().fatal.clone();
         let leader = raft.clone();
-        let own = Rounds::start(tasks, &fatal, cancel.clone(), move || own_round(leader.clone()));
+        let own = Rounds::start(tasks, &fatal, cancel.clone(), CONCURRENT_ROUNDS, move || {
+            own_round(leader.clone())
+        });
         let later = own.clone();
-        let gathered = Rounds::start(tasks, &fatal, cancel.clone(), move || {
+        let gathered = Rounds::start(tasks, &fatal, cancel.clone(), 1, move || {
             let later = later.clone();
             async move {
                 sleep(HEARTBEATS_GATHER).await;
                 later.find().await
             }
         });
-        let (raft, peers, as_leader) = (raft.clone(), Arc::clone(peers), own.clone());
-        let any = Rounds::start(tasks, &fatal, cancel.clone(), move || {
-            any_round(raft.clone(), Arc::clone(&peers), as_leader.clone(), changes.clone())
+        let node_id = peers.local().node_id;
+        let asking = raft.clone();
+        let peers = Arc::clone(peers);
+        let as_leader = own.clone();
+        let any = Rounds::start(tasks, &fatal, cancel.clone(), CONCURRENT_ROUNDS, move || {
+            any_round(asking.clone(), Arc::clone(&peers), as_leader.clone(), changes.clone())
         });
-        Self { own, any, gathered, replica }
+        Self { own, any, gathered, raft: raft.clone(), node_id, replica }
     }
 
     /// A read index of this node as the leader, for a peer that asks.
+    pub(super) async fn for_peer(&self, witness: Option<Witness>) -> Found {
+        if let Some(witness) = witness {
+            let witnessed = timeout(ROUND_TIMEOUT, self.witnessed(witness)).await.map_err(|_| timed_out())?;
+            if let Some(index) = witnessed {
+                return Ok(index);
+            }
+        }
+        self.as_leader().await
+    }
+
+    /// The commit index, if this node leads in the witness's term and the two are a majority. A later leader needs the vote
+    /// of one of them, so none was elected when the reads began.
+    async fn witnessed(&self, witness: Witness) -> Option<LogId> {
+        let own_id = self.node_id;
+        let look = self.raft.with_raft_state(move |state| {
+            let vote = state.vote_ref();
+            let leads =
+                state.server_state.is_leader() && vote.committed && vote.leader_id.term == witness.term;
+            let voter_sets = state.membership_state.effective().membership().get_joint_config();
+            let is_majority = voter_sets.iter().all(|voters| {
+                2 * voters.iter().filter(|id| [own_id, witness.node_id].contains(id)).count() > voters.len()
+            });
+            // Until it has committed an entry of its own, a leader does not know all earlier commits.
+            let committed =
+                state.local_committed().filter(|id| id.committed_leader_id().term == witness.term);
+            committed.filter(|_| leads && is_majority).copied()
+        });
+        look.await.ok().flatten()
+    }
+
+    /// A read index of this node as the leader.
     pub(super) async fn as_leader(&self) -> Found {
         timeout(ROUND_TIMEOUT * 2, self.own.find()).await.unwrap_or_else(|_| Err(timed_out()))
     }
@@ -213,8 +289,13 @@ async fn any_round(
     let failed = |why: String| ReadError::NoLeader(format!("the leader, {member}: {why}"));
     let mut client =
         peers.client(&member.peer_address, Some(leader)).map_err(|error| failed(error.to_string()))?;
+    let ask = async {
+        // The metrics may lag behind a vote that this node has granted.
+        let term = raft.with_raft_state(|state| state.vote_ref().leader_id.term).await.ok();
+        client.read_index(ReadIndexRequest { term }).await
+    };
     let answer = tokio::select! {
-        answer = timeout(ROUND_TIMEOUT, client.read_index(ReadIndexRequest {})) => answer,
+        answer = timeout(ROUND_TIMEOUT, ask) => answer,
         // A frozen leader closes no connection. All later reads wait for this round.
         () = changes.other_than(&raft, Some(leader)) => return Err(failed("lost leadership".to_owned())),
     };
@@ -229,14 +310,41 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
+    async fn a_read_does_not_wait_for_a_slow_round_that_began_before_it() {
+        const ROUND: Duration = Duration::from_millis(100);
+        let round = || async {
+            sleep(ROUND).await;
+            Err(timed_out())
+        };
+        let cancel = CancellationToken::new();
+        let rounds = Rounds::start(
+            &TaskTracker::new(),
+            &FatalFault::default(),
+            cancel.clone(),
+            CONCURRENT_ROUNDS,
+            round,
+        );
+        let read = async |after: u64| {
+            sleep(Duration::from_millis(after)).await;
+            let began = Instant::now();
+            rounds.find().await.unwrap_err();
+            began.elapsed()
+        };
+        let times = futures::future::join_all([0, 1, 35, 36].map(read)).await;
+        assert!(times.iter().all(|time| (ROUND..=ROUND + STAGGER).contains(time)), "{times:?}");
+        cancel.cancel();
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn retries_to_an_unresponsive_leader_are_rate_limited() {
         let (tasks, cancel, asked) =
             (TaskTracker::new(), CancellationToken::new(), Arc::new(AtomicU32::new(0)));
         let count = Arc::clone(&asked);
-        let rounds = Rounds::start(&tasks, &FatalFault::default(), cancel.clone(), move || {
-            count.fetch_add(1, Ordering::Relaxed);
-            async { Err(ReadError::NoLeader("its port refuses".to_owned())) }
-        });
+        let rounds =
+            Rounds::start(&tasks, &FatalFault::default(), cancel.clone(), CONCURRENT_ROUNDS, move || {
+                count.fetch_add(1, Ordering::Relaxed);
+                async { Err(ReadError::NoLeader("its port refuses".to_owned())) }
+            });
         let readers = (0..200).map(|number| {
             let rounds = rounds.clone();
             async move {

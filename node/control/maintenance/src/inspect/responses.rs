@@ -78,7 +78,7 @@ pub(super) fn members(membership: &StoredMembership) -> Vec<v1::Member> {
             api_address: member.api_address.clone(),
             role: if voters.contains(id) { v1::MemberRole::Voter } else { v1::MemberRole::Learner }.into(),
             leader: false,
-            clock_skew_seconds: None,
+            ..v1::Member::default()
         })
         .collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));

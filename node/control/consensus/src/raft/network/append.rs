@@ -88,21 +88,25 @@ pub(super) struct Exchange {
 }
 
 impl Exchange {
-    pub(super) async fn open(link: &PeerLink) -> Result<Self, RPCError<TypeConfig>> {
-        let (requests, answers) = open(link, None).await?;
-        Ok(Self { requests, answers })
-    }
-
-    /// Sends one append and waits for the response. The peer closes the stream after an error or a rejection.
+    /// Sends one append on `kept`, or else opens a stream with it, and waits for the response. Either takes one round trip,
+    /// which is all that fits into a heartbeat's timeout on a long link. The peer closes the stream after an error or a
+    /// rejection.
     pub(super) async fn ask(
-        &mut self,
+        kept: Option<Self>,
         link: &PeerLink,
         request: &AppendEntriesRequest<TypeConfig>,
-    ) -> Result<Answer, RPCError<TypeConfig>> {
+    ) -> Result<(Self, Answer), RPCError<TypeConfig>> {
         let ended = || Unreachable::from_string(format!("peer {} closed the stream", link.address()));
         let message = RaftMessage { payload: codec::encode_append(request) };
-        self.requests.send(message).await.map_err(|_| ended())?;
-        next_answer(link, &mut self.answers).await.unwrap_or_else(|| Err(ended().into()))
+        let mut exchange = if let Some(exchange) = kept {
+            exchange.requests.send(message).await.map_err(|_| ended())?;
+            exchange
+        } else {
+            let (requests, answers) = open(link, Some(message)).await?;
+            Self { requests, answers }
+        };
+        let answer = next_answer(link, &mut exchange.answers).await.ok_or_else(ended)??;
+        Ok((exchange, answer))
     }
 }
 

@@ -109,8 +109,8 @@ fn late() -> MembershipError {
 }
 
 impl RaftNode {
-    /// Adds the node with peer address `address` as a learner, and promotes it once it has caught up. For an existing
-    /// member, updates its addresses and completes any unfinished step.
+    /// Adds the node with peer address `address` as a learner, and promotes it once it has caught up, unless it is a
+    /// non-voter. For an existing member, updates its addresses and completes any unfinished step.
     ///
     /// # Errors
     /// If the node does not respond, belongs to another cluster, or has a taken name, or if the deadline passes.
@@ -276,6 +276,7 @@ impl RaftNode {
         })?;
         self.refuse_copy(self.members(), described.node_id, &described.peer_address).await?;
         let one_at_a_time = self.inner.membership.lock().await;
+        let non_voter = described.non_voter;
         let (id, member) = self.admissible(address, described)?;
         let known = self.members().get(&id).cloned();
         if known.as_ref().is_some_and(|known| *known != member) {
@@ -297,6 +298,10 @@ impl RaftNode {
         // Catching up may take minutes, and must not block other changes.
         drop(one_at_a_time);
         self.wait_caught_up(id, deadline).await?;
+        if non_voter && !self.voters().contains(&id) {
+            tracing::info!(node = %member, "the non-voter has caught up");
+            return Ok(());
+        }
         let _one_at_a_time = self.inner.membership.lock().await;
         let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         outcome(self.inner.raft.change_membership(promote, true).await)?;

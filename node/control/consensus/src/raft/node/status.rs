@@ -35,6 +35,10 @@ pub struct MemberStatus {
     pub member: Member,
     /// Whether it has a vote.
     pub voter: bool,
+    /// Whether it is a learner that is to stay one.
+    pub non_voter: bool,
+    /// The round trip from this node, if the member is another one and responds.
+    pub round_trip: Option<Duration>,
     /// The last log index that it is known to have; only the leader knows.
     pub matched_index: Option<u64>,
     /// How long ago it last answered the leader; only the leader knows.
@@ -88,12 +92,18 @@ impl RaftNode {
         let voters: Vec<NodeId> = membership.voter_ids().collect();
         let heard = |id: &NodeId| Some(metrics.heartbeat.as_ref()?.get(id)?.as_ref()?.elapsed());
         let matched = |id: &NodeId| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index());
-        let members = membership.nodes().map(|(id, member)| MemberStatus {
-            node_id: *id,
-            member: member.clone(),
-            voter: voters.contains(id),
-            matched_index: matched(id),
-            last_heard: heard(id),
+        let members = membership.nodes().map(|(id, member)| {
+            let measured = self.inner.delays.of(*id);
+            let stays_learner = if *id == metrics.id { self.local().non_voter } else { measured.non_voter };
+            MemberStatus {
+                node_id: *id,
+                member: member.clone(),
+                voter: voters.contains(id),
+                non_voter: stays_learner && !voters.contains(id),
+                round_trip: measured.round_trip(),
+                matched_index: matched(id),
+                last_heard: heard(id),
+            }
         });
         NodeStatus {
             node_id: metrics.id,
