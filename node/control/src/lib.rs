@@ -5,6 +5,7 @@
 
 mod api_runtime;
 pub mod http;
+mod link;
 mod released;
 pub mod server;
 #[cfg(test)]

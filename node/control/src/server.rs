@@ -20,6 +20,7 @@ use sandkeeper_control_consensus::raft::peer_service::PeerApi;
 use sandkeeper_control_consensus::security::{NodeSecurity, SecurityError};
 use sandkeeper_control_consensus::{disk, verification};
 use sandkeeper_control_ingress::ingress::{LEAST_FILES, open_files};
+use sandkeeper_control_ingress::pacing::Pacer;
 use sandkeeper_control_leader::applier::{VolumeStores, dispatch, losses};
 use sandkeeper_control_leader::commands::{CommandForwarder, Commands};
 use sandkeeper_control_leader::decider::{self, LeaderKnowledge};
@@ -47,6 +48,7 @@ use tracing::{info, warn};
 
 use crate::api_runtime::ApiRuntime;
 use crate::http;
+use crate::link::Link;
 
 /// The timeout for a shutdown: transferring leadership, ending streams and closing the log.
 const SHUTDOWN: Duration = Duration::from_secs(10);
@@ -377,7 +379,20 @@ impl Parts {
         };
         tasks.spawn_on(fatal.essential("the volume store task", store_tasks.run(stop_api.clone())), threads);
 
+        let pacer = Pacer::default();
+        let link = Link {
+            raft: raft.clone(),
+            sessions: sessions.clone(),
+            pacer: pacer.clone(),
+            metrics: Arc::clone(&metrics),
+        };
+        // On Raft's runtime, a probe sees the delay that Raft sees, and not that of the API's threads.
+        tasks.spawn(
+            fatal.essential("the link probes", stop_api.clone().run_until_cancelled_owned(link.watch())),
+        );
+
         let api = Api::new(api::Parts {
+            pacer,
             raft: raft.clone(),
             clocks: clocks.clone(),
             commands: commands.clone(),

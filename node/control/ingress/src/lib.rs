@@ -2,10 +2,11 @@
 //!
 //! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-control`.
 //!
-//! It owns the budgets for sockets and uploads on the peer, API and HTTP ports, and the table of RPCs. It sees bytes and
-//! paths, but neither the state nor the disk.
+//! It owns the budgets for sockets and uploads on the peer, API and HTTP ports, the pacing of bulk data, and the table
+//! of RPCs. It sees bytes and paths, but neither the state nor the disk.
 
 #![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
 
 pub mod ingress;
+pub mod pacing;
 pub mod rpcs;

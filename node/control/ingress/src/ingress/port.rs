@@ -10,8 +10,8 @@ use super::budget::Budget;
 
 /// The most bytes of requests that wait for their clients.
 const UNFINISHED_BYTES: usize = 64 * 1024 * 1024;
-/// The most bytes of requests that wait for their handlers.
-const UNREAD_BYTES: usize = 128 * 1024 * 1024;
+/// The most bytes of requests that wait for their handlers. A paused stream counts as its whole window.
+const UNREAD_BYTES: usize = 384 * 1024 * 1024;
 /// The most bytes of both kinds for public methods, whose callers must not be able to evict others.
 const PUBLIC_BYTES: usize = 16 * 1024 * 1024;
 

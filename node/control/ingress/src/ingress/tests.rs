@@ -151,7 +151,8 @@ async fn streams_that_nobody_reads_are_charged_for_their_windows_except_tunnels(
     let tunnel = Call::open(&ingress, "/sandkeeper.v1.AgentService/Tunnel");
     tunnel.send(&whole).await;
     let mut unread = Vec::new();
-    for _ in 0..65 {
+    // Each counts as 2 MiB of the 384.
+    for _ in 0..193 {
         let call = Call::open(&ingress, STREAM);
         call.send(&whole).await;
         unread.push(call);
