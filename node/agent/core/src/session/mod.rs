@@ -78,6 +78,8 @@ pub(crate) struct Sessions {
     images: Option<watch::Receiver<Arc<ImageList>>>,
     volume_status: Option<watch::Receiver<v1::VolumeStatus>>,
     refusals: Refusals,
+    /// Simulated sandboxes have no commands or files.
+    runs_tasks: bool,
     /// The number of the last session. Numbers increase across all nodes, so a node's newest session has the highest
     /// number, even if two addresses lead to it.
     last: AtomicU64,
@@ -139,6 +141,7 @@ impl Sessions {
             images: runtime.images().map(|images| images.list()),
             volume_status: volumes.map(Volumes::status),
             refusals: runtime.networks().map(Networks::refusals).unwrap_or_default(),
+            runs_tasks: runtime.guards().is_some(),
             last: AtomicU64::new(0),
             nodes: Mutex::default(),
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::agent_message::Body as Up;
@@ -87,7 +88,8 @@ pub(super) async fn run(
         },
     };
     let close = token.child_token();
-    let link = Link { server: address, tunnels, outbound: outbound.clone(), close: close.clone() };
+    let link =
+        Link { server: address, tunnels: tunnels.clone(), outbound: outbound.clone(), close: close.clone() };
     if sessions.mailbox.send(Message::Opened { session: number, link }).await.is_err() {
         return End::Cancelled;
     }
@@ -97,6 +99,8 @@ pub(super) async fn run(
         number,
         inbound,
         outbound,
+        tunnels,
+        spare_connections: 0,
         welcomed: false,
         node: String::new(),
         heartbeats: 0,
@@ -109,6 +113,7 @@ pub(super) async fn run(
         heard: None,
     };
     let end = stream.go_on(&close).await;
+    stream.tunnels.close();
     // This is the session's last message, so the loop acts on it with all earlier ones processed.
     let _ = sessions.mailbox.send(Message::Closed { session: number }).await;
     match end {
@@ -157,6 +162,9 @@ struct SessionStream<'a> {
     number: u64,
     inbound: Streaming<v1::ServerMessage>,
     outbound: mpsc::Sender<v1::AgentMessage>,
+    tunnels: TunnelConnections,
+    /// How many connections for tunnels the node lets this agent keep ready.
+    spare_connections: usize,
     welcomed: bool,
     /// The node's name, from its welcome.
     node: String,
@@ -222,6 +230,8 @@ impl SessionStream<'_> {
                         return End::Superseded;
                     }
                     if self.welcomed {
+                        let expects_tasks = self.sessions.runs_tasks && self.sessions.agent_status.borrow().used.slots > 0;
+                        self.tunnels.maintain(if expects_tasks { self.spare_connections } else { 0 });
                         if self.is_due()
                             && let Err(end) = self.heartbeat()
                         {
@@ -265,6 +275,7 @@ impl SessionStream<'_> {
             pressure: self.sessions.pressure.borrow().iter().map(|name| (*name).to_owned()).collect(),
             egress_refusals,
             dropped_egress_refusals,
+            tunnel_error: self.tunnels.error().unwrap_or_default(),
         };
         self.outbound
             .try_send(wire::message(Up::Heartbeat(heartbeat)))
@@ -307,6 +318,7 @@ impl SessionStream<'_> {
             Some(Down::Goodbye(goodbye)) => return Some(self.goodbye(goodbye).await),
             Some(Down::Members(members)) => {
                 self.pace = Duration::from_millis(members.heartbeat_interval_millis);
+                self.spare_connections = members.spare_connections as usize;
                 self.sessions.directory.learn(self.number, &members.servers);
                 return None;
             }
@@ -353,6 +365,7 @@ impl SessionStream<'_> {
     fn welcomed_by(&mut self, node: &str) {
         self.welcomed = true;
         node.clone_into(&mut self.node);
+        self.tunnels.set_node(node);
         let mut nodes = self.sessions.nodes();
         nodes.names.insert(self.address, self.node.clone());
         // Two addresses may lead to one node, and the older session's welcome may arrive later.

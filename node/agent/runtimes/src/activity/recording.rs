@@ -1,5 +1,6 @@
 //! Describes one task or cell while it is relayed. Every text loses its secrets before it is queued for the journal.
 
+use std::collections::VecDeque;
 use std::time::Instant;
 
 use sandkeeper_proto::redaction::{Redactor, TextKind};
@@ -32,6 +33,10 @@ pub(crate) struct Recording {
     entry: v1::ActivityEntry,
     began: Instant,
     output: OutputTail,
+    /// The files that a write has yet to begin, each of which gets an entry.
+    further_paths: VecDeque<String>,
+    /// The entry's file is written, and the next message is about a further one.
+    is_written: bool,
 }
 
 impl Recorder {
@@ -60,9 +65,11 @@ impl Recorder {
             | Task::File(v1::FileOperation { path, operation: Some(Operation::Read(_)), .. }) => {
                 (Kind::Download, path.as_str())
             }
-            Task::WriteFiles(v1::WriteFiles { path, .. })
-            | Task::File(v1::FileOperation { path, operation: Some(Operation::Write(_)), .. }) => {
-                (Kind::Upload, path.as_str())
+            Task::WriteFiles(v1::WriteFiles { path, .. }) => (Kind::Upload, path.as_str()),
+            Task::File(v1::FileOperation { path, operation: Some(Operation::Write(write)), .. }) => {
+                let mut recording = self.start(Kind::Upload, path);
+                recording.further_paths = write.further_paths.iter().cloned().collect();
+                return Some(recording);
             }
             Task::Attach(_) => (Kind::Unspecified, ""),
             _ => return None,
@@ -117,10 +124,30 @@ impl Recording {
             entry,
             began: Instant::now(),
             output: OutputTail::default(),
+            further_paths: VecDeque::new(),
+            is_written: false,
+        }
+    }
+
+    /// Completes the entry of a file that is written, and starts that of the next one.
+    fn next_file(&mut self) {
+        if self.is_written
+            && let Some(path) = self.further_paths.pop_front()
+        {
+            let subject = self.redactor.redact(&path, TextKind::Output);
+            let mut next = Self::start(&self.journal, self.redactor.clone(), Kind::Upload, &subject);
+            next.further_paths = std::mem::take(&mut self.further_paths);
+            self.entry.set_status(ActivityStatus::Succeeded);
+            *self = next;
         }
     }
 
     pub(crate) fn observe(&mut self, output: &Output) {
+        // An earlier supervisor exits after the first file.
+        if !matches!(output, Output::Exited(_)) {
+            self.next_file();
+        }
+        self.is_written |= matches!(output, Output::Result(_));
         let kind = self.entry.kind();
         let is_transfer = matches!(kind, Kind::Upload | Kind::Download | Kind::Sftp);
         match output {
@@ -187,6 +214,7 @@ impl Recording {
 
     /// Records the failure of a task's connection, which a detached process outlives.
     pub(crate) fn break_off(&mut self, error: &str) {
+        self.next_file();
         if self.entry.status() == ActivityStatus::Interrupted {
             self.fail(error);
         }

@@ -1,12 +1,14 @@
 //! Relays a task between its caller and the sandbox's supervisor.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
 
 use futures::StreamExt;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
-use tokio::sync::mpsc;
+use sandkeeper_supervisor::STDIN_WINDOW;
+use tokio::sync::{mpsc, watch};
 
 use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Tunnel, Up, legacy};
@@ -61,12 +63,13 @@ async fn forward(
     let Task { started, inputs, outputs } = connection.start(task).await?;
     let Tunnel { up, down } = tunnel;
     let (queue, queued) = mpsc::unbounded_channel();
+    let taken = watch::Sender::new(0);
     tokio::select! {
         biased;
-        never = forward_input(queued, inputs) => match never {},
+        never = forward_input(queued, inputs, taken.subscribe()) => match never {},
         result = read_input(down, buffer, &queue) => result,
         () = up.0.closed() => Ok(()),
-        result = forward_output(started, outputs, up, recording) => result,
+        result = forward_output(started, outputs, up, &taken, recording) => result,
     }
 }
 
@@ -87,24 +90,54 @@ async fn read_input(
     Ok(())
 }
 
-async fn forward_input(mut queued: mpsc::UnboundedReceiver<Queued>, mut inputs: Inputs) -> Infallible {
-    while let Some((input, _permit)) = queued.recv().await {
+/// Holds back data beyond the supervisor's window, so that the supervisor keeps reading, and signals overtake that data.
+/// `taken` counts the bytes that the task has consumed.
+async fn forward_input(
+    mut queued: mpsc::UnboundedReceiver<Queued>,
+    mut inputs: Inputs,
+    mut taken: watch::Receiver<u64>,
+) -> Infallible {
+    let mut held = VecDeque::new();
+    let mut sent = 0;
+    loop {
+        let has_space = *taken.borrow_and_update() + STDIN_WINDOW as u64 >= sent;
+        let (input, _space) = match held.pop_front_if(|_| has_space) {
+            Some(next) => next,
+            None => tokio::select! {
+                biased;
+                Some(next) = queued.recv() => {
+                    if !matches!(next.0.input, Some(Input::Signal(_) | Input::Resize(_))) {
+                        held.push_back(next);
+                        continue;
+                    }
+                    next
+                }
+                Ok(()) = taken.changed(), if !held.is_empty() => continue,
+                else => return std::future::pending().await,
+            },
+        };
+        if let Some(Input::Stdin(data)) = &input.input {
+            sent += data.len() as u64;
+        }
         // The task has ended, and its last messages may still be unread.
         let _ = inputs.send(&input).await;
     }
-    std::future::pending().await
 }
 
 async fn forward_output(
     started: v1::ExecStarted,
     mut outputs: Outputs,
     up: &Up,
+    taken: &watch::Sender<u64>,
     recording: &mut Option<Recording>,
 ) -> Result<(), Failure> {
     let mut output = Output::Started(started);
     loop {
         if let Some(recording) = recording {
             recording.observe(&output);
+        }
+        if let Output::StdinTaken(bytes) = output {
+            taken.send_modify(|taken| *taken += bytes);
         }
         let is_last = matches!(output, Output::Exited(_));
         if up.send(output).await.is_err() || is_last {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use sandkeeper_supervisor::STDIN_WINDOW;
+use sandkeeper_transport::replay::EXTRA_WINDOW;
 use sandkeeper_transport::shares::{Claim, Full, Permit, Pool};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -12,16 +13,22 @@ const TUNNEL_BYTES: usize = 2 * STDIN_WINDOW;
 /// About what a message costs beside its data, as control nodes count it.
 const OVERHEAD: usize = 64;
 
-/// The bytes that the tunnels of an agent share: enough to fill an eighth of them.
+/// The tasks that may have an [`EXTRA_WINDOW`] at once.
+pub(super) fn wide_tasks(max_tunnels: usize) -> usize {
+    max_tunnels / 128
+}
+
+/// The bytes that the tunnels of an agent share: enough to fill an eighth of them, and the extra windows.
 pub fn pool(max_tunnels: usize) -> Pool {
     Pool::new(
-        (max_tunnels / 8).max(4).saturating_mul(TUNNEL_BYTES),
+        (max_tunnels / 8).max(4).saturating_mul(TUNNEL_BYTES) + wide_tasks(max_tunnels) * EXTRA_WINDOW,
         "bytes of input that the sandboxes of this agent have not read",
         "raise `max_tunnels` on the agent",
     )
 }
 
-/// The space for one tunnel's input.
+/// The space for one tunnel's input. Clones share it.
+#[derive(Clone)]
 pub struct InputBuffer {
     own: Arc<Semaphore>,
     pool: Pool,
@@ -34,6 +41,11 @@ pub(super) type Space = (OwnedSemaphorePermit, Permit);
 impl InputBuffer {
     pub fn new(pool: Pool, claim: Claim) -> Self {
         Self { own: Arc::new(Semaphore::new(TUNNEL_BYTES)), pool, claim }
+    }
+
+    /// Makes room for an [`EXTRA_WINDOW`].
+    pub(super) fn widen(&self) {
+        self.own.add_permits(EXTRA_WINDOW);
     }
 
     /// Waits while the tunnel's own buffer is full. Fails if the namespace has used up its share.

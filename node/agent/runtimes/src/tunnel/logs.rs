@@ -156,7 +156,7 @@ mod tests {
 
     use tokio::sync::mpsc;
 
-    use super::super::AHEAD;
+    use super::super::dial::AHEAD;
     use super::*;
 
     async fn next(queue: &mut mpsc::Receiver<v1::TunnelUp>) -> Option<bytes::Bytes> {

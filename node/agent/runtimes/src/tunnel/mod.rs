@@ -6,6 +6,7 @@
 mod activity;
 mod claim;
 mod connect;
+mod dial;
 mod exec;
 pub mod input;
 mod job;
@@ -16,7 +17,6 @@ pub(crate) mod shim;
 mod stats;
 
 use std::collections::BTreeMap;
-use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,13 +30,13 @@ use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Phase, Sandbox};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_proto::v1::file_operation::Operation;
 use sandkeeper_proto::v1::run_task_request::Message;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 use sandkeeper_transport::shares::{Full, Pool};
 pub use shim::Caller;
-use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::activity::{Activity, Recorder};
@@ -44,14 +44,11 @@ use crate::history::History;
 use crate::job::PendingResult;
 use crate::runtime::Runtime;
 use crate::runtime::exec::ExecError;
-use crate::tunnel_connections::{TunnelConnection, TunnelConnections};
+use crate::tunnel_connections::TunnelConnections;
 use crate::usage::InUse;
 
 /// The most bytes in one message.
 const CHUNK: usize = 32 * 1024;
-/// The most messages queued for the caller before backpressure applies.
-const AHEAD: usize = 4;
-const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a stopping agent waits to notify a caller.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -91,7 +88,29 @@ pub enum Purpose<R> {
     Unknown,
 }
 
+/// Whether a task changes nothing, so that it may run for a caller who has gone, or run twice.
+fn has_no_effect(task: &v1::ExecTask) -> bool {
+    match &task.task {
+        Some(Task::File(file)) => {
+            matches!(file.operation, Some(Operation::Read(_) | Operation::Stat(_) | Operation::List(_)))
+        }
+        Some(Task::Attach(_) | Task::ListProcesses(_) | Task::Connect(_)) => true,
+        _ => false,
+    }
+}
+
 impl<R> Purpose<R> {
+    /// Whether the work may begin before the node has confirmed that its caller still waits.
+    fn may_begin_early(&self) -> bool {
+        match self {
+            Self::Open(..) | Self::Logs(..) | Self::Stats(..) | Self::BuildLog(..) | Self::EgressLog(..) => {
+                true
+            }
+            Self::Exec(_, _, task, _) => has_no_effect(task),
+            _ => false,
+        }
+    }
+
     /// The purpose of the first request of a resumable task.
     pub fn of_resumable(
         runtime: Arc<R>,
@@ -249,116 +268,96 @@ pub async fn run<R: Runtime>(
     in_use: Option<InUse>,
     stop: CancellationToken,
 ) -> Option<InUse> {
-    let (mut tunnel, connection) = match stop.run_until_cancelled(dial(connections, &tunnel_id)).await {
-        None => return None,
-        Some(Ok(dialled)) => dialled,
-        Some(Err(error)) => {
-            tracing::warn!(tunnel_id, %server, error, "cannot open a tunnel");
-            return None;
-        }
+    let (mut tunnel, dial) = dial::prepare(tunnel_id.clone());
+    let begins_early = connections.error().is_none() && purpose.as_ref().is_ok_and(Purpose::may_begin_early);
+    let (joined, is_joined) = oneshot::channel();
+    let dialling = async {
+        let dialled = dial.run(connections).await;
+        let connection =
+            dialled.inspect_err(|error| tracing::warn!(tunnel_id, %server, error, "cannot open a tunnel"));
+        let _ = joined.send(connection.is_ok());
+        connection.ok()
     };
     let mut is_waiting = false;
-    let work = async {
-        // This follows the dial, for which the control node allows less time.
-        if let Some(in_use) = &in_use
-            && !matches!(purpose, Ok(Purpose::Resume(..)))
-            && !in_use.is_thawed().await
-        {
-            return Err(Failure::frozen());
-        }
-        match purpose {
-            Ok(Purpose::Logs(source, request)) => logs::show(&mut tunnel, source, &request).await,
-            Ok(Purpose::Exec(runtime, sandbox_id, task, recorder)) => {
-                exec::run(&mut tunnel, &buffer, &*runtime, &sandbox_id, *task, recorder).await
-            }
-            Ok(Purpose::Connect(runtime, sandbox, task, claim_envs, recorder)) => {
-                if let Some(in_use) = &in_use {
-                    claim::deliver(&*runtime, &sandbox, in_use, claim_envs).await;
-                }
-                let socket = connect::dial(&*runtime, &sandbox, task).await?;
-                connect::run(&mut tunnel, &buffer, socket, task.port, recorder).await
-            }
-            Ok(Purpose::Open(runtime, sandbox, task, caller)) => {
-                let shim =
-                    Box::pin(resumable::open(&*runtime, &sandbox, *task, caller, in_use.as_ref())).await?;
-                resumable::relay(&mut tunnel, shim, &mut is_waiting).await
-            }
-            Ok(Purpose::Resume(runtime, resume, owner)) => {
-                let shim = Box::pin(resumable::resume(&*runtime, resume, owner)).await?;
-                resumable::relay(&mut tunnel, shim, &mut is_waiting).await
-            }
-            Ok(Purpose::Stats(runtime, sandbox, history)) => {
-                stats::run(&tunnel.up, &*runtime, &sandbox, history.as_deref()).await
-            }
-            Ok(Purpose::Job(result)) => job::run(&mut tunnel, result).await,
-            Ok(Purpose::BuildLog(log, task)) => job::read_log(&mut tunnel, &log, &task).await,
-            Ok(Purpose::EgressLog(runtime, sandbox_id)) => {
-                let log = match runtime.networks() {
-                    Some(networks) => Box::pin(networks.egress_log(&sandbox_id)).await,
-                    None => v1::EgressLog::default(),
-                };
-                tunnel
-                    .up
-                    .send_result(v1::TaskResult { egress_log: Some(log.into()), ..Default::default() })
-                    .await;
-                Ok(())
-            }
-            Ok(Purpose::Activity(runtime, kept, sandbox_id, request)) => {
-                Box::pin(activity::send(&tunnel.up, &*runtime, &kept, &sandbox_id, request)).await
-            }
-            Ok(Purpose::Commit(runtime, sandbox_id, namespace)) => {
-                job::commit(&mut tunnel, &*runtime, &sandbox_id, &namespace).await
-            }
-            Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
-            Ok(Purpose::Unknown) => Err(Failure::too_old()),
-            Err(failure) => Err(failure),
+    let serving = async {
+        if begins_early || is_joined.await == Ok(true) {
+            let work = work(&mut tunnel, purpose, buffer, in_use.as_ref(), &mut is_waiting);
+            let stopping =
+                || Err(Failure::new(TunnelFailureKind::Unspecified, "the sandbox's agent is shutting down"));
+            let result = stop.run_until_cancelled(work).await.unwrap_or_else(stopping);
+            tunnel.finish(result).await;
         }
     };
-    let stopping =
-        || Err(Failure::new(TunnelFailureKind::Unspecified, "the sandbox's agent is shutting down"));
-    let result = stop.run_until_cancelled(work).await.unwrap_or_else(stopping);
     let too_late = async {
         stop.cancelled().await;
         sleep(SHUTDOWN_TIMEOUT).await;
     };
     tokio::select! {
-        () = tunnel.finish(result) => connections.keep(connection),
+        (connection, ()) = futures::future::join(dialling, serving) => connections.keep(connection?),
         () = too_late => {}
     }
     in_use.filter(|_| is_waiting)
 }
 
-/// Opens a tunnel on an idle connection, or else on a new one. A tunnel id works once, so a second attempt is safe.
-async fn dial(
-    connections: &TunnelConnections,
-    tunnel_id: &str,
-) -> Result<(Tunnel, TunnelConnection), String> {
-    if let Some(idle) = connections.take_idle()
-        && let Ok(opened) = open(idle, tunnel_id).await
+/// Serves a tunnel. If it leaves a task that waits for a resume, that task `is_waiting`.
+async fn work<R: Runtime>(
+    tunnel: &mut Tunnel,
+    purpose: Result<Purpose<R>, Failure>,
+    buffer: InputBuffer,
+    in_use: Option<&InUse>,
+    is_waiting: &mut bool,
+) -> Result<(), Failure> {
+    if let Some(in_use) = in_use
+        && !matches!(purpose, Ok(Purpose::Resume(..)))
+        && !in_use.is_thawed().await
     {
-        return Ok(opened);
+        return Err(Failure::frozen());
     }
-    open(connections.connect(), tunnel_id).await
-}
-
-async fn open(
-    mut connection: TunnelConnection,
-    tunnel_id: &str,
-) -> Result<(Tunnel, TunnelConnection), String> {
-    let (up, queue) = mpsc::channel(AHEAD);
-    let first = v1::TunnelUp { tunnel_id: tunnel_id.to_owned(), ..v1::TunnelUp::default() };
-    up.try_send(first).map_err(|error| error.to_string())?;
-    let opened = timeout(DIAL_TIMEOUT, connection.client.tunnel(ReceiverStream::new(queue))).await;
-    match opened {
-        Ok(Ok(response)) => Ok((
-            Tunnel {
-                up: Up(up),
-                down: response.into_inner().scan((), |(), message| ready(message.ok())).fuse().boxed(),
-            },
-            connection,
-        )),
-        Ok(Err(status)) => Err(status.to_string()),
-        Err(_) => Err(format!("no response within {DIAL_TIMEOUT:?}")),
+    match purpose {
+        Ok(Purpose::Logs(source, request)) => logs::show(tunnel, source, &request).await,
+        Ok(Purpose::Exec(runtime, sandbox_id, task, recorder)) => {
+            exec::run(tunnel, &buffer, &*runtime, &sandbox_id, *task, recorder).await
+        }
+        Ok(Purpose::Connect(runtime, sandbox, task, claim_envs, recorder)) => {
+            if let Some(in_use) = in_use {
+                claim::deliver(&*runtime, &sandbox, in_use, claim_envs).await;
+            }
+            let socket = connect::dial(&*runtime, &sandbox, task).await?;
+            connect::run(tunnel, &buffer, socket, task.port, recorder).await
+        }
+        Ok(Purpose::Open(runtime, sandbox, task, caller)) => {
+            let shim = Box::pin(resumable::open(&*runtime, &sandbox, *task, caller, in_use)).await?;
+            resumable::relay(tunnel, shim, is_waiting).await
+        }
+        Ok(Purpose::Resume(runtime, resume, owner)) => {
+            let shim = Box::pin(resumable::resume(&*runtime, resume, owner)).await?;
+            resumable::relay(tunnel, shim, is_waiting).await
+        }
+        Ok(Purpose::Stats(runtime, sandbox, history)) => {
+            stats::run(&tunnel.up, &*runtime, &sandbox, history.as_deref()).await
+        }
+        Ok(Purpose::Job(result)) => job::run(tunnel, result).await,
+        Ok(Purpose::BuildLog(log, task)) => job::read_log(tunnel, &log, &task).await,
+        Ok(Purpose::EgressLog(runtime, sandbox_id)) => {
+            let log = match runtime.networks() {
+                Some(networks) => Box::pin(networks.egress_log(&sandbox_id)).await,
+                None => v1::EgressLog::default(),
+            };
+            tunnel
+                .up
+                .send_result(v1::TaskResult { egress_log: Some(log.into()), ..Default::default() })
+                .await;
+            Ok(())
+        }
+        Ok(Purpose::Activity(runtime, kept, sandbox_id, request)) => {
+            Box::pin(activity::send(&tunnel.up, &*runtime, &kept, &sandbox_id, request)).await
+        }
+        Ok(Purpose::Commit(runtime, sandbox_id, namespace)) => {
+            job::commit(tunnel, &*runtime, &sandbox_id, &namespace).await
+        }
+        Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
+        Ok(Purpose::Unknown) => Err(Failure::too_old()),
+        Err(failure) => Err(failure),
     }
 }
 

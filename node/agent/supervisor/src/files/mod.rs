@@ -121,7 +121,14 @@ fn operate(
     let path = paths.absolute(path);
     let (action, done) = match operation {
         Operation::Read(options) => ("read", read::read(connection, &path, options)),
-        Operation::Write(options) => ("write", write::write(connection, &path, &options)),
+        Operation::Write(options) => {
+            let mut upload = write::Upload::new(connection);
+            let further = options.further_paths.iter().map(|path| paths.absolute(path));
+            return [path].into_iter().chain(further).try_for_each(|path| {
+                let written = write::write(&mut upload, &path, &options);
+                written.map_err(|error| cannot(&format!("write {}", path.display()), &error))
+            });
+        }
         Operation::Stat(options) => ("access", info::stat(connection, &path, options.follow_links)),
         Operation::List(options) => ("list", read::list(connection, &path, options.depth, read::MAX_ENTRIES)),
         Operation::Remove(options) => ("remove", change::remove(&path, options.recursive)),

@@ -25,11 +25,20 @@ const DEFAULT_MODE: u32 = 0o644;
 /// The most content that is held in memory for a file whose directory is not writable.
 const MAX_BUFFERED_BYTES: u64 = 64 * 1024 * 1024;
 
-pub(super) fn write(
-    connection: &mut Connection,
-    path: &Path,
-    options: &v1::WriteOperation,
-) -> io::Result<()> {
+/// The caller of a task that writes one or more files.
+pub(super) struct Upload<'a> {
+    connection: &'a mut Connection,
+    has_started: bool,
+}
+
+impl<'a> Upload<'a> {
+    pub(super) fn new(connection: &'a mut Connection) -> Self {
+        Self { connection, has_started: false }
+    }
+}
+
+/// Writes the next file.
+pub(super) fn write(upload: &mut Upload<'_>, path: &Path, options: &v1::WriteOperation) -> io::Result<()> {
     if options.parents && !names_directory(path) {
         create_parents(path)?;
     }
@@ -39,22 +48,22 @@ pub(super) fn write(
         let mut file = open_regular(&target, flags, options.mode.unwrap_or(DEFAULT_MODE))?;
         attributes::set(&file, &options.attributes)?;
         set_mode(&file, options.mode)?;
-        receive(connection, &mut file, u64::MAX)?;
+        receive(upload, &mut file, u64::MAX)?;
         file.metadata()?
     } else if let Some(old) = old {
-        replace(connection, &target, &old, options)?
+        replace(upload, &target, &old, options)?
     } else {
         let mut new = Temporary::beside(&target)?;
         attributes::set(&new.file, &options.attributes)?;
-        receive(connection, &mut new.file, u64::MAX)?;
+        receive(upload, &mut new.file, u64::MAX)?;
         new.install(&target, options.mode.unwrap_or(DEFAULT_MODE))?
     };
-    send_one(connection, path, &target, &written)
+    send_one(upload.connection, path, &target, &written)
 }
 
 /// Replaces a file by a rename where that keeps its owner, and otherwise overwrites it.
 fn replace(
-    connection: &mut Connection,
+    upload: &mut Upload<'_>,
     target: &Path,
     old: &Metadata,
     options: &v1::WriteOperation,
@@ -68,12 +77,12 @@ fn replace(
         }
         Err(_) => {
             let mut buffer = File::from(memfd_create("content", MemfdFlags::CLOEXEC)?);
-            receive(connection, &mut buffer, MAX_BUFFERED_BYTES)?;
+            receive(upload, &mut buffer, MAX_BUFFERED_BYTES)?;
             return overwrite(target, &mut buffer, options);
         }
     };
     attributes::set(&new.file, &options.attributes)?;
-    receive(connection, &mut new.file, u64::MAX)?;
+    receive(upload, &mut new.file, u64::MAX)?;
     if fchown(&new.file, Some(old.uid()), Some(old.gid())).is_ok() {
         match new.install(target, options.mode.unwrap_or(old.mode() & 0o7777)) {
             // The file is a mount point, as /etc/hosts is.
@@ -102,10 +111,13 @@ fn overwrite(target: &Path, content: &mut File, options: &v1::WriteOperation) ->
     file.metadata()
 }
 
-/// Reports the start of the task, and writes its input to `file`.
-fn receive(connection: &mut Connection, file: &mut File, limit: u64) -> io::Result<()> {
-    connection.send(message::started(None, 0))?;
-    let (mut stdin, mut total) = (Stdin::new(connection), 0);
+/// Writes the input up to its next end to `file`. The first call reports the start of the task.
+fn receive(upload: &mut Upload<'_>, file: &mut File, limit: u64) -> io::Result<()> {
+    if !std::mem::replace(&mut upload.has_started, true) {
+        upload.connection.send(message::started(None, 0))?;
+    }
+    let mut stdin = Stdin::new(upload.connection);
+    let mut total = 0;
     loop {
         let bytes = stdin.fill_buf()?;
         let count = bytes.len();

@@ -168,18 +168,25 @@ impl Audit {
             Some(name) => (Some(format!("token {name}")), credential),
             None => (credential, None),
         };
-        log(subject.action.unwrap_or("call"), outcome, principal.as_deref(), |line| {
-            line.add_some("via", via)
-                .add_some("on_behalf_of", client.and_then(|client| client.on_behalf_of.as_ref()))
-                .add("interface", self.interface)
-                .add_some("remote", self.remote)
-                .add_some("forwarded_for", self.forwarded_for)
-                .add("method", self.method);
-            subject.add_to(line, client.and_then(|client| client.namespace.as_ref()));
-            // The messages of other errors can quote a command or its output.
-            line.add_some("reason", error.map(reason))
-                .add_some("detail", error.filter(|_| outcome == Outcome::Refused).map(Status::message));
-        });
+        let write_line = |path| {
+            log(subject.action.unwrap_or("call"), outcome, principal.as_deref(), |line| {
+                line.add_some("via", via.as_ref())
+                    .add_some("on_behalf_of", client.and_then(|client| client.on_behalf_of.as_ref()))
+                    .add("interface", self.interface)
+                    .add_some("remote", self.remote)
+                    .add_some("forwarded_for", self.forwarded_for)
+                    .add("method", self.method);
+                subject.add_to(line, client.and_then(|client| client.namespace.as_ref()), path);
+                // The messages of other errors can quote a command or its output.
+                line.add_some("reason", error.map(reason))
+                    .add_some("detail", error.filter(|_| outcome == Outcome::Refused).map(Status::message));
+            })
+        };
+        write_line(None);
+        // An error means that no further file was reached.
+        if error.is_none() {
+            subject.further_paths.iter().map(Some).for_each(write_line);
+        }
     }
 }
 

@@ -9,6 +9,9 @@ use sandkeeper_proto::v1::{self, SessionKind};
 use sandkeeper_statemachine::{Label, SandboxId, SandboxName};
 use sandkeeper_telemetry::audit::Line;
 
+/// The most files of a write beside its first.
+pub(crate) const MAX_FURTHER_PATHS: usize = 255;
+
 /// What a call does, and to what.
 #[derive(Default)]
 pub(crate) struct Subject {
@@ -20,6 +23,8 @@ pub(crate) struct Subject {
     name: Option<Label>,
     id: Option<SandboxId>,
     details: Vec<(&'static str, String)>,
+    /// The further files of a write. Each gets a line of its own.
+    pub(super) further_paths: Vec<String>,
 }
 
 impl Subject {
@@ -81,7 +86,11 @@ impl Subject {
             Task::File(file) => {
                 let action = match &file.operation {
                     Some(Operation::Read(_)) => "file.read",
-                    Some(Operation::Write(_)) => "file.write",
+                    Some(Operation::Write(write)) => {
+                        self.further_paths =
+                            write.further_paths.iter().take(MAX_FURTHER_PATHS).cloned().collect();
+                        "file.write"
+                    }
                     Some(Operation::List(_)) => "file.list",
                     Some(Operation::Remove(_)) => "file.remove",
                     Some(Operation::MakeDirectory(_)) => "file.mkdir",
@@ -148,13 +157,13 @@ impl Subject {
         self.details.push((key, value.to_string()));
     }
 
-    /// `own` is the caller's namespace, which applies if the request names none.
-    pub(super) fn add_to(&self, line: &mut Line, own: Option<&Label>) {
+    /// `own` is the caller's namespace, which applies if the request names none. `path` replaces the subject's own.
+    pub(super) fn add_to(&self, line: &mut Line, own: Option<&Label>, path: Option<&String>) {
         line.add_some("namespace", self.namespace.as_ref().or(own))
             .add_some("sandbox", self.name.as_ref())
             .add_some("sandbox_id", self.id.as_ref());
         for (key, value) in &self.details {
-            line.add(key, value);
+            line.add(key, path.filter(|_| *key == "path").unwrap_or(value));
         }
     }
 }

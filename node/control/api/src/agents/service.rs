@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::stream::{BoxStream, StreamExt};
 use parking_lot::Mutex;
 use sandkeeper_control_leader::sessions::{OUTBOX, Pings, Session, VolumeActivities};
+use sandkeeper_proto::NODE_NAME_KEY;
 use sandkeeper_proto::v1::agent_service_server::AgentService;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{AgentId, AgentSpec, Cluster};
@@ -128,8 +129,8 @@ impl AgentService for AgentGate {
         &self,
         request: Request<Streaming<v1::AgentMessage>>,
     ) -> Result<Response<Outbound>, Status> {
-        let peer = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote);
-        let peer = peer.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
+        let remote = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote);
+        let peer = remote.map_or_else(|| "unknown".to_owned(), |address| address.to_string());
         let caller = Caller::of(&request);
         let mut inbound = request.into_inner();
         let hello = hello_of(&mut inbound).await?;
@@ -159,10 +160,12 @@ impl AgentService for AgentGate {
             heard: Mutex::new(Instant::now()),
             volumes: VolumeActivities::default(),
             tls_roots: Mutex::default(),
+            tunnel_error: Mutex::default(),
+            remote,
         });
         if let Err(goodbye) = self.admit(&session).await {
             // Only the leader rejects permanently, so the agent must learn its address.
-            session::send_members(&session, self.members.borrow().clone(), Duration::ZERO);
+            session::send_members(&session, self.members.borrow().clone(), Duration::ZERO, 0);
             send_first(&session.outbox, goodbye);
             return Ok(Response::new(outbound));
         }
@@ -192,7 +195,11 @@ impl AgentService for AgentGate {
         };
         let may_join = |agent: &AgentId, certified| claims::may_join(&caller, agent, certified);
         let Some(expected) = self.sessions.tunnels.dialled(&first.tunnel_id, may_join) else {
-            return Err(Status::not_found("no caller is waiting for this tunnel"));
+            let mut status = Status::not_found("no caller is waiting for this tunnel");
+            if let Ok(name) = self.node.parse() {
+                status.metadata_mut().insert(NODE_NAME_KEY, name);
+            }
+            return Err(status);
         };
         let (to_agent, pass_on) = expected.join(inbound, self.stop.clone());
         self.tasks.spawn(pass_on);

@@ -9,6 +9,7 @@ use sandkeeper_control_leader::applier::{Verdict, Worker};
 use sandkeeper_control_leader::decider::{ReporterId, StoreReport};
 use sandkeeper_control_leader::sessions::Session;
 use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_proto::text::shorten;
 use sandkeeper_proto::v1::{self, agent_message, server_message};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
@@ -21,6 +22,11 @@ use super::{egress_audit, pace, prefetch};
 
 /// The most trusted roots that are kept for an agent.
 const MAX_ROOTS: usize = 16;
+/// The most idle connections for tunnels that all agents keep ready at this node, and that one does.
+const SPARE_CONNECTIONS: usize = 2_048;
+const SPARES_PER_AGENT: usize = 2;
+/// The most bytes of an agent's error that are kept.
+const ERROR_BYTES: usize = 512;
 
 /// Runs a session until its agent disconnects, a newer session replaces it, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {
@@ -38,6 +44,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     let mut ticks = interval(pace::SHORTEST);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut sent_pace = pace::SHORTEST;
+    let mut sent_spares = spares(gate.sessions.count());
     // Create these once, because each wait registers in a list that all sessions share.
     let (mut stopped, mut ended) = (pin!(gate.stop.cancelled()), pin!(session.ended.cancelled()));
     let farewell = loop {
@@ -71,7 +78,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 if changed.is_err() {
                     break None;
                 }
-                send_members(&session, members.borrow_and_update().clone(), sent_pace);
+                send_members(&session, members.borrow_and_update().clone(), sent_pace, sent_spares);
             }
             Ok(()) = template_images.changed() => {
                 prefetch::send(&session, &template_images.borrow_and_update(), &mut prefetched);
@@ -109,10 +116,12 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             if let Some(worker) = worker.as_mut().filter(|worker| worker.leads(&leads)) {
                 worker.look_after(&gate.replica);
             }
-            let pace = pace::pace(gate.sessions.count(), gate.lost_after);
-            if pace::is_news(sent_pace, pace) {
+            let agents = gate.sessions.count();
+            let pace = pace::pace(agents, gate.lost_after);
+            if pace::is_news(sent_pace, pace) || spares(agents) != sent_spares {
                 sent_pace = pace;
-                send_members(&session, members.borrow().clone(), sent_pace);
+                sent_spares = spares(agents);
+                send_members(&session, members.borrow().clone(), sent_pace, sent_spares);
             }
             ticks.reset_after(pace::next_look(sent_pace, session.last_heard().elapsed(), gate.lost_after));
         }
@@ -142,11 +151,20 @@ fn rejection(reason: &str, session: &Session, gate: &AgentGate) -> v1::ServerMes
     }
 }
 
-/// Sends the addresses of all control nodes, and the heartbeat interval that this one wants.
-pub(super) fn send_members(session: &Session, servers: Vec<String>, pace: Duration) {
+/// How many connections each of this many agents may keep ready.
+fn spares(agents: usize) -> u32 {
+    (SPARE_CONNECTIONS / agents.max(1)).min(SPARES_PER_AGENT) as u32
+}
+
+/// Sends the addresses of all control nodes, and the heartbeat interval and the spare connections that this one wants.
+pub(super) fn send_members(session: &Session, servers: Vec<String>, pace: Duration, spare_connections: u32) {
     let slower = if pace > pace::SHORTEST { pace } else { Duration::ZERO };
     let heartbeat_interval_millis = u64::try_from(slower.as_millis()).unwrap_or(u64::MAX);
-    let body = Some(server_message::Body::Members(v1::Members { servers, heartbeat_interval_millis }));
+    let body = Some(server_message::Body::Members(v1::Members {
+        servers,
+        heartbeat_interval_millis,
+        spare_connections,
+    }));
     // If the outbox is full, the agent gets the list in its next session.
     let _ = session.outbox.try_send(Ok(v1::ServerMessage { body, ..v1::ServerMessage::default() }));
 }
@@ -201,6 +219,8 @@ fn hear(
                 gate.knowledge.set_images(&session.spec.agent_id, reporter(session), heartbeat.images);
                 *reported_images = heartbeat.image_digest;
             }
+            *session.tunnel_error.lock() =
+                shorten(&heartbeat.tunnel_error, ERROR_BYTES).replace(char::is_control, " ");
             let is_fingerprint = |text: &String| text.len() == 64;
             if let Some(v1::TlsRoots { own, trusted }) = heartbeat.tls_roots
                 && is_fingerprint(&own)

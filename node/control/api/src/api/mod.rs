@@ -59,6 +59,7 @@ use sandkeeper_control_consensus::clock::Clocks;
 use sandkeeper_control_consensus::config::{BackupSchedule, Reloadable, UserLimits};
 use sandkeeper_control_consensus::metrics::{CommandLabels, Metrics};
 use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_control_ingress::pacing::Pacer;
 use sandkeeper_control_leader::commands::{Commands, SubmitError};
 use sandkeeper_control_leader::secrets::Secrets;
 use sandkeeper_control_leader::sessions::Sessions;
@@ -145,6 +146,8 @@ pub struct Parts {
     pub backups: Option<BackupSchedule>,
     /// Finds events.
     pub searcher: Searcher,
+    /// Slows down bulk data on the API port.
+    pub pacer: Pacer,
     /// Wakes calls that wait for a sandbox.
     pub waiters: Waiters,
     /// Wakes calls that wait for a checkpoint.

@@ -1,6 +1,6 @@
 //! Bounds the memory of tunnels whose callers read more slowly than their sandboxes write.
 //!
-//! HTTP/2 buffers a whole window for such a tunnel, about 2 MiB with the queues. A smaller window would slow down every
+//! HTTP/2 buffers a whole window for such a tunnel, about 4 MiB with the queues. A smaller window would slow down every
 //! stream, so the number of these tunnels is limited instead.
 
 use std::pin::pin;

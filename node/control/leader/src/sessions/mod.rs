@@ -10,6 +10,7 @@ mod turns;
 mod volumes;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -55,6 +56,10 @@ pub struct Session {
     pub volumes: VolumeActivities,
     /// What the agent has last reported. The session may have been opened with an older certificate.
     pub tls_roots: Mutex<Option<v1::TlsRoots>>,
+    /// Why the agent cannot open tunnels to this node, as it has last reported. Empty if it can.
+    pub tunnel_error: Mutex<String>,
+    /// Where the session comes from.
+    pub remote: Option<SocketAddr>,
 }
 
 impl Session {

@@ -156,7 +156,10 @@ impl Tunnels {
             // The agent dialled at the last moment and may start a command, so the call must not be repeated.
             _ if self.expected.lock().remove(&tunnel_id).is_none() => Ok(Tunnel::new(from_agent, to_agent)),
             Ok(None) => Err(gone()),
-            Err(_) => Err(NotOpened::Agent(format!("agent {agent} did not open the tunnel in time"))),
+            Err(_) => Err(NotOpened::Agent(match session.tunnel_error.lock().as_str() {
+                "" => format!("agent {agent} did not open the tunnel in time"),
+                error => format!("agent {agent} cannot open tunnels: {error}"),
+            })),
         }
     }
 

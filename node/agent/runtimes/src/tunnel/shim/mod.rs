@@ -22,9 +22,9 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
 
-use self::session::{Resume, Session, refuse};
+use self::session::{Resume, Session, Shares, refuse};
 use super::input::{self, InputBuffer};
-use super::{Failure, connect, exec};
+use super::{Failure, connect, exec, has_no_effect};
 use crate::activity::{self, Recorder};
 use crate::duplex::Duplex;
 use crate::runtime::supervisor::{Channel, Checks};
@@ -63,8 +63,8 @@ pub struct Caller {
 struct Shim {
     /// By sandbox id and task id.
     tasks: Mutex<HashMap<(String, String), Entry>>,
-    /// The tasks, their unread input, and their unacknowledged output.
-    pools: OnceLock<[Pool; 3]>,
+    /// The tasks, their unread input, their unacknowledged output, and their extra windows.
+    pools: OnceLock<[Pool; 4]>,
 }
 
 #[derive(Clone)]
@@ -125,9 +125,9 @@ impl Shim {
         let Caller { owner, namespace, is_operator, max_tunnels, recorder } = caller;
         let claim =
             if is_operator { Claim::operator(Some(&namespace)) } else { Claim::namespace(&namespace) };
-        let [tasks, inputs, outputs] = self
-            .pools
-            .get_or_init(|| [super::pool, input::pool, session::pool].map(|pool| pool(max_tunnels)));
+        let [tasks, inputs, outputs, wide] = self.pools.get_or_init(|| {
+            [super::pool, input::pool, session::pool, session::wide_pool].map(|pool| pool(max_tunnels))
+        });
         let _permit = match tasks.take(&claim) {
             Ok(permit) => permit,
             Err(full) => {
@@ -141,12 +141,25 @@ impl Shim {
         };
         let (key, (resumes, resumed)) = ((sandbox_id.clone(), task_id.clone()), mpsc::channel(1));
         self.tasks.lock().insert(key.clone(), Entry { owner, resumes });
-        let attached =
-            v1::TaskAttached { sandbox_id, task_id, is_connection: matches!(target, Target::Port(..)) };
-        let (session, started) = Session::new(attached, outputs.clone(), claim.clone());
+        let attached = v1::TaskAttached {
+            sandbox_id,
+            task_id,
+            is_connection: matches!(target, Target::Port(..)),
+            caller_port: 0,
+        };
+        let buffer = InputBuffer::new(inputs.clone(), claim.clone());
+        // The input that an extra window holds back ends with the task, and a process that outlives it would miss that.
+        let outlives_task =
+            matches!(task.task, Some(Task::Attach(_) | Task::Start(v1::StartTask { detach: true, .. })));
+        let wide = (!outlives_task).then(|| wide.clone());
+        let shares = Shares { outputs: outputs.clone(), wide, claim, buffer: buffer.clone() };
+        let (mut session, started) = Session::new(attached, shares);
+        // Its first outputs then travel with its id, which saves a round trip.
+        if has_no_effect(&task) {
+            session.start();
+        }
         let work = async move {
             let Ok(mut tunnel) = started.await else { return };
-            let buffer = InputBuffer::new(inputs.clone(), claim);
             let result = match target {
                 Target::Supervisor(channel) => {
                     exec::relay(&mut tunnel, &buffer, channel, &task, recorder).await

@@ -10,7 +10,10 @@ use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TaskClose, TunnelFailureKind};
 use sandkeeper_supervisor::frame;
-use sandkeeper_transport::replay::{ACKNOWLEDGE_AFTER, Position, RESUME_WITHIN, Replay, WINDOW, weight};
+use sandkeeper_transport::replay::{
+    ACKNOWLEDGE_AFTER, DISCONNECT_GRACE, EXTRA_WINDOW, LONGEST_DISCONNECT_GRACE, Position, RESUME_WITHIN,
+    Replay, WINDOW, weight,
+};
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
 use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
@@ -20,13 +23,15 @@ use tokio::time::{Instant, sleep, sleep_until};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use crate::runtime::supervisor::Frames;
+use crate::tunnel::input::{InputBuffer, wide_tasks};
 use crate::tunnel::{Failure, Tunnel, Up};
 
 /// A call that is silent for this long is detached. A control node takes 20 s to give up on a silent caller, and would
 /// then close the task.
 const SILENCE: Duration = Duration::from_secs(15);
-/// How long a task waits after its caller has disconnected. A proxy that restarts looks the same.
-const DISCONNECT_GRACE: Duration = Duration::from_secs(2);
+/// A task that consumes this much input within this time gets an [`EXTRA_WINDOW`], if one is free.
+const WIDEN_AFTER: u64 = 256 * 1024;
+const WIDEN_WITHIN: Duration = Duration::from_secs(2);
 /// What a frame adds to an output, at most.
 const FRAME_BYTES: usize = 64;
 
@@ -34,6 +39,20 @@ const FRAME_BYTES: usize = 64;
 /// namespace's share, a task sends one output at a time.
 pub(super) fn pool(max_tunnels: usize) -> Pool {
     Pool::new((max_tunnels / 32).max(4).saturating_mul(WINDOW), "bytes of unacknowledged output", "")
+}
+
+/// The extra windows of all tasks.
+pub(super) fn wide_pool(max_tunnels: usize) -> Pool {
+    Pool::new(wide_tasks(max_tunnels), "extra windows", "")
+}
+
+/// What a task takes from the limits of its shim.
+pub(super) struct Shares {
+    pub(super) outputs: Pool,
+    /// `None` if the task keeps its window.
+    pub(super) wide: Option<Pool>,
+    pub(super) claim: Claim,
+    pub(super) buffer: InputBuffer,
 }
 
 pub(super) struct Resume {
@@ -58,8 +77,13 @@ pub(super) struct Session {
     outputs: mpsc::Receiver<v1::TunnelUp>,
     /// Encoded frames.
     kept: Replay<(Bytes, Option<Permit>)>,
-    pool: Pool,
-    claim: Claim,
+    shares: Shares,
+    /// The bytes of standard input that the task has consumed since a time.
+    consumed: u64,
+    counted_since: Instant,
+    extra_window: Option<Permit>,
+    /// How long the task waits after its caller has disconnected. A proxy that restarts looks the same.
+    disconnect_grace: Duration,
 }
 
 enum Start {
@@ -109,11 +133,7 @@ impl Call {
 
 impl Session {
     /// The receiver gets the task's tunnel when it is to start.
-    pub(super) fn new(
-        attached: v1::TaskAttached,
-        pool: Pool,
-        claim: Claim,
-    ) -> (Self, oneshot::Receiver<Tunnel>) {
+    pub(super) fn new(attached: v1::TaskAttached, shares: Shares) -> (Self, oneshot::Receiver<Tunnel>) {
         let ((up, outputs), (inputs, down)) = (mpsc::channel(1), mpsc::unbounded_channel());
         let ((take, taken), (start, started)) = (watch::channel(Position::default()), oneshot::channel());
         let count =
@@ -131,8 +151,11 @@ impl Session {
             acknowledged: Position::default(),
             outputs,
             kept: Replay::default(),
-            pool,
-            claim,
+            shares,
+            consumed: 0,
+            counted_since: Instant::now(),
+            extra_window: None,
+            disconnect_grace: DISCONNECT_GRACE,
         };
         (session, started)
     }
@@ -229,13 +252,22 @@ impl Session {
     fn receive(&mut self, frame: v1::CallerFrame) {
         let Some(call) = &mut self.call else { return };
         if frame.close() == TaskClose::UnlessResumed {
-            let wait = if call.is_confirmed { DISCONNECT_GRACE } else { RESUME_WITHIN };
+            let wait = if call.is_confirmed { self.disconnect_grace } else { RESUME_WITHIN };
             return self.detach(wait);
         }
         (call.is_confirmed, call.is_pinged) = (true, call.is_pinged || frame.ping);
         self.deadline = Instant::now() + SILENCE;
         self.kept.acknowledge(frame.acknowledged);
+        if frame.disconnect_grace_millis > 0 {
+            let wanted = Duration::from_millis(frame.disconnect_grace_millis.into());
+            self.disconnect_grace = wanted.clamp(DISCONNECT_GRACE, LONGEST_DISCONNECT_GRACE);
+        }
         self.take_input(frame);
+        self.start();
+    }
+
+    /// Starts the task, unless that is decided.
+    pub(super) fn start(&mut self) {
         if let Start::Pending(start, tunnel) = std::mem::replace(&mut self.start, Start::Done) {
             // Its receiver lives as long as this session.
             let _ = start.send(tunnel);
@@ -253,9 +285,10 @@ impl Session {
                 frame.sequence
             )));
         }
-        if self.received.weight - taken.weight >= WINDOW {
+        let window = WINDOW + self.extra_window();
+        if self.received.weight - taken.weight >= window {
             return self
-                .fail(invalid(format!("the unacknowledged inputs exceed the window of {WINDOW} bytes")));
+                .fail(invalid(format!("the unacknowledged inputs exceed the window of {window} bytes")));
         }
         let message = v1::TunnelDown { input: frame.input, frame: None };
         self.received.advance(weight_of(&message));
@@ -272,7 +305,36 @@ impl Session {
         }
     }
 
+    fn extra_window(&self) -> usize {
+        if self.extra_window.is_some() { EXTRA_WINDOW } else { 0 }
+    }
+
+    /// Widens the window of a task whose input flows, and has the next frame tell its caller.
+    fn count_consumed(&mut self, bytes: u64) {
+        if self.counted_since.elapsed() > WIDEN_WITHIN {
+            self.consumed = 0;
+            self.counted_since = Instant::now();
+        }
+        self.consumed = self.consumed.saturating_add(bytes);
+        if self.consumed >= WIDEN_AFTER
+            && self.extra_window.is_none()
+            && let Some(permit) =
+                self.shares.wide.as_ref().and_then(|wide| wide.take(&self.shares.claim).ok())
+        {
+            self.extra_window = Some(permit);
+            self.shares.buffer.widen();
+            if let Some(call) = &mut self.call {
+                call.is_pinged = true;
+            }
+        }
+    }
+
     fn keep(&mut self, mut message: v1::TunnelUp) {
+        if let Some(Output::StdinTaken(bytes)) =
+            message.output.as_ref().and_then(|output| output.output.as_ref())
+        {
+            self.count_consumed(*bytes);
+        }
         if let (Some(Output::Stdout(data)), Some(call)) =
             (message.output.as_mut().and_then(|output| output.output.as_mut()), &mut self.call)
             && std::mem::take(&mut call.loses_byte)
@@ -284,7 +346,7 @@ impl Session {
                 Failure::new(TunnelFailureKind::Unspecified, "the sandbox's response is too large").into();
         }
         let weight = weight(message.encoded_len());
-        let permit = self.pool.take_many(&self.claim, weight).ok();
+        let permit = self.shares.outputs.take_many(&self.shares.claim, weight).ok();
         let response = v1::RunTaskResponse {
             sequence: self.kept.last() + 1,
             output: message.output,
@@ -297,13 +359,16 @@ impl Session {
 
     /// Gives the call its next frame, if it has written the previous one.
     fn queue_frame(&mut self) {
+        let extra_window = self.extra_window() as u64;
         let Some(call) = self.call.as_mut().filter(|call| call.unwritten.is_empty()) else { return };
         let taken = *self.taken.borrow();
         if std::mem::take(&mut call.is_pinged) || taken.weight >= self.acknowledged.weight + ACKNOWLEDGE_AFTER
         {
             self.acknowledged = taken;
-            call.unwritten =
-                encode(v1::RunTaskResponse { acknowledged: taken.sequence, ..Default::default() }, None);
+            call.unwritten = encode(
+                v1::RunTaskResponse { acknowledged: taken.sequence, extra_window, ..Default::default() },
+                None,
+            );
         } else if let Some((_, (bytes, _))) = self.kept.next_unsent() {
             call.unwritten = bytes.clone();
         }

@@ -206,6 +206,10 @@ impl ClusterService for Api {
         let secured = self.is_secured();
         let predecessor = cluster.and_then(|cluster| cluster.predecessor);
         let uncertified = self.parts().sessions.uncertified();
+        let mut members = self.members_of(&status);
+        for (member, known) in members.iter_mut().zip(&status.members) {
+            member.round_trip_seconds = known.round_trip.map(|time| time.as_secs_f64());
+        }
         Ok(Response::new(scope.status(v1::GetStatusResponse {
             header: Some(self.header_at(status.digests.revision, false)),
             cluster_id: status.cluster_id.clone().unwrap_or_default(),
@@ -224,7 +228,9 @@ impl ClusterService for Api {
             state_digest: status.digests.state.to_string(),
             cluster_version: version,
             reads_cluster_version: parts.raft.local().reads_version.into(),
-            members: self.members_of(&status),
+            members,
+            ready: Some(*self.inner.serves.borrow()),
+            delay_warning: parts.raft.delay_warning().unwrap_or_default(),
             agents_connected: parts.sessions.count() as u64,
             uptime_seconds: self.inner.started.elapsed().as_secs(),
             restored: cluster.and_then(|cluster| cluster.restored).map(|restored| {

@@ -23,6 +23,8 @@ pub(crate) fn member(
         role: role.into(),
         leader: status.leader == Some(member.node_id),
         clock_skew_seconds: skews.get(&member.node_id).copied(),
+        round_trip_seconds: None,
+        non_voter: member.non_voter,
     }
 }
 

@@ -11,6 +11,7 @@ use sandkeeper_statemachine::Rejection;
 use sandkeeper_statemachine::limits::{MAX_LABEL_TEXT_BYTES, MAX_TEXT_BYTES, check_program};
 
 use super::{Fields, invalid};
+use crate::access::MAX_FURTHER_PATHS;
 
 const MAX_PROCESS_NAME_BYTES: usize = 63;
 const MAX_WATCHER_ID_BYTES: usize = 64;
@@ -110,6 +111,11 @@ pub(crate) fn check_file_operation(fields: &mut Fields, file: &str, options: &st
         Some(Operation::Write(operation)) => {
             check_mode(fields, &format!("{options}mode"), operation.mode);
             check_attributes(fields, &format!("{options}attributes"), &operation.attributes);
+            let field = format!("{options}further_paths");
+            let paths = &operation.further_paths;
+            let rule = format!("must have at most {MAX_FURTHER_PATHS} paths");
+            fields.require(paths.len() <= MAX_FURTHER_PATHS, &field, rule);
+            paths.iter().take(MAX_FURTHER_PATHS).for_each(|path| check_path(fields, &field, path));
         }
         Some(Operation::MakeDirectory(operation)) => {
             check_mode(fields, &format!("{options}mode"), operation.mode)

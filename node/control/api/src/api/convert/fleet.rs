@@ -204,6 +204,7 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
         connected: session.is_some(),
         connection_id: session.map(|session| session.connection_id.clone()).unwrap_or_default(),
         store_error: session.and_then(|session| session.volumes.store_error()).unwrap_or_default(),
+        tunnel_error: session.map(|session| session.tunnel_error.lock().clone()).unwrap_or_default(),
         tls_roots: session.and_then(|session| session.tls_roots.lock().clone()),
         reason: agent.reason.clone(),
         lost_since: agent.lost_since.map_or(0, |time| time.0),

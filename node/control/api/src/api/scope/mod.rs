@@ -177,6 +177,7 @@ impl Scope {
             cluster_version: status.cluster_version,
             reads_cluster_version: status.reads_cluster_version,
             secured: status.secured,
+            ready: status.ready,
             ..v1::GetStatusResponse::default()
         }
     }

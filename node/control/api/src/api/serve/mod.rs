@@ -11,6 +11,7 @@ use futures::future::Either;
 use health::{public_descriptors, report_health, set_all};
 use sandkeeper_control_consensus::security::Port;
 use sandkeeper_control_ingress::ingress::{Bounds, Ingress, Reserve, share_of_files};
+use sandkeeper_control_ingress::pacing::Paced;
 use sandkeeper_control_leader::traces;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 use sandkeeper_proto::encoded::event_service_server::EventServiceServer;
@@ -56,8 +57,9 @@ use crate::limits::Limits;
 
 /// The most concurrent streams of one connection.
 pub const MAX_STREAMS: u32 = 1_024;
-/// The flow-control window of one stream, in bytes.
-const STREAM_WINDOW: u32 = 1024 * 1024;
+/// The flow-control window of one stream, in bytes. HTTP/2 leaves up to a third of it unused, and the rest matches the
+/// window of OpenSSH.
+const STREAM_WINDOW: u32 = 3 * 1024 * 1024;
 
 /// The connection window covers sixteen streams, so a stream that nobody reads does not block the others.
 const LIMITS: Http2Limits = Http2Limits {
@@ -120,6 +122,7 @@ pub async fn serve_with_runtime<A: AgentService>(
         untrusted_connections: share_of_files(4, UNTRUSTED_CONNECTIONS),
     };
     let ingress = Ingress::new(bounds, parts.metrics.ingress.clone());
+    let pacer = parts.pacer.clone();
     let connections = match listener {
         Listener::Simulated(connections) => Either::Left(connections.map_ok(ingress.grpc_sockets())),
         Listener::Tcp(listener) => {
@@ -130,6 +133,7 @@ pub async fn serve_with_runtime<A: AgentService>(
             ))
         }
     };
+    let connections = connections.map_ok(move |socket| Paced::new(socket, pacer.clone()));
     // Plain calls and multiplexed writes pass the same layers, and share their counts.
     let layers = ServiceBuilder::new()
         .layer(AccessLayer::new(api.inner.gate.clone(), status::denied))

@@ -57,7 +57,13 @@ impl FileService for Api {
         let (sandbox, task) = file_task(
             "open.",
             file,
-            Operation::Write(v1::WriteOperation { mode, parents, append, attributes }),
+            Operation::Write(v1::WriteOperation {
+                mode,
+                parents,
+                append,
+                attributes,
+                further_paths: Vec::new(),
+            }),
         )?;
         let task = self.start_task(&call, sandbox, task).await?;
         let mut is_committed = false;

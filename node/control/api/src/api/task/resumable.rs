@@ -15,6 +15,7 @@ use sandkeeper_proto::v1::run_task_request::Message;
 use sandkeeper_proto::v1::task_service_server::TaskService;
 use sandkeeper_proto::v1::{self, TaskClose, TunnelFailureKind};
 use sandkeeper_statemachine::{Label, Sandbox};
+use sandkeeper_transport::ConnectionInfo;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -49,6 +50,7 @@ impl TaskService for Api {
         request: Request<Streaming<v1::RunTaskRequest>>,
     ) -> Result<Response<Responses>, Status> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
+        let remote = request.extensions().get::<ConnectionInfo>().and_then(|connection| connection.remote);
         let mut inbound = request.into_inner();
         let v1::RunTaskRequest { message, mut owner } =
             self.first_message(&mut inbound).await?.unwrap_or_default();
@@ -70,9 +72,12 @@ impl TaskService for Api {
         if opened.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
             Deferred::current().discard();
         }
-        let Opened { first: Relayed::Frame(first, _), tunnel, sandbox } = opened? else {
+        let Opened { first: Relayed::Frame(mut first, _), tunnel, sandbox } = opened? else {
             return Err(broken("the agent sent output before it attached the task"));
         };
+        if let Some(attached) = &mut first.attached {
+            attached.caller_port = remote.map_or(0, |address| address.port().into());
+        }
         let audit = opens.then(Deferred::current).unwrap_or_default();
         self.forward_frames(inbound, &tunnel, call.forwarded);
         // The node that the caller has reached wakes the sandbox, and reports its end.
