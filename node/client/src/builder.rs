@@ -1,14 +1,16 @@
 //! Building a [`Client`].
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_transport::address::Address;
+use futures::future::BoxFuture;
+use sandkeeper_proto::v1;
 use sandkeeper_transport::tls::Dialer;
-use sandkeeper_transport::{Keepalive, endpoint};
 
+use crate::balancer::{Balancer, PROBE_DEADLINE, Surveyor};
 use crate::client::{Client, Selection};
-use crate::connections::{Connections, Server};
+use crate::connections::Server;
 use crate::error::ConfigError;
 use crate::metadata::Metadata;
 use crate::multiplex::Multiplexer;
@@ -16,12 +18,6 @@ use crate::tls::{Pem, TlsSettings};
 
 /// The default time limit for a call, including retries. It covers an election (under a second) and a restart.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
-/// Detects a hung or vanished server within four seconds, even during a call that waits for a long time.
-const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(2) };
-
-/// The connection's flow-control window in bytes: the HTTP/2 maximum. Each call has its own window. With a smaller
-/// shared one, a few unread watches would block every other call.
-const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 impl Client {
     /// Returns a builder for a client.
@@ -36,6 +32,7 @@ impl Client {
             servers: self.servers().map(str::to_owned).collect(),
             deadline: self.deadline(),
             selection: self.selection,
+            balances: self.balancer.is_some(),
             multiplex_writes: self.multiplexer.is_some(),
             unreachable_after: self.unreachable_after,
             dialer: self.server(0).connections.dialer().clone(),
@@ -52,6 +49,7 @@ pub struct ClientBuilder {
     servers: Vec<String>,
     deadline: Duration,
     selection: Selection,
+    balances: bool,
     multiplex_writes: bool,
     unreachable_after: Option<Duration>,
     dialer: Dialer,
@@ -66,6 +64,7 @@ impl Default for ClientBuilder {
             servers: Vec::new(),
             deadline: DEFAULT_DEADLINE,
             selection: Selection::default(),
+            balances: false,
             multiplex_writes: true,
             unreachable_after: None,
             dialer: Dialer::default(),
@@ -91,6 +90,15 @@ impl ClientBuilder {
     /// Sets which server a call tries first. The default is [`Selection::Sticky`].
     pub fn selection(mut self, selection: Selection) -> Self {
         self.selection = selection;
+        self
+    }
+
+    /// Sets whether commands, file transfers and connections are spread over the cluster's nodes, and whether other calls
+    /// leave a slow node. Tasks then also use the members that are not listed, if their addresses are reachable, and if no token
+    /// would go there without TLS. Non-voters
+    /// get the most, and the leader the fewest. It is off by default.
+    pub fn balance(mut self, balances: bool) -> Self {
+        self.balances = balances;
         self
     }
 
@@ -166,12 +174,25 @@ impl ClientBuilder {
             return Err(ConfigError::NoServers);
         }
         let dialer = self.tls.as_ref().map_or(Ok(self.dialer), TlsSettings::dialer)?;
-        let servers = self.servers.into_iter().map(|address| server(address, &dialer));
+        let servers = self.servers.into_iter().map(|address| Server::new(address, &dialer));
         let servers = servers.collect::<Result<Vec<_>, _>>()?;
         let metadata = self.metadata?;
+        // Without TLS, a token goes only to addresses that the user has named.
+        let discovery = (dialer.uses_tls() || !metadata.has_token()).then(|| dialer.clone());
         let owner = (metadata.has_token() || dialer.has_certificate()).then(|| metadata.clone());
         let multiplexer = self.multiplex_writes.then(|| Multiplexer::new(servers.clone(), owner));
-        Ok(Client::new(servers, self.deadline, self.selection, self.unreachable_after, metadata, multiplexer))
+        let mut client = Client::new(
+            servers.clone(),
+            self.deadline,
+            self.selection,
+            self.unreachable_after,
+            metadata,
+            multiplexer,
+        );
+        client.balancer = self
+            .balances
+            .then(|| Arc::new(Balancer::new(servers, client.with_deadline(PROBE_DEADLINE), discovery)));
+        Ok(client)
     }
 }
 
@@ -182,20 +203,13 @@ impl Client {
     /// # Errors
     /// If the address is not `host:port`.
     pub fn on_server(&self, address: &str) -> Result<Self, ConfigError> {
-        let server = match self.servers().position(|known| known == address) {
-            Some(index) => self.server(index).clone(),
-            None => server(address.to_owned(), self.server(0).connections.dialer())?,
-        };
-        Ok(self.only(&server).gives_up_at_once())
+        Ok(self.only(&self.server_at(address)?).gives_up_at_once())
     }
 }
 
-/// A server and its lazy connection.
-fn server(address: String, dialer: &Dialer) -> Result<Server, ConfigError> {
-    let bad = |reason: &str| ConfigError::BadAddress { address: address.clone(), reason: reason.to_owned() };
-    address.parse::<Address>().map_err(|error| bad(&error.to_string()))?;
-    let endpoint = endpoint(&address, KEEPALIVE)
-        .map_err(|error| bad(&error.to_string()))?
-        .initial_connection_window_size(CONNECTION_WINDOW);
-    Ok(Server { connections: Connections::new(endpoint, dialer.clone()), address })
+impl Surveyor for Client {
+    fn status_of(&self, server: &Server) -> BoxFuture<'static, Option<v1::GetStatusResponse>> {
+        let client = self.only(server).gives_up_at_once();
+        Box::pin(async move { client.status().await.ok() })
+    }
 }

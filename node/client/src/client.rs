@@ -8,10 +8,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
+use crate::balancer::Balancer;
 use crate::connections::Server;
 use crate::error::ConfigError;
 use crate::metadata::Metadata;
 use crate::multiplex::Multiplexer;
+use crate::open_tasks::OpenTasks;
 use crate::resume_turns::ResumeTurns;
 
 /// The default time limit for a call that waits for a checkpoint to be uploaded.
@@ -47,6 +49,9 @@ pub struct Client {
     pub(crate) multiplexer: Option<Arc<Multiplexer>>,
     pub(crate) resumes_tasks: bool,
     pub(crate) resume_turns: Arc<ResumeTurns>,
+    pub(crate) open_tasks: OpenTasks,
+    /// `None` if every call begins with the preferred server.
+    pub(crate) balancer: Option<Arc<Balancer>>,
 }
 
 /// Whether a call that may have been received can be retried.
@@ -126,6 +131,8 @@ impl Client {
             multiplexer: multiplexer.map(Arc::new),
             resumes_tasks: true,
             resume_turns: Arc::new(ResumeTurns::new()),
+            open_tasks: OpenTasks::default(),
+            balancer: None,
         }
     }
 
@@ -209,6 +216,13 @@ impl Client {
         Self { resumes_tasks: false, ..self.clone() }
     }
 
+    /// Stops the commands, transfers and connections of this client and its clones, and waits up to a second until their
+    /// sandboxes know. Call it before the program exits. Otherwise they run on for 2 s, or for 15 s behind a proxy. Detached
+    /// processes keep running.
+    pub async fn close_tasks(&self) {
+        self.open_tasks.close().await;
+    }
+
     /// Returns a clone with a different deadline for its calls.
     pub fn with_deadline(&self, deadline: Duration) -> Self {
         Self { deadline, ..self.clone() }
@@ -247,12 +261,25 @@ impl Client {
 
     /// A client for one server, without failover.
     pub(crate) fn only(&self, server: &Server) -> Self {
+        Self { reached: Arc::default(), ..self.with_servers(vec![server.clone()]) }
+    }
+
+    /// A client that tries these servers in this order.
+    pub(crate) fn with_servers(&self, servers: Vec<Server>) -> Self {
         Self {
-            servers: Arc::new([server.clone()]),
+            servers: servers.into(),
             preferred: Arc::default(),
             multiplexer: None,
-            reached: Arc::default(),
+            balancer: None,
             ..self.clone()
+        }
+    }
+
+    /// The server at an address, which need not be listed.
+    pub(crate) fn server_at(&self, address: &str) -> Result<Server, ConfigError> {
+        match self.servers.iter().find(|server| server.address == address) {
+            Some(listed) => Ok(listed.clone()),
+            None => Server::new(address.to_owned(), self.server(0).connections.dialer()),
         }
     }
 
@@ -270,10 +297,11 @@ impl Client {
     }
 
     pub(crate) fn first_server(&self) -> usize {
-        match self.selection {
+        let preferred = match self.selection {
             Selection::Sticky => self.preferred.load(Ordering::Relaxed) % self.servers.len(),
             Selection::RoundRobin => self.preferred.fetch_add(1, Ordering::Relaxed) % self.servers.len(),
-        }
+        };
+        self.balancer.as_ref().map_or(preferred, |balancer| balancer.for_call(preferred))
     }
 
     pub(crate) fn prefer(&self, index: usize) {

@@ -4,12 +4,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_transport::address::Address;
 use sandkeeper_transport::tls::Dialer;
+use sandkeeper_transport::{Keepalive, SourcePort, endpoint};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::transport::{Channel, Endpoint};
 
+use crate::error::ConfigError;
+
 /// A silent host is abandoned after this time, so that the next server is tried well within the default deadline.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Detects a hung or vanished server within four seconds, even during a call that waits for a long time.
+const KEEPALIVE: Keepalive = Keepalive { interval: Duration::from_secs(2), timeout: Duration::from_secs(2) };
+
+/// The connection's flow-control window in bytes: the HTTP/2 maximum. Each call has its own window. With a smaller
+/// shared one, a few unread watches would block every other call.
+const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
 /// The most concurrent calls per connection. A server allows 1,024, and one more would block all later calls.
 const CALLS: usize = 512;
@@ -35,6 +46,18 @@ pub(crate) struct Server {
     pub(crate) connections: Connections,
 }
 
+impl Server {
+    pub(crate) fn new(address: String, dialer: &Dialer) -> Result<Self, ConfigError> {
+        let bad =
+            |reason: &str| ConfigError::BadAddress { address: address.clone(), reason: reason.to_owned() };
+        address.parse::<Address>().map_err(|error| bad(&error.to_string()))?;
+        let endpoint = endpoint(&address, KEEPALIVE)
+            .map_err(|error| bad(&error.to_string()))?
+            .initial_connection_window_size(CONNECTION_WINDOW);
+        Ok(Self { connections: Connections::new(endpoint, dialer.clone()), address })
+    }
+}
+
 /// A pool that starts with one connection and grows when all are full. Clones share the pool.
 #[derive(Clone, Debug)]
 pub(crate) struct Connections {
@@ -42,23 +65,34 @@ pub(crate) struct Connections {
     dialer: Dialer,
     /// Never empty.
     shared: Arc<Mutex<Vec<Shared>>>,
-    spare: Arc<Mutex<Vec<Channel>>>,
+    spare: Arc<Mutex<Vec<Dedicated>>>,
     steady_heartbeats: Arc<Semaphore>,
 }
 
 /// A dedicated connection that can serve another stream later, which saves the handshakes.
 #[derive(Clone, Debug)]
 pub(crate) struct Reusable {
+    connection: Dedicated,
+    spare: Arc<Mutex<Vec<Dedicated>>>,
+}
+
+#[derive(Clone, Debug)]
+struct Dedicated {
     channel: Channel,
-    spare: Arc<Mutex<Vec<Channel>>>,
+    port: SourcePort,
 }
 
 impl Reusable {
+    /// Whether the server sees another connection than this one, given the source port that it reports.
+    pub(crate) fn is_proxied(&self, seen_port: u32) -> bool {
+        seen_port != 0 && self.connection.port.get().is_some_and(|port| u32::from(port) != seen_port)
+    }
+
     /// Keeps the connection. Call this only if its stream ended cleanly.
     pub(crate) fn release(self) {
         let mut spare = self.spare.lock();
         if spare.len() < SPARE_CONNECTIONS {
-            spare.push(self.channel);
+            spare.push(self.connection);
         }
     }
 }
@@ -107,15 +141,20 @@ impl Connections {
     /// As [`Self::dedicated`], but prefers a connection that was released.
     pub(crate) fn reusable(&self) -> (Channel, Reusable) {
         let spare = self.spare.lock().pop();
-        let channel = spare.unwrap_or_else(|| self.dedicated());
-        (channel.clone(), Reusable { channel, spare: Arc::clone(&self.spare) })
+        let connection = spare.unwrap_or_else(|| self.connect_dedicated());
+        (connection.channel.clone(), Reusable { connection, spare: Arc::clone(&self.spare) })
     }
 
     /// A new connection for one stream, whose reader may stall indefinitely.
     pub(crate) fn dedicated(&self) -> Channel {
+        self.connect_dedicated().channel
+    }
+
+    fn connect_dedicated(&self) -> Dedicated {
         let endpoint = self.endpoint.clone().http2_keep_alive_interval(STREAM_PING_INTERVAL);
         let endpoint = endpoint.keep_alive_timeout(STREAM_PING_TIMEOUT).max_frame_size(STREAM_FRAME_BYTES);
-        self.dialer.connect_lazy(&endpoint, CONNECT_TIMEOUT)
+        let port = SourcePort::default();
+        Dedicated { channel: self.dialer.connect_lazy_from(&endpoint, CONNECT_TIMEOUT, port.clone()), port }
     }
 }
 

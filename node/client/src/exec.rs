@@ -322,7 +322,13 @@ impl ExecOutput {
     /// Handles one message.
     async fn receive(&mut self) -> Result<Option<ExecEvent>, ClientError> {
         let output = match &mut self.responses {
-            Responses::Resumable(outputs) => outputs.next().await?,
+            Responses::Resumable(outputs) => {
+                let output = outputs.next().await?;
+                let extra = outputs.take_extra_window();
+                self.full_window += extra;
+                self.grow_window(extra);
+                output
+            }
             Responses::Plain(plain) => plain.next().await.map_err(|status| broken(&self.server, &status))?,
         };
         match output.ok_or_else(|| self.cut_off())? {

@@ -58,7 +58,13 @@ impl Client {
         // Unlike WriteFile, ExecSandbox confirms the start. Until then, the call can move to another server.
         let v1::OpenWrite { file, mode, parents, append, attributes } = open;
         let v1::FileRef { sandbox, path, user, privileged } = file.unwrap_or_default();
-        let operation = Some(Operation::Write(v1::WriteOperation { mode, parents, append, attributes }));
+        let operation = Some(Operation::Write(v1::WriteOperation {
+            mode,
+            parents,
+            append,
+            attributes,
+            further_paths: Vec::new(),
+        }));
         let task = ExecTask::File(v1::FileOperation { path, user, operation, privileged });
         let (input, output) = self.exec(sandbox.unwrap_or_default(), task).await?.split();
         Ok(FileWriter { input, output })

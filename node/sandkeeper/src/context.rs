@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, ValueEnum};
-use sandkeeper_client::{Client, Code, DEFAULT_DEADLINE, v1};
+use sandkeeper_client::{Client, ClientBuilder, Code, DEFAULT_DEADLINE, v1};
 use tokio::task::JoinSet;
 
 use crate::credentials::Credentials;
@@ -33,6 +33,18 @@ pub struct Globals {
         hide_env_values = true
     )]
     pub servers: Vec<String>,
+    /// How to choose a control node: balanced (spread commands and transfers over all healthy members, and leave a slow
+    /// one), or listed (the first of --servers that works) [default: balanced]
+    #[arg(
+        long,
+        global = true,
+        env = "SANDKEEPER_SERVER_ORDER",
+        value_enum,
+        value_name = "ORDER",
+        hide_possible_values = true,
+        hide_env_values = true
+    )]
+    pub server_order: Option<ServerOrder>,
     /// Namespace of the named sandboxes and volumes [default: the namespace of your credentials, or default]
     #[arg(short, long, global = true, env = "SANDKEEPER_NAMESPACE", hide_env_values = true)]
     pub namespace: Option<String>,
@@ -58,6 +70,15 @@ pub struct Globals {
     pub deadline: Option<Duration>,
     #[command(flatten)]
     pub credentials: Credentials,
+}
+
+/// How calls choose their control node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum ServerOrder {
+    /// By the health, role and load of all members.
+    Balanced,
+    /// In the order of `--servers`.
+    Listed,
 }
 
 /// Read consistency.
@@ -86,7 +107,7 @@ pub struct Context {
 impl Context {
     /// Must be called inside a tokio runtime.
     pub fn new(globals: Globals) -> Result<Self, CliError> {
-        let builder = Client::builder().servers(globals.servers()).unreachable_after(UNREACHABLE_AFTER);
+        let builder = globals.client_builder().unreachable_after(UNREACHABLE_AFTER);
         let builder = builder.deadline(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
         let client = globals.credentials.apply(builder)?.build()?.with_interface("cli", None);
         let context = Self {
@@ -191,7 +212,7 @@ impl Context {
 
     /// A client for other addresses, with the same deadline and credentials.
     pub fn client_of(&self, servers: Vec<String>) -> Result<Client, CliError> {
-        Ok(self.client.to_builder().servers(servers).build()?)
+        Ok(self.client.to_builder().servers(servers).balance(false).build()?)
     }
 }
 
@@ -209,6 +230,11 @@ impl Globals {
         }
         let trimmed = self.servers.iter().map(|server| server.trim());
         trimmed.filter(|server| !server.is_empty()).map(str::to_owned).collect()
+    }
+
+    /// A builder with the servers and their order.
+    pub fn client_builder(&self) -> ClientBuilder {
+        Client::builder().servers(self.servers()).balance(self.server_order != Some(ServerOrder::Listed))
     }
 
     fn read(&self) -> v1::ReadOptions {

@@ -6,6 +6,7 @@ use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
 use sandkeeper_control::runtime_builder;
 use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::SignalKind;
 
 use crate::cli::{self, Cli, Command};
 use crate::cmd::access::{ssh_key, tls, token, whoami};
@@ -22,6 +23,7 @@ use crate::cmd::workload::{activity, attach, cp, exec, files, logs, port_forward
 use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
+use crate::interrupt::Fatal;
 use crate::output::{self, Format, note};
 use crate::{logging, redact};
 
@@ -130,86 +132,106 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
         ) {
             context.identify().await?;
         }
-        match command {
-            Command::Create(args) => create::run(args, &context).await,
-            Command::Run(args) => Box::pin(run::run(args, &context)).await,
-            Command::Get(args) => get::run(&args, &context).await,
-            Command::List(args) => list::run(args, &context).await,
-            Command::Update(args) => Box::pin(update::run(args, &context)).await,
-            Command::Reset(args) => reset::run(args, &context).await,
-            Command::Stop(args) => stop::run(&args, &context).await,
-            Command::Start(args) => {
-                start::run(args, &context).await.map_err(|error| explain_unimplemented("start", error))
+        let mut fatal = Fatal::listen(uncaught_signals(&command))?;
+        let work = async {
+            match command {
+                Command::Create(args) => create::run(args, &context).await,
+                Command::Run(args) => Box::pin(run::run(args, &context)).await,
+                Command::Get(args) => get::run(&args, &context).await,
+                Command::List(args) => list::run(args, &context).await,
+                Command::Update(args) => Box::pin(update::run(args, &context)).await,
+                Command::Reset(args) => reset::run(args, &context).await,
+                Command::Stop(args) => stop::run(&args, &context).await,
+                Command::Start(args) => {
+                    start::run(args, &context).await.map_err(|error| explain_unimplemented("start", error))
+                }
+                Command::Suspend(args) => crate::cmd::sandbox::suspend::suspend(&args, &context).await,
+                Command::Resume(args) => crate::cmd::sandbox::suspend::resume(&args, &context).await,
+                Command::Fork(args) => {
+                    fork::run(args, &context).await.map_err(|error| explain_unimplemented("fork", error))
+                }
+                Command::Image(args) => Box::pin(image::run(args, &context)).await,
+                Command::Template(args) => {
+                    Box::pin(template::run(args, &context)).await.map_err(explain_no_templates)
+                }
+                Command::Volume(args) => {
+                    volume::run(args, &context).await.map_err(|error| explain_unimplemented("volume", error))
+                }
+                Command::Egress(args) => Box::pin(egress::run(args, &context))
+                    .await
+                    .map_err(|error| explain_no_egress("egress", error)),
+                Command::Secret(args) => Box::pin(egress::secret::run(args, &context))
+                    .await
+                    .map_err(|error| explain_no_egress("secret", error)),
+                Command::Terminate(args) => terminate::run(&args, &context).await,
+                Command::Wait(args) => wait::run(&args, &context).await,
+                Command::Activity(args) => activity::run(&args, &context).await,
+                Command::Logs(args) => logs::run(&args, &context).await,
+                Command::Attach(args) => attach::run(&args, &context).await,
+                Command::Explain(args) => explain::run(&args, &context).await,
+                Command::Exec(args) => exec::run(args, &context).await,
+                Command::Process(args) => process::run(args, &context).await,
+                Command::PortForward(args) => port_forward::run(&args, &context).await,
+                Command::Stats(args) => {
+                    stats::run(&args, &context).await.map_err(|error| explain_no_tasks("stats", error))
+                }
+                Command::Cp(args) => Box::pin(cp::run(args, &context)).await,
+                Command::Judge(args) => Box::pin(judge::run(args, &context)).await,
+                Command::Files(args) => {
+                    files::run(args, &context).await.map_err(|error| explain_no_tasks("files", error))
+                }
+                Command::History(args) => history::run(args, &context).await,
+                Command::Watch(args) => watch::run(args, &context).await,
+                Command::Mcp(args) => crate::cmd::mcp::run(args, &context).await,
+                Command::Agents(args) => agents::run(args, &context).await,
+                Command::Capacity(args) => capacity::run(&args, &context).await,
+                Command::Cluster(args) => cluster::run(args, &context).await,
+                Command::Token(args) => token::run(args, &context)
+                    .await
+                    .map_err(|error| explain_no_access_service("token", error)),
+                Command::SshKey(args) => ssh_key::run(args, &context).await.map_err(explain_no_ssh_keys),
+                Command::Whoami(_) => {
+                    whoami::run(&context).await.map_err(|error| explain_no_access_service("whoami", error))
+                }
+                Command::Quota(args) => quota::run(args, &context)
+                    .await
+                    .map_err(|error| explain_no_access_service("quota", error)),
+                Command::Namespace(args) => namespace::list::run(&args, &context).await,
+                Command::Usage(args) => usage::run(&args, &context).await,
+                Command::Completion(_)
+                | Command::Man(_)
+                | Command::Setup(_)
+                | Command::Server(_)
+                | Command::Agent(_)
+                | Command::Gateway(_)
+                | Command::Dev(_)
+                | Command::Doctor(_)
+                | Command::Inspect(_)
+                | Command::Tls(_)
+                | Command::Bench(_) => unreachable!("dispatched before"),
             }
-            Command::Suspend(args) => crate::cmd::sandbox::suspend::suspend(&args, &context).await,
-            Command::Resume(args) => crate::cmd::sandbox::suspend::resume(&args, &context).await,
-            Command::Fork(args) => {
-                fork::run(args, &context).await.map_err(|error| explain_unimplemented("fork", error))
-            }
-            Command::Image(args) => Box::pin(image::run(args, &context)).await,
-            Command::Template(args) => {
-                Box::pin(template::run(args, &context)).await.map_err(explain_no_templates)
-            }
-            Command::Volume(args) => {
-                volume::run(args, &context).await.map_err(|error| explain_unimplemented("volume", error))
-            }
-            Command::Egress(args) => Box::pin(egress::run(args, &context))
-                .await
-                .map_err(|error| explain_no_egress("egress", error)),
-            Command::Secret(args) => Box::pin(egress::secret::run(args, &context))
-                .await
-                .map_err(|error| explain_no_egress("secret", error)),
-            Command::Terminate(args) => terminate::run(&args, &context).await,
-            Command::Wait(args) => wait::run(&args, &context).await,
-            Command::Activity(args) => activity::run(&args, &context).await,
-            Command::Logs(args) => logs::run(&args, &context).await,
-            Command::Attach(args) => attach::run(&args, &context).await,
-            Command::Explain(args) => explain::run(&args, &context).await,
-            Command::Exec(args) => exec::run(args, &context).await,
-            Command::Process(args) => process::run(args, &context).await,
-            Command::PortForward(args) => port_forward::run(&args, &context).await,
-            Command::Stats(args) => {
-                stats::run(&args, &context).await.map_err(|error| explain_no_tasks("stats", error))
-            }
-            Command::Cp(args) => Box::pin(cp::run(args, &context)).await,
-            Command::Judge(args) => Box::pin(judge::run(args, &context)).await,
-            Command::Files(args) => {
-                files::run(args, &context).await.map_err(|error| explain_no_tasks("files", error))
-            }
-            Command::History(args) => history::run(args, &context).await,
-            Command::Watch(args) => watch::run(args, &context).await,
-            Command::Mcp(args) => crate::cmd::mcp::run(args, &context).await,
-            Command::Agents(args) => agents::run(args, &context).await,
-            Command::Capacity(args) => capacity::run(&args, &context).await,
-            Command::Cluster(args) => cluster::run(args, &context).await,
-            Command::Token(args) => {
-                token::run(args, &context).await.map_err(|error| explain_no_access_service("token", error))
-            }
-            Command::SshKey(args) => ssh_key::run(args, &context).await.map_err(explain_no_ssh_keys),
-            Command::Whoami(_) => {
-                whoami::run(&context).await.map_err(|error| explain_no_access_service("whoami", error))
-            }
-            Command::Quota(args) => {
-                quota::run(args, &context).await.map_err(|error| explain_no_access_service("quota", error))
-            }
-            Command::Namespace(args) => namespace::list::run(&args, &context).await,
-            Command::Usage(args) => usage::run(&args, &context).await,
-            Command::Completion(_)
-            | Command::Man(_)
-            | Command::Setup(_)
-            | Command::Server(_)
-            | Command::Agent(_)
-            | Command::Gateway(_)
-            | Command::Dev(_)
-            | Command::Doctor(_)
-            | Command::Inspect(_)
-            | Command::Tls(_)
-            | Command::Bench(_) => unreachable!("dispatched before"),
-        }
+        };
+        let ended = tokio::select! {
+            ended = Box::pin(work) => Ok(ended),
+            kind = fatal.received() => Err(kind),
+        };
+        context.client.close_tasks().await;
+        ended.unwrap_or_else(|kind| Ok(Fatal::die(kind)?))
     });
     // Do not wait for blocking tasks: a write to a stalled reader never returns.
     runtime.shutdown_background();
     ended
+}
+
+/// The signals for which a command that runs tasks has no handler of its own.
+fn uncaught_signals(command: &Command) -> &'static [SignalKind] {
+    const ALL: &[SignalKind] =
+        &[SignalKind::hangup(), SignalKind::quit(), SignalKind::interrupt(), SignalKind::terminate()];
+    match command {
+        Command::Mcp(_) | Command::Files(_) => ALL,
+        Command::Cp(_) | Command::Process(_) | Command::PortForward(_) => &ALL[..2],
+        _ => &[],
+    }
 }
 
 fn threaded() -> Result<Runtime, CliError> {

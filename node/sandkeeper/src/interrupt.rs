@@ -1,6 +1,7 @@
 //! Ctrl-C and SIGTERM, for commands that must clean up before they exit.
 
 use std::io;
+use std::task::Poll;
 
 use anyhow::anyhow;
 use procfs::process::Process;
@@ -48,9 +49,7 @@ pub struct Hangup(Option<Signal>);
 impl Hangup {
     /// Must be called inside a tokio runtime.
     pub fn listen() -> io::Result<Self> {
-        let bit = 1 << (SignalKind::hangup().as_raw_value() - 1);
-        let status = Process::myself().and_then(|this| this.status());
-        let is_ignored = status.is_ok_and(|status| status.sigign & bit != 0);
+        let is_ignored = is_ignored(SignalKind::hangup());
         // Always install a handler: children inherit an ignored signal, and `dev`'s sandboxes must receive SIGHUP.
         let heard = signal(SignalKind::hangup())?;
         Ok(Self((!is_ignored).then_some(heard)))
@@ -63,4 +62,36 @@ impl Hangup {
             None => std::future::pending().await,
         }
     }
+}
+
+/// Catches signals that would kill the process, so that it can close its tasks first.
+#[derive(Debug)]
+pub struct Fatal(Vec<(Signal, SignalKind)>);
+
+impl Fatal {
+    /// Must be called inside a tokio runtime. A signal that is ignored stays ignored.
+    pub fn listen(kinds: &[SignalKind]) -> io::Result<Self> {
+        let fatal = kinds.iter().filter(|kind| !is_ignored(**kind));
+        fatal.map(|kind| Ok((signal(*kind)?, *kind))).collect::<io::Result<_>>().map(Self)
+    }
+
+    /// Waits for one of them.
+    pub async fn received(&mut self) -> SignalKind {
+        std::future::poll_fn(|cx| {
+            let received =
+                self.0.iter_mut().find_map(|(signal, kind)| signal.poll_recv(cx).is_ready().then_some(*kind));
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+
+    /// Dies of a signal, as if it had not been caught.
+    pub fn die(kind: SignalKind) -> io::Result<()> {
+        signal_hook::low_level::emulate_default_handler(kind.as_raw_value())
+    }
+}
+
+fn is_ignored(kind: SignalKind) -> bool {
+    let status = Process::myself().and_then(|this| this.status());
+    status.is_ok_and(|status| status.sigign & (1 << (kind.as_raw_value() - 1)) != 0)
 }

@@ -5,6 +5,7 @@ mod breaks;
 mod detached;
 mod files;
 mod limits;
+mod long_links;
 mod ports;
 mod processes;
 pub mod pty;
@@ -25,7 +26,7 @@ use tokio::time::timeout;
 fn exec(cluster: &Cluster, nodes: &[usize]) -> Command {
     let servers: Vec<_> = nodes.iter().map(|index| cluster.nodes[*index].api.clone()).collect();
     let mut command = Command::from(command_of(binary()));
-    command.args(["exec", "--servers", &servers.join(",")]).kill_on_drop(true);
+    command.args(["exec", "--server-order", "listed", "--servers", &servers.join(",")]).kill_on_drop(true);
     command
 }
 

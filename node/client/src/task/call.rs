@@ -23,6 +23,8 @@ pub(super) const NOT_STARTED: &str = "TASK_NOT_STARTED";
 pub(super) struct Call {
     pub(super) server: String,
     pub(super) connection: Option<Reusable>,
+    /// Whether the end of this call may be a proxy's restart.
+    pub(super) is_proxied: bool,
     pub(super) responses: Streaming<v1::RunTaskResponse>,
     /// The windows bound it.
     requests: mpsc::UnboundedSender<v1::RunTaskRequest>,
@@ -98,6 +100,10 @@ impl Call {
             task.ok_or_else(|| Status::unavailable("the stream ended before the task was attached"))?;
         Ok(Self {
             server: attempt.server.to_owned(),
+            is_proxied: attempt
+                .connection
+                .as_ref()
+                .is_some_and(|connection| connection.is_proxied(task.caller_port)),
             connection: attempt.connection,
             responses,
             requests,

@@ -1,18 +1,23 @@
 //! The caller's end of a resumable task. It runs in the background, so that the task also resumes while nobody reads.
 
-use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use prost::Message as _;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
-use sandkeeper_transport::replay::{ACKNOWLEDGE_AFTER, Position, Replay, WINDOW, weight};
-use tokio::sync::{mpsc, watch};
+use sandkeeper_transport::replay::{
+    EXTRA_WINDOW, LONGEST_DISCONNECT_GRACE, Position, Replay, WINDOW, weight,
+};
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::call::{Call, Resumed, is_final};
+use crate::balancer::TaskSlot;
 use crate::client::Client;
 use crate::error::{ClientError, Refusal};
 
@@ -22,8 +27,13 @@ const LAST_PING: Duration = Duration::from_secs(8);
 /// How long a ping may go unanswered. It doubles until one is answered in time, because the path may merely be slow.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 const LONGEST_PING_TIMEOUT: Duration = Duration::from_secs(24);
+/// The consumed weight that is acknowledged. The task responds with a burst of that size, so it is below the protocol's limit.
+const ACKNOWLEDGE_AFTER: usize = WINDOW / 16;
 /// The least time between two resumes.
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
+
+/// The tasks of this process that may use an extra window at once.
+static WIDE_TASKS: Semaphore = Semaphore::const_new(64);
 
 /// An output, and the position after it.
 pub(super) type Delivered = Result<(Output, Position), ClientError>;
@@ -39,6 +49,11 @@ pub(super) struct Channels {
     pub(super) end_closes_stdin: bool,
     /// The program needs `StdinTaken`.
     pub(super) counts_stdin: bool,
+    /// What the other end has added to the windows for input.
+    pub(super) extra_window: Arc<AtomicUsize>,
+    /// Held until the task has ended or is closed.
+    pub(super) running: Option<TaskTrackerToken>,
+    pub(super) _slot: Option<TaskSlot>,
 }
 
 pub(super) struct Driver {
@@ -48,6 +63,7 @@ pub(super) struct Driver {
     channels: Channels,
     inputs: Replay<v1::ExecInput>,
     has_inputs: bool,
+    wide: Option<SemaphorePermit<'static>>,
     /// How far the outputs were received, given to the program, and acknowledged.
     received: Position,
     delivered: Position,
@@ -67,14 +83,20 @@ enum End {
 }
 
 impl Driver {
-    pub(super) fn new(client: Client, call: Call, channels: Channels) -> Self {
+    /// The `early` inputs are sent with the start. They must fit into the window.
+    pub(super) fn new(client: Client, call: Call, channels: Channels, early: &[v1::ExecInput]) -> Self {
+        let mut inputs = Replay::default();
+        for input in early {
+            inputs.push(input.clone(), weight(input.encoded_len()));
+        }
         Self {
             client,
             call,
             attempts: AtomicU64::new(0),
             channels,
-            inputs: Replay::default(),
+            inputs,
             has_inputs: true,
+            wide: None,
             received: Position::default(),
             delivered: Position::default(),
             acknowledged: Position::default(),
@@ -126,7 +148,11 @@ impl Driver {
             return Ok(end);
         }
         // This starts the task, or confirms the resume.
-        self.send(v1::CallerFrame::default());
+        let grace = if self.call.is_proxied { LONGEST_DISCONNECT_GRACE } else { Duration::ZERO };
+        self.send(v1::CallerFrame {
+            disconnect_grace_millis: grace.as_millis() as u32,
+            ..Default::default()
+        });
         let (mut heard, mut pinged) = (Instant::now(), None);
         loop {
             self.flush();
@@ -175,6 +201,9 @@ impl Driver {
 
     fn receive(&mut self, response: v1::RunTaskResponse) -> Option<End> {
         self.inputs.acknowledge(response.acknowledged);
+        if response.extra_window > 0 && self.wide.is_none() {
+            self.widen(response.extra_window.min(EXTRA_WINDOW as u64) as usize);
+        }
         if response.sequence != self.received.sequence + 1 {
             return (response.sequence > self.received.sequence).then_some(End::Broken);
         }
@@ -196,9 +225,18 @@ impl Driver {
         if let Some(connection) = self.call.connection.take_if(|_| is_last) {
             connection.release();
         }
+        self.channels.running.take_if(|_| is_last);
         self.delivered = self.received;
         let _ = self.channels.outputs.send(output);
         is_last.then_some(End::Finished)
+    }
+
+    fn widen(&mut self, extra: usize) {
+        self.wide = WIDE_TASKS.try_acquire().ok();
+        if self.wide.is_some() {
+            self.inputs.widen(extra);
+            self.channels.extra_window.store(extra, Ordering::Relaxed);
+        }
     }
 
     /// Outputs that the program does not get count as consumed with those before them.

@@ -6,6 +6,8 @@ mod call;
 mod driver;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use prost::Message as _;
@@ -13,15 +15,17 @@ use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;
+use sandkeeper_transport::is_silent;
 use sandkeeper_transport::replay::Position;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::DropGuard;
 use tonic::{Code, Streaming};
 
 use self::call::{Call, NOT_STARTED};
 use self::driver::{Channels, Delivered, Driver};
 use crate::agent_call::Attempt;
+use crate::balancer::TaskSlot;
 use crate::client::Client;
 use crate::error::{ClientError, Refusal};
 use crate::failure::EXEC_BROKEN;
@@ -29,6 +33,8 @@ use crate::logs::broken;
 
 /// The most inputs that wait for the window.
 const AHEAD: usize = 4;
+/// How long a server that was picked at random may take to accept a connection, before the preferred one is used.
+const GUESS_TIMEOUT: Duration = Duration::from_millis(250);
 /// The most results that are merged, as on a control node. A sandbox is not trusted to keep to its own limit.
 const MAX_RESULT_BYTES: usize = 3 * 1024 * 1024;
 const MAX_RESULT_ENTRIES: usize = 10_000;
@@ -48,6 +54,7 @@ pub(crate) struct Outputs {
     pub(crate) guard: Arc<DropGuard>,
     delivered: mpsc::UnboundedReceiver<Delivered>,
     consumed: watch::Sender<Position>,
+    extra_window: Arc<AtomicUsize>,
     has_exited: bool,
 }
 
@@ -111,25 +118,38 @@ impl Client {
         start: &'a v1::ExecStart,
         rpc: Rpc,
     ) -> BoxFuture<'a, Result<Option<Started>, ClientError>> {
+        self.start_task_with(start, rpc, &[])
+    }
+
+    /// Like [`Self::start_task`], and sends inputs with the start, which saves a round trip. They must fit into the windows.
+    pub(crate) fn start_task_with<'a>(
+        &'a self,
+        start: &'a v1::ExecStart,
+        rpc: Rpc,
+        early: &'a [v1::ExecInput],
+    ) -> BoxFuture<'a, Result<Option<Started>, ClientError>> {
         Box::pin(async move {
             if !self.resumes_tasks {
                 return Ok(None);
             }
-            let (began, mut client) = (Instant::now(), self.clone());
+            let began = Instant::now();
+            let ordered =
+                self.balancer.as_ref().map_or_else(|| self.clone(), |it| self.with_servers(it.for_task()));
+            let mut client = ordered.clone();
             loop {
-                let call = match Call::open(&client, start).await {
+                let (call, slot) = match self.open_counted(&client, start).await {
                     Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
                     Err(error) if rpc != Rpc::Exec && is_of_stream(&error) => return Ok(None),
                     opened => opened?,
                 };
-                let (inputs, mut outputs) = self.drive(call, start, rpc);
+                let (inputs, mut outputs) = ordered.drive(call, slot, start, rpc, early);
                 match self.in_time(began, outputs.next()).await {
                     Ok(Some(Output::Started(first))) => return Ok(Some(Started { first, inputs, outputs })),
                     Ok(_) => return Err(outputs.broken("the sandbox sent output before it started the task")),
                     Err(error) if error.reason() == Some(NOT_STARTED) => {}
                     Err(error) => return Err(error),
                 }
-                client = self.with_deadline(self.deadline().saturating_sub(began.elapsed()));
+                client = ordered.with_deadline(self.deadline().saturating_sub(began.elapsed()));
             }
         })
     }
@@ -159,14 +179,46 @@ impl Client {
         Box::pin(self.in_time(began, task.outputs.merge())).await.map(Some)
     }
 
-    fn drive(&self, call: Call, start: &v1::ExecStart, rpc: Rpc) -> (mpsc::Sender<v1::ExecInput>, Outputs) {
+    /// Opens a task through `ordered`, and tells this client's balancer where it went.
+    async fn open_counted(
+        &self,
+        ordered: &Self,
+        start: &v1::ExecStart,
+    ) -> Result<(Call, Option<TaskSlot>), ClientError> {
+        let Some(balancer) = &self.balancer else { return Ok((Call::open(ordered, start).await?, None)) };
+        let first = &ordered.server(0).address;
+        let _opening = balancer.count_task(first);
+        // A random pick must not cost the timeout of a connection if its machine is off.
+        let is_guess = *first != self.server(self.first_server()).address && balancer.is_unproven(first);
+        let call = tokio::select! {
+            biased;
+            call = Call::open(ordered, start) => call?,
+            true = is_silent(first, GUESS_TIMEOUT), if is_guess => Call::open(self, start).await?,
+        };
+        if call.server != *first {
+            balancer.report_failure(first);
+        }
+        let slot = balancer.count_task(&call.server);
+        Ok((call, slot))
+    }
+
+    fn drive(
+        &self,
+        call: Call,
+        slot: Option<TaskSlot>,
+        start: &v1::ExecStart,
+        rpc: Rpc,
+        early: &[v1::ExecInput],
+    ) -> (mpsc::Sender<v1::ExecInput>, Outputs) {
         // A dropped input must neither commit a file nor close the input of a process that lives on.
         let end_closes_stdin = !matches!(
             start.task.as_ref().and_then(|task| task.task.as_ref()),
             Some(Task::File(_) | Task::Attach(_) | Task::Start(v1::StartTask { detach: true, .. }))
         );
         let ((sender, inputs), (outputs, delivered)) = (mpsc::channel(AHEAD), mpsc::unbounded_channel());
-        let (consumed, dropped) = (watch::Sender::default(), CancellationToken::new());
+        let consumed = watch::Sender::default();
+        let (dropped, running) = self.open_tasks.add();
+        let extra_window = Arc::default();
         let (server, guard) = (call.server.clone(), Arc::new(dropped.clone().drop_guard()));
         let counts_stdin = rpc != Rpc::Forward;
         let channels = Channels {
@@ -176,9 +228,12 @@ impl Client {
             dropped,
             end_closes_stdin,
             counts_stdin,
+            extra_window: Arc::clone(&extra_window),
+            running: Some(running),
+            _slot: slot,
         };
-        tokio::spawn(Driver::new(self.clone(), call, channels).run());
-        (sender, Outputs { server, guard, delivered, consumed, has_exited: false })
+        tokio::spawn(Driver::new(self.clone(), call, channels, early).run());
+        (sender, Outputs { server, guard, delivered, consumed, extra_window, has_exited: false })
     }
 
     async fn in_time<T>(
@@ -216,7 +271,12 @@ impl Outputs {
         }
     }
 
-    async fn merge(mut self) -> Result<v1::TaskResult, ClientError> {
+    /// The growth of the window for standard input since the last call.
+    pub(crate) fn take_extra_window(&self) -> u64 {
+        self.extra_window.swap(0, Ordering::Relaxed) as u64
+    }
+
+    pub(crate) async fn merge(mut self) -> Result<v1::TaskResult, ClientError> {
         let (mut all, mut bytes) = (v1::TaskResult::default(), 0);
         while let Some(output) = self.next_of_operation().await? {
             let Output::Result(result) = output else { continue };

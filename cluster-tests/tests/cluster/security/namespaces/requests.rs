@@ -257,6 +257,7 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
+        | ("WriteOperation", "further_paths")
         | ("BuildRecipe", "dockerfile" | "target")
         | ("BuildOptions", "architecture" | "no_cache_stages" | "extra_hosts")
         | ("JobFile" | "JobData", "content")

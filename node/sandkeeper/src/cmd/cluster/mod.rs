@@ -52,7 +52,7 @@ enum ClusterCommand {
     /// List control nodes
     #[command(after_help = "Examples:\n  sandkeeper cluster members --consistency local")]
     Members,
-    /// Add a control node, which joins as a learner and becomes a voter once it has caught up
+    /// Add a control node, which joins as a learner and becomes a voter once it has caught up, unless it runs with --non-voter
     #[command(after_help = "Examples:\n  sandkeeper cluster add 10.0.0.4:7601")]
     Add {
         /// Peer address of the new node, which must already be running

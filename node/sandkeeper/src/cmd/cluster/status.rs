@@ -37,7 +37,12 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
     let Health { nodes, has_quorum, leader, problems } =
         if is_reduced { Health::check_reduced(survey).await } else { Health::check(survey).await };
     let now = human::now_nanos();
-    let warnings = [security::warnings(&nodes, now), schedule::warnings(&nodes)].concat();
+    let warnings = [
+        security::warnings(&nodes, now),
+        schedule::warnings(&nodes),
+        delay_warning(&nodes).into_iter().collect(),
+    ]
+    .concat();
     if context.output.is_table() {
         let mut text = if is_reduced { reduced_rows(&nodes) } else { status_rows(&nodes) };
         let backups = schedule::status_of(&nodes).and_then(|status| schedule::summary(status, now));
@@ -63,11 +68,42 @@ pub async fn run(context: &Context) -> Result<(), CliError> {
 
 /// Each node's clock skew, as measured by the leader.
 pub fn skews(answers: &[Status]) -> BTreeMap<&str, f64> {
+    members_of_leader(answers)
+        .filter_map(|member| Some((member.name.as_str(), member.clock_skew_seconds?)))
+        .collect()
+}
+
+/// The members, as the leader sees them.
+fn members_of_leader(answers: &[Status]) -> impl Iterator<Item = &v1::Member> {
     let statuses = answers.iter().filter_map(|answer| answer.result.as_ref().ok());
     // A deposed leader may not have noticed yet, so trust the highest term.
     let newest = statuses.filter(|status| status.state == "leader").max_by_key(|status| status.term);
-    let members = newest.into_iter().flat_map(|status| &status.members);
-    members.filter_map(|member| Some((member.name.as_str(), member.clock_skew_seconds?))).collect()
+    newest.into_iter().flat_map(|status| &status.members)
+}
+
+/// The first node's warning about its delay. Both ends of a long link have one.
+pub fn delay_warning(answers: &[Status]) -> Option<Problem> {
+    answers.iter().find_map(|answer| {
+        let warning = Some(&answer.result.as_ref().ok()?.delay_warning).filter(|text| !text.is_empty())?;
+        Some(Problem::of_node(Kind::Distant, &answer.name, format!("from {}, {warning}", answer.name)))
+    })
+}
+
+/// The role that a node has in its own view.
+fn role(status: &v1::GetStatusResponse) -> &'static str {
+    match status.members.iter().find(|member| member.node_id == status.node_id) {
+        Some(member) if member.role() == v1::MemberRole::Voter => "voter",
+        Some(member) if member.non_voter => "non-voter",
+        Some(_) => "joining",
+        None => human::NONE,
+    }
+}
+
+/// The round trip from the leader to a node.
+fn delay(answers: &[Status], name: &str) -> String {
+    let seconds =
+        members_of_leader(answers).find(|member| member.name == name).and_then(|it| it.round_trip_seconds);
+    seconds.map_or_else(|| human::NONE.to_owned(), |seconds| format!("{:.1}ms", seconds * 1e3))
 }
 
 /// What a caller that is limited to a namespace may see.
@@ -98,6 +134,8 @@ fn status_rows(answers: &[Status]) -> String {
                 human::duration(Duration::from_secs(status.uptime_seconds)),
                 status.version.clone(),
                 security::mode(status).to_owned(),
+                role(status).to_owned(),
+                delay(answers, &answer.name),
             ]),
             Err(error) => row.push(format!("unreachable: {error}")),
         }
@@ -105,7 +143,7 @@ fn status_rows(answers: &[Status]) -> String {
     };
     let header = [
         "NODE", "ADDRESS", "STATE", "LEADER", "TERM", "REVISION", "APPLIED", "SNAPSHOT", "AGENTS", "CLOCK",
-        "UPTIME", "VERSION", "SECURITY",
+        "UPTIME", "VERSION", "SECURITY", "ROLE", "DELAY",
     ];
     let table = output::table(&header, answers.iter().map(row));
     let fetching = answers.iter().filter_map(|answer| {
@@ -186,13 +224,18 @@ mod tests {
     fn status_shows_clock_skew_from_the_newest_leader() {
         let member = |name: &str, skew| v1::Member {
             name: name.into(),
+            node_id: name.into(),
             clock_skew_seconds: skew,
+            round_trip_seconds: (name == "n1").then_some(0.0123),
+            role: if name == "n3" { v1::MemberRole::Learner } else { v1::MemberRole::Voter }.into(),
+            non_voter: name == "n3",
             ..v1::Member::default()
         };
         let answer = |name: &str, state: &str, term, members| Status {
             server: format!("{name}:7600"),
             name: name.to_owned(),
             result: Ok(v1::GetStatusResponse {
+                node_id: name.into(),
                 state: state.into(),
                 term,
                 leader: "n2".into(),
@@ -211,13 +254,13 @@ mod tests {
                 4,
                 vec![member("n1", Some(-3_600.0)), member("n2", Some(0.0002)), member("n3", None)],
             ),
-            answer("n3", "follower", 4, Vec::new()),
+            answer("n3", "learner", 4, vec![member("n3", None)]),
         ];
         insta::assert_snapshot!(status_rows(&answers), @r"
-        NODE   ADDRESS   STATE      LEADER   TERM   REVISION   APPLIED   SNAPSHOT   AGENTS   CLOCK    UPTIME   VERSION   SECURITY
-        n1     n1:7600   leader     n2       3      0          0         0          0        -1h      0ms      0.1.0     open
-        n2     n2:7600   leader     n2       4      0          0         0          0        +200µs   0ms      0.1.0     open
-        n3     n3:7600   follower   n2       4      0          0         0          0        -        0ms      0.1.0     open
+        NODE   ADDRESS   STATE     LEADER   TERM   REVISION   APPLIED   SNAPSHOT   AGENTS   CLOCK    UPTIME   VERSION   SECURITY   ROLE        DELAY
+        n1     n1:7600   leader    n2       3      0          0         0          0        -1h      0ms      0.1.0     open       voter       12.3ms
+        n2     n2:7600   leader    n2       4      0          0         0          0        +200µs   0ms      0.1.0     open       voter       -
+        n3     n3:7600   learner   n2       4      0          0         0          0        -        0ms      0.1.0     open       non-voter   -
         The cluster version is 2. Features of version 3 become available once every control node supports it: upgrade n1, n3.
         ");
     }

@@ -92,6 +92,7 @@ fn nodes(health: &Health, now: i64) -> Vec<Finding> {
         ));
     }
     findings.extend(health.problems.iter().chain(&security::warnings(&health.nodes, now)).map(of_problem));
+    findings.extend(status::delay_warning(&health.nodes).as_ref().map(of_problem));
     let leader = responses.iter().find(|node| node.state == "leader");
     if leader
         .is_some_and(|node| node.members.iter().filter(|it| it.role() == v1::MemberRole::Voter).count() == 2)
@@ -139,7 +140,9 @@ fn of_problem(problem: &Problem) -> Finding {
     let (check, status) = match problem.kind {
         Kind::NoQuorum | Kind::NoCluster => (QUORUM, Status::Error),
         Kind::Unreachable | Kind::NotReady | Kind::Diverged => ("nodes", Status::Error),
-        Kind::WrongNode | Kind::InvalidAddress | Kind::Inconclusive => ("nodes", Status::Warning),
+        Kind::WrongNode | Kind::InvalidAddress | Kind::Inconclusive | Kind::Distant => {
+            ("nodes", Status::Warning)
+        }
         Kind::Backups => (BACKUPS, Status::Warning),
         Kind::DiskLow => ("disk", Status::Error),
         Kind::CertificateExpiring => ("certificate", Status::Warning),

@@ -80,6 +80,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("lost since", if agent.lost_since == 0 { String::new() } else { human::moment(agent.lost_since) }),
         ("drain", agent.drain.as_ref().map_or_else(String::new, describe_drain)),
         ("store error", agent.store_error.clone()),
+        ("tunnel error", agent.tunnel_error.clone()),
         ("pool", agent.pool.clone()),
         ("labels", human::pairs(&agent.labels)),
         ("runtime", agent.runtime.clone()),

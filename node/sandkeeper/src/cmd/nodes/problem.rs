@@ -24,6 +24,8 @@ pub enum Kind {
     NotReady,
     /// A node's disk is nearly full.
     DiskLow,
+    /// The round trip between two voters is near Raft's timers.
+    Distant,
     /// The cluster is open, and a node listens beyond loopback.
     Exposed,
     /// A node's certificate has expired, or will soon.

@@ -113,6 +113,7 @@ pub async fn run(mut args: GatewayArgs, mut globals: Globals) -> Result<(), CliE
         ssh.spawn(&gateway);
     }
     gateway.serve(listener, certificate, stop.cancelled()).await;
+    client.close_tasks().await;
     Ok(())
 }
 
@@ -178,6 +179,7 @@ fn read_settings(args: &mut GatewayArgs, globals: &mut Globals) -> Result<Origin
     let origins = settings::read(args.config.take().as_deref(), |file| {
         args.fill_from(file);
         file.list(&mut servers, "servers", parse::address);
+        file.value(&mut globals.server_order, "server_order", parse::choice);
         file.value(&mut globals.deadline, "deadline", parse::duration);
         let mut tls = None;
         file.boolean(&mut tls, "tls");
@@ -239,8 +241,7 @@ fn credentials(
         return Err(CliError::Usage(format!("the gateway has no credentials; {HOW_TO_AUTHENTICATE}")));
     }
     let token = credentials.load_token()?;
-    let builder =
-        Client::builder().servers(globals.servers()).deadline(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
+    let builder = globals.client_builder().deadline(globals.deadline.unwrap_or(DEFAULT_DEADLINE));
     let client = credentials.apply(builder)?.build()?;
     let secret = match (&args.signing_key_file, token) {
         (Some(path), _) => read_secret(path),

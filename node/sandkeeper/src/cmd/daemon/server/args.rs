@@ -25,6 +25,8 @@ use crate::parse::{self, Entry};
     sandkeeper server --name node-1 --data-dir /var/lib/sandkeeper --bootstrap-expect 3 \\\n      \
     --listen-api 0.0.0.0:7600 --listen-peer 0.0.0.0:7601 \\\n      \
     --join node-1:7601,node-2:7601,node-3:7601\n  \
+    sandkeeper server --name node-4 --data-dir /var/lib/sandkeeper --non-voter \\\n      \
+    --listen-api 0.0.0.0:7600 --listen-peer 0.0.0.0:7601 --join node-1:7601\n  \
     sandkeeper server --config /etc/sandkeeper/server.toml --log-format json\n\n\
     A new node needs --bootstrap-expect or --join. With --bootstrap-expect, it waits until that many nodes can reach \
     each other, and they form a cluster. With only --join, it joins the listed nodes' cluster automatically. With \
@@ -71,6 +73,19 @@ pub struct ServerArgs {
     /// Form a new cluster once this many nodes can reach each other
     #[arg(long, env = "SANDKEEPER_BOOTSTRAP_EXPECT", value_name = "N", hide_env_values = true)]
     pub(super) bootstrap_expect: Option<usize>,
+    /// Join without a vote. The node serves reads, watches and commands, and slows down no commit. To promote it, restart
+    /// it without this flag
+    #[arg(
+        long,
+        env = "SANDKEEPER_NON_VOTER",
+        value_name = "BOOL",
+        value_parser = clap::builder::BoolishValueParser::new(),
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        hide_env_values = true
+    )]
+    pub(super) non_voter: Option<bool>,
     #[command(flatten)]
     pub(super) join_token: JoinTokenArgs,
     /// The global option `--servers`: where this node gets its certificate.
@@ -220,6 +235,7 @@ impl ServerArgs {
         file.text(&mut self.advertise_peer, "advertise_peer");
         file.list(&mut self.join, "join", parse::any);
         file.value(&mut self.bootstrap_expect, "bootstrap_expect", parse::number);
+        file.boolean(&mut self.non_voter, "non_voter");
         self.join_token.fill_from(file);
         self.audit.fill_from(file);
         self.service.fill_from(file);

@@ -71,6 +71,11 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, AuditArgs, Loaded),
     if bootstrap_expect == Some(0) {
         return Err(origins.error("bootstrap_expect", "bootstrap_expect must be at least 1"));
     }
+    let non_voter = args.non_voter.unwrap_or_default();
+    if non_voter && bootstrap_expect.is_some() {
+        return Err(origins
+            .error("non_voter", "a non-voter cannot form a cluster; replace bootstrap_expect with join"));
+    }
     let lost_after = args.lost_after.unwrap_or(config::DEFAULT_LOST_AFTER);
     if lost_after < SHORTEST_LOST_AFTER {
         return Err(origins.error("lost_after", format!(
@@ -106,6 +111,7 @@ fn resolve(mut args: ServerArgs) -> Result<(Config, Joining, AuditArgs, Loaded),
         listen_http,
         join: checker.join(args.join.into_iter().flatten())?,
         bootstrap_expect,
+        non_voter,
         certificate_ttl: joining::certificate_ttl(args.certificate_ttl, &origins)?,
         history_retain_entries,
         history_retain_bytes: args.history_retain_bytes.unwrap_or(config::DEFAULT_RETAIN_BYTES),

@@ -17,9 +17,10 @@ pub const MAX_NAME: usize = 55;
 /// The control node's unit cannot see these directories.
 pub const HIDDEN: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// The flags of a whole setup, except those that a variable may set.
-const CHANGES: [&str; 19] = [
+const CHANGES: [&str; 20] = [
     "join",
     "role",
+    "non_voter",
     "no_agent",
     "name",
     "host",
@@ -66,6 +67,9 @@ pub struct SetupArgs {
     pub(super) role: Vec<Joiner>,
     #[command(flatten)]
     pub(super) join_token: JoinTokenArgs,
+    /// With --role node, join without a vote, to serve reads and data. --non-voter=false later promotes the node
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(super) non_voter: Option<bool>,
     /// Run no sandboxes on the first machine
     #[arg(long, conflicts_with_all = ["join", "role"])]
     pub(super) no_agent: bool,

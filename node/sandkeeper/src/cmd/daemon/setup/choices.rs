@@ -120,6 +120,8 @@ pub struct Choices {
     pub hardened: bool,
     #[serde(default)]
     pub ephemeral: bool,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub non_voter: bool,
     pub pool: Option<String>,
     pub restore: Option<Restore>,
     /// The ID of the cluster whose recovery has begun here, until that is finished.
@@ -203,6 +205,18 @@ impl Choices {
         chosen.hardened = args.harden.unwrap_or(chosen.hardened);
         chosen.pool = args.pool.clone().or(chosen.pool);
         chosen.ephemeral |= args.ephemeral;
+        chosen.non_voter = args.non_voter.unwrap_or(chosen.non_voter);
+        let has_vote = earlier.is_some_and(|earlier| earlier.role != Role::Worker && !earlier.non_voter);
+        ensure!(
+            !(chosen.non_voter && has_vote),
+            "this control node has a vote; to give it up, run `sandkeeper setup --leave`, and join again with --non-voter"
+        );
+        ensure!(
+            !chosen.non_voter || chosen.role.is_joined_node(),
+            "--non-voter needs --join and --role node"
+        );
+        // The node becomes the only voter of a new cluster.
+        chosen.non_voter &= !args.disaster.recover && args.disaster.restore.is_none();
         let is_worker = chosen.role == Role::Worker;
         ensure!(
             !is_worker
@@ -270,6 +284,7 @@ impl Choices {
             backup_setting: BackupSetting::Pending,
             hardened: false,
             ephemeral: false,
+            non_voter: false,
             pool: None,
             restore: None,
             recovering: None,

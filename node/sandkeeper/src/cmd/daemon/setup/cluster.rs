@@ -66,14 +66,16 @@ pub async fn agent(admin: &Client, name: &str) -> Result<Option<v1::Agent>, CliE
     }
 }
 
-/// The API and peer addresses of the members. Waits until the member `voter` votes, and the cluster has its address.
-pub async fn members(admin: &Client, voter: Option<&str>) -> Result<Vec<(String, String)>> {
+/// The API and peer addresses of the members. Waits until the machine `own` has its role, and the cluster has its address.
+pub async fn members(admin: &Client, own: Option<&Choices>) -> Result<Vec<(String, String)>> {
     let began = Instant::now();
     loop {
         let members = admin.list_members(v1::ReadOptions::default()).await?.members;
-        let votes =
-            |found: &v1::Member| found.role() == v1::MemberRole::Voter && !found.api_address.is_empty();
-        if voter.is_none_or(|name| members.iter().any(|found| found.name == name && votes(found))) {
+        let has_joined = |own: &Choices| {
+            let found = members.iter().find(|found| found.name == own.name && !found.api_address.is_empty());
+            found.is_some_and(|found| own.non_voter || found.role() == v1::MemberRole::Voter)
+        };
+        if own.is_none_or(has_joined) {
             return Ok(members.into_iter().map(|member| (member.api_address, member.peer_address)).collect());
         }
         ensure!(

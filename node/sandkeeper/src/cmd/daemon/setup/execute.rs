@@ -76,7 +76,7 @@ impl Run<'_> {
         }
         self.start_server().await?;
         let admin = cluster::admin(self.choices.servers())?;
-        let members = cluster::members(&admin, Some(&self.choices.name)).await?;
+        let members = cluster::members(&admin, Some(&self.choices)).await?;
         self.check_store(&admin, members.len()).await?;
         self.take_over_agents(&admin).await?;
         let backups = self.follow_backups(&admin).await?;
@@ -143,7 +143,7 @@ impl Run<'_> {
         systemd::start(Service::SERVER, self.plan.health(Service::SERVER)).await?;
         if self.choices.members.is_empty() {
             let admin = cluster::admin(self.choices.servers())?;
-            self.choices.members = cluster::members(&admin, Some(&self.choices.name)).await?;
+            self.choices.members = cluster::members(&admin, Some(&self.choices)).await?;
             self.replan()?;
             // This only replaces `bootstrap_expect`, which needs no restart.
             self.plan.files.iter().try_for_each(install::file)?;

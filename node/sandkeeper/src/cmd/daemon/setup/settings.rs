@@ -63,6 +63,7 @@ fn server(choices: &Choices) -> Settings {
     } else {
         ("join", Value::Array(choices.members.iter().map(|(_, peer)| peer.as_str().into()).collect()))
     });
+    settings.extend(choices.non_voter.then(|| ("non_voter", true.into())));
     settings.extend(choices.volume_store.clone().map(|url| ("volume_store", Value::String(url))));
     let own_backups = choices.backup_store.clone().filter(|_| choices.backup_setting == BackupSetting::Node);
     settings.extend(own_backups.map(|url| ("backup_store", Value::String(url))));
