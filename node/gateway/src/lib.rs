@@ -32,6 +32,7 @@ mod signers;
 mod signing;
 mod ssh;
 mod transfer;
+mod unbuffered;
 mod unread_body;
 mod wake;
 

@@ -1,13 +1,14 @@
 //! Users' work continues while control nodes and agents are stopped, killed and cut off.
 //!
-//! `gateway/python/test_continuity.py` has the clients, and asks for each fault. `SANDKEEPER_TEST_FAULTS` sets their number.
+//! `gateway/python/test_continuity.py` has the clients, and asks for each fault. `SANDKEEPER_TEST_FAULTS` sets their number, and
+//! `SANDKEEPER_TEST_AGENT_DELAY_MS` the round trip between the agents and the control nodes.
 
 #![allow(clippy::print_stderr, reason = "the test reports its progress")]
 
 use std::future::ready;
 use std::time::Duration;
 
-use cluster_tests::{AgentOptions, Cluster, ClusterOptions, Party, Quality, eventually};
+use cluster_tests::{AgentOptions, Cluster, ClusterOptions, LinkFault, Party, Quality, eventually};
 use sandkeeper_client::v1::Role;
 use test_networks::alone;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -30,6 +31,7 @@ fn no_client_sees_an_error_during_a_hundred_faults() {
     alone(async || {
         let world = World::start().await;
         let mut cluster = start_cluster().await;
+        let _delay = delay_agents(&cluster);
         let gateways = start_gateway(&cluster).await;
         let person = Person::registered(&cluster, &gateways, "ada").await;
         person.run("true").await;
@@ -80,6 +82,17 @@ async fn start_cluster() -> Cluster {
         cluster.cli(&format!("{line} -- exec sleep 86400")).await;
     }
     cluster
+}
+
+fn delay_agents(cluster: &Cluster) -> Option<LinkFault> {
+    let round_trip =
+        Duration::from_millis(std::env::var("SANDKEEPER_TEST_AGENT_DELAY_MS").ok()?.parse().unwrap());
+    let pairs = (0..cluster.nodes.len()).flat_map(|node| {
+        (0..cluster.agents.len()).map(move |agent| (Party::Node(node), Party::Agent(agent)))
+    });
+    let slow = Quality { delay: round_trip / 2, ..Quality::default() };
+    let links = pairs.flat_map(|(node, agent)| [((node, agent), slow), ((agent, node), slow)]);
+    Some(cluster.links.as_ref().unwrap().impair(links.collect()))
 }
 
 /// Starts a gateway that reaches the nodes through the links, so that it loses a node that is cut off.

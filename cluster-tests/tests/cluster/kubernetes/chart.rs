@@ -51,6 +51,8 @@ async fn the_chart_takes_all_options_and_names_bad_values() {
     assert_eq!(linted.code, Some(0), "{linted:#?}");
     for (values, error) in [
         ("server.replicas=2", "replicas"),
+        ("nonVoters.replicas=-1", "replicas"),
+        ("server.settings.non_voter=true", "is set by the chart"),
         ("agent.slots=4", "slots"),
         ("agent.dataDir=relative", "dataDir"),
         ("server.settings.bootstrap_expect=5", "server.settings.bootstrap_expect is set by the chart"),

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::{Method, StatusCode, Uri};
+use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 
@@ -33,6 +33,7 @@ use crate::error::ApiError;
 use crate::extract::read_body_within;
 use crate::gateway::Gateway;
 use crate::host::{Addressed, INTERPRETER_PORT};
+use crate::unbuffered::UNBUFFERED;
 
 /// A form that is posted here opens a preview as its link does, without a token in any URL.
 const SIGN_IN_PATH: &str = "/.sandkeeper/sign-in";
@@ -151,6 +152,11 @@ impl Previews {
             }
             _ => {
                 let status = response.status();
+                // A response of unknown length may be a stream, as that of a cell is.
+                if response.body().size_hint().exact().is_none() {
+                    let (name, value) = UNBUFFERED;
+                    response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+                }
                 let response = response.map(|body| pool.reuse_after(&self.gateway, connection, body));
                 Ok(match cell {
                     Some(cell) => response.map(|body| cell.observe(status, body)),

@@ -4,7 +4,8 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use sandkeeper_client::v1;
+use futures::StreamExt as _;
+use sandkeeper_client::{FileBatch, v1};
 use serde::{Deserialize, Serialize};
 
 #[cfg(test)]
@@ -16,7 +17,7 @@ use crate::admission::Transfer;
 use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::Gateway;
-use crate::transfer;
+use crate::transfer::{self, Gathered};
 
 pub(super) fn routes() -> Vec<Operation> {
     operations![read_file, write_file, remove_file, stat_file, list_files, move_file, make_directory]
@@ -163,7 +164,17 @@ async fn write_file(
             append: *append,
             ..Default::default()
         };
-        transfer::upload(call.client().write_file(open).await?, &mut content).await
+        let mut content = (&mut content).fuse();
+        let mut batch = FileBatch::default();
+        match transfer::gather(&mut content).await? {
+            Gathered::Whole(whole) if batch.push(path, whole.clone()) => {
+                let mut written = transfer::installed(call.client().write_files(&open, &batch)).await??;
+                Ok(written.pop().unwrap_or_default())
+            }
+            Gathered::Whole(first) | Gathered::Part(first) => {
+                transfer::upload(call.client().write_file(open).await?, first, content).await
+            }
+        }
     };
     let written = written.await;
     if written.is_err() {

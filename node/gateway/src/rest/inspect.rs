@@ -20,6 +20,7 @@ use super::values::Time;
 use crate::error::ApiError;
 use crate::extract::{Json, Path, Seconds};
 use crate::gateway::Gateway;
+use crate::unbuffered::UNBUFFERED;
 
 /// How long the headers of a followed log wait for its first output.
 const FIRST_CHUNK_WAIT: Duration = Duration::from_millis(500);
@@ -187,7 +188,7 @@ async fn get_logs(
             yield Err(io::Error::other("the log was not read to its end"));
         }
     };
-    let headers = [(CONTENT_TYPE, "text/plain; charset=utf-8"), (CACHE_CONTROL, "no-store")];
+    let headers = [(CONTENT_TYPE, "text/plain; charset=utf-8"), (CACHE_CONTROL, "no-store"), UNBUFFERED];
     Ok((headers, Body::from_stream(chunks)))
 }
 

@@ -11,6 +11,7 @@ use serde::Serialize;
 
 use crate::error::{ApiError, ErrorBody};
 use crate::gateway::Gateway;
+use crate::unbuffered::UNBUFFERED;
 
 pub(super) const LAST_EVENT_ID: &str = "Last-Event-ID";
 
@@ -33,8 +34,7 @@ pub(super) fn respond(
         yield named("error", &ErrorBody::from(error));
     };
     let events = Sse::new(events.map(Ok::<_, Infallible>)).keep_alive(KeepAlive::new());
-    // nginx would otherwise buffer the stream.
-    ([("x-accel-buffering", "no")], events).into_response()
+    ([UNBUFFERED], events).into_response()
 }
 
 fn shutting_down() -> ApiError {

@@ -38,8 +38,8 @@ use crate::router::{HEALTH_PATH, Routes, holding};
 /// For this many connections, one more is accepted beyond the limit, only to tell its client about that limit.
 const CONNECTIONS_PER_REFUSAL: usize = 16;
 /// The unread bytes of one HTTP/2 request, and of a connection. A few stalled uploads must not block the others.
-const STREAM_WINDOW: u32 = 512 * 1024;
-const CONNECTION_WINDOW: u32 = 8 * 1024 * 1024;
+const STREAM_WINDOW: u32 = 3 * 1024 * 1024;
+const CONNECTION_WINDOW: u32 = 8 * STREAM_WINDOW;
 /// The kernel probes a connection that has been silent for this long, so that vanished clients are noticed.
 const TCP_KEEPALIVE: Duration = Duration::from_mins(1);
 /// How long requests in progress may take to finish after the listener has closed.

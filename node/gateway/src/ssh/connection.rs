@@ -1,13 +1,14 @@
 //! One connection, from its handshake to its end.
 
 use std::borrow::Cow;
+use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BufMut;
 use russh::keys::Algorithm;
-use russh::server::{Config, start_stream};
+use russh::server::{Config, Handle, start_stream};
 use russh::{Disconnect, MethodKind, SshId};
 use tokio::io::{AsyncWriteExt, copy, sink};
 use tokio::net::TcpStream;
@@ -16,7 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::channels::{Addresses, QUEUED_MESSAGES, Readers};
 use super::config::HostKey;
-use super::handler::{ATTEMPTS, CHANNELS, Handler};
+use super::handler::{ATTEMPTS, CHANNELS, Handler, WINDOW_BYTES};
 use super::limits::Slot;
 use super::logins::Logins;
 
@@ -33,8 +34,8 @@ const KEEPALIVE_INTERVAL: Duration = LOGIN_TIMEOUT;
 const KEEPALIVE_PROBES: usize = 2;
 /// Ends a connection whose client reads nothing, so that it cannot be probed.
 const STALL_TIMEOUT: Duration = Duration::from_mins(3);
-/// The most unread input of a channel.
-const WINDOW_BYTES: u32 = 1024 * 1024;
+/// How often a client that has logged in is sent something, because proxies close silent connections, some after 50 s.
+const PROXY_KEEPALIVE: Duration = Duration::from_secs(20);
 /// How long a client may take to read why it is disconnected.
 const LINGER: Duration = Duration::from_secs(1);
 
@@ -98,6 +99,7 @@ pub(super) async fn serve(
         () = stopping.cancelled() => Some("the gateway is shutting down; log in again"),
         () = Box::pin(logins.revoked(&user.login)) => Some("your key was removed"),
         never = Box::pin(user.keep_boxes_awake()) => match never {},
+        never = keep_proxies_open(&handle) => match never {},
     };
     drop(close_channels);
     if let Some(message) = farewell {
@@ -106,6 +108,14 @@ pub(super) async fn serve(
     }
     drop(session);
     stopping.run_until_cancelled(Box::pin(user.release_boxes())).await;
+}
+
+/// Like a keepalive, this is a global request that every client refuses. russh's own cannot wait for the login.
+async fn keep_proxies_open(connection: &Handle) -> Infallible {
+    loop {
+        sleep(PROXY_KEEPALIVE).await;
+        let _ = connection.cancel_forward_tcpip("keepalive".to_owned(), 0).await;
+    }
 }
 
 /// Tells a client why it is not served, without the cost of a key exchange.

@@ -23,6 +23,11 @@ use crate::metrics::SshLogin;
 pub(super) const ATTEMPTS: usize = 12;
 /// The most open channels of a connection.
 pub(super) const CHANNELS: usize = 256;
+/// The most unread input of a channel.
+pub(super) const WINDOW_BYTES: u32 = 1024 * 1024;
+/// The same once input flows, on a connection that has a permit for that and at most so many channels.
+const WIDE_WINDOW_BYTES: u32 = 4 * WINDOW_BYTES;
+const WIDE_CHANNELS: usize = 2;
 /// The longest name of a signal.
 const SIGNAL_BYTES: usize = 16;
 /// The most bytes of late requests on one channel, and what each counts besides its text. russh queues them behind the
@@ -50,6 +55,7 @@ pub(super) struct Handler {
     user: Option<Arc<User>>,
     logged_in: Option<oneshot::Sender<Arc<User>>>,
     channels: HashMap<ChannelId, OpenChannel>,
+    wide: Option<Permit>,
 }
 
 struct OpenChannel {
@@ -80,6 +86,7 @@ impl Handler {
             user: None,
             logged_in: Some(logged_in),
             channels: HashMap::new(),
+            wide: None,
         }
     }
 
@@ -102,10 +109,13 @@ impl Handler {
         Ok(User::new(self.logins.log_in(key, public_key, self.remote)?, selected))
     }
 
+    fn open_channels(&self) -> usize {
+        self.channels.values().filter(|channel| !channel.closed.is_cancelled()).count()
+    }
+
     /// Counts a new channel, or names the limit that is reached.
     fn admit_channel(&self, user: &User) -> Result<Permit, russh::ChannelOpenFailure> {
-        let open = self.channels.values().filter(|channel| !channel.closed.is_cancelled()).count();
-        let admitted = if open < CHANNELS {
+        let admitted = if self.open_channels() < CHANNELS {
             self.logins.admit_channel(&user.login)
         } else {
             Err(format!(
@@ -267,6 +277,14 @@ impl russh::server::Handler for Handler {
             closed.cancel();
         }));
         Ok(())
+    }
+
+    fn adjust_window(&mut self, _: ChannelId, _: u32) -> u32 {
+        if self.open_channels() > WIDE_CHANNELS {
+            return WINDOW_BYTES;
+        }
+        self.wide = self.wide.take().or_else(|| self.logins.widen(&self.user.as_ref()?.login));
+        if self.wide.is_some() { WIDE_WINDOW_BYTES } else { WINDOW_BYTES }
     }
 
     async fn channel_close(&mut self, id: ChannelId, _: &mut Session) -> Result<(), Error> {

@@ -22,6 +22,8 @@ const HANDSHAKES_PER_ADDRESS: usize = 64;
 const HANDSHAKES: usize = 1_024;
 /// One key may hold one in this many of the connections.
 const KEY_SHARE: usize = 64;
+/// The most connections with a wide window for their input.
+const WIDE_CONNECTIONS: usize = 128;
 const RAISE: &str = "raise `ssh_max_connections` on the gateway";
 /// A connection that fails to log in counts as this many logins.
 const FAILURE_COST: u32 = 10;
@@ -41,6 +43,7 @@ pub(super) struct Logins {
     keys: Slots<String>,
     connections: Pool,
     channels: Pool,
+    wide: Pool,
     /// Lets the connections of one key share their checks. A result expires before the first check of a later login.
     rechecks: Cache<Registration, String>,
 }
@@ -80,6 +83,7 @@ impl Logins {
             keys: Slots::new(per_key, usize::MAX),
             connections: Pool::new(size, "SSH connections of this gateway", RAISE),
             channels: Pool::new(size, "SSH channels of this gateway", RAISE),
+            wide: Pool::new(WIDE_CONNECTIONS, "wide windows", ""),
             rechecks: Cache::new(RECHECK_INTERVAL / 2),
             config: Arc::new(config),
         }
@@ -176,6 +180,11 @@ impl Logins {
     /// Counts a channel. The error is for its user.
     pub(super) fn admit_channel(&self, login: &Login) -> Result<Permit, String> {
         self.channels.take(&Claim::namespace(&login.boxes.key().namespace)).map_err(|full| full.to_string())
+    }
+
+    /// The permit for a wide window, if one is free.
+    pub(super) fn widen(&self, login: &Login) -> Option<Permit> {
+        self.wide.take(&Claim::namespace(&login.boxes.key().namespace)).ok()
     }
 
     /// Completes when the key is no longer registered as it was at the login.

@@ -12,7 +12,9 @@ use axum::http::StatusCode;
 pub(crate) use self::blob::{download_blob, upload_blob};
 pub(crate) use self::download::{OPAQUE, download};
 pub(crate) use self::range::{download_part, has_range, requested_range, unsatisfiable};
-pub(crate) use self::upload::{Content, content, declared_size, discard, upload};
+pub(crate) use self::upload::{
+    Content, Gathered, content, declared_size, discard, gather, installed, upload,
+};
 use crate::error::ApiError;
 
 /// A transfer fails if the client or the sandbox makes no progress for this long.

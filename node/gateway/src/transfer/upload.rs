@@ -8,13 +8,13 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_LENGTH};
 use axum::http::{HeaderMap, StatusCode};
-use bytes::{Buf as _, Bytes};
+use bytes::{Buf as _, Bytes, BytesMut};
 use flate2::write::MultiGzDecoder;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use sandkeeper_client::{FileWriter, v1};
+use sandkeeper_client::{FileBatch, FileWriter, v1};
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{STALL_TIMEOUT, sandbox_stalled};
 use crate::auth::header;
@@ -24,6 +24,8 @@ use crate::error::ApiError;
 const COMMIT_TIMEOUT: Duration = Duration::from_mins(10);
 /// How long the rest of a failed upload is read.
 const DISCARD_TIME: Duration = Duration::from_secs(2);
+/// How long the start of a write waits for the end of a small file.
+const GATHER_TIME: Duration = Duration::from_millis(50);
 /// About how much is decompressed at once.
 const CHUNK_BYTES: usize = 128 * 1024;
 
@@ -46,16 +48,46 @@ pub(crate) fn declared_size(headers: &HeaderMap) -> Option<u64> {
     header(headers, CONTENT_LENGTH.as_str()).filter(|_| !headers.contains_key(CONTENT_ENCODING))?.parse().ok()
 }
 
-/// Writes all of `content`, and then commits the file. After an error in `content`, the file is not replaced.
+/// The beginning of a file.
+pub(crate) enum Gathered {
+    /// All of it, which may fit into a [`FileBatch`].
+    Whole(Bytes),
+    /// The rest is large, or slow to arrive.
+    Part(Bytes),
+}
+
+/// Reads the content of a small file, which can then be sent with the start of its task.
+pub(crate) async fn gather(
+    content: &mut (impl Stream<Item = Result<Bytes, ApiError>> + Unpin),
+) -> Result<Gathered, ApiError> {
+    let deadline = Instant::now() + GATHER_TIME;
+    let mut gathered = BytesMut::new();
+    while gathered.len() <= FileBatch::MAX_BYTES / 2 {
+        match timeout_at(deadline, content.next()).await {
+            Ok(Some(chunk)) => gathered.extend_from_slice(&chunk?),
+            Ok(None) => return Ok(Gathered::Whole(gathered.freeze())),
+            Err(_) => break,
+        }
+    }
+    Ok(Gathered::Part(gathered.freeze()))
+}
+
+/// Bounds the wait for a write whose content is sent.
+pub(crate) async fn installed<T>(write: impl Future<Output = T>) -> Result<T, ApiError> {
+    timeout(COMMIT_TIMEOUT, write).await.map_err(|_| sandbox_stalled())
+}
+
+/// Writes `first` and all of `content`, and then commits the file. After an error in `content`, the file is not replaced.
 pub(crate) async fn upload(
     mut writer: FileWriter,
+    first: Bytes,
     content: impl Stream<Item = Result<Bytes, ApiError>>,
 ) -> Result<v1::FileInfo, ApiError> {
-    let mut content = pin!(content);
+    let mut content = pin!(futures::stream::iter([Ok(first)]).chain(content));
     while let Some(chunk) = content.next().await {
         timeout(STALL_TIMEOUT, writer.write(chunk?)).await.map_err(|_| sandbox_stalled())??;
     }
-    let written = timeout(COMMIT_TIMEOUT, writer.commit()).await.map_err(|_| sandbox_stalled())??;
+    let written = installed(writer.commit()).await??;
     Ok(written.file.unwrap_or_default())
 }
 

@@ -21,12 +21,14 @@ use crate::admission::Admission;
 use crate::auth::header;
 use crate::error::ApiError;
 use crate::extract::{parse_json, read_body};
+use crate::unbuffered::UNBUFFERED;
 
 /// The path prefixes of Connect calls.
 const SERVICES: [&str; 2] = ["/process.Process/", "/filesystem.Filesystem/"];
 const UNARY_TYPE: &str = "application/json";
 const STREAM_TYPE: &str = "application/connect+json";
-const DEFAULT_KEEPALIVE: Duration = Duration::from_secs(50);
+/// The SDKs ask for 50 s, which is exactly when HAProxy closes a silent stream.
+const LONGEST_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// Marks a response as an [`EnvdError`].
 #[derive(Clone)]
@@ -175,7 +177,7 @@ impl<S: Send + Sync> FromRequestParts<S> for KeepAlive {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, EnvdError> {
         let seconds = positive(&parts.headers, "Keepalive-Ping-Interval")?;
-        Ok(Self(seconds.map_or(DEFAULT_KEEPALIVE, Duration::from_secs)))
+        Ok(Self(seconds.map_or(LONGEST_KEEPALIVE, Duration::from_secs).min(LONGEST_KEEPALIVE)))
     }
 }
 
@@ -204,7 +206,8 @@ pub(super) fn stream<T: Serialize + Send>(
         };
         yield envelope::end_of_stream(&end);
     };
-    ([(CONTENT_TYPE, STREAM_TYPE)], Body::from_stream(frames.map(Ok::<_, Infallible>))).into_response()
+    ([(CONTENT_TYPE, STREAM_TYPE), UNBUFFERED], Body::from_stream(frames.map(Ok::<_, Infallible>)))
+        .into_response()
 }
 
 /// Rejects other codecs and compression. Also moves the error of a streaming call into an end-of-stream message, because

@@ -296,7 +296,12 @@ pub(super) async fn write(
             )));
         }
         let open = v1::OpenWrite { file: target.file(), mode, parents: true, ..Default::default() };
-        transfer::upload(target.client.write_file(open).await.map_err(failed)?, &mut content).await
+        transfer::upload(
+            target.client.write_file(open).await.map_err(failed)?,
+            bytes::Bytes::new(),
+            &mut content,
+        )
+        .await
     };
     if let Err(error) = written.await {
         transfer::discard(content).await;

@@ -6,18 +6,17 @@ use axum::body::Body;
 use axum::extract::{FromRequestParts, State};
 use axum::http::header::{ACCEPT_RANGES, CONTENT_TYPE};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{HeaderMap, Method};
 use axum::response::{IntoResponse, Response};
-use bytes::Bytes;
-use futures::Stream;
 use sandkeeper_client::v1;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::json;
 
-use super::entry::{METADATA_PREFIX, metadata};
+use super::entry::METADATA_PREFIX;
 use super::multipart;
 use super::signature::SignedUrl;
 use super::target::{call, file, required, with_envd_status};
+use super::writer::{Writer, Written};
 use crate::admission::{Admission, Transfer};
 use crate::e2b::envd::access::SandboxAccess;
 use crate::e2b::envd::connect::{EnvdError, media_type};
@@ -137,16 +136,6 @@ pub(super) async fn read(
     Ok(([(ACCEPT_RANGES, "bytes")], transfer::download(&gateway, &headers, reader).await?).into_response())
 }
 
-/// A file that was written.
-#[derive(Serialize)]
-pub(super) struct Written {
-    name: String,
-    path: String,
-    r#type: &'static str,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    metadata: BTreeMap<String, String>,
-}
-
 pub(super) async fn write(
     request: Authorized,
     _: Transfer,
@@ -167,63 +156,43 @@ async fn write_all(
     headers: &HeaderMap,
     content: &mut Content,
 ) -> Result<Vec<Written>, FilesError> {
-    let attributes = attributes(headers)?;
-    match media_type(headers).to_ascii_lowercase().as_str() {
-        "application/octet-stream" => {
-            return Ok(vec![write_one(access, required("path", path)?, &attributes, content).await?]);
-        }
-        "multipart/form-data" => {}
+    let mut writer = Writer::new(access, attributes(headers)?);
+    let added = match media_type(headers).to_ascii_lowercase().as_str() {
+        "application/octet-stream" => writer.add(required("path", path)?, content).await,
+        "multipart/form-data" => add_parts(&mut writer, path, headers, content).await,
         _ => {
             let problem = "must be multipart/form-data or application/octet-stream";
             return Err(ApiError::invalid("Content-Type", problem).into());
         }
-    }
+    };
+    let written = writer.finish().await?;
+    Ok(added.map(|()| written)?)
+}
+
+async fn add_parts(
+    writer: &mut Writer<'_>,
+    path: &str,
+    headers: &HeaderMap,
+    content: &mut Content,
+) -> Result<(), EnvdError> {
     let mut parts = multipart::Parts::new(headers[CONTENT_TYPE].clone(), content).await?;
-    let (mut all, mut bytes) = (Vec::new(), 0);
     while let Some(part) = parts.next().await? {
-        if all.len() == MAX_FILES || bytes > MAX_RESPONSE_BYTES {
-            let problem = format!("has too many files; only the first {} were written", all.len());
+        if writer.count() == MAX_FILES || writer.response_bytes > MAX_RESPONSE_BYTES {
+            let problem = format!("has too many files; only the first {} were written", writer.count());
             return Err(ApiError::invalid("body", problem).into());
         }
         // The parameter takes precedence, because a signature covers only that.
-        let path = match (path.as_str(), &part.file_name) {
+        let path = match (path, &part.file_name) {
             ("", name) => required("filename", name.as_deref().unwrap_or_default())?,
-            (path, _) if all.is_empty() => path,
+            (path, _) if writer.count() == 0 => path,
             _ => {
-                return Err(ApiError::invalid(
-                    "path",
-                    "names one file, but the body has more; only the first was written",
-                )
-                .into());
+                let problem = "names one file, but the body has more; only the first was written";
+                return Err(ApiError::invalid("path", problem).into());
             }
         };
-        let written = write_one(access, path, &attributes, part.content).await?;
-        bytes += serde_json::to_vec(&written).map_or(0, |text| text.len());
-        all.push(written);
+        writer.add(path, part.content).await?;
     }
-    Ok(all)
-}
-
-async fn write_one(
-    access: &SandboxAccess,
-    path: &str,
-    attributes: &BTreeMap<String, String>,
-    content: impl Stream<Item = Result<Bytes, ApiError>>,
-) -> Result<Written, FilesError> {
-    let open = v1::OpenWrite {
-        file: Some(file(access, path)),
-        parents: true,
-        attributes: attributes.clone(),
-        ..Default::default()
-    };
-    let writer = call(access, || access.client.write_file(open.clone())).await?;
-    let file = transfer::upload(writer, content).await?;
-    if file.attributes.is_empty() && !attributes.is_empty() {
-        let message = "the file was written without its metadata, which this sandbox does not support; \
-                       restart it on a newer agent";
-        return Err(ApiError::new(StatusCode::CONFLICT, "NOT_SUPPORTED", message).into());
-    }
-    Ok(Written { name: file.name, path: file.path, r#type: "file", metadata: metadata(file.attributes) })
+    Ok(())
 }
 
 /// The extended attributes for the headers `X-Metadata-KEY`. The first value of a header counts.
