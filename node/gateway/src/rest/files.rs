@@ -168,7 +168,8 @@ async fn write_file(
         let mut batch = FileBatch::default();
         match transfer::gather(&mut content).await? {
             Gathered::Whole(whole) if batch.push(path, whole.clone()) => {
-                let mut written = transfer::installed(call.client().write_files(&open, &batch)).await??;
+                let writing = Box::pin(call.client().write_files(&open, &batch));
+                let mut written = transfer::installed(writing).await??;
                 Ok(written.pop().unwrap_or_default())
             }
             Gathered::Whole(first) | Gathered::Part(first) => {

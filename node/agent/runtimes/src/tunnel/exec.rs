@@ -101,9 +101,10 @@ async fn forward_input(
     let mut sent = 0;
     loop {
         let has_space = *taken.borrow_and_update() + STDIN_WINDOW as u64 >= sent;
-        let (input, _space) = match held.pop_front_if(|_| has_space) {
-            Some(next) => next,
-            None => tokio::select! {
+        let (input, _space) = if let Some(next) = held.pop_front_if(|_| has_space) {
+            next
+        } else {
+            tokio::select! {
                 biased;
                 Some(next) = queued.recv() => {
                     if !matches!(next.0.input, Some(Input::Signal(_) | Input::Resize(_))) {
@@ -114,7 +115,7 @@ async fn forward_input(
                 }
                 Ok(()) = taken.changed(), if !held.is_empty() => continue,
                 else => return std::future::pending().await,
-            },
+            }
         };
         if let Some(Input::Stdin(data)) = &input.input {
             sent += data.len() as u64;
