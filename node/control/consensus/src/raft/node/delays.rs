@@ -127,7 +127,9 @@ mod tests {
         let delays = Delays::new(Duration::from_millis(500), Duration::from_millis(250));
         let warning = |round_trips: &[u64]| {
             let mut measured = Measured::default();
-            round_trips.iter().for_each(|millis| measured.record(Duration::from_millis(*millis)));
+            for millis in round_trips {
+                measured.record(Duration::from_millis(*millis));
+            }
             delays.warning("n2", &measured)
         };
         assert_eq!(warning(&[400, 400]), None);
