@@ -11,7 +11,7 @@ use crate::network::{NetworkMode, PortRange};
 use crate::resources::{Capacity, DEFAULT_VM_MEMORY_BYTES, Resources};
 use crate::shared_spec::Shape;
 use crate::text_map::Labels;
-use crate::version::{TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
+use crate::version::{HOST_DIRS_SINCE, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 
 /// What an agent declares when it registers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -92,10 +92,16 @@ impl AgentSpec {
     /// The spec as a cluster of this version records it. A new agent may join an old cluster; it registers again after
     /// the upgrade.
     pub fn as_recorded(&self, cluster_version: u32) -> Cow<'_, Self> {
-        if cluster_version >= VOLUMES_SINCE {
+        let has_all_offers =
+            cluster_version >= HOST_DIRS_SINCE || self.effective_capabilities().host_dirs.is_none();
+        if cluster_version >= VOLUMES_SINCE && has_all_offers {
             return Cow::Borrowed(self);
         }
         let capabilities = self.capabilities.clone().filter(|_| cluster_version >= TAGGED_FIELDS_SINCE);
-        Cow::Owned(Self { capabilities, disk_bytes: None, ..self.clone() })
+        Cow::Owned(Self {
+            capabilities: capabilities.map(|declared| Capabilities { host_dirs: None, ..declared }),
+            disk_bytes: self.disk_bytes.filter(|_| cluster_version >= VOLUMES_SINCE),
+            ..self.clone()
+        })
     }
 }

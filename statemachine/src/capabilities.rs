@@ -6,6 +6,8 @@ use std::sync::LazyLock;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::encoding::tags;
+use crate::host_dirs::HostDir;
 use crate::job::JobNeeds;
 use crate::options::{BuilderNeeds, IdleAction};
 use crate::shared_spec::Shape;
@@ -17,6 +19,9 @@ use crate::volume::VolumeKind;
 pub struct Capabilities {
     /// Names such as [`Self::IMAGES`]. Unknown ones are recorded too, so a new feature needs no new field.
     pub features: BTreeSet<SmolStr>,
+    /// The directories that it offers; never an empty list. Read it through [`Self::host_dirs`].
+    #[serde(with = "tags::HostDirs")]
+    pub host_dirs: Option<Vec<HostDir>>,
     /// The runtime classes that it has.
     pub runtime_classes: BTreeSet<SmolStr>,
 }
@@ -36,6 +41,8 @@ pub(crate) enum Missing<'a> {
     Feature(&'static str),
     /// The agent has this feature only for its containers, and the sandbox has no image.
     ImageFor(&'static str),
+    /// The agent does not offer this host directory to the sandbox's namespace.
+    HostDir(&'a str),
 }
 
 impl Missing<'_> {
@@ -53,6 +60,10 @@ impl Missing<'_> {
                 };
                 let name = format!("runtime-class={class}");
                 return MissingCapability { name, remedy: format!("start an agent with `{flags}`") };
+            }
+            Self::HostDir(name) => {
+                let remedy = format!("start an agent with `--host-dir {name}=PATH`");
+                return MissingCapability { name: format!("host-dir={name}"), remedy };
             }
             Self::Images => (C::IMAGES, CONTAINER_AGENT),
             Self::Containers => (C::CONTAINERS, CONTAINER_AGENT),
@@ -88,6 +99,9 @@ impl Missing<'_> {
             Self::Feature(name @ (C::SHOW_LIMITS | C::IMAGE_MOUNTS | C::KEEP_FILES)) => {
                 (name, "set an image, and use a current agent with `--runtime oci`")
             }
+            Self::Feature(name @ C::HOST_DIRS) => {
+                (name, "start an agent, or `sandkeeper dev`, with `--runtime oci --host-dir NAME=PATH`")
+            }
             Self::Feature(name) => (name, "upgrade the agents"),
             Self::ImageFor(name) => (name, "set an image, because only containers have it"),
         };
@@ -99,7 +113,7 @@ impl Missing<'_> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct MissingCapability {
-    /// A feature, or `runtime-class=NAME`.
+    /// A feature, `runtime-class=NAME` or `host-dir=NAME`.
     pub name: String,
     /// How to get an agent that has it.
     pub remedy: String,
@@ -166,6 +180,8 @@ impl Capabilities {
     pub const IDLE_CPU: &str = "idle-cpu";
     /// The agent mounts cluster images in containers.
     pub const IMAGE_MOUNTS: &str = "image-mounts";
+    /// The agent mounts the host directories that it offers.
+    pub const HOST_DIRS: &str = "host-dirs";
     /// The agent changes the limits of a running container.
     pub const RESIZE: &str = "resize";
     /// The agent turns the files of a running container into a cluster image.
@@ -189,8 +205,14 @@ impl Capabilities {
     ) -> Self {
         Self {
             features: features.into_iter().map(Into::into).collect(),
+            host_dirs: None,
             runtime_classes: runtime_classes.into_iter().map(Into::into).collect(),
         }
+    }
+
+    /// The host directories that it offers.
+    pub fn host_dirs(&self) -> &[HostDir] {
+        self.host_dirs.as_deref().unwrap_or_default()
     }
 
     /// What a runtime could do before agents declared capabilities. Never add to these: such an agent would ignore the
@@ -291,9 +313,13 @@ impl Capabilities {
             _ if shape.kept_files.is_some() && !has(Self::KEEP_FILES) => {
                 Some(Missing::Feature(Self::KEEP_FILES))
             }
-            _ => self.missing_for_options(shape).map(|name| {
-                if self.features.contains(name) { Missing::ImageFor(name) } else { Missing::Feature(name) }
-            }),
+            _ => match self.missing_for_options(shape) {
+                Some(name) if self.features.contains(name) => Some(Missing::ImageFor(name)),
+                Some(name) => Some(Missing::Feature(name)),
+                None => {
+                    Some(Missing::HostDir(shape.host_dirs.as_ref()?.missing_in(self.host_dirs())?.as_str()))
+                }
+            },
         }
     }
 
@@ -305,6 +331,7 @@ impl Capabilities {
             (needs.show_limits.is_some(), Self::SHOW_LIMITS),
             (needs.save_memory.is_some(), Self::SAVE_MEMORY),
             (needs.image_mounts.is_some(), Self::IMAGE_MOUNTS),
+            (needs.host_mounts.is_some(), Self::HOST_DIRS),
             (needs.no_activity.is_some(), Self::ACTIVITY_CONTROLS),
             (needs.idle_cpu.is_some(), Self::IDLE_CPU),
             (needs.always_pull.is_some() && shape.has_image, Self::ALWAYS_PULL),

@@ -43,6 +43,12 @@ pub const MAX_TEXT_BYTES: usize = 4096;
 pub const MAX_PORTS: usize = 16;
 /// The images that one sandbox mounts. Each costs a mount at every start.
 pub const MAX_IMAGE_MOUNTS: usize = 8;
+/// The host directories that one sandbox mounts. Each costs a mount at every start.
+pub const MAX_HOST_MOUNTS: usize = 8;
+/// The host directories that one agent offers. Placement looks at each.
+pub const MAX_HOST_DIRS: usize = 32;
+/// The namespaces to which one host directory is offered. They are part of the agent's record.
+pub const MAX_HOST_DIR_NAMESPACES: usize = 64;
 /// The most CPU of an agent or sandbox, in thousandths: 65,536 CPUs. With the limit on agents, sums stay below 2^64.
 pub const MAX_CPU_MILLIS: u64 = 65_536_000;
 /// The most memory of an agent or sandbox, in bytes: 64 TiB. With the limit on agents, sums stay below 2^64.
@@ -399,15 +405,47 @@ impl Checker {
         let Some(mounts) = &create.spec.template.options().image_mounts else { return };
         self.require(!create.spec.template.image.is_empty(), FIELD, "needs an image");
         self.at_most(FIELD, "images", mounts.len() as u64, MAX_IMAGE_MOUNTS as u64);
-        let requests = create.volumes.iter();
-        let home = requests.clone().filter_map(|volumes| volumes.home.as_ref()).map(|_| HOME_PATH);
-        let volumes = requests.flat_map(|volumes| &volumes.mounts).map(|volume| &*volume.path).chain(home);
+        let volumes = volume_paths(create);
         for (index, mount) in mounts.iter().enumerate().take(MAX_IMAGE_MOUNTS) {
             self.at_most(FIELD, "bytes in a name", mount.name.len() as u64, MAX_TEXT_BYTES as u64);
             let images = mounts.iter().enumerate().filter(|(other, _)| *other != index);
             let mut others = volumes.clone().chain(images.map(|(_, other)| &*other.path));
             let is_covered = others.any(|path| Path::new(path).starts_with(&mount.path));
             self.require(!is_covered, FIELD, "a path must not contain another image or a volume");
+        }
+    }
+
+    fn host_mounts(&mut self, create: &CreateSandbox) {
+        const FIELD: &str = "options.mount_hosts";
+        let spec = &create.spec.template;
+        let options = spec.options();
+        let Some(mounts) = &options.host_mounts else { return };
+        let class = spec.runtime_class.as_deref().or_else(|| create.labels.get(RUNTIME_CLASS_LABEL));
+        for (conflicts, description) in [
+            (spec.image.is_empty(), "needs an image"),
+            (class == Some("qemu"), "is only for containers, not for virtual machines"),
+            (options.nesting.is_some(), "cannot be combined with nesting"),
+            (options.save_memory.is_some(), "cannot be combined with save_memory"),
+            (spec.build.is_some(), "cannot be set for a build"),
+            (
+                spec.job_needs.is_some_and(JobNeeds::has_cases),
+                "cannot be set for a job with cases or a compiler, or for its template",
+            ),
+        ] {
+            self.require(!conflicts, FIELD, description);
+        }
+        self.at_most(FIELD, "host directories", mounts.len() as u64, MAX_HOST_MOUNTS as u64);
+        for (index, mount) in mounts.iter().enumerate().take(MAX_HOST_MOUNTS) {
+            self.at_most(FIELD, "bytes in a subdirectory", mount.subdir.len() as u64, MAX_TEXT_BYTES as u64);
+            let hosts = mounts.iter().enumerate().filter(|(other, _)| *other != index);
+            let images = options.image_mounts().iter().map(|image| &*image.path);
+            let mut others = volume_paths(create).chain(images).chain(hosts.map(|(_, other)| &*other.path));
+            let is_covered = others.any(|path| Path::new(path).starts_with(&mount.path));
+            self.require(
+                !is_covered,
+                FIELD,
+                "a path must not contain another host directory, an image or a volume",
+            );
         }
     }
 
@@ -474,6 +512,13 @@ impl Checker {
     }
 }
 
+/// The mount paths of the volumes and the home that a create asks for.
+fn volume_paths(create: &CreateSandbox) -> impl Iterator<Item = &str> + Clone {
+    let requests = create.volumes.iter();
+    let home = requests.clone().filter_map(|volumes| volumes.home.as_ref()).map(|_| HOME_PATH);
+    requests.flat_map(|volumes| &volumes.mounts).map(|volume| &*volume.path).chain(home)
+}
+
 /// Checks a create against all limits.
 ///
 /// # Errors
@@ -489,6 +534,7 @@ pub fn check_create(create: &CreateSandbox) -> Result<(), Vec<Violation>> {
     check.nesting(create);
     check.save_memory(create);
     check.image_mounts(create);
+    check.host_mounts(create);
     check.at_most("exposed_ports", "ports", spec.template.ports.len() as u64, MAX_PORTS as u64);
     check.require(!spec.template.ports.contains(&0), "exposed_ports", "a port must be 1 to 65535");
     let mut ports = spec.template.ports.clone();
@@ -633,6 +679,9 @@ pub fn check_agent(agent: &AgentSpec) -> Result<(), Vec<Violation>> {
         let longest = names.iter().map(SmolStr::len).max().unwrap_or(0);
         check.at_most(field, "bytes in a name", longest as u64, MAX_LABEL_TEXT_BYTES as u64);
     }
+    check.at_most("host_dirs", "entries", declared.host_dirs().len() as u64, MAX_HOST_DIRS as u64);
+    let most = declared.host_dirs().iter().map(|dir| dir.namespaces.len()).max().unwrap_or(0);
+    check.at_most("host_dirs", "namespaces in an entry", most as u64, MAX_HOST_DIR_NAMESPACES as u64);
     let networks: BTreeSet<_> = agent.networks.iter().collect();
     let distinct = !networks.is_empty() && networks.len() == agent.networks.len();
     check.require(distinct, "networks", "must list at least one network, without duplicates");

@@ -5,6 +5,7 @@ use smol_str::SmolStr;
 
 use crate::egress::{EgressChange, EgressOptions, EgressRules, is_network};
 use crate::encoding::tags;
+use crate::host_dirs::HostMount;
 use crate::image_name::ClusterImage;
 
 /// Optional behaviour of a sandbox. The default selects none of it.
@@ -51,6 +52,9 @@ pub struct SandboxOptions {
     /// Its agent records no activity.
     #[serde(with = "tags::NoActivity")]
     pub no_activity: Option<()>,
+    /// The host directories that it mounts; never an empty list. Read it through [`Self::host_mounts`].
+    #[serde(with = "tags::HostDirs")]
+    pub host_mounts: Option<Vec<HostMount>>,
     /// The only networks that it may connect to, in CIDR notation. None: all that its agent allows.
     pub egress: Option<Vec<SmolStr>>,
     /// What happens when nobody is connected to it.
@@ -163,6 +167,8 @@ pub struct OptionNeeds {
     pub(crate) image_mounts: Option<()>,
     #[serde(with = "tags::NoActivity")]
     pub(crate) no_activity: Option<()>,
+    #[serde(with = "tags::HostDirs")]
+    pub(crate) host_mounts: Option<()>,
     pub(crate) egress: bool,
     pub(crate) idle: Option<IdleAction>,
 }
@@ -184,6 +190,7 @@ impl SandboxOptions {
         idle_cpu_millis: None,
         image_mounts: None,
         no_activity: None,
+        host_mounts: None,
         egress: None,
         idle: None,
     };
@@ -205,6 +212,7 @@ impl SandboxOptions {
             idle_cpu_millis: self.idle_cpu_millis.or(inherited.idle_cpu_millis),
             image_mounts: self.image_mounts.as_ref().or(inherited.image_mounts.as_ref()).cloned(),
             no_activity: self.no_activity.or(inherited.no_activity),
+            host_mounts: self.host_mounts.as_ref().or(inherited.host_mounts.as_ref()).cloned(),
             egress: inherited.egress.clone(),
             idle: self.idle.or(inherited.idle),
         };
@@ -220,6 +228,11 @@ impl SandboxOptions {
         self.image_mounts.as_deref().unwrap_or_default()
     }
 
+    /// The host directories that it mounts.
+    pub fn host_mounts(&self) -> &[HostMount] {
+        self.host_mounts.as_deref().unwrap_or_default()
+    }
+
     /// Its egress settings other than the allowed networks.
     pub fn egress_options(&self) -> &EgressOptions {
         static NONE: EgressOptions = EgressOptions::NONE;
@@ -230,7 +243,7 @@ impl SandboxOptions {
     pub fn egress_rules(&self) -> EgressRules {
         let EgressOptions { names, deny, .. } = self.egress_options();
         let allow = self.egress.as_ref().map(|networks| [&networks[..], &names[..]].concat());
-        EgressRules { allow, deny: deny.clone() }
+        EgressRules::new(allow, deny.clone())
     }
 
     /// Whether it has any egress setting. Those cannot be enforced on the host's network.
@@ -294,6 +307,7 @@ impl SandboxOptions {
             idle_cpu: idle.and(self.idle_cpu_millis).map(drop),
             image_mounts: self.image_mounts.as_ref().map(drop),
             no_activity: self.no_activity,
+            host_mounts: self.host_mounts.as_ref().map(drop),
             egress,
             idle,
         })

@@ -8,6 +8,7 @@ use smol_str::SmolStr;
 use crate::access::Isolation;
 use crate::egress::EgressChange;
 use crate::encoding::tags;
+use crate::host_dirs::HostDirNeeds;
 use crate::ids::{Label, Revision, SandboxName, Timestamp};
 use crate::image_name::ClusterImage;
 use crate::job::JobNeeds;
@@ -290,6 +291,7 @@ impl SharedSpec {
             cluster_image: self.cluster_image.as_ref().map(drop),
             build: self.build,
             kept_files: self.kept_files.as_ref().map(drop),
+            host_dirs: HostDirNeeds::of(self.options().host_mounts()),
             agent_selector: self.agent_selector.clone(),
         }
     }
@@ -338,6 +340,9 @@ pub struct Shape {
     /// Set if it has kept files.
     #[serde(with = "tags::KeptFiles")]
     pub kept_files: Option<()>,
+    /// The host directories that it mounts.
+    #[serde(with = "tags::HostDirs")]
+    pub host_dirs: Option<Box<HostDirNeeds>>,
     /// Only agents that have all of these labels.
     pub agent_selector: Labels,
 }

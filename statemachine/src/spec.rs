@@ -70,9 +70,22 @@ impl SandboxSpec {
         let egress = self.template.options().egress_bytes();
         let images =
             self.template.options().image_mounts().iter().flat_map(|mount| [&mount.name, &mount.path]);
-        let paths = self.template.mounts().iter().map(|mount| &mount.path).chain(images);
+        let hosts =
+            self.template.options().host_mounts().iter().flat_map(|mount| [&mount.subdir, &mount.path]);
+        let paths = self.template.mounts().iter().map(|mount| &mount.path).chain(images).chain(hosts);
         (REST + texts.chain(probe).chain(paths).map(String::len).sum::<usize>() + pairs + class + egress)
             as u64
+    }
+
+    /// Records its namespace in its host mounts, where placement looks for it. They may come from another's template.
+    pub(crate) fn bind_host_mounts(&mut self) {
+        let namespace = Some(self.name.namespace.clone());
+        if self.template.options().host_mounts().iter().any(|mount| mount.namespace != namespace) {
+            for mount in self.template_mut().options.get_or_insert_default().host_mounts.iter_mut().flatten()
+            {
+                mount.namespace.clone_from(&namespace);
+            }
+        }
     }
 
     /// Mutable access to its template, which is copied first if it is shared.

@@ -12,6 +12,7 @@ pub use released::shim::rootless;
 pub use released::*;
 pub use run::run;
 pub use sandkeeper_agent_base::files::FileFault;
+pub use sandkeeper_agent_base::host_dirs::HostDir;
 pub use sandkeeper_agent_base::ledger::LedgerError;
 pub use sandkeeper_agent_core::error::AgentError;
 pub use sandkeeper_agent_runtimes::config::{

@@ -160,7 +160,8 @@ impl Draft {
         let create = as_asked_for(adoptable, name, pool);
         check_create(&create).map_err(|violations| Rejection::Invalid(violations).to_string())?;
         let CreateSandbox { spec, labels, .. } = create;
-        let spec = self.state().resolve_runtime_class(&spec, &labels).map_err(|why| why.to_string())?;
+        let mut spec = self.state().resolve_runtime_class(&spec, &labels).map_err(|why| why.to_string())?;
+        spec.bind_host_mounts();
         let record = self.state().agent(agent);
         if let Some(lack) = record.and_then(|record| lack_of_room(record, &spec.template.shape())) {
             return Err(format!(

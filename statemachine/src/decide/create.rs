@@ -140,6 +140,7 @@ impl Draft {
             spec.template_mut().volumes = (!mounts.is_empty()).then(|| mounts.into());
         }
         self.resolve_image_mounts(&mut spec, &[])?;
+        spec.bind_host_mounts();
         self.confine(&mut spec)?;
         self.govern(&mut spec)?;
         self.check_new_record(cause, &spec, &create.labels)?;

@@ -50,6 +50,9 @@ pub(crate) fn lacks(
             }
             Missing::Feature(name) => format!("it lacks the capability {name:?}"),
             Missing::ImageFor(name) => format!("its capability {name:?} requires an image"),
+            Missing::HostDir(name) => {
+                format!("it offers no host directory {name} to the sandbox's namespace")
+            }
         }
     }));
     if let Some(memory) = volumes::incompatible_memory(state, agent, shape) {

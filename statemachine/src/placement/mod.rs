@@ -428,9 +428,21 @@ pub(crate) fn shortage_under(state: &State, shape: &Shape, constraints: Constrai
     }
     let lacking = shortage.runtime + shortage.volumes.map_or(0, |volumes| volumes.unsupported);
     if lacking > 0 && state.cluster_version() >= MISSING_CAPABILITY_SINCE {
-        shortage.missing = missing_everywhere(state, shape).map(|missing| Box::new(missing.describe()));
+        shortage.missing =
+            missing_everywhere(state, shape).map(|missing| Box::new(describe(state, shape, missing)));
     }
     shortage
+}
+
+/// Like [`Missing::describe`]. For a host directory, it lists those that the pool offers to the sandbox's namespace.
+fn describe(state: &State, shape: &Shape, missing: Missing<'_>) -> MissingCapability {
+    let mut described = missing.describe();
+    if let (Missing::HostDir(name), Some(needs)) = (missing, &shape.host_dirs) {
+        let of_pool = state.agents().filter(|agent| agent.spec.pool == shape.pool);
+        described.remedy =
+            needs.remedy(name, of_pool.map(|agent| agent.spec.effective_capabilities().host_dirs()));
+    }
+    described
 }
 
 /// What the closest agent lacks, unless some agent of the pool has all capabilities for this shape.

@@ -1,11 +1,14 @@
 //! The runtime `oci`: its options, forks and saved memory, crashes of its agent, and `dev` without root.
 
+mod accounts;
 mod bursts;
 mod commits;
 mod crashes;
 mod forks;
+mod host_dirs;
 mod kept_files;
 mod model;
+mod new_image;
 mod options;
 pub mod rootless;
 pub mod saved;

@@ -17,6 +17,7 @@ pub mod capacity;
 pub mod causes;
 pub mod ended;
 pub mod files;
+pub mod host_dirs;
 pub mod http_client;
 pub mod lease;
 pub mod ledger;

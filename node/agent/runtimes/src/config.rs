@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use ipnet::Ipv4Net;
 pub use sandkeeper_agent_base::capacity::Capacity;
+use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_images::images::{self, ImagesConfig};
 pub use sandkeeper_enrolment::TokenSource;
@@ -338,6 +339,8 @@ pub struct OciConfig {
     pub allow_nesting: bool,
     /// Containers may have their memory saved, with the `criu` in `PATH`.
     pub allow_save_memory: bool,
+    /// The directories that containers may mount.
+    pub host_dirs: Vec<HostDir>,
     /// If set, sandboxes without an image run as host processes, and the agent reports the runtime `process`.
     pub host_programs: Option<ProcessConfig>,
 }
@@ -357,6 +360,7 @@ impl Default for OciConfig {
             allow_socketcall: false,
             allow_nesting: false,
             allow_save_memory: false,
+            host_dirs: Vec::new(),
             host_programs: None,
         }
     }

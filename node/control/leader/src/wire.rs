@@ -111,6 +111,7 @@ pub fn wire_options(options: &SandboxOptions) -> Option<Box<v1::SandboxOptions>>
         save_memory: options.save_memory.is_some(),
         no_activity: options.no_activity.is_some(),
         idle_cpu_millis: options.idle_cpu_millis.unwrap_or(0),
+        mount_hosts: options.host_mounts().iter().map(ToString::to_string).collect(),
         mount_images: options
             .image_mounts()
             .iter()

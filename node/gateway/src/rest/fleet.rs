@@ -61,9 +61,21 @@ struct Agent {
     /// What the agent supports, such as `images` and `volumes`.
     features: Vec<String>,
     runtime_classes: Vec<String>,
+    /// The directories that the agent offers to containers.
+    host_dirs: Vec<HostDir>,
     total: Amount,
     allocated: Amount,
     free: Amount,
+}
+
+/// A directory that a sandbox mounts with `options.mount_hosts`.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+struct HostDir {
+    name: String,
+    /// The namespaces whose sandboxes may mount it.
+    namespaces: Vec<String>,
+    writable: bool,
 }
 
 impl From<v1::Agent> for Agent {
@@ -86,6 +98,9 @@ impl From<v1::Agent> for Agent {
             labels: wire.labels,
             features,
             runtime_classes,
+            host_dirs: (wire.host_dirs.into_iter())
+                .map(|v1::HostDir { name, namespaces, writable }| HostDir { name, namespaces, writable })
+                .collect(),
             total: wire.total.into(),
             allocated: wire.allocated.into(),
             free: wire.free.into(),

@@ -35,11 +35,13 @@ const OF_CREATE: &[Alias] = &[
     ("idle_timeout", "idle.timeout", None),
     ("label", "labels", None),
     ("memory", "resources.memory_bytes", Some(size)),
-    ("mount_image", "options.mount_images", Some(image_mounts)),
+    ("mount_host", "options.mount_hosts", Some(mounts)),
+    ("mount_image", "options.mount_images", Some(mounts)),
     ("no_egress", "egress.allow", Some(no_networks)),
     ("pool", "pool_ref", None),
     ("port", "exposed_ports", None),
     ("ports", "exposed_ports", None),
+    ("preview_host", "labels.sandkeeper/preview-host", Some(preview_host)),
     ("preview_origin", PREVIEW_ORIGINS, Some(origin_list)),
     ("preview_origins", PREVIEW_ORIGINS, Some(origin_list)),
     ("public_port", PUBLIC_PORTS, Some(port_list)),
@@ -150,6 +152,10 @@ fn port_list(node: &Node) -> Result<Node, Error> {
     Ok(text(node, &public_ports::value(&ports.collect::<Result<Vec<_>, _>>()?)))
 }
 
+fn preview_host(node: &Node) -> Result<Node, Error> {
+    Ok(text(node, &node.parse(preview_origins::host)?))
+}
+
 fn origin_list(node: &Node) -> Result<Node, Error> {
     let origins = items(node).iter().map(|item| item.parse(preview_origins::origin));
     Ok(text(node, &preview_origins::value(&origins.collect::<Result<Vec<_>, _>>()?)))
@@ -177,7 +183,7 @@ fn headers(node: &Node) -> Result<Node, Error> {
     Ok(Node { line: node.line, value: Value::List(rules.collect::<Result<_, Error>>()?) })
 }
 
-fn image_mounts(node: &Node) -> Result<Node, Error> {
+fn mounts(node: &Node) -> Result<Node, Error> {
     let mounts = items(node).iter().map(|item| Ok(text(item, item.text()?)));
     Ok(Node { line: node.line, value: Value::List(mounts.collect::<Result<_, Error>>()?) })
 }

@@ -93,6 +93,8 @@ impl Draft {
         }
         check_create(&create).map_err(Rejection::Invalid)?;
         create.spec = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
+        // The instances of another namespace then differ, and keep the directories that it was offered.
+        create.spec.bind_host_mounts();
         self.confine(&mut create.spec)?;
         self.govern(&mut create.spec)?;
         // A claim within a namespace adds nothing to its usage.

@@ -201,6 +201,7 @@ impl Draft {
         check_create(&create).map_err(Rejection::Invalid)?;
         super::command_size::check_command_version(&create.spec.template, self.state().cluster_version())?;
         let mut resolved = self.state().resolve_runtime_class(&create.spec, &create.labels)?;
+        resolved.bind_host_mounts();
         self.confine(&mut resolved)?;
         // The policy applies to each sandbox, whose namespace may be another.
         self.govern(&mut resolved.clone())?;

@@ -5,6 +5,7 @@ mod claims;
 mod egress;
 mod expiry;
 mod golden;
+mod host_dirs;
 mod jobs;
 mod nesting;
 mod pools;

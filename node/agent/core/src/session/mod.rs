@@ -126,6 +126,7 @@ impl Sessions {
                 last: (*config.port_range.end()).into(),
             }),
             capabilities: Some(capabilities),
+            host_dirs: wire::host_dirs(&config.runtime),
             process_id: uuid::Uuid::new_v4().to_string(),
             ..v1::Hello::default()
         };

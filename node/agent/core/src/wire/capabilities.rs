@@ -1,5 +1,6 @@
 //! The capabilities that an agent declares in its hello. Placement matches sandboxes against them.
 
+use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_runtimes::config::{QEMU_CLASS, RuntimeConfig, class_names};
 use sandkeeper_proto::v1;
@@ -63,6 +64,8 @@ const IDLE_CPU: &str = "idle-cpu";
 const ACTIVITY_CONTROLS: &str = "activity-controls";
 /// The agent mounts cluster images in containers.
 const IMAGE_MOUNTS: &str = "image-mounts";
+/// The agent mounts the host directories that it offers.
+const HOST_DIRS: &str = "host-dirs";
 /// The agent turns a running container's files into a cluster image.
 const COMMIT: &str = "commit";
 /// The agent's commits include nested containers, and a cold start keeps the files on a container's machine volume.
@@ -105,6 +108,7 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     features.extend(features.contains(&CLUSTER_IMAGES).then_some(ALWAYS_PULL));
     if matches!(runtime, RuntimeConfig::Oci(_)) {
         features.extend([BUILDS, BUILD_OPTIONS, BUILD_DISK, IMAGE_MOUNTS, COMMIT, KEEP_FILES, JOB_SCORES]);
+        features.push(HOST_DIRS);
         features.extend(cfg!(target_arch = "x86_64").then_some(BUILDS_AMD64));
         features.extend(cfg!(target_arch = "aarch64").then_some(BUILDS_ARM64));
     }
@@ -117,6 +121,17 @@ pub(crate) fn capabilities(runtime: &RuntimeConfig, has_volumes: bool) -> v1::Ca
     }
     let owned = |names: Vec<&str>| names.into_iter().map(str::to_owned).collect();
     v1::Capabilities { features: owned(features), runtime_classes: owned(classes) }
+}
+
+/// The directories that an agent with this runtime offers, without their paths.
+pub(crate) fn host_dirs(runtime: &RuntimeConfig) -> Vec<v1::HostDir> {
+    let RuntimeConfig::Oci(oci) = runtime else { return Vec::new() };
+    let offer = |dir: &HostDir| v1::HostDir {
+        name: dir.name.clone(),
+        namespaces: dir.namespaces.iter().cloned().collect(),
+        writable: dir.writable,
+    };
+    oci.host_dirs.iter().map(offer).collect()
 }
 
 /// Adds freezing, which depends on the host, and the features that all runtimes have.

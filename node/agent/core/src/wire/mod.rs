@@ -21,7 +21,7 @@ mod capabilities;
 mod reports;
 mod volumes;
 
-pub(crate) use capabilities::{capabilities, with_suspension};
+pub(crate) use capabilities::{capabilities, host_dirs, with_suspension};
 pub(crate) use reports::{inventory, message, pong, refusal, report, reports};
 pub(crate) use volumes::volume_inventory;
 

@@ -49,6 +49,9 @@ pub struct ContainerSpec {
     /// The images that it mounts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub image_mounts: Vec<MountedImage>,
+    /// The host directories that it mounts.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_dirs: Vec<MountedHostDir>,
     /// Set if CRIU restores it, in place of the OCI runtime.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restore: Option<Restore>,
@@ -66,6 +69,32 @@ pub struct MountedImage {
     pub layers_lock: PathBuf,
     /// The empty directory on which the launcher mounts it.
     pub source: PathBuf,
+}
+
+/// A host directory that a container binds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountedHostDir {
+    /// What its user calls it.
+    pub name: String,
+    /// The directory on offer. Its path has no links.
+    pub root: PathBuf,
+    /// The part of `root` that is mounted. It is not trusted.
+    pub subdir: PathBuf,
+    /// The empty directory on which the launcher mounts it.
+    pub source: PathBuf,
+    /// This includes the mounts below it.
+    pub read_only: bool,
+    /// The host must have mounted all of it with `nosuid`.
+    pub needs_nosuid: bool,
+    /// Set if it is idmapped.
+    pub ids: Option<MountIds>,
+}
+
+/// The ids of a mount, in the format of user_namespaces(7). Each line starts with the id that is stored.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountIds {
+    pub uid_map: String,
+    pub gid_map: String,
 }
 
 /// How a container continues from saved memory. CRIU's files are in the sandbox's directory.

@@ -116,7 +116,7 @@ fn hide(dir: &Path, needed: &[PathBuf]) -> io::Result<()> {
 }
 
 /// The mount points in a `mountinfo` table.
-fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
+pub(super) fn mount_points(table: &[u8]) -> impl Iterator<Item = PathBuf> {
     let fields =
         table.split(|byte| *byte == b'\n').filter_map(|line| line.split(|byte| *byte == b' ').nth(4));
     fields.map(|field| {

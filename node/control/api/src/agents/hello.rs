@@ -3,7 +3,7 @@
 use sandkeeper_control_leader::wire::{mode_of, named};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentSpec, Capabilities, Capacity, Incarnation, Label, NetworkMode, PortRange, State,
+    AgentSpec, Capabilities, Capacity, HostDir, Incarnation, Label, NetworkMode, PortRange, State,
 };
 use sandkeeper_transport::address::Host;
 use uuid::Uuid;
@@ -30,15 +30,27 @@ pub(super) fn agent_spec(hello: &v1::Hello) -> Result<AgentSpec, String> {
         labels: hello.labels.clone().into(),
         pool,
         runtime: hello.runtime.clone(),
-        capabilities: hello
-            .capabilities
-            .as_ref()
-            .map(|declared| Capabilities::new(&declared.features, &declared.runtime_classes)),
+        capabilities: capabilities(hello)?,
         version: hello.version.clone(),
         host: hello.host.clone(),
         networks: networks(hello)?,
         port_range: port_range(hello.port_range)?,
     })
+}
+
+fn capabilities(hello: &v1::Hello) -> Result<Option<Capabilities>, String> {
+    let Some(declared) = &hello.capabilities else { return Ok(None) };
+    let mut capabilities = Capabilities::new(&declared.features, &declared.runtime_classes);
+    for dir in &hello.host_dirs {
+        let label = |text: &String| named("hello.host_dirs", text.parse::<Label>());
+        let namespaces = dir.namespaces.iter().map(label).collect::<Result<_, _>>()?;
+        capabilities.host_dirs.get_or_insert_default().push(HostDir::new(
+            label(&dir.name)?,
+            namespaces,
+            dir.writable,
+        ));
+    }
+    Ok(Some(capabilities))
 }
 
 /// Rejects a host that would give sandboxes endpoints that nobody can dial. Release 0.1.0 accepted any host, so an

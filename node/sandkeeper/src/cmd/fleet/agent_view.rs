@@ -88,6 +88,7 @@ pub fn details(agent: &v1::Agent) -> String {
         ("machine", machine.join(", ").replace(MACHINE, "")),
         ("capabilities", features.join(", ")),
         ("runtime classes", capabilities.runtime_classes.join(", ")),
+        ("host directories", agent.host_dirs.iter().map(describe_host_dir).collect::<Vec<_>>().join(", ")),
         ("host", agent.host.clone()),
         ("total", capacity(agent.total)),
         ("allocated", capacity(agent.allocated)),
@@ -100,6 +101,11 @@ pub fn details(agent: &v1::Agent) -> String {
         ("revision", agent.revision.to_string()),
     ];
     output::fields(rows.into_iter().filter(|(_, value)| !value.is_empty() && value != human::NONE))
+}
+
+fn describe_host_dir(dir: &v1::HostDir) -> String {
+    let access = if dir.writable { "writable" } else { "read-only" };
+    format!("{} ({access} for {})", dir.name, dir.namespaces.join(", "))
 }
 
 pub(in crate::cmd) fn describe_drain(drain: &v1::Drain) -> String {

@@ -41,6 +41,9 @@ pub struct LifecycleArgs {
     /// Mount the files of a cluster image read-only at this path; repeatable
     #[arg(long = "mount-image", value_name = "NAME:/PATH")]
     mount_images: Vec<String>,
+    /// Mount a directory that an agent offers with --host-dir at this path; needs an image; repeatable
+    #[arg(long = "mount-host", value_name = "NAME[/SUBDIR]:/PATH[:ro]")]
+    mount_hosts: Vec<String>,
     /// Mount the root file system read-only (containers only)
     #[arg(long = "read-only")]
     read_only: bool,
@@ -174,6 +177,7 @@ impl LifecycleArgs {
             save_memory: self.save_memory,
             idle_cpu_millis: self.idle_cpu.map_or(0, |millis| u32::try_from(millis).unwrap_or(u32::MAX)),
             mount_images: self.mount_images.clone(),
+            mount_hosts: self.mount_hosts.clone(),
             no_activity: self.no_activity,
         };
         request.options = (options != v1::SandboxOptions::default()).then(|| Box::new(options));

@@ -23,6 +23,8 @@ const REDIRECT: &str = "trusted.overlay.redirect";
 struct Mounted {
     path: PathBuf,
     layers: Vec<PathBuf>,
+    /// It is a host directory, in which others can replace a checked path with a link.
+    is_shared: bool,
 }
 
 /// Follows the mounts of an OCI spec in their order. `root` has the layers of the root file system, the uppermost first.
@@ -48,15 +50,17 @@ pub(in crate::runtime) fn check(
         let path = resolve(destination, root, &mounted).map_err(|why| {
             format!("cannot mount {}: {why}; use a path without links", destination.display())
         })?;
-        let copies_up = mount["options"].as_array().is_some_and(|all| all.iter().any(|it| it == "tmpcopyup"));
+        let has =
+            |option: &str| mount["options"].as_array().is_some_and(|all| all.iter().any(|it| it == option));
         let layers = match mount["source"].as_str() {
             // It shows what it covers.
-            _ if copies_up => continue,
+            _ if has("tmpcopyup") => continue,
             Some(source) if mount["type"] == "bind" => layers_of(source.as_ref()),
             _ => Vec::new(),
         };
         mounted.retain(|earlier: &Mounted| !earlier.path.starts_with(&path));
-        mounted.push(Mounted { path, layers });
+        // Only host directories are bound recursively.
+        mounted.push(Mounted { path, layers, is_shared: has("rbind") });
     }
     Ok(())
 }
@@ -87,6 +91,9 @@ fn resolve(destination: &Path, root: &[PathBuf], mounted: &[Mounted]) -> Result<
                     return Err(RESERVED);
                 }
                 let found = match mounted.iter().find(|mount| mount.path == next) {
+                    Some(mount) if mount.is_shared => {
+                        return Err("a link leads from there into a host directory");
+                    }
                     Some(mount) => open_layers(&mount.layers),
                     None => entry(entered.last().unwrap_or(&root), &name),
                 };
@@ -153,6 +160,19 @@ mod tests {
         ] {
             assert!(checked(links, destinations).is_err(), "{links:?}");
         }
+    }
+
+    #[test]
+    fn nothing_is_mounted_inside_a_host_directory() {
+        let root = tempfile::tempdir().unwrap();
+        symlink("/shared/inner", root.path().join("linked")).unwrap();
+        let bind =
+            |path| json!({ "type": "bind", "source": "/none", "destination": path, "options": ["rbind"] });
+        let checked = |paths: [&'static str; 2]| {
+            check(&json!({ "mounts": paths.map(bind) }), &[root.path().into()], |_| Vec::new())
+        };
+        assert!(checked(["/shared", "/linked"]).unwrap_err().contains("into a host directory"));
+        checked(["/other", "/linked"]).unwrap();
     }
 
     #[test]

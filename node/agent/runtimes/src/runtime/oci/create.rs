@@ -32,7 +32,7 @@ use crate::runtime::container::mount_points;
 use crate::runtime::container::spec::{Parts, oci_spec};
 use crate::runtime::container::supervisor::start::StartReport;
 use crate::runtime::container::user::User;
-use crate::runtime::container::{architecture, class_of, init_layer, supervisor};
+use crate::runtime::container::{architecture, class_of, home, init_layer, supervisor};
 use crate::runtime::images::{StartError, image_volumes, start_error, stop_signal};
 use crate::runtime::oom_score;
 use crate::runtime::shim_client::{self, create_empty_dir};
@@ -154,6 +154,7 @@ impl Containers {
         let (guards, id, image) = (&self.shims.guards, &sandbox.sandbox_id, &inputs.image);
         let (dir, work, network) = (guards.dir(id), self.shims.work(id), guards.networks.planned(sandbox));
         let (overlay, supervisor) = self.create_directories(sandbox, inputs, layers, first).await?;
+        home::fill(sandbox, inputs, &overlay.lower, self.ids).await;
         let ids = self.ids.of(sandbox);
         let files = init_layer::Layers {
             upper: overlay.upper.clone(),
@@ -195,6 +196,7 @@ impl Containers {
             nesting: None,
             image: image.name.to_string(),
             image_mounts: Vec::new(),
+            host_dirs: Vec::new(),
             restore: None,
             mount_namespace: None,
             root: ids.host(0),
@@ -207,6 +209,7 @@ impl Containers {
         };
         let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
         self.add_image_mounts(sandbox, mounted, &mut container, &mut config).await?;
+        self.add_host_mounts(sandbox, &mut container, &mut config).await?;
         if let Some(variables) = config["process"]["env"].as_array_mut().filter(|_| sandbox.saves_memory()) {
             variables.push(format!("{}=1", supervisor::spec::SAVE_MEMORY_VARIABLE).into());
         }

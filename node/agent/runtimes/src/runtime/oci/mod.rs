@@ -17,6 +17,7 @@ mod connect;
 mod create;
 mod freezer_lock;
 mod host;
+mod host_mounts;
 mod image_mounts;
 mod memory;
 mod nested_data;
@@ -32,6 +33,7 @@ use std::sync::{Arc, OnceLock};
 use nix::sys::resource::{Resource, getrlimit};
 use oci_spec::runtime::LinuxSeccomp;
 use parking_lot::Mutex;
+use sandkeeper_agent_base::host_dirs::{self, Offer};
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
 use sandkeeper_agent_images::images::{Images, Slots};
@@ -71,6 +73,7 @@ pub(super) struct Containers {
     supervisors: Arc<Copies>,
     ids: IdMap,
     host: Host,
+    host_dirs: Vec<Offer>,
     /// The agent's control group, relative to the root of each hierarchy.
     own_group: Option<PathBuf>,
     seccomp: LinuxSeccomp,
@@ -105,6 +108,11 @@ impl Containers {
             let reason = "--allow-nesting needs nft to filter the packets of sandboxes; install nftables";
             return Err(RuntimeFault::Containers(reason.to_owned()));
         }
+        let offered = config.host_dirs.clone();
+        let private = [vec![guards.data_dir.clone()], agent.tls.paths()].concat();
+        let host_dirs = blocking(move || host_dirs::check(&offered, ids, &private))
+            .await
+            .map_err(RuntimeFault::Containers)?;
         let (classes, found) = (config.classes.clone(), Arc::clone(&shims));
         let checked = blocking(move || {
             let programs = host::find_programs(&classes, ids)?;
@@ -151,6 +159,7 @@ impl Containers {
             programs,
             ids,
             host,
+            host_dirs,
             own_group,
             cgroup_lock,
             affinities: affinity::Affinities::default(),
@@ -167,6 +176,7 @@ impl Containers {
     /// Rejects a sandbox of an unknown runtime class, or one with an option that this agent cannot enforce.
     pub(super) fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
         class_of(spec, &self.programs)?;
+        host_mounts::requests(&self.host_dirs, spec)?;
         if spec.saves_memory() {
             self.admit_saving(spec)?;
         }

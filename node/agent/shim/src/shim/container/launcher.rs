@@ -103,6 +103,10 @@ fn run(
     let users =
         container.nesting.as_ref().map(|nesting| mounts::prepare(nesting, container.overlay.rootless));
     let users = users.transpose().map_err(StageError::of("cannot prepare the mounts for nesting"))?;
+    for host_dir in &container.host_dirs {
+        super::host_mounts::mount(host_dir)
+            .map_err(StageError::of(format!("cannot mount the host directory {}", host_dir.name)))?;
+    }
     mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
     shown_limits::prepare_gvisor(dir, container)
         .map_err(StageError::of("cannot show the limits to gVisor"))?;

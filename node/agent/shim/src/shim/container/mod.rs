@@ -6,6 +6,7 @@
 //! The OCI runtime exits once the container runs. The shim is a subreaper, so it then is the parent of the first
 //! process. It copies the output to the log, enforces the deadlines, and records the exit.
 
+mod host_mounts;
 mod launcher;
 mod probe;
 pub mod restore;
@@ -29,7 +30,8 @@ pub(super) use self::probe::probe;
 use super::cgroup::Group;
 use super::children::{clear, kill_children, next_ended};
 pub use super::container_spec::{
-    ContainerSpec, Flavor, MountedImage, Nesting, OciProgram, Restore, ShownLimits, Source,
+    ContainerSpec, Flavor, MountIds, MountedHostDir, MountedImage, Nesting, OciProgram, Restore, ShownLimits,
+    Source,
 };
 use super::guard::listens;
 use super::oom::OomWatch;

@@ -216,6 +216,13 @@ fn agent(agent: &Agent, disk: DiskCapacity, session: Option<&Session>, recovery_
             .map(|mode| sandkeeper_control_leader::wire::mode(*mode).into())
             .collect(),
         port_range: Some(network::port_range(spec.port_range)),
+        host_dirs: (capabilities.host_dirs().iter())
+            .map(|dir| v1::HostDir {
+                name: dir.name.to_string(),
+                namespaces: dir.namespaces.iter().map(ToString::to_string).collect(),
+                writable: dir.writable,
+            })
+            .collect(),
         capabilities: Some(v1::Capabilities {
             features: capabilities.features.iter().map(ToString::to_string).collect(),
             runtime_classes: capabilities.runtime_classes.iter().map(ToString::to_string).collect(),

@@ -3,7 +3,7 @@
 use sandkeeper_control_leader::wire::{NANOS_PER_SECOND, duration};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    EgressChange, ExpiryPolicy, IdleAction, IdlePolicy, ImageMount, SandboxOptions,
+    EgressChange, ExpiryPolicy, HostMount, IdleAction, IdlePolicy, ImageMount, SandboxOptions,
 };
 
 use super::lifecycle::{nanos_of, time};
@@ -30,8 +30,10 @@ pub(super) fn of_create(fields: &mut Fields, wire: &v1::CreateSandboxRequest) ->
     options.save_memory = newer.filter(|wire| wire.save_memory).map(drop);
     options.no_activity = newer.filter(|wire| wire.no_activity).map(drop);
     options.idle_cpu_millis = newer.map(|wire| wire.idle_cpu_millis).filter(|millis| *millis > 0);
-    options.image_mounts =
-        newer.map(|wire| image_mounts(fields, &wire.mount_images)).filter(|all| !all.is_empty());
+    if let Some(wire) = newer {
+        options.image_mounts = mounts(fields, "options.mount_images", &wire.mount_images, ImageMount::parse);
+        options.host_mounts = mounts(fields, "options.mount_hosts", &wire.mount_hosts, HostMount::parse);
+    }
     options.idle = wire.idle.and_then(|idle| idle_policy(fields, idle));
     let ttl = match &wire.expiry {
         Some(v1::create_sandbox_request::Expiry::Ttl(ttl)) => nanos_of(ttl).filter(|ttl| *ttl > 0),
@@ -63,6 +65,7 @@ pub(super) fn expiry_policy(
         idle_cpu_millis: _,
         mount_images: _,
         no_activity: _,
+        mount_hosts: _,
     } = *wire;
     let action = match fields.enum_value("options.on_expiry", on_expiry)? {
         v1::ExpiryAction::Suspend => IdleAction::Suspend,
@@ -85,11 +88,15 @@ pub(super) fn expiry_policy(
     Some(policy)
 }
 
-fn image_mounts(fields: &mut Fields, wire: &[String]) -> Vec<ImageMount> {
-    let parse = |text: &String| {
-        ImageMount::parse(text).map_err(|why| fields.refuse("options.mount_images", why)).ok()
-    };
-    wire.iter().filter_map(parse).collect()
+/// Decodes a list of mounts. None: it is empty.
+fn mounts<M>(
+    fields: &mut Fields,
+    field: &str,
+    wire: &[String],
+    parse: fn(&str) -> Result<M, String>,
+) -> Option<Vec<M>> {
+    let parse = |text: &String| parse(text).map_err(|why| fields.refuse(field, why)).ok();
+    Some(wire.iter().filter_map(parse).collect::<Vec<_>>()).filter(|all| !all.is_empty())
 }
 
 fn idle_policy(fields: &mut Fields, wire: v1::IdlePolicy) -> Option<IdlePolicy> {

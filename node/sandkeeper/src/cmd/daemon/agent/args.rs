@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
+use sandkeeper_agent::HostDir;
 use sandkeeper_agent::QemuConfig;
 use sandkeeper_agent::config::{AcceleratorChoice, CpuLevel, OnPressure, Reserve, StoreAccess};
 
@@ -222,6 +223,12 @@ pub struct AgentArgs {
     /// Accept containers with --save-memory. This needs root, and a `criu` in PATH that works on this kernel
     #[arg(long, env = "SANDKEEPER_ALLOW_SAVE_MEMORY", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true, help_heading = "Containers")]
     pub(super) allow_save_memory: Option<bool>,
+    /// Offer a directory that containers mount with --mount-host; repeatable
+    ///
+    /// Options follow the path, each after a colon. `rw` makes it writable. `namespace=NAME`, which may be repeated,
+    /// offers it to that namespace instead of `default`. With `owner`, a container's user acts as the directory's owner.
+    #[arg(long = "host-dir", env = "SANDKEEPER_HOST_DIRS", value_name = "NAME=PATH[:OPTION]", value_parser = parse::entry(host_dir), value_delimiter = ',', hide_env_values = true, help_heading = "Containers")]
+    pub host_dirs: Vec<Entry<(String, String)>>,
     #[command(flatten)]
     pub(super) registries: RegistryArgs,
     #[command(flatten)]
@@ -332,6 +339,7 @@ impl AgentArgs {
         file.boolean(&mut self.allow_socketcall, "allow_socketcall");
         file.boolean(&mut self.allow_nesting, "allow_nesting");
         file.boolean(&mut self.allow_save_memory, "allow_save_memory");
+        file.pairs(&mut self.host_dirs, "host_dirs", "host_dir");
         self.registries.fill_from(file);
         file.path(&mut self.virtual_machines.qemu, "qemu");
         file.path(&mut self.virtual_machines.vm_kernel, "vm_kernel");
@@ -364,6 +372,18 @@ impl AgentArgs {
         file.value(&mut self.max_tunnels, "max_tunnels", parse::number);
         file.value(&mut self.activity_retention, "activity_retention", parse::duration);
     }
+}
+
+/// The two sides of a `--host-dir`. The path is made absolute.
+pub fn host_dir(text: &str) -> Result<(String, String), String> {
+    let (name, rest) = parse::pair(text).map_err(|_| format!("`{text}` is not {}", HostDir::SYNTAX))?;
+    let written = HostDir::parse(&name, &rest, false)?.path;
+    let options = &rest[written.as_os_str().len()..];
+    // Not every shell expands a tilde after an equals sign.
+    let in_home =
+        written.strip_prefix("~").ok().zip(std::env::home_dir()).map(|(below, home)| home.join(below));
+    let path = std::path::absolute(in_home.unwrap_or(written)).map_err(|error| error.to_string())?;
+    Ok((name, format!("{}{options}", path.display())))
 }
 
 fn reserve(text: &str) -> Result<Reserve, String> {

@@ -18,12 +18,12 @@ use sandkeeper_agent::config::{
 };
 use sandkeeper_agent::images::ImagesConfig;
 use sandkeeper_agent::{
-    AgentConfig, ContainerdConfig, OciConfig, ProcessConfig, RuntimeConfig, SimulatedConfig,
+    AgentConfig, ContainerdConfig, HostDir, OciConfig, ProcessConfig, RuntimeConfig, SimulatedConfig,
 };
 use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
-pub use self::args::{AgentArgs, QemuArgs, Runtime, subnet};
+pub use self::args::{AgentArgs, QemuArgs, Runtime, host_dir, subnet};
 pub use self::extra::{ExtraSettings, name_settings};
 use super::reload::{Loaded, Reload};
 use super::settings::{self, Origins};
@@ -83,6 +83,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     if host_programs && matches!(runtime, Runtime::Containerd | Runtime::Qemu) {
         return Err(origins.error("host_programs", "this runtime runs only images; set --runtime oci"));
     }
+    let host_dirs = checked_host_dirs(&args.host_dirs, runtime, &origins)?;
     let images = || {
         let registries = args.registries.config();
         if registries.credentials.as_deref().is_some_and(is_pipe) {
@@ -108,6 +109,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
             config.images = images()?;
             config.processes = processes;
             config.userns = userns;
+            config.host_dirs = host_dirs;
             config.allow_nesting = args.allow_nesting.unwrap_or_default();
             config.allow_save_memory = args.allow_save_memory.unwrap_or_default();
             config.allow_socketcall = args.allow_socketcall.unwrap_or_default();
@@ -191,6 +193,19 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
     };
     args.service.traces.resolve(&origins)?;
     Ok((config, Loaded::new(args.service, origins)))
+}
+
+fn checked_host_dirs(
+    entries: &[Entry<(String, String)>],
+    runtime: Runtime,
+    origins: &Origins,
+) -> Result<Vec<HostDir>, CliError> {
+    let parse = |(name, rest): &(String, String)| match runtime {
+        Runtime::Oci => HostDir::parse(name.trim(), rest.trim(), false),
+        _ => Err("only containers of --runtime oci mount host directories".to_owned()),
+    };
+    let dirs: Result<_, _> = entries.iter().flatten().map(parse).collect();
+    dirs.map_err(|problem| origins.error("host_dirs", problem))
 }
 
 /// `DATA_DIR/tls`, if the agent has a certificate there or can obtain one.

@@ -193,6 +193,7 @@ impl Layout {
                 || self.args.userns
                 || self.args.allow_nesting
                 || self.args.allow_save_memory
+                || !self.args.host_dirs.is_empty()
                 || !self.args.runtime_classes.is_empty(),
         )?;
         let has_store = self.root.join(images::DIRECTORY).exists();
@@ -210,7 +211,7 @@ impl Layout {
 
     /// What is isolated, for the banner.
     pub fn isolation_banner(&self) -> String {
-        self.isolation.banner(!self.networks.is_empty())
+        self.isolation.banner(!self.networks.is_empty()) + &super::host_dirs::banner(&self.args.host_dirs)
     }
 
     /// All data of this cluster is below this directory.

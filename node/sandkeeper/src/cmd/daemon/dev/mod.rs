@@ -4,6 +4,7 @@ mod agent_settings;
 mod cluster;
 mod demo;
 mod gateway;
+mod host_dirs;
 mod https;
 mod isolation;
 mod launcher;
@@ -26,6 +27,7 @@ use std::time::Instant;
 use anyhow::anyhow;
 use clap::Args;
 use ipnet::Ipv4Net;
+use sandkeeper_agent::HostDir;
 use sandkeeper_agent::images::DEFAULT_SOCKET;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -92,6 +94,11 @@ pub struct DevArgs {
     /// Accept containers with --save-memory; needs root and CRIU (sets the agents' --allow-save-memory)
     #[arg(long)]
     allow_save_memory: bool,
+    /// Offer a directory that containers mount with --mount-host; it is writable unless PATH ends with :ro; repeatable
+    ///
+    /// It takes the options of the agents' --host-dir.
+    #[arg(long = "host-dir", value_name = "NAME=PATH[:OPTION]", value_parser = host_dirs::parse)]
+    host_dirs: Vec<HostDir>,
     /// Allow egress from sandboxes on the bridge network, the default for containers (sets the agents' --network-nat)
     #[arg(long)]
     network_nat: bool,
@@ -172,6 +179,7 @@ pub async fn simulated(nodes: u16, secure: bool) -> Result<Cluster, CliError> {
         userns: false,
         allow_nesting: false,
         allow_save_memory: false,
+        host_dirs: Vec::new(),
         network_nat: false,
         network_subnet: None,
         network_dns: Vec::new(),
@@ -277,6 +285,9 @@ fn check_runtime(args: &DevArgs) -> Result<(), CliError> {
     }
     if args.allow_save_memory && !matches!(runtime, Runtime::Oci) {
         return Err(CliError::Usage("--allow-save-memory needs --runtime oci".to_owned()));
+    }
+    if !args.host_dirs.is_empty() && (runtime != Runtime::Oci || args.demo) {
+        return Err(CliError::Usage("--host-dir needs --runtime oci".to_owned()));
     }
     if args.allow_nesting && !matches!(runtime, Runtime::Oci | Runtime::Qemu) {
         return Err(CliError::Usage("--allow-nesting needs --runtime oci".to_owned()));

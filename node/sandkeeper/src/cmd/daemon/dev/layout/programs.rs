@@ -65,6 +65,9 @@ impl Layout {
         for (class, runtime) in &self.args.runtime_classes {
             program.arg("--runtime-class", format!("{class}={runtime}"));
         }
+        for dir in &self.args.host_dirs {
+            program.arg("--host-dir", dir);
+        }
         if self.args.allow_save_memory {
             program.flag("--allow-save-memory");
         }
