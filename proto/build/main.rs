@@ -114,6 +114,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         .boxed(".sandkeeper.v1.TaskResult.egress_log")
         .boxed(".sandkeeper.v1.ExecTask.task.build")
         .boxed(".sandkeeper.v1.TaskResult.build")
+        .boxed(".sandkeeper.v1.TaskResult.listener")
         .boxed(".sandkeeper.v1.TunnelUp.frame")
         .boxed(".sandkeeper.v1.JobTask.checker")
         .boxed(".sandkeeper.v1.JobTask.interactor")

@@ -140,3 +140,11 @@ impl v1::SandboxEnd {
         }
     }
 }
+
+impl v1::SocketTask {
+    /// Whether it is a listener or one of its connections, through which the sandbox's programs reach the caller.
+    pub fn is_reverse(&self) -> bool {
+        use v1::socket_task::Operation;
+        !matches!(self.operation, Some(Operation::ConnectHost(_) | Operation::ConnectPath(_)))
+    }
+}

@@ -10,6 +10,9 @@ use crate::encoding::tags;
 pub struct EgressRules {
     /// Networks and names. None allows everything.
     pub allow: Option<Vec<SmolStr>>,
+    /// Only in a policy: sandboxes may have listeners whose connections go to a caller, past all rules.
+    #[serde(with = "tags::ReverseForwarding")]
+    pub reverse_forwarding: Option<()>,
     /// Networks and names.
     pub deny: Vec<SmolStr>,
 }
@@ -56,6 +59,11 @@ pub struct EgressChange {
 }
 
 impl EgressRules {
+    /// Rules that permit no reverse forwarding.
+    pub const fn new(allow: Option<Vec<SmolStr>>, deny: Vec<SmolStr>) -> Self {
+        Self { allow, reverse_forwarding: None, deny }
+    }
+
     /// Whether they allow everything.
     pub(crate) fn is_open(&self) -> bool {
         self.allow.is_none() && self.deny.is_empty()

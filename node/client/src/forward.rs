@@ -47,9 +47,8 @@ impl Client {
         port: u16,
     ) -> Result<(PortWriter, PortReader), ClientError> {
         let start = task_in(target.clone(), Task::Connect(v1::ConnectTask { port: port.into() }));
-        if let Some(Started { inputs, outputs, .. }) = self.start_task(&start, Rpc::Forward).await? {
-            let writer = PortWriter { inputs, _guard: Some(Arc::clone(&outputs.guard)) };
-            return Ok((writer, PortReader(Source::Resumable(outputs))));
+        if let Some(started) = self.start_task(&start, Rpc::Forward).await? {
+            return Ok(halves(started));
         }
         let open = &v1::OpenForward { r#ref: Some(target), port: port.into() };
         self.call_agent(Kind::SLOW_STREAM, |attempt| async move {
@@ -62,6 +61,12 @@ impl Client {
         })
         .await
     }
+}
+
+/// The halves of a task that carries a connection.
+pub(crate) fn halves(Started { inputs, outputs, .. }: Started) -> (PortWriter, PortReader) {
+    let writer = PortWriter { inputs, _guard: Some(Arc::clone(&outputs.guard)) };
+    (writer, PortReader(Source::Resumable(outputs)))
 }
 
 fn data_of(input: v1::ExecInput) -> Message {

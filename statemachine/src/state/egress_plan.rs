@@ -9,11 +9,17 @@ use crate::access::{EgressAuthority, Secret};
 use crate::egress::EgressRules;
 use crate::encoding::digest_of;
 use crate::ids::{Label, SandboxId};
+use crate::network::NetworkMode;
 use crate::shared_spec::SharedSpec;
 use crate::version::EGRESS_NAMES_SINCE;
 
 /// The first version in which the plan of a warm instance has a digest of its own. All nodes must compute the same.
 const WARM_PLANS_SINCE: u32 = 17;
+
+fn has_own_rules(spec: &SharedSpec) -> bool {
+    let egress = spec.options().egress_options();
+    spec.options().egress.is_some() || !egress.deny.is_empty() || !egress.headers.is_empty()
+}
 
 impl State {
     /// A named secret.
@@ -40,6 +46,17 @@ impl State {
     pub fn egress_policy(&self, namespace: &Label) -> Option<&EgressRules> {
         self.own_egress_policy(namespace)
             .or_else(|| self.default_egress_policy().filter(|_| !self.is_exempt(namespace)))
+    }
+
+    /// Whether a sandbox may have listeners whose connections go to a caller. They bypass every restriction of its network,
+    /// so with any restriction they need the permission of a policy, which only operators can set.
+    pub fn allows_reverse_forwarding(&self, sandbox: &Sandbox) -> bool {
+        let namespace = &sandbox.spec.name.namespace;
+        let spec = &sandbox.spec.template;
+        match self.egress_policy(namespace) {
+            Some(policy) => policy.reverse_forwarding.is_some(),
+            None => spec.network.mode != Some(NetworkMode::None) && !has_own_rules(spec),
+        }
     }
 
     /// The default egress policy.
@@ -100,8 +117,7 @@ impl State {
         let (options, policy) =
             (spec.options(), self.egress_policy(namespace).filter(|rules| !rules.is_open()));
         let egress = options.egress_options();
-        if policy.is_none() && options.egress.is_none() && egress.deny.is_empty() && egress.headers.is_empty()
-        {
+        if policy.is_none() && !has_own_rules(spec) {
             return 0;
         }
         // A restore from a backup can repeat a version, but not its time.

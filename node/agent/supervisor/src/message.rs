@@ -27,6 +27,13 @@ impl Failure {
         Self { kind, reason, cause: v1::ErrorCause::Unspecified }
     }
 
+    /// The task is newer than this supervisor, or is not meant for one.
+    pub(crate) fn not_supported() -> Self {
+        let reason =
+            "the sandbox's supervisor does not support this request; restart the sandbox to upgrade it";
+        Self::new(TunnelFailureKind::NotSupported, reason)
+    }
+
     /// A system call that was needed to start a task has failed. `what` reads like "cannot create a pipe".
     pub(crate) fn cannot_start(what: impl Display, error: impl Into<io::Error>) -> Self {
         let error = error.into();

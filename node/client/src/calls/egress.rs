@@ -6,7 +6,7 @@ use super::access::IDEMPOTENT;
 use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::{DEFAULT_POLICY, EGRESS_NAMES, KEY_ROTATION};
+use crate::versions::{DEFAULT_POLICY, EGRESS_NAMES, KEY_ROTATION, SOCKETS};
 
 impl Client {
     /// Creates or replaces a named secret. Running sandboxes use the new value, unless the response has a warning.
@@ -68,6 +68,9 @@ impl Client {
         self.require_version(EGRESS_NAMES, "an egress policy").await?;
         if request.default_policy || request.exempt {
             self.require_version(DEFAULT_POLICY, "a default egress policy").await?;
+        }
+        if request.reverse_forwarding {
+            self.require_version(SOCKETS, "the permission for reverse forwarding").await?;
         }
         self.unary(IDEMPOTENT, &request).await
     }

@@ -90,6 +90,8 @@ impl<T: Default> Source<T> {
 pub(crate) enum Rpc {
     Exec,
     Forward,
+    /// There is no such RPC, so the task never falls back.
+    Socket,
     Other,
 }
 
@@ -129,7 +131,7 @@ impl Client {
         early: &'a [v1::ExecInput],
     ) -> BoxFuture<'a, Result<Option<Started>, ClientError>> {
         Box::pin(async move {
-            if !self.resumes_tasks {
+            if !self.resumes_tasks && rpc != Rpc::Socket {
                 return Ok(None);
             }
             let began = Instant::now();
@@ -138,6 +140,7 @@ impl Client {
             let mut client = ordered.clone();
             loop {
                 let (call, slot) = match self.open_counted(&client, start).await {
+                    Err(error) if rpc == Rpc::Socket => return Err(error),
                     Err(error) if error.code() == Some(Code::Unimplemented) => return Ok(None),
                     Err(error) if rpc != Rpc::Exec && is_of_stream(&error) => return Ok(None),
                     opened => opened?,
@@ -220,7 +223,7 @@ impl Client {
         let (dropped, running) = self.open_tasks.add();
         let extra_window = Arc::default();
         let (server, guard) = (call.server.clone(), Arc::new(dropped.clone().drop_guard()));
-        let counts_stdin = rpc != Rpc::Forward;
+        let counts_stdin = !matches!(rpc, Rpc::Forward | Rpc::Socket);
         let channels = Channels {
             inputs,
             outputs,
@@ -236,7 +239,7 @@ impl Client {
         (sender, Outputs { server, guard, delivered, consumed, extra_window, has_exited: false })
     }
 
-    async fn in_time<T>(
+    pub(crate) async fn in_time<T>(
         &self,
         began: Instant,
         work: impl Future<Output = Result<T, ClientError>>,
@@ -294,7 +297,7 @@ impl Outputs {
         Ok(all)
     }
 
-    fn broken(&self, message: &str) -> ClientError {
+    pub(crate) fn broken(&self, message: &str) -> ClientError {
         let (code, reason, message) = (Code::Aborted.into(), EXEC_BROKEN.to_owned(), message.to_owned());
         let refusal = v1::CallRefusal { code, reason, message, ..Default::default() };
         ClientError::Refused(Box::new(Refusal::of_stream(&self.server, refusal)))

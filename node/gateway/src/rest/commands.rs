@@ -76,16 +76,8 @@ async fn start(call: Call, sandbox: String, request: ExecRequest) -> Result<Runn
     let stdin = encoding
         .decode(stdin)
         .map_err(|error| ApiError::invalid("stdin", format!("is not base64: {error}")))?;
-    let command = v1::ExecCommand {
-        activity: None,
-        command,
-        envs,
-        working_dir,
-        user,
-        stdin: !stdin.is_empty(),
-        terminal: None,
-        session: 0,
-    };
+    let command =
+        v1::ExecCommand { command, envs, working_dir, user, stdin: !stdin.is_empty(), ..Default::default() };
     let task =
         v1::StartTask { command: Some(command), timeout: timeout.map(Into::into), ..Default::default() };
     let exec = call.client().exec(call.sandbox(sandbox), ExecTask::Start(task)).await?;

@@ -26,6 +26,9 @@ struct EgressRules {
     egress: Option<Egress>,
     /// Names and networks. A name without a port is denied on every port.
     deny: Vec<String>,
+    /// Permits `ssh -R` and `ssh -A`, whose connections bypass all rules. Present only if it is true.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reverse_forwarding: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -44,7 +47,11 @@ impl From<v1::EgressPolicy> for EgressPolicy {
         Self {
             namespace: wire.namespace,
             inherited: wire.inherited.then_some(true),
-            rules: EgressRules { egress: egress.map(Into::into), deny },
+            rules: EgressRules {
+                egress: egress.map(Into::into),
+                deny,
+                reverse_forwarding: wire.reverse_forwarding.then_some(true),
+            },
         }
     }
 }
@@ -88,11 +95,10 @@ async fn set_egress_policy(
     Json(rules): Json<EgressRules>,
 ) -> Result<Json<EgressChange>, ApiError> {
     // An empty body would otherwise lift the policy.
-    if rules.egress.is_none() && rules.deny.is_empty() {
+    if rules.egress.is_none() && rules.deny.is_empty() && rules.reverse_forwarding != Some(true) {
         return Err(ApiError::invalid("body", "must have `egress` or `deny`; DELETE removes a policy"));
     }
-    change_policy(&call, Some(v1::EgressRules { egress: rules.egress.map(Into::into), deny: rules.deny }))
-        .await
+    change_policy(&call, Some(rules)).await
 }
 
 /// Remove the egress policy of a namespace
@@ -104,9 +110,13 @@ async fn delete_egress_policy(call: Call) -> Result<Json<EgressChange>, ApiError
     change_policy(&call, None).await
 }
 
-async fn change_policy(call: &Call, rules: Option<v1::EgressRules>) -> Result<Json<EgressChange>, ApiError> {
-    let request =
-        v1::SetEgressPolicyRequest { namespace: call.namespace.clone(), rules, ..Default::default() };
+async fn change_policy(call: &Call, rules: Option<EgressRules>) -> Result<Json<EgressChange>, ApiError> {
+    let request = v1::SetEgressPolicyRequest {
+        namespace: call.namespace.clone(),
+        reverse_forwarding: rules.as_ref().is_some_and(|rules| rules.reverse_forwarding == Some(true)),
+        rules: rules.map(|rules| v1::EgressRules { egress: rules.egress.map(Into::into), deny: rules.deny }),
+        ..Default::default()
+    };
     Ok(EgressChange::json(call.client().set_egress_policy(request).await?.warning))
 }
 

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
-use super::channels::{Addresses, QUEUED_MESSAGES, Readers};
+use super::channels::{Addresses, QUEUED_MESSAGES, REVERSE_CHANNELS, Readers};
 use super::config::HostKey;
 use super::handler::{ATTEMPTS, CHANNELS, Handler, WINDOW_BYTES};
 use super::limits::Slot;
@@ -53,7 +53,7 @@ pub(super) fn protocol(host_key: HostKey) -> Arc<Config> {
     config.keepalive_max = KEEPALIVE_PROBES;
     config.inactivity_timeout = Some(STALL_TIMEOUT);
     // russh also counts channels that are closing, and refuses without naming the limit.
-    config.max_channels = 2 * CHANNELS;
+    config.max_channels = 2 * (CHANNELS + REVERSE_CHANNELS);
     config.window_size = WINDOW_BYTES;
     config.channel_buffer_size = QUEUED_MESSAGES;
     Arc::new(config)

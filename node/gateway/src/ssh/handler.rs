@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use russh::keys::HashAlg;
 use russh::server::{Auth, ChannelOpenHandle, Msg, PublicKeyOffer, Session, VerifiedPublicKey};
@@ -11,11 +12,15 @@ use sandkeeper_client::ClientError;
 use sandkeeper_telemetry::audit::{self, Outcome};
 use sandkeeper_transport::shares::Permit;
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::channels::{Addresses, Link, Readers};
+use super::boxes::reference;
+use super::channels::{Addresses, Forward, Link, Readers, Reverse, Target};
 use super::commands::BoxName;
+use super::local::{self, Destination};
 use super::logins::{Logins, Registration, acceptable};
+use super::messages::plain;
 use super::user::User;
 use crate::metrics::SshLogin;
 
@@ -34,6 +39,12 @@ const SIGNAL_BYTES: usize = 16;
 /// session's input, without a limit on their size.
 const MAX_LATE_BYTES: usize = 1024 * 1024;
 const REQUEST_OVERHEAD: usize = 1024;
+/// The longest bind address of a remote forward.
+const ADDRESS_BYTES: usize = 255;
+/// How long a remote forward waits for its box. russh handles nothing else of the connection meanwhile.
+const LISTEN_TIMEOUT: Duration = Duration::from_mins(2);
+/// The most refusals that are kept for the first session.
+const NOTICES: usize = 8;
 
 /// The state of one connection.
 pub(super) struct Handler {
@@ -56,6 +67,11 @@ pub(super) struct Handler {
     logged_in: Option<oneshot::Sender<Arc<User>>>,
     channels: HashMap<ChannelId, OpenChannel>,
     wide: Option<Permit>,
+    reverse: Option<Arc<Reverse>>,
+    /// The bytes of late requests on the channels that the gateway has opened.
+    stray_bytes: usize,
+    /// Why remote forwards were refused, until the first session prints that.
+    notices: Option<Vec<String>>,
 }
 
 struct OpenChannel {
@@ -87,6 +103,9 @@ impl Handler {
             logged_in: Some(logged_in),
             channels: HashMap::new(),
             wide: None,
+            reverse: None,
+            stray_bytes: 0,
+            notices: Some(Vec::new()),
         }
     }
 
@@ -127,10 +146,11 @@ impl Handler {
     }
 
     /// Returns the token that ends the new channel.
-    fn open(&mut self, id: ChannelId) -> CancellationToken {
+    fn open(&mut self, id: ChannelId, is_session: bool) -> CancellationToken {
         self.channels.retain(|_, channel| !channel.closed.is_cancelled());
         let closed = self.closed.child_token();
-        self.channels.insert(id, OpenChannel { closed: closed.clone(), has_started: false, late_bytes: 0 });
+        self.channels
+            .insert(id, OpenChannel { closed: closed.clone(), has_started: !is_session, late_bytes: 0 });
         closed
     }
 
@@ -143,20 +163,94 @@ impl Handler {
         accept: bool,
         session: &mut Session,
     ) -> Result<(), Error> {
-        match self.channels.get_mut(&id) {
-            Some(channel) if !channel.has_started => channel.has_started = starts,
-            Some(channel) => {
-                channel.late_bytes += bytes + REQUEST_OVERHEAD;
-                if channel.late_bytes > MAX_LATE_BYTES {
-                    let message = "a session has exceeded the limit of 1 MiB of requests after its start";
-                    return session.disconnect(Disconnect::ByApplication, message, "");
-                }
-                return session.channel_failure(id);
+        let late_bytes = match self.channels.get_mut(&id) {
+            Some(channel) if !channel.has_started => {
+                channel.has_started = starts;
+                return if accept { session.channel_success(id) } else { session.channel_failure(id) };
             }
-            None => return session.channel_failure(id),
+            Some(channel) => &mut channel.late_bytes,
+            None => &mut self.stray_bytes,
+        };
+        *late_bytes += bytes + REQUEST_OVERHEAD;
+        if *late_bytes > MAX_LATE_BYTES {
+            let message = "a session has exceeded the limit of 1 MiB of requests after its start";
+            return session.disconnect(Disconnect::ByApplication, message, "");
         }
-        if accept { session.channel_success(id) } else { session.channel_failure(id) }
+        session.channel_failure(id)
     }
+
+    async fn open_local(
+        &mut self,
+        channel: Channel<Msg>,
+        reply: ChannelOpenHandle,
+        destination: Destination,
+    ) -> Result<(), Error> {
+        let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
+        let permit = match self.admit_channel(&user) {
+            Ok(permit) => permit,
+            Err(failure) => {
+                reply.reject(failure).await;
+                return Ok(());
+            }
+        };
+        let closed = self.open(channel.id(), false);
+        let gateway = self.logins.gateway();
+        // It outlives its channel briefly, to deliver what the client has sent.
+        gateway.tasks().spawn(gateway.stopping().clone().run_until_cancelled_owned(async move {
+            let _permit = permit;
+            Box::pin(local::serve(&user, channel, reply, destination, closed.clone())).await;
+            closed.cancel();
+        }));
+        Ok(())
+    }
+
+    fn reverse(&mut self, session: &Session) -> Result<Arc<Reverse>, Error> {
+        let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
+        let reverse = self.reverse.get_or_insert_with(|| {
+            let logins = Arc::clone(&self.logins);
+            let admit = Box::new(move || logins.admit_channel(&user.login));
+            Reverse::new(self.logins.gateway().clone(), session.handle(), self.closed.clone(), admit)
+        });
+        Ok(Arc::clone(reverse))
+    }
+
+    /// Listens in the selected box. Returns the port, which is 0 for a Unix socket, or `None` after a refusal.
+    async fn open_remote(&mut self, forward: Forward, session: &mut Session) -> Result<Option<u16>, Error> {
+        let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
+        let reverse = self.reverse(session)?;
+        let listened = timeout(LISTEN_TIMEOUT, Box::pin(listen(&user, &reverse, forward))).await;
+        let reason = match listened {
+            Ok(Ok(port)) => return Ok(Some(port)),
+            Ok(Err(reason)) => reason,
+            Err(_) => "the box is not running yet; try again later".to_owned(),
+        };
+        // A refusal carries no text, and `ssh` shows this message only with -v.
+        let notice = plain(&format!("a remote forward is refused: {reason}"));
+        session.debug(true, &notice, "")?;
+        if let Some(notices) = self.notices.as_mut().filter(|notices| notices.len() < NOTICES) {
+            notices.push(notice);
+        }
+        Ok(None)
+    }
+}
+
+async fn listen(user: &User, reverse: &Arc<Reverse>, forward: Forward) -> Result<u16, String> {
+    let permit = reverse.admit_listener()?;
+    let client = user.login.boxes.client();
+    let opened = user.in_selected_box(|sandbox| {
+        let target = Target { client: client.clone(), sandbox: reference(&sandbox) };
+        let address = forward.address();
+        async move { Ok((client.listen(target.sandbox.clone(), address).await?, target)) }
+    });
+    let (listener, target) = opened.await.map_err(|error| error.to_string())?;
+    let port = listener.port();
+    reverse.add(forward, target, listener, permit);
+    Ok(port)
+}
+
+fn port_forward(address: &str, port: u32) -> Option<Forward> {
+    let port = u16::try_from(port).ok().filter(|_| address.len() <= ADDRESS_BYTES)?;
+    Some(Forward::Port { address: address.to_owned(), port })
 }
 
 impl Drop for Handler {
@@ -215,7 +309,7 @@ impl russh::server::Handler for Handler {
         let (Some(user), Some(logged_in)) = (&self.user, self.logged_in.take()) else {
             return session.disconnect(
                 Disconnect::ByApplication,
-                &super::messages::plain(self.refusal.as_deref().unwrap_or_default()),
+                &plain(self.refusal.as_deref().unwrap_or_default()),
                 "",
             );
         };
@@ -236,10 +330,12 @@ impl russh::server::Handler for Handler {
                 return Ok(());
             }
         };
-        let (closed, connection) = (self.open(channel.id()), session.handle());
+        let (closed, connection) = (self.open(channel.id(), true), session.handle());
         let link = Link {
             addresses: Addresses { remote: self.remote, local: self.local },
             reader_gone: self.readers.add(channel.id(), session),
+            reverse: self.reverse(session)?,
+            notices: self.notices.take().unwrap_or_default(),
         };
         reply.accept().await;
         self.logins.gateway().tasks().spawn(async move {
@@ -260,27 +356,61 @@ impl russh::server::Handler for Handler {
         reply: ChannelOpenHandle,
         _: &mut Session,
     ) -> Result<(), Error> {
-        let user = self.user.clone().ok_or(Error::NotAuthenticated)?;
-        let permit = match self.admit_channel(&user) {
-            Ok(permit) => permit,
-            Err(failure) => {
-                reply.reject(failure).await;
-                return Ok(());
-            }
+        let Ok(port @ 1..) = u16::try_from(port) else {
+            reply.reject(local::prohibited("the port must be from 1 to 65535".to_owned())).await;
+            return Ok(());
         };
-        let (closed, destination) = (self.open(channel.id()), (host.to_owned(), port));
-        let gateway = self.logins.gateway();
-        // It outlives its channel briefly, to deliver what the client has sent.
-        gateway.tasks().spawn(gateway.stopping().clone().run_until_cancelled_owned(async move {
-            let _permit = permit;
-            Box::pin(user.forward(channel, reply, destination, closed.clone())).await;
-            closed.cancel();
-        }));
-        Ok(())
+        self.open_local(channel, reply, Destination::Port { host: host.to_owned(), port }).await
+    }
+
+    async fn channel_open_direct_streamlocal(
+        &mut self,
+        channel: Channel<Msg>,
+        path: &str,
+        reply: ChannelOpenHandle,
+        _: &mut Session,
+    ) -> Result<(), Error> {
+        self.open_local(channel, reply, Destination::Path(path.to_owned())).await
+    }
+
+    async fn tcpip_forward(
+        &mut self,
+        address: &str,
+        port: &mut u32,
+        session: &mut Session,
+    ) -> Result<bool, Error> {
+        let Some(forward) = port_forward(address, *port) else { return Ok(false) };
+        let bound = self.open_remote(forward, session).await?;
+        *port = bound.map_or(*port, u32::from);
+        Ok(bound.is_some())
+    }
+
+    async fn cancel_tcpip_forward(
+        &mut self,
+        address: &str,
+        port: u32,
+        session: &mut Session,
+    ) -> Result<bool, Error> {
+        let Some(forward) = port_forward(address, port) else { return Ok(false) };
+        Ok(self.reverse(session)?.cancel(&forward).await)
+    }
+
+    async fn streamlocal_forward(&mut self, path: &str, session: &mut Session) -> Result<bool, Error> {
+        Ok(self.open_remote(Forward::Path(path.to_owned()), session).await?.is_some())
+    }
+
+    async fn cancel_streamlocal_forward(&mut self, path: &str, session: &mut Session) -> Result<bool, Error> {
+        Ok(self.reverse(session)?.cancel(&Forward::Path(path.to_owned())).await)
+    }
+
+    async fn agent_request(&mut self, _: ChannelId, session: &mut Session) -> Result<bool, Error> {
+        self.reverse(session)?.request_agent();
+        Ok(true)
     }
 
     fn adjust_window(&mut self, _: ChannelId, _: u32) -> u32 {
-        if self.open_channels() > WIDE_CHANNELS {
+        let reverse_channels = self.reverse.as_ref().map_or(0, |reverse| reverse.open_channels());
+        if self.open_channels() + reverse_channels > WIDE_CHANNELS {
             return WINDOW_BYTES;
         }
         self.wide = self.wide.take().or_else(|| self.logins.widen(&self.user.as_ref()?.login));
@@ -290,6 +420,8 @@ impl russh::server::Handler for Handler {
     async fn channel_close(&mut self, id: ChannelId, _: &mut Session) -> Result<(), Error> {
         if let Some(channel) = self.channels.remove(&id) {
             channel.closed.cancel();
+        } else if let Some(reverse) = &self.reverse {
+            reverse.close_channel(id);
         }
         Ok(())
     }

@@ -197,7 +197,10 @@ impl Logins {
             match self.rechecks.get_or(&login.public_key, Box::pin(resolve)).await {
                 Ok(Registration::Known(now)) => {
                     let then = login.boxes.key();
-                    if (&now.namespace, &now.grants) != (&then.namespace, &then.grants) {
+                    if now.namespace != then.namespace
+                        || now.grants != then.grants
+                        || now.boxes_of != then.boxes_of
+                    {
                         return;
                     }
                 }

@@ -2,6 +2,7 @@
 //!
 //! `connection` runs the protocol with `handler`, and `logins` decides who gets in. `user` then serves the channels: `start`
 //! brings one of the key's `boxes` to RUNNING, `channels` connects to it, and `awake` keeps it from becoming idle.
+//! `local` serves the forwards into a box, and `channels` also those out of it.
 
 mod awake;
 mod boxes;
@@ -11,6 +12,7 @@ mod config;
 mod connection;
 mod handler;
 mod limits;
+mod local;
 mod logins;
 mod messages;
 mod start;

@@ -99,5 +99,6 @@ fn check_exemptions(count: usize) -> Result<(), Rejection> {
 fn describe(rules: &EgressRules) -> String {
     let list = |rules: &[SmolStr]| if rules.is_empty() { "nothing".to_owned() } else { rules.join(", ") };
     let allow = rules.allow.as_deref().map_or_else(|| "everything".to_owned(), list);
-    format!("allow {allow}; deny {}", list(&rules.deny))
+    let reverse = rules.reverse_forwarding.map_or("", |()| "; allow reverse forwarding");
+    format!("allow {allow}; deny {}{reverse}", list(&rules.deny))
 }

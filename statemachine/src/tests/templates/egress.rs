@@ -86,7 +86,7 @@ fn delete_secret(name: &str) -> Command {
 }
 
 fn policy(namespace: &str, allow: Option<&str>) -> Command {
-    let rules = allow.map(|text| EgressRules { allow: Some(list(text)), deny: list("10.0.0.0/8") });
+    let rules = allow.map(|text| EgressRules::new(Some(list(text)), list("10.0.0.0/8")));
     egress(EgressCommand::SetPolicy { namespace: label(namespace), rules })
 }
 
@@ -124,10 +124,38 @@ fn names_need_version_14_and_a_capable_agent() {
 }
 
 #[test]
+fn under_any_rule_reverse_forwarding_needs_a_policy_that_permits_it() {
+    let permit = || {
+        let rules = EgressRules { reverse_forwarding: Some(()), ..EgressRules::default() };
+        egress(EgressCommand::SetPolicy { namespace: label("default"), rules: Some(rules) })
+    };
+    assert!(World::of_version(17).rejection(permit()).contains("version 18"));
+    let mut world = with_proxy(NetworkMode::Bridge);
+    let is_allowed = |world: &World| world.state.allows_reverse_forwarding(world.named("web"));
+    let mut web = create("web");
+    web.spec.template_mut().image = "debian".into();
+    world.must(make(web));
+    assert!(is_allowed(&world));
+    for (command, expected) in [
+        (policy("default", Some("pypi.org")), false),
+        (policy("default", None), true),
+        (change("web", allow("pypi.org")), false),
+        (permit(), true),
+        (policy("default", Some("pypi.org")), false),
+        (permit(), true),
+    ] {
+        world.must(command);
+        assert_eq!(is_allowed(&world), expected);
+    }
+    // This also checks that a snapshot keeps the permission.
+    assert_ne!(world.digest_of("web"), 0);
+}
+
+#[test]
 fn the_default_policy_binds_new_namespaces_and_those_that_give_up_their_exemption() {
     let default = |allow: Option<&str>| {
         egress(EgressCommand::SetDefaultPolicy(
-            allow.map(|text| EgressRules { allow: Some(list(text)), deny: Vec::new() }),
+            allow.map(|text| EgressRules::new(Some(list(text)), Vec::new())),
         ))
     };
     let exempt = |namespace: &str| egress(EgressCommand::Exempt(label(namespace)));

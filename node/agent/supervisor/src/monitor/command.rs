@@ -92,7 +92,7 @@ impl<'a> Command<'a> {
             session.map_or((Launch::Program, spec.command), |found| (found.launch, found.command));
         let (mut stdio, streams) = if let Some(size) = spec.terminal {
             envs.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
-            Stdio::terminal(size, uid)
+            Stdio::terminal(size, &spec.terminal_modes, uid)
                 .map_err(|error| Failure::cannot_start("cannot open a terminal", error))?
         } else {
             Stdio::pipes(spec.stdin).map_err(|error| Failure::cannot_start("cannot create a pipe", error))?

@@ -1,6 +1,8 @@
 //! The monitor's side of a command's pipes or terminal.
 
-use std::collections::VecDeque;
+mod modes;
+
+use std::collections::{BTreeMap, VecDeque};
 use std::fs::File;
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::OwnedFd;
@@ -61,7 +63,11 @@ impl Stdio {
     }
 
     /// As [`Self::pipes`], for a terminal that belongs to `owner`.
-    pub(super) fn terminal(size: v1::TerminalSize, owner: Option<u32>) -> io::Result<(Self, [OwnedFd; 3])> {
+    pub(super) fn terminal(
+        size: v1::TerminalSize,
+        modes: &BTreeMap<u32, u32>,
+        owner: Option<u32>,
+    ) -> io::Result<(Self, [OwnedFd; 3])> {
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
         let master = non_blocking(openpt(flags)?)?;
         unlockpt(&master)?;
@@ -75,10 +81,11 @@ impl Stdio {
         })?;
         // Without this, the command can still use the terminal, but cannot open it by name.
         let _ = fchown(&slave, owner.map(Uid::from_raw), None);
-        // Without this, Backspace erases only the last byte of a character.
-        if let Ok(mut modes) = tcgetattr(&slave) {
-            modes.input_modes |= InputModes::IUTF8;
-            let _ = tcsetattr(&slave, OptionalActions::Now, &modes);
+        if let Ok(mut settings) = tcgetattr(&slave) {
+            // Without this, Backspace erases only the last byte of a character.
+            settings.input_modes |= InputModes::IUTF8;
+            modes::apply(modes, &mut settings);
+            let _ = tcsetattr(&slave, OptionalActions::Now, &settings);
         }
         let ours = Self {
             input: InputQueue { pipe: Some(master.try_clone()?.into()), ..InputQueue::default() },

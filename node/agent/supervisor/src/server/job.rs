@@ -8,7 +8,7 @@ use sandkeeper_proto::v1::exec_task::Task;
 
 use crate::config::Config;
 use crate::connection::Connection;
-use crate::{files, monitor, system};
+use crate::{files, monitor, sockets, system};
 
 pub(super) enum Job {
     Command(monitor::Start),
@@ -21,6 +21,8 @@ pub(super) enum Job {
     },
     Files(Task),
     Watcher(files::NewWatcher),
+    Connection(v1::socket_task::Operation),
+    Listener(sockets::NewListener),
 }
 
 impl Job {
@@ -40,6 +42,14 @@ impl Job {
             Self::Watcher(new) => {
                 system::set_oom_score_adj(config.task_oom_score());
                 files::serve_watcher(Connection::new(stream), new, config);
+            }
+            Self::Connection(operation) => {
+                system::set_oom_score_adj(config.task_oom_score());
+                sockets::connect(stream, &operation, config);
+            }
+            Self::Listener(new) => {
+                system::set_oom_score_adj(config.task_oom_score());
+                sockets::listen(stream, new, config);
             }
             Self::Files(task) => {
                 system::set_oom_score_adj(config.task_oom_score());

@@ -3,11 +3,11 @@
 //! Its death ends the sandbox, so it does as little as possible. It never blocks, handles no output, and treats no
 //! error after the start as fatal.
 
+mod helpers;
 mod job;
 mod listener;
 mod table;
 mod variables;
-mod watchers;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::File;
@@ -26,18 +26,20 @@ use rustix::process::{WaitOptions, wait};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;
+use sandkeeper_proto::v1::socket_task::Operation as SocketOperation;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
+use self::helpers::Helpers;
 use self::job::Job;
 use self::listener::Listener;
 use self::table::{Entry, State, Table};
 use self::variables::Variables;
-use self::watchers::Watchers;
 use crate::config::Config;
 use crate::control::Control;
 use crate::files::NewWatcher;
 use crate::message::{self, Failure};
 use crate::peer::Peer;
+use crate::sockets::NewListener;
 use crate::spawn::{Launch, Program};
 use crate::{monitor, system, tree};
 
@@ -91,7 +93,8 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
         listener: Listener::new(listener),
         connections: VecDeque::new(),
         table,
-        watchers: Watchers::default(),
+        watchers: Helpers::watchers(),
+        listeners: Helpers::listeners(),
         variables,
         children: BTreeSet::new(),
     };
@@ -158,7 +161,8 @@ struct Server {
     /// Oldest first. One with queued frames is reading its response; any other has not sent its task yet.
     connections: VecDeque<Peer>,
     table: Table,
-    watchers: Watchers,
+    watchers: Helpers,
+    listeners: Helpers,
     variables: Variables,
     /// The process ids of monitors and file tasks.
     children: BTreeSet<i32>,
@@ -172,6 +176,14 @@ impl Server {
 
     fn run(&mut self) -> End {
         let _ = self.listener.reserve();
+        for task in self.table.recorded(&self.config) {
+            // These processes have no caller, so the other end is closed.
+            if let Ok((stream, _)) = UnixStream::pair()
+                && let Ok(Some(job)) = self.start_command(task, TunnelFailureKind::NotFound)
+            {
+                return End::Forked(job, stream);
+            }
+        }
         let mut may_have_exits = true;
         loop {
             let paused_until = self.variables.is_paused().then(|| Instant::now() + system::RETRY_DELAY);
@@ -301,18 +313,19 @@ impl Server {
             Some(Task::File(v1::FileOperation {
                 operation: Some(Operation::PollWatcher(watcher)), ..
             })) => {
-                return self.watchers.poll(&watcher, peer).map(|()| None);
+                return self.watchers.hand_over(&watcher.watcher_id, &watcher, peer).map(|()| None);
             }
             Some(Task::File(v1::FileOperation {
                 operation: Some(Operation::RemoveWatcher(watcher)),
                 ..
             })) => {
-                self.watchers.remove(&watcher)?;
+                self.watchers.remove(&watcher.watcher_id)?;
                 Vec::new()
             }
             Some(task @ (Task::File(_) | Task::ReadFiles(_) | Task::WriteFiles(_))) => {
                 return Ok(self.fork()?.is_none().then_some(Job::Files(task)));
             }
+            Some(Task::Socket(task)) => return self.serve_socket(task, peer),
             Some(Task::ListProcesses(_)) => self.table.list(),
             Some(Task::Signal(task)) => {
                 self.listener.release();
@@ -329,10 +342,7 @@ impl Server {
                 | Task::EgressLog(_)
                 | Task::Commit(_),
             )
-            | None => {
-                let reason = "the sandbox's supervisor does not support this request; restart the sandbox to upgrade it";
-                return Err(Failure::new(TunnelFailureKind::NotSupported, reason));
-            }
+            | None => return Err(Failure::not_supported()),
         };
         peer.send(message::started(None, 0));
         for processes in processes.chunks(PROCESSES_PER_RESULT) {
@@ -372,6 +382,27 @@ impl Server {
         }
         self.watchers.insert(id, ours);
         Ok(None)
+    }
+
+    fn serve_socket(&mut self, task: v1::SocketTask, peer: &Peer) -> Result<Option<Job>, Failure> {
+        match task.operation.ok_or_else(Failure::not_supported)? {
+            SocketOperation::Accept(accept) => {
+                self.listeners.hand_over(&accept.listener_id, &accept, peer).map(|()| None)
+            }
+            operation @ (SocketOperation::ConnectHost(_) | SocketOperation::ConnectPath(_)) => {
+                Ok(self.fork()?.is_none().then_some(Job::Connection(operation)))
+            }
+            operation => {
+                let id = self.listeners.admit()?;
+                let pair = self.listener.reserve().and_then(|()| Control::pair());
+                let (ours, control) = pair.map_err(|error| Failure::cannot_start("cannot listen", error))?;
+                if self.fork()?.is_none() {
+                    return Ok(Some(Job::Listener(NewListener { id, operation, control })));
+                }
+                self.listeners.insert(id, ours);
+                Ok(None)
+            }
+        }
     }
 
     fn attach(&mut self, task: &v1::AttachTask, peer: &Peer) -> Result<Option<Job>, Failure> {

@@ -108,6 +108,7 @@ impl Subject {
                 self.detail("port", connect.port);
                 "connect"
             }
+            Task::Socket(socket) => self.socket(socket),
             Task::Job(_) => "job",
             Task::Build(_) => "build",
             Task::ListProcesses(_)
@@ -144,6 +145,19 @@ impl Subject {
             None => {}
         }
         action
+    }
+
+    fn socket(&mut self, task: &v1::SocketTask) -> &'static str {
+        use v1::socket_task::Operation;
+        match &task.operation {
+            Some(Operation::ConnectHost(v1::HostPort { port, .. }) | Operation::ListenPort(port)) => {
+                self.detail("port", port)
+            }
+            Some(Operation::ConnectPath(path) | Operation::ListenPath(path)) => self.detail("path", path),
+            Some(Operation::Accept(_)) => return "accept",
+            Some(Operation::ListenTemporary(_)) | None => {}
+        }
+        if task.is_reverse() { "listen" } else { "connect" }
     }
 
     fn file(&mut self, action: &'static str, path: &str, user: &str) -> &'static str {

@@ -1,4 +1,4 @@
-//! A `direct-tcpip` channel: one TCP connection to a port of a box.
+//! A channel that carries one forwarded connection, whichever side has opened it.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(in crate::ssh) async fn forward(
     (writer, mut reader): (PortWriter, PortReader),
     closed: CancellationToken,
 ) {
-    let (from_client, to_client) = channel.split();
+    let (mut from_client, to_client) = channel.split();
     let download = async {
         while let Some(data) = reader.next().await.ok()? {
             // As in TCP, data for a closed connection resets it.
@@ -28,7 +28,10 @@ pub(in crate::ssh) async fn forward(
         reader.finish().await.ok()
     };
     let upload = async {
-        upload(from_client, writer).await;
+        upload(&mut from_client, writer).await;
+        // A channel that the gateway has opened may close before anybody knows its token.
+        while from_client.wait().await.is_some() {}
+        closed.cancel();
         std::future::pending::<()>().await;
     };
     let linger = async {
@@ -44,7 +47,7 @@ pub(in crate::ssh) async fn forward(
 }
 
 /// Dropping the writer passes the end of the stream on to the box.
-async fn upload(mut from_client: ChannelReadHalf, writer: PortWriter) {
+async fn upload(from_client: &mut ChannelReadHalf, writer: PortWriter) {
     loop {
         let is_open = match from_client.wait().await {
             Some(ChannelMsg::Data { data }) => writer.write(data).await,

@@ -1,4 +1,4 @@
-//! Connects SSH channels to a box: sessions to `ExecSandbox`, and port forwards to `ForwardPort`.
+//! Connects SSH channels to a box: sessions to commands, and forwards to ports, sockets and listeners.
 //!
 //! Each channel has a task of its own, which reads from the client only as fast as the box accepts input. russh reopens a
 //! channel's window only for data that has been read, so a stalled channel holds bounded memory and does not delay others.
@@ -6,6 +6,7 @@
 mod end_of_write;
 mod forward;
 mod output;
+mod reverse;
 mod session;
 mod signals;
 mod variables;
@@ -15,6 +16,7 @@ use sandkeeper_client::{Client, v1};
 pub(super) use self::end_of_write::{Readers, intercept_log};
 pub(super) use self::forward::forward;
 pub(super) use self::output::Output;
+pub(super) use self::reverse::{Forward, REVERSE_CHANNELS, Reverse};
 pub(super) use self::session::{Link, Request, Session};
 pub(super) use self::variables::Addresses;
 

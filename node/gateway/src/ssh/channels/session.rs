@@ -1,16 +1,19 @@
 //! A `session` channel: a shell, a command or an SFTP server in a box.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
 use russh::server::{Handle, Msg};
-use russh::{Channel, ChannelMsg, ChannelReadHalf};
+use russh::{Channel, ChannelMsg, ChannelReadHalf, Pty};
 use sandkeeper_client::v1::{Phase, SessionKind};
 use sandkeeper_client::{ClientError, ExecEvent, ExecInput, ExecOutput, ExecTask, v1};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::output::{Exit, Output};
+use super::reverse::Reverse;
 use super::variables::{Addresses, Variables};
 use super::{Target, signals};
 use crate::ssh::messages::{describe, line};
@@ -41,6 +44,9 @@ pub(in crate::ssh) struct Link {
     pub(in crate::ssh) addresses: Addresses,
     /// Cancelled when the client stops reading the session's standard output.
     pub(in crate::ssh) reader_gone: CancellationToken,
+    pub(in crate::ssh) reverse: Arc<Reverse>,
+    /// Why earlier requests of the connection were refused.
+    pub(in crate::ssh) notices: Vec<String>,
 }
 
 impl Link {
@@ -55,7 +61,9 @@ pub(in crate::ssh) struct Session {
     input: Input,
     output: Output,
     variables: Variables,
+    terminal_modes: BTreeMap<u32, u32>,
     addresses: Addresses,
+    reverse: Arc<Reverse>,
 }
 
 /// The receiving side of the channel.
@@ -70,13 +78,17 @@ struct Input {
 impl Session {
     /// Waits for the client's request, within [`Link::serve`]. Returns `None` if the channel has closed.
     pub(in crate::ssh) async fn start(channel: Channel<Msg>, connection: Handle) -> Option<(Self, Request)> {
-        let Link { addresses, reader_gone } = LINK.get();
+        let Link { addresses, reader_gone, reverse, notices } = LINK.get();
         let (channel, sender) = channel.split();
         let mut input = Input { channel, terminal: None, early: BytesMut::new(), has_ended: false };
         let mut variables = Variables::default();
+        let mut modes = BTreeMap::new();
         let request = loop {
             match input.channel.wait().await? {
-                ChannelMsg::RequestPty { term, col_width, row_height, .. } => {
+                ChannelMsg::RequestPty { term, col_width, row_height, terminal_modes, .. } => {
+                    // russh reports an unknown mode as the end marker.
+                    let known = terminal_modes.into_iter().filter(|(mode, _)| *mode != Pty::TTY_OP_END);
+                    modes = known.map(|(mode, value)| (mode as u32, value)).collect();
                     input.terminal = Some(v1::TerminalSize { rows: row_height, columns: col_width });
                     if !term.is_empty() {
                         variables.set("TERM".to_owned(), term);
@@ -97,8 +109,13 @@ impl Session {
             }
         };
         let output = Output::new(sender, connection, input.terminal.is_some(), reader_gone);
+        for notice in notices {
+            output.stderr(&line(&notice)).await;
+        }
         match request {
-            Ok(request) => Some((Self { input, output, variables, addresses }, request)),
+            Ok(request) => {
+                Some((Self { input, output, variables, terminal_modes: modes, addresses, reverse }, request))
+            }
             Err(reason) => {
                 output.finish(fail(&output, reason).await).await;
                 None
@@ -147,15 +164,29 @@ impl Session {
                 (SessionKind::Sftp, Vec::new())
             }
         };
+        let mut envs = self.variables.passed();
+        envs.extend(self.addresses.variables());
+        // Clients treat a refusal of the agent as fatal, or hide it, so the session runs without one and reports why.
+        let agent = match request {
+            Request::Sftp => Ok(None),
+            Request::Shell | Request::Command(_) => Box::pin(self.reverse.agent_socket(target)).await,
+        };
+        if let Ok(Some(path)) = &agent {
+            envs.insert("SSH_AUTH_SOCK".to_owned(), path.clone());
+        }
         let command = v1::ExecCommand {
             command,
-            envs: self.variables.passed().into_iter().chain(self.addresses.variables()).collect(),
+            envs,
+            terminal_modes: self.terminal_modes.clone(),
             terminal: self.input.terminal,
             stdin: true,
             session: session.into(),
             ..v1::ExecCommand::default()
         };
         let exec = target.client.exec(target.sandbox.clone(), ExecTask::Command(command)).await?;
+        if let Err(reason) = agent {
+            self.output.stderr(&line(&format!("your SSH agent is not forwarded: {reason}"))).await;
+        }
         let (to_box, from_box) = exec.split();
         let until_exit = async {
             tokio::select! {

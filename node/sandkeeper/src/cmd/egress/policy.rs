@@ -37,6 +37,9 @@ enum PolicyCommand {
         which: Which,
         #[command(flatten)]
         flags: EgressArgs,
+        /// Permit `ssh -R` and `ssh -A`, whose connections bypass the policy and each sandbox's own rules
+        #[arg(long)]
+        allow_reverse_forwarding: bool,
     },
     /// Show the policy that applies to a namespace, or the default policy
     #[command(after_help = "Examples:\n  sandkeeper egress policy get -n agents")]
@@ -77,9 +80,11 @@ impl Which {
 /// Runs the subcommand.
 pub async fn run(args: PolicyArgs, context: &Context) -> Result<(), CliError> {
     let request = match args.command {
-        PolicyCommand::Set { which, flags } => {
-            v1::SetEgressPolicyRequest { rules: Some(rules(&flags)?), ..which.request(context)? }
-        }
+        PolicyCommand::Set { which, flags, allow_reverse_forwarding } => v1::SetEgressPolicyRequest {
+            rules: Some(rules(&flags, allow_reverse_forwarding)?),
+            reverse_forwarding: allow_reverse_forwarding,
+            ..which.request(context)?
+        },
         PolicyCommand::Delete(which) => which.request(context)?,
         PolicyCommand::Exempt => {
             v1::SetEgressPolicyRequest { namespace: context.namespace(), exempt: true, ..Default::default() }
@@ -106,10 +111,10 @@ pub async fn run(args: PolicyArgs, context: &Context) -> Result<(), CliError> {
     context.output.response(&response, |_| shown)
 }
 
-fn rules(flags: &EgressArgs) -> Result<v1::EgressRules, CliError> {
+fn rules(flags: &EgressArgs, reverse_forwarding: bool) -> Result<v1::EgressRules, CliError> {
     let problem = if !flags.headers.is_empty() || flags.intercept {
         "a policy cannot set headers; give --egress-header to a sandbox or a template"
-    } else if *flags == EgressArgs::default() {
+    } else if *flags == EgressArgs::default() && !reverse_forwarding {
         "a policy needs --egress-allow, --egress-deny or --no-egress; `sandkeeper egress policy delete` removes it"
     } else {
         return Ok(flags.rules());
@@ -141,21 +146,25 @@ async fn get(
 }
 
 fn rows(found: &v1::ListEgressPoliciesResponse) -> Option<String> {
-    let row = |name: String, rules: Option<&v1::EgressRules>| {
+    let row = |name: String, rules: Option<&v1::EgressRules>, reverse_forwarding: bool| {
         let v1::EgressRules { egress, deny } = rules.cloned().unwrap_or_default();
         let allow = match egress {
             None => "everything".to_owned(),
             Some(egress) if egress.allow.is_empty() => "nothing".to_owned(),
             Some(egress) => egress.allow.join(","),
         };
-        vec![name, allow, human::or_none(&deny.join(","))]
+        let reverse = if reverse_forwarding { " + reverse forwarding" } else { "" };
+        vec![name, allow + reverse, human::or_none(&deny.join(","))]
     };
-    let default = found.default_policy.iter().map(|rules| row("(default policy)".to_owned(), Some(rules)));
+    let default = found
+        .default_policy
+        .iter()
+        .map(|rules| row("(default policy)".to_owned(), Some(rules), found.default_reverse_forwarding));
     let own = found.policies.iter().map(|policy| {
         let origin = if policy.inherited { " (inherited)" } else { "" };
-        row(format!("{}{origin}", policy.namespace), policy.rules.as_ref())
+        row(format!("{}{origin}", policy.namespace), policy.rules.as_ref(), policy.reverse_forwarding)
     });
-    let exempt = found.exempt_namespaces.iter().map(|name| row(format!("{name} (exempt)"), None));
+    let exempt = found.exempt_namespaces.iter().map(|name| row(format!("{name} (exempt)"), None, false));
     let rows: Vec<_> = default.chain(own).chain(exempt).collect();
     (!rows.is_empty()).then(|| output::table(&["NAMESPACE", "ALLOW", "DENY"], rows))
 }

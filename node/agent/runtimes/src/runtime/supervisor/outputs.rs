@@ -66,7 +66,9 @@ impl Outputs {
         // A command does not survive its connection, and no other process survives its sandbox.
         if self.protocol.kind != Kind::Command {
             let closed = self.closed().await;
-            if self.protocol.kind == Kind::Operation || closed.kind() != TunnelFailureKind::NotRunning {
+            if matches!(self.protocol.kind, Kind::Operation | Kind::Socket)
+                || closed.kind() != TunnelFailureKind::NotRunning
+            {
                 return Err(closed);
             }
         }

@@ -58,6 +58,8 @@ pub(super) enum Kind {
     Detached,
     /// Attaches to a process.
     Attach,
+    /// Carries a connection, or listens.
+    Socket,
     /// Runs no program.
     Operation,
 }
@@ -81,6 +83,7 @@ impl Protocol {
                 (if start.detach { Kind::Detached } else { Kind::Command }, start.timeout)
             }
             Some(Task::Attach(_)) => (Kind::Attach, None),
+            Some(Task::Socket(_)) => (Kind::Socket, None),
             _ => (Kind::Operation, None),
         };
         let timeout = timeout.and_then(|time| Duration::try_from(time).ok()).filter(|time| !time.is_zero());
@@ -126,6 +129,10 @@ impl Protocol {
                     self.count_empty()?;
                 }
             }
+            Output::Result(result) if self.kind == Kind::Socket && result.listener.is_some() => {
+                *result = v1::TaskResult { listener: result.listener.take(), ..Default::default() };
+            }
+            Output::EndOfStdout(_) if self.kind == Kind::Socket => self.count_empty()?,
             Output::Skipped(_) | Output::Result(_) | Output::EndOfStdout(_) => {
                 return Err(violation("a message does not belong to this task"));
             }

@@ -62,7 +62,9 @@ pub(super) fn headers(fields: &mut Fields, wire: &[String]) -> Vec<EgressHeader>
 pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<(Option<Label>, EgressCommand), Rejection> {
     let mut fields = Fields::default();
     let namespace = fields.label_or_default("namespace", &wire.namespace);
+    let reverse_forwarding = wire.reverse_forwarding.then_some(());
     let rules = wire.rules.as_ref().map(|wire| EgressRules {
+        reverse_forwarding,
         allow: wire
             .egress
             .as_ref()
@@ -74,6 +76,7 @@ pub(crate) fn policy(wire: &v1::SetEgressPolicyRequest) -> Result<(Option<Label>
         "namespace",
         "must be empty for the default policy",
     );
+    fields.require(rules.is_some() || !wire.reverse_forwarding, "reverse_forwarding", "needs rules");
     let conflicts = wire.exempt && (wire.default_policy || rules.is_some());
     fields.require(!conflicts, "exempt", "cannot be combined with rules or default_policy");
     fields.done()?;

@@ -121,6 +121,7 @@ impl EgressService for Api {
         let encode = |(namespace, rules): (&Label, &EgressRules)| v1::EgressPolicy {
             namespace: namespace.to_string(),
             rules: Some(egress_rules(rules)),
+            reverse_forwarding: rules.reverse_forwarding.is_some(),
             inherited: read.state.own_egress_policy(namespace).is_none(),
         };
         let policies = match &wanted {
@@ -133,10 +134,12 @@ impl EgressService for Api {
             None => read.state.egress_policies().map(encode).collect(),
         };
         let is_wanted = |namespace: &&Label| wanted.as_ref().is_none_or(|wanted| wanted == *namespace);
+        let default = read.state.default_egress_policy().filter(|_| wanted.is_none());
         Ok(Response::new(v1::ListEgressPoliciesResponse {
             header: Some(self.header(&read)),
             policies,
-            default_policy: read.state.default_egress_policy().filter(|_| wanted.is_none()).map(egress_rules),
+            default_policy: default.map(egress_rules),
+            default_reverse_forwarding: default.is_some_and(|rules| rules.reverse_forwarding.is_some()),
             exempt_namespaces: read
                 .state
                 .exempt_namespaces()

@@ -13,6 +13,7 @@ mod resumable;
 mod running;
 mod sandbox_end;
 mod session;
+mod socket;
 mod trail;
 pub(super) mod tunnel;
 mod wake;
@@ -37,6 +38,7 @@ pub(super) use self::running::{RunningTask, TaskInput, TaskOutputs, broken};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::convert::exec::exec_task;
+use super::convert::invalid;
 use super::convert::target::only_sandbox_ref;
 use super::scope::Namespaced;
 use super::status::{Problem, rejected};
@@ -105,6 +107,10 @@ impl Api {
         sandbox.confine(&call.scope())?;
         let (enters, reads_egress_log) = (enters(&task), matches!(task, Task::EgressLog(_)));
         let is_commit = matches!(task, Task::Commit(_));
+        // Only `RunTask` closes it when the egress rules change.
+        if matches!(task, Task::Socket(_)) && owner.is_none() {
+            return Err(rejected(invalid("start.task.socket", "is supported only by RunTask")));
+        }
         let task = &exec_task(Some(v1::ExecTask::from(task))).map_err(rejected)?;
         let wanted = &only_sandbox_ref(sandbox.as_ref()).map_err(rejected)?;
         let attempt = move || async move {
@@ -117,6 +123,9 @@ impl Api {
                 };
                 if enters || is_commit {
                     check_entry(call, &state, &sandbox)?;
+                }
+                if let Some(Task::Socket(socket)) = &task.task {
+                    socket::check(socket, &state, &sandbox)?;
                 }
                 if is_commit {
                     Box::pin(self.check_commit(&sandbox, call)).await?;

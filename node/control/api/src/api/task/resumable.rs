@@ -201,7 +201,7 @@ impl Api {
         });
     }
 
-    /// The task's frames. With a `sandbox`, they also reflect its pause and its end.
+    /// The task's frames. With a `sandbox`, they also reflect its pause, its end and its egress rules.
     fn responses(
         &self,
         first: Box<v1::RunTaskResponse>,
@@ -210,6 +210,10 @@ impl Api {
         mut audit: Deferred,
     ) -> Responses {
         let api = self.clone();
+        let mut denied = match (&sandbox, &first.attached) {
+            (Some(sandbox), Some(task)) if task.is_reverse => self.until_reverse_denied(sandbox),
+            _ => Box::pin(std::future::pending()),
+        };
         let of_connection =
             sandbox.take_if(|_| first.attached.as_ref().is_some_and(|task| task.is_connection));
         let mut paused = match of_connection {
@@ -224,6 +228,10 @@ impl Api {
                 let received = tokio::select! {
                     biased;
                     () = api.parts().stop.cancelled() => break shutting_down(),
+                    status = &mut denied => {
+                        let _ = timeout(CLOSE_TIMEOUT, send(&tunnel.down, TaskClose::Now.into())).await;
+                        break status;
+                    }
                     () = &mut paused => {
                         let _ = timeout(CLOSE_TIMEOUT, send(&tunnel.down, TaskClose::Now.into())).await;
                         break broken("the sandbox was paused");

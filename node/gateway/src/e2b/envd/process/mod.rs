@@ -56,20 +56,20 @@ async fn start(
 ) -> Result<Response, EnvdError> {
     let StartRequest { process, pty, tag, stdin } = request;
     let command = v1::ExecCommand {
-        activity: None,
         command: [process.cmd].into_iter().chain(process.args).collect(),
         envs: process.envs,
         working_dir: working_dir(process.cwd.unwrap_or_default()),
         stdin: pty.is_some() || stdin.unwrap_or(true),
         terminal: pty.map(Into::into),
         user: access.user.clone(),
-        session: 0,
+        ..Default::default()
     };
     let task = ExecTask::Start(v1::StartTask {
         command: Some(command),
         detach: true,
         timeout: streaming.timeout.and_then(|timeout| timeout.try_into().ok()),
         name: tag.unwrap_or_default(),
+        autostart: false,
         job_setup: None,
     });
     let exec = access.awake(|| access.client.exec(access.sandbox.clone(), task.clone())).await;

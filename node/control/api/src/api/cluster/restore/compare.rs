@@ -20,7 +20,7 @@ use crate::api::convert::egress::policy;
 /// The digests that agents report for a sandbox without rules, and for rules that they cannot identify.
 const NO_RULES: u64 = 0;
 const UNKNOWN_RULES: u64 = 1;
-const CLOSED: EgressRules = EgressRules { allow: Some(Vec::new()), deny: Vec::new() };
+const CLOSED: EgressRules = EgressRules::new(Some(Vec::new()), Vec::new());
 
 pub(super) struct Comparison {
     state: State,
@@ -241,7 +241,7 @@ fn sorted(rules: impl IntoIterator<Item = SmolStr>) -> Vec<SmolStr> {
 }
 
 fn normal(rules: &EgressRules) -> EgressRules {
-    EgressRules { allow: rules.allow.clone().map(sorted), deny: sorted(rules.deny.clone()) }
+    EgressRules::new(rules.allow.clone().map(sorted), sorted(rules.deny.clone()))
 }
 
 fn difference(backup: &EgressRules, agent: &EgressRules) -> Option<String> {
@@ -266,7 +266,7 @@ fn intersection(a: &EgressRules, b: &EgressRules) -> EgressRules {
         }
         (a, b) => a.or(b).map(|only| sorted(only.to_vec())),
     };
-    EgressRules { allow, deny: sorted(a.deny.iter().chain(&b.deny).cloned()) }
+    EgressRules::new(allow, sorted(a.deny.iter().chain(&b.deny).cloned()))
 }
 
 #[cfg(test)]
@@ -275,7 +275,7 @@ mod tests {
 
     fn rules(allow: Option<&str>, deny: &str) -> EgressRules {
         let list = |text: &str| text.split_whitespace().map(SmolStr::new).collect::<Vec<_>>();
-        EgressRules { allow: allow.map(list), deny: list(deny) }
+        EgressRules::new(allow.map(list), list(deny))
     }
 
     #[test]

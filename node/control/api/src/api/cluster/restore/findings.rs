@@ -114,8 +114,10 @@ pub(super) fn is_reviewed(state: &State, sandbox: &Sandbox) -> bool {
     state.is_held_back(sandbox) && sandbox.status.phase != Phase::Terminating
 }
 
-pub(super) fn rules_text(EgressRules { allow, deny }: &EgressRules) -> String {
+pub(super) fn rules_text(EgressRules { allow, reverse_forwarding, deny }: &EgressRules) -> String {
     let list = |rules: &[SmolStr]| if rules.is_empty() { "nothing".to_owned() } else { rules.join(", ") };
     let allow = allow.as_deref().map_or_else(|| "everything".to_owned(), list);
-    if deny.is_empty() { format!("allow {allow}") } else { format!("allow {allow} except {}", list(deny)) }
+    let except = if deny.is_empty() { String::new() } else { format!(" except {}", list(deny)) };
+    let reverse = reverse_forwarding.map_or("", |()| ", and reverse forwarding");
+    format!("allow {allow}{except}{reverse}")
 }

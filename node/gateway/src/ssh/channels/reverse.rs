@@ -1,0 +1,269 @@
+//! Remote and agent forwards (`ssh -R` and `-A`): listeners in a box, whose connections become channels to the client.
+
+use std::collections::HashMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use russh::server::{Handle, Msg};
+use russh::{Channel, ChannelId};
+use sandkeeper_client::{Client, ClientError, Code, Incoming, ListenAddress, Listener};
+use sandkeeper_transport::shares::Permit;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::Target;
+use super::forward::forward;
+use crate::gateway::Gateway;
+use crate::ssh::messages::describe;
+
+/// The most listeners of a connection.
+const LISTENERS: usize = 64;
+/// The most channels that they have open. Further connections wait in the box.
+pub(in crate::ssh) const REVERSE_CHANNELS: usize = 256;
+/// How long the box may take to confirm that a listener is closed.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause before a listener that has ended with its box is opened again. It doubles after each failure.
+const FIRST_PAUSE: Duration = Duration::from_secs(1);
+const LONGEST_PAUSE: Duration = Duration::from_secs(16);
+
+/// A listener, as its client names it.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(in crate::ssh) enum Forward {
+    /// The address only identifies it. As with sshd, it listens on the loopback interface.
+    Port {
+        address: String,
+        port: u16,
+    },
+    Path(String),
+    /// The agent's socket in the box with this id.
+    Agent(String),
+}
+
+/// Counts a listener or a channel towards the gateway's limit. The error is for the user.
+type Admit = Box<dyn Fn() -> Result<Permit, String> + Send + Sync>;
+
+/// The listeners of one connection, and their channels.
+pub(in crate::ssh) struct Reverse {
+    gateway: Gateway,
+    connection: Handle,
+    /// Cancelled when the connection has closed.
+    closed: CancellationToken,
+    admit: Admit,
+    listeners: Mutex<HashMap<Forward, OpenListener>>,
+    wants_agent: AtomicBool,
+    /// Held while a session looks for the agent's socket, so that a box gets only one.
+    agent_turn: tokio::sync::Mutex<()>,
+    slots: Arc<Semaphore>,
+    /// Each token is cancelled when the client closes its channel.
+    channels: Mutex<HashMap<ChannelId, CancellationToken>>,
+}
+
+struct OpenListener {
+    path: String,
+    stop: CancellationToken,
+    ended: CancellationToken,
+}
+
+impl Forward {
+    pub(in crate::ssh) fn address(&self) -> ListenAddress {
+        match self {
+            Self::Port { port, .. } => ListenAddress::Port(*port),
+            Self::Path(path) => ListenAddress::Path(path.clone()),
+            Self::Agent(_) => ListenAddress::Temporary,
+        }
+    }
+}
+
+impl Reverse {
+    pub(in crate::ssh) fn new(
+        gateway: Gateway,
+        connection: Handle,
+        closed: CancellationToken,
+        admit: Admit,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            gateway,
+            connection,
+            closed,
+            admit,
+            listeners: Mutex::default(),
+            wants_agent: AtomicBool::new(false),
+            agent_turn: tokio::sync::Mutex::default(),
+            slots: Arc::new(Semaphore::new(REVERSE_CHANNELS)),
+            channels: Mutex::default(),
+        })
+    }
+
+    /// Counts a new listener, or names the limit that is reached.
+    pub(in crate::ssh) fn admit_listener(&self) -> Result<Permit, String> {
+        let mut listeners = self.listeners.lock();
+        listeners.retain(|_, listener| !listener.ended.is_cancelled());
+        if listeners.len() >= LISTENERS {
+            return Err(format!(
+                "the connection has reached its limit of {LISTENERS} remote forwards; cancel some, or open another \
+                 connection"
+            ));
+        }
+        (self.admit)()
+    }
+
+    /// Serves a listener until it is cancelled, or the connection closes.
+    pub(in crate::ssh) fn add(
+        self: &Arc<Self>,
+        mut forward: Forward,
+        target: Target,
+        mut listener: Listener,
+        permit: Permit,
+    ) {
+        if let Forward::Port { port, .. } = &mut forward {
+            *port = listener.port();
+        }
+        let stop = self.closed.child_token();
+        let ended = CancellationToken::new();
+        let open =
+            OpenListener { path: listener.path().to_owned(), stop: stop.clone(), ended: ended.clone() };
+        if let Some(replaced) = self.listeners.lock().insert(forward.clone(), open) {
+            replaced.stop.cancel();
+        }
+        let reverse = Arc::clone(self);
+        self.spawn(async move {
+            let _ended = ended.drop_guard();
+            let _permit = permit;
+            let served = stop.run_until_cancelled(Box::pin(reverse.serve(&forward, &target, &mut listener)));
+            if served.await.is_none() {
+                let _ = timeout(CLOSE_TIMEOUT, listener.close()).await;
+            }
+        });
+    }
+
+    /// Closes a listener, and leaves its channels open. Returns false if the connection has no such listener.
+    pub(in crate::ssh) async fn cancel(&self, forward: &Forward) -> bool {
+        let Some(listener) = self.listeners.lock().remove(forward) else { return false };
+        listener.stop.cancel();
+        listener.ended.cancelled().await;
+        true
+    }
+
+    /// As with sshd, this applies to all later sessions of the connection. ssh2 asks only once.
+    pub(in crate::ssh) fn request_agent(&self) {
+        self.wants_agent.store(true, Ordering::Relaxed);
+    }
+
+    /// The path of the agent's socket in a box, if the client has asked for one.
+    pub(super) async fn agent_socket(self: &Arc<Self>, target: &Target) -> Result<Option<String>, String> {
+        if !self.wants_agent.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
+        let _turn = self.agent_turn.lock().await;
+        let forward = Forward::Agent(target.sandbox.sandbox_id.clone());
+        if let Some(open) = self.listeners.lock().get(&forward).filter(|open| !open.ended.is_cancelled()) {
+            return Ok(Some(open.path.clone()));
+        }
+        let permit = self.admit_listener()?;
+        let listener = listen(target, &forward).await.map_err(|error| describe(&error))?;
+        let path = listener.path().to_owned();
+        self.add(forward, target.clone(), listener, permit);
+        Ok(Some(path))
+    }
+
+    pub(in crate::ssh) fn open_channels(&self) -> usize {
+        REVERSE_CHANNELS - self.slots.available_permits()
+    }
+
+    /// Reports that the client has closed a channel, which may be of another kind.
+    pub(in crate::ssh) fn close_channel(&self, id: ChannelId) {
+        if let Some(closed) = self.channels.lock().get(&id) {
+            closed.cancel();
+        }
+    }
+
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.gateway.tasks().spawn(self.gateway.stopping().clone().run_until_cancelled_owned(task));
+    }
+
+    /// Returns when the listener has ended for good. SSH cannot tell a client that, so one that has ended with its box is
+    /// opened again. The agent's socket is left to the next session.
+    async fn serve(self: &Arc<Self>, forward: &Forward, target: &Target, listener: &mut Listener) {
+        loop {
+            let mut error = self.accept_all(forward, &target.client, listener).await;
+            let mut pause = FIRST_PAUSE;
+            *listener = loop {
+                let is_final = error.code() == Some(Code::PermissionDenied)
+                    || error.reason() == Some("SANDBOX_NOT_FOUND");
+                if is_final || matches!(forward, Forward::Agent(_)) {
+                    return tracing::debug!(%error, "a listener of an SSH connection has ended");
+                }
+                sleep(pause).await;
+                pause = LONGEST_PAUSE.min(2 * pause);
+                match listen(target, forward).await {
+                    Ok(opened) => break opened,
+                    Err(next) => error = next,
+                }
+            };
+        }
+    }
+
+    async fn accept_all(
+        self: &Arc<Self>,
+        forward: &Forward,
+        client: &Client,
+        listener: &mut Listener,
+    ) -> ClientError {
+        loop {
+            let incoming = match listener.next().await {
+                Ok(incoming) => incoming,
+                Err(error) => return error,
+            };
+            let slot = Arc::clone(&self.slots).acquire_owned().await;
+            let reverse = Arc::clone(self);
+            let forward = forward.clone();
+            let client = client.clone();
+            self.spawn(async move {
+                let _slot = slot;
+                if let Err(error) = Box::pin(reverse.relay(&forward, &client, incoming)).await {
+                    tracing::debug!(error, "cannot forward a connection to an SSH client");
+                }
+            });
+        }
+    }
+
+    /// Takes the connection first, so that every later failure closes it.
+    async fn relay(&self, to: &Forward, client: &Client, incoming: Incoming) -> Result<(), String> {
+        let origin = incoming.origin().unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into());
+        let connection = client.accept(incoming).await.map_err(|error| error.to_string())?;
+        let _permit = (self.admit)()?;
+        // Only the end of the connection limits this wait. A channel that was given up would stay open, and not be counted.
+        let Some(opened) = self.closed.run_until_cancelled(self.open_channel(to, origin)).await else {
+            return Ok(());
+        };
+        let channel = opened.map_err(|error| error.to_string())?;
+        let id = channel.id();
+        let closed = self.closed.child_token();
+        self.channels.lock().insert(id, closed.clone());
+        forward(channel, connection, closed).await;
+        self.channels.lock().remove(&id);
+        Ok(())
+    }
+
+    async fn open_channel(&self, to: &Forward, origin: SocketAddr) -> Result<Channel<Msg>, russh::Error> {
+        let client = &self.connection;
+        match to {
+            Forward::Port { address, port } => {
+                let source = origin.ip().to_string();
+                client
+                    .channel_open_forwarded_tcpip(address, (*port).into(), source, origin.port().into())
+                    .await
+            }
+            Forward::Path(path) => client.channel_open_forwarded_streamlocal(path).await,
+            Forward::Agent(_) => client.channel_open_agent().await,
+        }
+    }
+}
+
+async fn listen(target: &Target, forward: &Forward) -> Result<Listener, ClientError> {
+    Box::pin(target.client.listen(target.sandbox.clone(), forward.address())).await
+}
