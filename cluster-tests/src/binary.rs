@@ -15,12 +15,15 @@ pub fn binary() -> &'static Path {
     FOUND.get_or_init(|| std::env::var_os(BINARY).map_or_else(build_plain, PathBuf::from))
 }
 
-/// A command for a program, without the client settings and credentials in the test's environment.
+/// A command for a program, without the client settings, credentials and contexts in the test's environment.
 pub fn command_of(program: &Path) -> Command {
     let mut command = Command::new(program);
-    for name in ["CA_FILE", "CERT_FILE", "KEY_FILE", "NAMESPACE", "TLS", "TLS_DIR", "TOKEN", "TOKEN_FILE"] {
+    for name in
+        ["CA_FILE", "CERT_FILE", "CONTEXT", "KEY_FILE", "NAMESPACE", "TLS", "TLS_DIR", "TOKEN", "TOKEN_FILE"]
+    {
         command.env_remove(format!("SANDKEEPER_{name}"));
     }
+    command.env("SANDKEEPER_CONTEXTS_FILE", "/dev/null");
     command
 }
 

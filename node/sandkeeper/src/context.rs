@@ -8,6 +8,7 @@ use clap::{ArgMatches, Args, ValueEnum};
 use sandkeeper_client::{Client, ClientBuilder, Code, DEFAULT_DEADLINE, v1};
 use tokio::task::JoinSet;
 
+use crate::contexts::{Contexts, Saved};
 use crate::credentials::Credentials;
 use crate::error::CliError;
 use crate::output::{Format, Output, note};
@@ -33,6 +34,22 @@ pub struct Globals {
         hide_env_values = true
     )]
     pub servers: Vec<String>,
+    /// Use the servers and credentials that `login` has saved under this name [default: the current context, unless
+    /// servers are set]
+    #[arg(
+        long = "context",
+        global = true,
+        env = "SANDKEEPER_CONTEXT",
+        value_name = "NAME",
+        hide_env_values = true
+    )]
+    pub context_name: Option<String>,
+    /// Whether `context_name` comes from the command line, not from the environment.
+    #[arg(skip)]
+    pub context_is_flag: bool,
+    /// The gateway of the context in use.
+    #[arg(skip)]
+    pub saved_gateway: Option<String>,
     /// How to choose a control node: balanced (spread commands and transfers over all healthy members, and leave a slow
     /// one), or listed (the first of --servers that works) [default: balanced]
     #[arg(
@@ -220,7 +237,33 @@ impl Globals {
     /// Applies the rules that depend on whether a value comes from a flag or from the environment.
     pub fn note_sources(&mut self, matches: &ArgMatches) {
         self.namespace_is_flag = matches.value_source("namespace") == Some(ValueSource::CommandLine);
+        self.context_is_flag = matches.value_source("context_name") == Some(ValueSource::CommandLine);
         self.credentials.prefer_flags(matches);
+    }
+
+    /// Takes what is not set from the selected context. Afterwards, `context_name` is the context in use. If servers are
+    /// set, no context is used, because its token must reach only its own servers.
+    pub fn with_context(mut self) -> Result<Self, CliError> {
+        let selected = self.context_name.take();
+        if !self.servers.is_empty() {
+            let message = "both a context and servers are set; use only one of --context and --servers (SANDKEEPER_SERVERS)";
+            return if self.context_is_flag { Err(CliError::Usage(message.to_owned())) } else { Ok(self) };
+        }
+        let usage = |error: anyhow::Error| CliError::Usage(format!("{error:#}"));
+        let contexts = Contexts::load().map_err(usage)?;
+        if let Some(name) = selected.or_else(|| contexts.current.clone()) {
+            self.fall_back_to(contexts.get(&name).map_err(usage)?.clone());
+            self.context_name = Some(name);
+        }
+        Ok(self)
+    }
+
+    /// Takes the servers of a context, and its other settings unless they are set.
+    pub fn fall_back_to(&mut self, mut saved: Saved) {
+        self.servers = std::mem::take(&mut saved.servers);
+        self.namespace = self.namespace.take().or(saved.namespace.take());
+        self.saved_gateway = saved.gateway.take();
+        self.credentials.fall_back_to(saved.into());
     }
 
     /// The value of `--servers` without blanks and empty entries, or the default. The client checks the addresses.

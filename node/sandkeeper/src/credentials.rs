@@ -2,11 +2,12 @@
 
 use std::fmt;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::{self, Path, PathBuf};
 
 use clap::{ArgMatches, Args};
 use sandkeeper_client::ClientBuilder;
 
+use crate::contexts::{self, Saved};
 use crate::error::CliError;
 use crate::{parse, text_file};
 
@@ -34,6 +35,27 @@ pub struct Credentials {
     /// PEM file with the private key of --cert-file
     #[arg(long, global = true, env = "SANDKEEPER_KEY_FILE", value_name = "FILE", hide_env_values = true)]
     pub key_file: Option<PathBuf>,
+    /// The CA certificates of a context, which `ca_file` overrides.
+    #[arg(skip)]
+    ca: Option<String>,
+    /// Whether the token comes from a context. Only that context's servers and gateway may get it.
+    #[arg(skip)]
+    pub is_saved: bool,
+}
+
+impl From<Saved> for Credentials {
+    fn from(Saved { tls, token, cert_file, key_file, ca, .. }: Saved) -> Self {
+        Self {
+            ca_file: None,
+            tls,
+            token: token.map(Secret),
+            token_file: None,
+            cert_file,
+            key_file,
+            ca,
+            is_saved: true,
+        }
+    }
 }
 
 /// A token, which `Debug` does not show.
@@ -75,8 +97,10 @@ impl Credentials {
         self.tls |= other.uses_tls();
         if !self.authenticates() {
             (self.token, self.token_file, self.cert_file) = (other.token, other.token_file, other.cert_file);
+            self.is_saved = other.is_saved;
         }
         self.ca_file = self.ca_file.take().or(other.ca_file);
+        self.ca = self.ca.take().or(other.ca);
         let needs_key = self.cert_file.is_some();
         self.key_file = self.key_file.take().or(other.key_file.filter(|_| needs_key));
     }
@@ -91,6 +115,36 @@ impl Credentials {
         Ok(self.token.as_ref().map(|Secret(token)| token.clone()))
     }
 
+    /// Returns the CA certificates. A CA file is read now and not again, because a context outlives it.
+    pub fn load_ca(&mut self) -> Result<Option<String>, CliError> {
+        if let Some(file) = self.ca_file.take_if(|file| !is_token(&file.to_string_lossy())) {
+            let text = text_file::read(&file, contexts::MAX_FILE);
+            self.ca = Some(text.map_err(|error| CliError::Usage(format!("CA file: {error:#}")))?);
+        }
+        Ok(self.ca.clone())
+    }
+
+    /// Authenticates with this token, and with nothing else.
+    pub fn set_token(&mut self, token: String) {
+        self.token = Some(Secret(token));
+        self.token_file = None;
+        self.cert_file = None;
+        self.key_file = None;
+    }
+
+    /// A context without servers, after [`Self::load_token`] and [`Self::load_ca`]. A client certificate stays in its
+    /// files, where it is renewed.
+    pub fn into_saved(self) -> Result<Saved, CliError> {
+        Ok(Saved {
+            tls: self.uses_tls(),
+            token: self.token.map(|Secret(token)| token.trim().to_owned()),
+            cert_file: self.cert_file.map(path::absolute).transpose()?,
+            key_file: self.key_file.map(path::absolute).transpose()?,
+            ca: self.ca,
+            ..Saved::default()
+        })
+    }
+
     /// Whether calls carry a token or a client certificate.
     pub fn authenticates(&self) -> bool {
         self.has_token() || self.cert_file.is_some()
@@ -98,7 +152,7 @@ impl Credentials {
 
     /// Whether connections use TLS.
     pub fn uses_tls(&self) -> bool {
-        self.tls || self.ca_file.is_some() || self.cert_file.is_some()
+        self.tls || self.ca_file.is_some() || self.ca.is_some() || self.cert_file.is_some()
     }
 
     /// Whether a call to `address` would send a token over the network in plain text.
@@ -122,6 +176,8 @@ impl Credentials {
         }
         if let Some(ca_file) = &self.ca_file {
             builder = builder.ca_file(ca_file);
+        } else if let Some(ca) = &self.ca {
+            builder = builder.ca_pem(ca);
         }
         builder = match (&self.cert_file, &self.key_file) {
             (Some(certificate), Some(key)) => builder.certificate_files(certificate, key),

@@ -4,12 +4,13 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
+use sandkeeper_client::{ClientError, Code};
 use sandkeeper_control::runtime_builder;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::SignalKind;
 
-use crate::cli::{self, Cli, Command};
-use crate::cmd::access::{ssh_key, tls, token, whoami};
+use crate::cli::{self, Cli, Command, summary};
+use crate::cmd::access::{contexts, login, ssh_key, tls, token, whoami};
 use crate::cmd::daemon::{agent, dev, gateway, self_test, server, setup};
 use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
@@ -19,13 +20,15 @@ use crate::cmd::version_check::{
     explain_no_access_service, explain_no_egress, explain_no_ssh_keys, explain_no_tasks,
     explain_no_templates, explain_unimplemented,
 };
-use crate::cmd::workload::{activity, attach, cp, exec, files, logs, port_forward, process, run, stats};
-use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, volume};
+use crate::cmd::workload::{
+    activity, attach, cp, exec, files, logs, port_forward, preview, process, run, stats,
+};
+use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, version, volume};
 use crate::context::{Context, Globals};
 use crate::error::CliError;
 use crate::interrupt::Fatal;
 use crate::output::{self, Format, note};
-use crate::{logging, redact};
+use crate::{logging, redact, terminal};
 
 /// Parses the command line, runs the subcommand and returns the exit code.
 pub fn run() -> ExitCode {
@@ -35,7 +38,7 @@ pub fn run() -> ExitCode {
     let parse_any = || cli::ignore_empty_variables(cli::command()).try_get_matches();
     let matches = cli::parse_frequent().map_or_else(parse_any, Ok).unwrap_or_else(|error| {
         if !error.use_stderr() || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
-            error.exit();
+            exit_with_help(&error);
         }
         output::note_error(&error.to_string());
         if let Some(hint) = cli::hint(&error, &redact::command_line()) {
@@ -55,13 +58,38 @@ pub fn run() -> ExitCode {
     code
 }
 
+/// Prints the help or the version that clap has reported as `error`. A summary replaces its short help.
+fn exit_with_help(error: &clap::Error) -> ! {
+    // The prompt takes one line.
+    let height = terminal::height().map_or(summary::MAX_HEIGHT, |rows| (rows - 1).min(summary::MAX_HEIGHT));
+    let summary = (error.kind() != ErrorKind::DisplayVersion)
+        .then(|| summary::requested(cli::command(), std::env::args_os(), error.use_stderr(), height));
+    match summary.flatten() {
+        Some(summary) if error.use_stderr() => note(summary),
+        // Like clap, ignore a closed pipe.
+        Some(summary) => drop(output::text(&summary)),
+        None => error.exit(),
+    }
+    std::process::exit(error.exit_code())
+}
+
 fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
     if globals.output == Format::Csv && !matches!(command, Command::Usage(_)) {
         return Err(CliError::Usage(
             "only `sandkeeper usage` supports -o csv; use table, json or yaml".to_owned(),
         ));
     }
+    let is_daemon = matches!(
+        command,
+        Command::Server(_) | Command::Agent(_) | Command::Gateway(_) | Command::Setup(_) | Command::Dev(_)
+    );
+    if is_daemon && globals.context_is_flag {
+        return Err(CliError::Usage("only client commands use contexts; remove --context".to_owned()));
+    }
     match command {
+        Command::Context(args) => contexts::run(args, &globals),
+        Command::Login(args) => run_briefly(login::run(args, globals)),
+        Command::Version(args) => run_briefly(version::run(&args, globals)),
         Command::Completion(args) => completion::run(&args, Cli::command()),
         Command::Man(args) => crate::cmd::man::run(&args, cli::command()),
         Command::Server(args) => {
@@ -104,6 +132,7 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
         Command::Bench(args) => threaded()?.block_on(bench::run(args, globals)),
         Command::Inspect(args) => threaded()?.block_on(inspect::run(&args, &globals)),
         Command::Doctor(args) => {
+            let globals = globals.with_context()?;
             let runtime = threaded()?;
             let ended = runtime.block_on(Box::pin(crate::cmd::doctor::run(args, globals)));
             // Do not wait for a check that has timed out.
@@ -111,8 +140,35 @@ fn dispatch(Cli { globals, command }: Cli) -> Result<(), CliError> {
             ended
         }
         Command::Tls(args) => threaded()?.block_on(tls::run(args, globals)),
-        command => run_client_command(globals, command),
+        command => {
+            let globals = globals.with_context()?;
+            let name = globals.context_name.clone();
+            run_client_command(globals, command).map_err(|error| explain_context(name, error))
+        }
     }
+}
+
+/// Reports an error that the context `name` may have caused. The usual advice names only flags and variables.
+fn explain_context(name: Option<String>, error: CliError) -> CliError {
+    let (Some(name), CliError::Client(cause)) = (name, &error) else { return error };
+    let is_setting = matches!(cause, ClientError::Unreachable(_) | ClientError::Config(_));
+    if !is_setting && cause.code() != Some(Code::Unauthenticated) {
+        return error;
+    }
+    output::report(&error);
+    note(format!(
+        "This command used context {name}. Update it with `sandkeeper login {name}`, or see `sandkeeper context list`."
+    ));
+    CliError::Exit(error.code())
+}
+
+/// Runs a subcommand that builds its own client.
+fn run_briefly(work: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let ended = runtime.block_on(Box::pin(work));
+    // Do not wait for blocking tasks, such as a read of the terminal or a stalled DNS lookup.
+    runtime.shutdown_background();
+    ended
 }
 
 /// Runs a subcommand that talks to a cluster.
@@ -172,6 +228,7 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
                 Command::Exec(args) => exec::run(args, &context).await,
                 Command::Process(args) => process::run(args, &context).await,
                 Command::PortForward(args) => port_forward::run(&args, &context).await,
+                Command::Preview(args) => Box::pin(preview::run(&args, &context)).await,
                 Command::Stats(args) => {
                     stats::run(&args, &context).await.map_err(|error| explain_no_tasks("stats", error))
                 }
@@ -200,6 +257,9 @@ fn run_client_command(globals: Globals, command: Command) -> Result<(), CliError
                 Command::Usage(args) => usage::run(&args, &context).await,
                 Command::Completion(_)
                 | Command::Man(_)
+                | Command::Context(_)
+                | Command::Login(_)
+                | Command::Version(_)
                 | Command::Setup(_)
                 | Command::Server(_)
                 | Command::Agent(_)

@@ -9,6 +9,7 @@
 mod cli;
 mod cmd;
 mod context;
+mod contexts;
 mod credentials;
 mod dispatch;
 mod document;

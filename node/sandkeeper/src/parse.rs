@@ -140,6 +140,12 @@ pub fn proxy(text: &str) -> Result<String, String> {
     text.parse::<UpstreamProxy>().map(|_| text.to_owned())
 }
 
+/// The URL of a gateway.
+pub fn gateway_url(text: &str) -> Result<reqwest::Url, String> {
+    let url = reqwest::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    url.ok_or_else(|| "expected a URL such as https://sandboxes.example.com:8443".to_owned())
+}
+
 /// A parser for a value that may hold a credential. Unlike clap's own errors, its errors do not quote the value.
 #[derive(Clone)]
 pub struct Confidential<T>(pub fn(&str) -> Result<T, String>);

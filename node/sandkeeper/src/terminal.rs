@@ -11,6 +11,11 @@ pub fn size() -> Option<v1::TerminalSize> {
     Some(v1::TerminalSize { rows: size.ws_row.into(), columns: size.ws_col.into() })
 }
 
+/// The number of lines of the terminal on standard output, if it is one and knows its size.
+pub fn height() -> Option<usize> {
+    Some(tcgetwinsize(io::stdout()).ok()?.ws_row.into()).filter(|rows| *rows > 0)
+}
+
 /// A temporary mode of the terminal on standard input. Dropping it restores the terminal.
 #[must_use]
 pub struct TerminalMode {

@@ -65,7 +65,12 @@ async fn rest_jobs_and_mcp_use_a_template_while_it_is_shared() {
     create(&user, "web", "platform/base").await.json(403);
     user.post(&route("share"), &empty).await.json(403);
     assert_eq!(admin.post(&route("share"), &empty).await.json(200)["shared"], true);
-    assert_eq!(user.get("/v1/templates").await.json(200)["templates"], json!([]));
+    for route in ["/v1/templates", "/v1/templates?namespace=*"] {
+        let listed = user.get(route).await.json(200);
+        assert_eq!(listed["templates"], json!([]));
+        assert_eq!(listed["shared_templates"][0]["name"], "base");
+    }
+    assert_eq!(admin.get("/v1/templates?namespace=*").await.json(200)["shared_templates"], json!([]));
     let listed = user.get("/v1/templates?include_shared=true").await.json(200);
     assert_eq!(listed["templates"][0]["namespace"], "platform");
     user.get("/v1/templates/base?namespace=platform").await.json(200);

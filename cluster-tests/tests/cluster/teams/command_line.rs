@@ -120,9 +120,21 @@ async fn a_user_sees_and_claims_a_template_only_while_it_is_shared() {
     cluster.cli("template create shell -n platform --warm-min 1 -- sleep 600").await;
     cluster.cli("template share shell -n platform").await;
     wait_warm(&cluster, "platform/shell").await;
-    for line in ["template list --shared", "template list -A --shared"] {
+    cluster.cli("template create private -n platform -- sleep 600").await;
+    for line in ["template list", "template list -A", "template list --shared", "template list -A --shared"] {
+        let listed = user(&format!("{line} -o json")).await;
+        assert!(!listed.contains("private"), "{listed}");
+        let listed: Value = serde_json::from_str(&listed).unwrap();
+        assert_eq!(listed["shared_templates"][0]["name"], "shell", "{line}");
+        assert_eq!(
+            listed["templates"].as_array().unwrap().len(),
+            usize::from(line.ends_with("--shared")),
+            "{line}"
+        );
         assert_shows(&user(line).await.replace('/', " "), &["SHARED platform shell WARM", "yes"]);
     }
+    assert!(!cluster.cli("template list").await.contains("private"));
+    assert_eq!(json(&cluster, "template list -A").await["shared_templates"], json!([]));
     assert_shows(&user("template get platform/shell").await, &["shared with all namespaces"]);
     user("create mine --template platform/shell").await;
     assert_shows(&user("get mine").await, &["namespace team", "template platform/shell (claimed warm)"]);

@@ -4,5 +4,6 @@ pub mod audit;
 mod command_line;
 mod containers;
 mod fair_capacity;
+mod habits;
 mod races;
 mod usage_fold;

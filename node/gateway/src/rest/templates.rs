@@ -148,6 +148,8 @@ async fn create_template(
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct TemplateList {
     templates: Vec<Template>,
+    /// The templates that other namespaces share. A create names one as `NAMESPACE/NAME`.
+    shared_templates: Vec<Template>,
 }
 
 #[derive(Default, Deserialize)]
@@ -155,7 +157,7 @@ struct TemplateList {
 #[serde(default, deny_unknown_fields)]
 #[cfg_attr(test, into_params(parameter_in = Query))]
 struct ListQuery {
-    /// Also list the shared templates of other namespaces.
+    /// Also put the shared templates of other namespaces into `templates`.
     include_shared: bool,
 }
 
@@ -163,12 +165,14 @@ struct ListQuery {
 #[cfg_attr(test, utoipa::path(get, path = "/v1/templates", tag = "templates", params(Namespace, ListQuery),
     responses((status = 200, body = TemplateList))))]
 async fn list_templates(call: Call<ListQuery>) -> Result<Json<TemplateList>, ApiError> {
-    let request = v1::ListTemplatesRequest {
-        namespace: call.namespace_filter(),
-        include_shared: call.query.include_shared,
-        ..Default::default()
-    };
-    Ok(Json(TemplateList { templates: all(call.client().list_templates(request).await?.templates) }))
+    let namespace = call.namespace_filter();
+    let request =
+        v1::ListTemplatesRequest { namespace: namespace.clone(), include_shared: true, ..Default::default() };
+    let mut templates = call.client().list_templates(request).await?.templates;
+    let is_own = |template: &v1::Template| namespace.is_empty() || template.namespace == namespace;
+    let shared = templates.iter().filter(|template| !is_own(template)).cloned().collect::<Vec<_>>();
+    templates.retain(|template| call.query.include_shared || is_own(template));
+    Ok(Json(TemplateList { templates: all(templates), shared_templates: all(shared) }))
 }
 
 /// Get a template

@@ -4,21 +4,25 @@ use std::fmt::Write;
 
 use clap::Command;
 
-const GROUPS: [(&str, &[&str]); 11] = [
+/// The headings and their commands. The first are the common ones.
+pub(super) const GROUPS: [(&str, &[&str]); 11] = [
     ("Common commands", &["dev", "run", "create", "list", "get", "logs", "exec", "terminate", "doctor"]),
     (
         "Sandbox lifecycle",
         &["update", "stop", "start", "suspend", "resume", "reset", "fork", "wait", "explain"],
     ),
-    ("Inside a sandbox", &["activity", "attach", "process", "cp", "files", "port-forward", "stats"]),
+    (
+        "Inside a sandbox",
+        &["activity", "attach", "process", "cp", "files", "port-forward", "preview", "stats"],
+    ),
     ("Images, templates, volumes and events", &["image", "template", "volume", "history", "watch"]),
     ("Jobs", &["judge"]),
     ("Network access", &["egress", "secret"]),
-    ("Access", &["whoami", "token", "ssh-key", "tls"]),
+    ("Access", &["login", "context", "whoami", "token", "ssh-key", "tls"]),
     ("Namespaces", &["namespace", "quota", "usage"]),
     ("Cluster operations", &["cluster", "agents", "capacity", "inspect", "bench"]),
     ("Servers", &["setup", "server", "agent", "gateway", "mcp"]),
-    ("Shell", &["completion", "man"]),
+    ("Shell", &["completion", "man", "version"]),
 ];
 
 /// The width of the column of names.

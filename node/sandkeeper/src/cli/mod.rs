@@ -1,13 +1,13 @@
 //! The command tree. Each subcommand defines its own arguments in its file under `cmd`.
 
 mod help;
+pub mod summary;
 
 use std::env;
 use std::ffi::OsStr;
 use std::sync::LazyLock;
 
 use clap::{CommandFactory, Parser, Subcommand};
-use sandkeeper_agent_shim::shim::small_program::COMMIT;
 
 use crate::cmd;
 use crate::context::Globals;
@@ -28,8 +28,9 @@ pub struct Cli {
 }
 
 /// Global options that a subcommand ignores, and hides from its help. One that ignores `deadline` is not a client, and
-/// also ignores the client's credentials, except for `gateway`.
-const IGNORED_GLOBALS: [(&str, &[&str]); 9] = [
+/// also ignores the client's credentials, except for `gateway`, and contexts.
+const IGNORED_GLOBALS: [(&str, &[&str]); 10] = [
+    ("context", &["servers", "namespace", "consistency", "deadline"]),
     ("dev", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("setup", &["servers", "namespace", "output", "consistency", "deadline"]),
     ("server", &["servers", "namespace", "output", "consistency", "deadline"]),
@@ -53,10 +54,7 @@ const MEANINGFUL_WHEN_EMPTY: [&str; 6] = [
 ];
 
 /// What `--version` prints. `-V` prints only the product's version.
-static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
-    let (product, commit) = (env!("CARGO_PKG_VERSION"), COMMIT.get().unwrap_or(&"unknown"));
-    format!("{product} (commit {commit}, cluster version {})", sandkeeper_control::config::CLUSTER_VERSION)
-});
+static LONG_VERSION: LazyLock<String> = LazyLock::new(cmd::version::long);
 
 /// The command tree, with ignored global options hidden.
 pub fn command() -> clap::Command {
@@ -67,7 +65,8 @@ pub fn command() -> clap::Command {
     for (name, ignored) in IGNORED_GLOBALS {
         let is_client = name == "gateway" || !ignored.contains(&"deadline");
         let credentials: &[&str] = if is_client { &[] } else { &Credentials::OPTIONS };
-        let ignored = [ignored, credentials].concat();
+        let contexts: &[&str] = if ignored.contains(&"deadline") { &["context_name"] } else { &[] };
+        let ignored = [ignored, credentials, contexts].concat();
         let hidden = globals.iter().filter(|arg| ignored.contains(&arg.get_id().as_str()));
         // A subcommand's own copy of a global option overrides the inherited one.
         let hidden: Vec<_> = hidden.map(|arg| arg.clone().hide(true)).collect();
@@ -142,6 +141,7 @@ pub enum Command {
     #[command(alias = "processes")]
     Process(cmd::workload::process::ProcessArgs),
     PortForward(cmd::workload::port_forward::PortForwardArgs),
+    Preview(cmd::workload::preview::PreviewArgs),
     Stats(cmd::workload::stats::StatsArgs),
     Judge(Box<cmd::judge::JudgeArgs>),
     Cp(cmd::workload::cp::CpArgs),
@@ -166,6 +166,9 @@ pub enum Command {
     Token(cmd::access::token::TokenArgs),
     #[command(alias = "ssh-keys")]
     SshKey(cmd::access::ssh_key::SshKeyArgs),
+    Login(cmd::access::login::LoginArgs),
+    #[command(alias = "contexts")]
+    Context(cmd::access::contexts::ContextArgs),
     Whoami(cmd::access::whoami::WhoAmIArgs),
     #[command(alias = "quotas")]
     Quota(cmd::namespace::quota::QuotaArgs),
@@ -178,6 +181,7 @@ pub enum Command {
     Bench(cmd::bench::BenchArgs),
     Completion(cmd::completion::CompletionArgs),
     Man(cmd::man::ManArgs),
+    Version(cmd::version::VersionArgs),
 }
 
 #[cfg(test)]

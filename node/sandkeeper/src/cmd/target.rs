@@ -3,8 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
-use sandkeeper_client::v1;
+use sandkeeper_client::{Code, v1};
+use uuid::Uuid;
 
+use crate::context::Context;
+use crate::error::CliError;
 use crate::human;
 use crate::output;
 
@@ -12,7 +15,7 @@ use crate::output;
 #[derive(Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub struct Target {
-    /// Sandbox name
+    /// Sandbox name or ID
     #[arg(value_name = "NAME")]
     pub name: Option<String>,
     /// Select the sandbox by ID instead of by name and namespace
@@ -21,13 +24,68 @@ pub struct Target {
 }
 
 impl Target {
-    /// The API's reference to the sandbox.
+    /// The API's reference to the sandbox. See [`resolve`].
+    pub async fn resolve(&self, context: &Context) -> Result<v1::SandboxRef, CliError> {
+        resolve(self.to_ref(context.namespace()), context).await
+    }
+
+    /// The reference as it was typed, before [`resolve`].
     pub fn to_ref(&self, namespace: String) -> v1::SandboxRef {
         match (&self.name, &self.sandbox_id) {
             (Some(name), _) => v1::SandboxRef { namespace, name: name.clone(), ..Default::default() },
             (None, id) => v1::SandboxRef { sandbox_id: id.clone().unwrap_or_default(), ..Default::default() },
         }
     }
+}
+
+/// The sandbox with this name in the command's namespace, or else with this ID. See [`resolve`].
+pub async fn named(name: &str, context: &Context) -> Result<v1::SandboxRef, CliError> {
+    resolve(
+        v1::SandboxRef { namespace: context.namespace(), name: name.to_owned(), ..Default::default() },
+        context,
+    )
+    .await
+}
+
+/// Turns a name that is a sandbox's ID into a reference by ID. Only a name with the form of an ID costs calls.
+///
+/// A name wins, also that of a removed sandbox, so that repeating a `terminate` never reaches a second sandbox.
+pub async fn resolve(typed: v1::SandboxRef, context: &Context) -> Result<v1::SandboxRef, CliError> {
+    if Uuid::try_parse(&typed.name).is_err() {
+        return Ok(typed);
+    }
+    let mut by_name = typed.clone();
+    // Some commands leave the namespace to the server, but the history would search all namespaces.
+    if by_name.namespace.is_empty() {
+        context.identify().await?;
+        by_name.namespace = context.namespace();
+    }
+    let by_id = v1::SandboxRef { sandbox_id: typed.name.clone(), ..Default::default() };
+    let is_id =
+        !Box::pin(is_known(by_name, context)).await? && Box::pin(is_known(by_id.clone(), context)).await?;
+    Ok(if is_id { by_id } else { typed })
+}
+
+/// Whether the sandbox exists, or the history remembers it.
+async fn is_known(sandbox: v1::SandboxRef, context: &Context) -> Result<bool, CliError> {
+    match context.client.get(sandbox.clone(), context.read()).await {
+        Err(error) if error.code() == Some(Code::NotFound) => {}
+        found => return Ok(found.map(|_| true)?),
+    }
+    let v1::SandboxRef { sandbox_id, namespace, name } = sandbox;
+    let filter = Some(v1::EventFilter { namespace, name, sandbox_id, ..Default::default() });
+    let request = v1::ListEventsRequest { filter, limit: 1, read: Some(context.read()), before_revision: 0 };
+    Ok(!context.client.events(request).await?.events.is_empty())
+}
+
+/// Moves an ID that was typed in place of a name to its own field of the filter.
+pub async fn resolve_filter(filter: v1::EventFilter, context: &Context) -> Result<v1::EventFilter, CliError> {
+    if !filter.sandbox_id.is_empty() {
+        return Ok(filter);
+    }
+    let typed = v1::SandboxRef { namespace: filter.namespace, name: filter.name, ..Default::default() };
+    let v1::SandboxRef { sandbox_id, namespace, name } = resolve(typed, context).await?;
+    Ok(v1::EventFilter { namespace, name, sandbox_id, ..filter })
 }
 
 /// The options of a command that changes a sandbox.

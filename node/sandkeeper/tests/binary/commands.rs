@@ -128,6 +128,36 @@ fn help_and_version_go_to_stdout() {
 }
 
 #[test]
+fn the_short_help_is_a_summary_of_the_long_one() {
+    let printed = |line: &str| {
+        let output = run(&line.split(' ').collect::<Vec<_>>());
+        assert_eq!(code(&output), 0, "{line}");
+        text(&output.stdout)
+    };
+    for line in
+        ["-h", "run -h", "run -ith", "-n a template create b --image c -h", "templates ls -h", "dev -h"]
+    {
+        let summary = printed(line);
+        assert!(summary.lines().count() <= 40 && summary.contains(" --help` for "), "{line}: {summary}");
+    }
+    assert!(printed("-n a template create b -h").contains("Usage: sandkeeper template create"));
+    assert!(printed("run -h").contains("--image") && !printed("run -h").contains("--ready-period"));
+    for line in ["run --help", "help run", "run --help -- ls -h"] {
+        assert!(printed(line).contains("--ready-period"), "{line}");
+    }
+    let incomplete = run(&["volume"]);
+    assert!(code(&incomplete) == 2 && text(&incomplete.stderr).contains("`sandkeeper volume --help`"));
+}
+
+#[test]
+fn version_needs_no_cluster() {
+    let ports = Ports::take(1);
+    let version = run(&["version", "--servers", &ports.addresses()[0]]);
+    assert_eq!((code(&version), &version.stdout), (0, &run(&["--version"]).stdout));
+    assert!(text(&version.stderr).contains("The server's version is unknown"));
+}
+
+#[test]
 fn a_token_appears_in_neither_help_nor_errors() {
     const SECRET: &str = "skt_not-a-real-secret";
     for (args, expected) in [

@@ -1,6 +1,7 @@
 //! Tests that run the `sandkeeper` binary.
 
 mod commands;
+mod contexts;
 mod dev;
 mod doctor;
 mod egress;

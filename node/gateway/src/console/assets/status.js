@@ -21,6 +21,8 @@ export class Status {
     capacity;
     /** @type {Template[] | undefined} */
     templates;
+    /** The templates that other namespaces share. @type {Template[]} */
+    sharedTemplates = [];
     /** One page of the sandboxes that are failed, lost or pending. @type {SandboxPage | undefined} */
     troubled;
     /** @type {Sandbox[]} */
@@ -59,7 +61,10 @@ export class Status {
         poll(
             "templates",
             { namespace: "*" },
-            (/** @type {{ templates: Template[] }} */ list) => (this.templates = list.templates),
+            (/** @type {{ templates: Template[], shared_templates?: Template[] }} */ list) => {
+                this.templates = list.templates;
+                this.sharedTemplates = list.shared_templates ?? [];
+            },
             () => listPause(this.templates?.length ?? 0),
         );
         if (seesFleet) {

@@ -1,5 +1,7 @@
 //! The commands for credentials and certificates.
 
+pub mod contexts;
+pub mod login;
 pub mod roles;
 pub mod ssh_key;
 mod ssh_signature;

@@ -88,7 +88,7 @@ struct Subject<'a> {
 pub async fn run(args: BenchArgs, globals: Globals) -> Result<(), CliError> {
     let output = Output::new(globals.output);
     if !args.dev {
-        return measure(&args, vec![Subject::new(&args, globals, None).await?], output).await;
+        return measure(&args, vec![Subject::new(&args, globals.with_context()?, None).await?], output).await;
     }
     // Handle signals from the start, so that the local clusters are always removed.
     let mut interrupt = Interrupt::listen()?;

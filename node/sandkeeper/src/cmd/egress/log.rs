@@ -26,7 +26,7 @@ pub struct LogArgs {
 
 /// Prints the log, and advice on standard error.
 pub async fn run(args: &LogArgs, context: &Context) -> Result<(), CliError> {
-    let target = args.target.to_ref(context.namespace());
+    let target = args.target.resolve(context).await?;
     let named = match &args.target.name {
         Some(name) => context.naming(name),
         None => format!("--id {}", target.sandbox_id),

@@ -4,27 +4,23 @@ use std::env;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
-use anyhow::{anyhow, ensure};
 use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
 use sandkeeper_egress::{check_secret_name, check_secret_value};
 
 use super::secrets_key;
 use crate::cmd::blocking::blocking;
+use crate::cmd::prompt;
 use crate::cmd::spec::egress::CONFIRMATION_DEADLINE;
 use crate::cmd::target::RequestId;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
-use crate::output::Pipe;
 use crate::parse::Confidential;
-use crate::terminal::TerminalMode;
 use crate::{human, output, text_file};
 
 /// The largest file, which has room for the largest secret in UTF-16.
 const MAX_FILE_BYTES: u64 = 32 * 1024;
-/// Linux silently cuts a line that is typed or pasted to this length, including its line break.
-const MAX_TERMINAL_LINE_BYTES: usize = 4096;
 
 /// Set, list and delete the secrets that agents add to the requests of sandboxes
 ///
@@ -129,7 +125,10 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), CliError> {
         let unset = "--from-env needs the name of an exported variable that holds text, without `$`";
         ("--from-env".to_owned(), env::var(variable).map_err(|_| CliError::Usage(unset.to_owned()))?)
     } else if path == Path::new("-") && io::stdin().is_terminal() {
-        ("the terminal".to_owned(), ask(&args.name).await?)
+        (
+            "the terminal".to_owned(),
+            prompt::ask(&format!("Value of {}", args.name), "--from-file or --from-env").await?,
+        )
     } else {
         let source = text_file::name(&path);
         let text = blocking(move || Ok(text_file::read(&path, MAX_FILE_BYTES))).await?;
@@ -149,22 +148,6 @@ async fn set(args: SetArgs, context: &Context) -> Result<(), CliError> {
     let response = context.client_with_deadline(CONFIRMATION_DEADLINE).set_secret(request).await?;
     output::warning(&response.warning);
     context.output.response(&response, |response| rows(response.secret.as_slice()))
-}
-
-/// Reads one line from the terminal without showing it.
-async fn ask(name: &str) -> Result<String, CliError> {
-    let _hidden = TerminalMode::without_echo()?;
-    Pipe::Stderr.write(format!("Value of {name}: ")).await?;
-    blocking(|| {
-        let mut line = String::new();
-        io::stdin().read_line(&mut line).map_err(|error| anyhow!("cannot read the terminal: {error}"))?;
-        ensure!(
-            line.len() < MAX_TERMINAL_LINE_BYTES,
-            "the value has reached the terminal's limit of 4 KiB for a line; use --from-file or --from-env"
-        );
-        Ok(line)
-    })
-    .await
 }
 
 /// The text without its byte order mark and one final line break.

@@ -4,6 +4,7 @@ use clap::Args;
 use sandkeeper_client::{v1, versions};
 
 use super::text::EventDescriber;
+use crate::cmd::target;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::note;
@@ -37,7 +38,7 @@ const EGRESS_EVENTS: [v1::EventType; 5] = [
     sandkeeper history -n prod -o json"
 )]
 pub struct HistoryArgs {
-    /// Show every sandbox that has had this name, in order [default: the whole namespace]
+    /// Show every sandbox that has had this name, in order, or the one with this ID [default: the whole namespace]
     #[arg(value_name = "NAME", conflicts_with_all = ["sandbox_id", "agent"])]
     name: Option<String>,
     /// Show the sandbox with this ID
@@ -90,7 +91,7 @@ pub async fn run(args: HistoryArgs, context: &Context) -> Result<(), CliError> {
     };
     let one = !filter.sandbox_id.is_empty() || !filter.name.is_empty() || args.access;
     let request = v1::ListEventsRequest {
-        filter: Some(filter),
+        filter: Some(target::resolve_filter(filter, context).await?),
         limit: args.limit,
         read: Some(context.read()),
         before_revision: args.before,

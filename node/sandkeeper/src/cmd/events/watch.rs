@@ -6,6 +6,7 @@ use sandkeeper_client::v1;
 
 use super::text::reason;
 use super::volume_text;
+use crate::cmd::target;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::{human, output};
@@ -17,7 +18,7 @@ use crate::{human, output};
 #[command(after_help = "Examples:\n  sandkeeper watch\n  sandkeeper watch web --from 1\n  \
     sandkeeper watch -n prod --type sandbox-failed,sandbox-lost -o json | jq -r .name")]
 pub struct WatchArgs {
-    /// Show only events of sandboxes with this name
+    /// Show only events of sandboxes with this name or ID
     #[arg(value_name = "NAME", default_value = "", hide_default_value = true)]
     name: String,
     /// Start at this revision [default: now]
@@ -39,7 +40,8 @@ pub struct WatchArgs {
 
 /// Prints events until it is stopped.
 pub async fn run(args: WatchArgs, context: &Context) -> Result<(), CliError> {
-    let mut watch = context.client.watch(args.from, filter(&args, context));
+    let filter = target::resolve_filter(filter(&args, context), context).await?;
+    let mut watch = context.client.watch(args.from, filter);
     if context.output.is_table() {
         output::text(&line(["REVISION", "TIME", "EVENT", "SANDBOX", "AGENT", "GEN", "ACTOR", "REASON"]))?;
     }

@@ -26,7 +26,7 @@ pub struct ExplainArgs {
 
 /// Prints the explanation.
 pub async fn run(args: &ExplainArgs, context: &Context) -> Result<(), CliError> {
-    let answer = context.client.explain(args.target.to_ref(context.namespace())).await?;
+    let answer = context.client.explain(args.target.resolve(context).await?).await?;
     context.output.response(&answer, |answer| explanation(answer, human::now_nanos()))
 }
 

@@ -7,6 +7,7 @@ use sandkeeper_client::v1;
 
 use super::wait;
 use crate::cmd::durations::proto_duration;
+use crate::cmd::target;
 use crate::cmd::volume::{checkpoints, transfers};
 use crate::context::Context;
 use crate::error::CliError;
@@ -27,7 +28,7 @@ use crate::parse;
 #[command(after_help = "Examples:\n  sandkeeper fork dev experiment --wait\n  \
     sandkeeper fork dev try-1 --ttl 1h --from-last-checkpoint")]
 pub struct ForkArgs {
-    /// Name of the source sandbox
+    /// Name or ID of the source sandbox
     #[arg(value_name = "NAME")]
     source: String,
     /// Name of the new sandbox
@@ -55,7 +56,7 @@ pub struct ForkArgs {
 
 /// Forks the sandbox and prints the new one.
 pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
-    let source = v1::SandboxRef { namespace: context.namespace(), name: args.source, ..Default::default() };
+    let source = target::named(&args.source, context).await?;
     let mut request = v1::ForkSandboxRequest {
         request_id: args.request_id,
         r#ref: Some(source.clone()),
@@ -90,14 +91,14 @@ pub async fn run(args: ForkArgs, context: &Context) -> Result<(), CliError> {
             checkpoints::make(&transfers::refs(&source, |_| true), context).await?;
         }
     }
-    let (doing, fork) = (format!("forking {}", source.name), Box::pin(context.client.fork(request)));
+    let (doing, fork) = (format!("forking {}", args.source), Box::pin(context.client.fork(request)));
     let v1::ForkSandboxResponse { header, sandbox } =
         transfers::of_sandbox(&doing, &context.client, &source, fork).await?;
     // A copy of the root file system is another image.
     if sandbox.as_ref().is_some_and(|fork| Some(&fork.image_digest) == source_image.as_ref()) {
         warning(&format!(
             "the fork has the home of {}, but nothing else that it has written since its start",
-            source.name
+            args.source
         ));
     }
     wait::print_started(header, sandbox, args.wait, context).await

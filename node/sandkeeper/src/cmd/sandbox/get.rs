@@ -25,7 +25,7 @@ pub struct GetArgs {
 
 /// Reads and prints the sandbox.
 pub async fn run(args: &GetArgs, context: &Context) -> Result<(), CliError> {
-    let answer = context.client.get(args.target.to_ref(context.namespace()), context.read()).await?;
+    let answer = context.client.get(args.target.resolve(context).await?, context.read()).await?;
     let sandbox = answer.sandbox.clone().unwrap_or_default();
     let mut volumes = Vec::new();
     if context.output.is_table() {

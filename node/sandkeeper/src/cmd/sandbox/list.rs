@@ -8,6 +8,7 @@ use crate::cmd::target;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::labels::Readings;
+use crate::output;
 
 /// List sandboxes
 ///
@@ -17,6 +18,7 @@ use crate::labels::Readings;
 /// `,=!()<>` in double quotes: `-l 'zones="a,b"'`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper list\n  sandkeeper list -A --phase running,lost\n  \
+    sandkeeper list -q --phase failed | xargs -r sandkeeper terminate\n  \
     sandkeeper list -l team=a --agent agent-1 -o json | jq -r .sandboxes[].name")]
 pub struct ListArgs {
     /// List sandboxes in all namespaces
@@ -34,6 +36,9 @@ pub struct ListArgs {
     /// Also show the warm instances of templates
     #[arg(long)]
     warm: bool,
+    /// Print only the IDs, one on each line
+    #[arg(short, long)]
+    quiet: bool,
 }
 
 /// The phases in the life of a sandbox.
@@ -82,6 +87,9 @@ impl Phase {
 
 /// Reads and prints all pages.
 pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
+    if args.quiet && !context.output.is_table() {
+        return Err(CliError::Usage("--quiet prints only IDs; remove it or --output".to_owned()));
+    }
     let namespace = if args.all_namespaces { String::new() } else { context.namespace() };
     let request = v1::ListSandboxesRequest {
         namespace,
@@ -94,6 +102,9 @@ pub async fn run(args: ListArgs, context: &Context) -> Result<(), CliError> {
     let mut answer = select(&context.client, &request, Readings::of(&args.labels)).await?;
     // The API sorts by ID, which is meaningless to readers.
     answer.sandboxes.sort_by(|a, b| (&a.namespace, &a.name).cmp(&(&b.namespace, &b.name)));
+    if args.quiet {
+        return answer.sandboxes.iter().try_for_each(|sandbox| output::text(&sandbox.sandbox_id));
+    }
     context.output.response(&answer, |answer| match answer.sandboxes.as_slice() {
         [] => "No sandboxes.".to_owned(),
         sandboxes => target::rows(sandboxes, args.all_namespaces),

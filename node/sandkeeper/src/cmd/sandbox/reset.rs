@@ -23,12 +23,13 @@ pub struct ResetArgs {
 
 /// Requests the next generation and prints the sandbox.
 pub async fn run(args: ResetArgs, context: &Context) -> Result<(), CliError> {
+    let target = args.target.resolve(context).await?;
     let request = v1::ResetSandboxRequest {
         request_id: args.guard.request_id,
-        r#ref: Some(args.target.to_ref(context.namespace())),
+        r#ref: Some(target.clone()),
         expected_revision: args.guard.expected_revision,
     };
-    let before = discards::before(args.target.to_ref(context.namespace()), context).await.unwrap_or_default();
+    let before = discards::before(target, context).await.unwrap_or_default();
     let answer = context.client.reset(request).await?;
     discards::note_memory(&before);
     discards::note_files(&before, "");

@@ -33,15 +33,16 @@ pub struct StartArgs {
 
 /// Starts the sandbox and prints it.
 pub async fn run(args: StartArgs, context: &Context) -> Result<(), CliError> {
+    let target = args.target.resolve(context).await?;
     let request = v1::StartSandboxRequest {
         request_id: args.guard.request_id,
-        r#ref: Some(args.target.to_ref(context.namespace())),
+        r#ref: Some(target.clone()),
         expected_revision: args.guard.expected_revision,
         wait_for_capacity: args.wait_for_capacity,
         cold: args.cold,
         queue_timeout: None,
     };
-    let before = discards::before(args.target.to_ref(context.namespace()), context).await.unwrap_or_default();
+    let before = discards::before(target, context).await.unwrap_or_default();
     let v1::StartSandboxResponse { header, sandbox } = context.client.start(request).await?;
     let restarts = if before.saved_on_machine.is_empty() {
         before.phase() == v1::Phase::Failed && before.running_timestamp != 0

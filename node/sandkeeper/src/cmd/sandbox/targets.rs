@@ -8,10 +8,10 @@ use crate::context::Context;
 use crate::error::CliError;
 use crate::output;
 
-/// Sandboxes by their names, or one sandbox by its ID.
+/// Sandboxes by their names or IDs, or one sandbox by its ID.
 #[derive(Args, Debug)]
 pub struct Targets {
-    /// Sandbox names
+    /// Sandbox names or IDs
     #[arg(value_name = "NAME", required_unless_present = "sandbox_id")]
     names: Vec<String>,
     /// Select the sandbox by ID instead of by name and namespace
@@ -49,7 +49,7 @@ impl Targets {
         let targets: Vec<_> = by_id.into_iter().chain(self.names.iter().map(named)).collect();
         let mut changed = Changed { responses: Vec::new(), failed: false, only_one: targets.len() == 1 };
         for target in targets {
-            match change(target).await {
+            match async { change(target::resolve(target, context).await?).await }.await {
                 Ok(response) => changed.responses.push(response),
                 Err(error @ CliError::Client(ClientError::Unreachable(_))) => return Err(error),
                 Err(error) if changed.only_one => return Err(error),

@@ -39,7 +39,7 @@ pub struct WaitArgs {
 pub async fn run(args: &WaitArgs, context: &Context) -> Result<(), CliError> {
     let wanted: Vec<_> = args.phases.iter().map(|phase| phase.to_wire()).collect();
     let name = args.target.name.clone().or(args.target.sandbox_id.clone()).unwrap_or_default();
-    wait_and_print(&name, args.target.to_ref(context.namespace()), &wanted, context).await
+    wait_and_print(&name, args.target.resolve(context).await?, &wanted, context).await
 }
 
 /// Prints the response of a command that started a sandbox. With `wait`, waits until the sandbox is running first.

@@ -8,6 +8,7 @@ mod view;
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
+use serde::Serialize;
 
 use super::spec::egress::EgressArgs;
 use super::spec::lifecycle::LifecycleArgs;
@@ -17,6 +18,7 @@ use super::spec::{self, SpecArgs};
 use super::target::RequestId;
 use crate::context::Context;
 use crate::error::CliError;
+use crate::json::Shown;
 use crate::{human, parse};
 
 /// The flags of `create` that a template does not take.
@@ -67,15 +69,15 @@ enum TemplateCommand {
         flags: Box<install::InstallFlags>,
     },
     /// List templates with the state of their warm pools
+    ///
+    /// The shared templates of other namespaces are listed too. In JSON and YAML, they are in a field of their own.
     #[command(visible_alias = "ls")]
-    #[command(
-        after_help = "Examples:\n  sandkeeper template list --shared\n  sandkeeper template list -A -o json"
-    )]
+    #[command(after_help = "Examples:\n  sandkeeper template list\n  sandkeeper template list -A -o json")]
     List {
         /// List templates in all namespaces
         #[arg(short = 'A', long)]
         all_namespaces: bool,
-        /// Also list the shared templates of other namespaces, as NAMESPACE/NAME
+        /// In JSON and YAML, also put the shared templates of other namespaces into the field `templates`
         #[arg(long)]
         shared: bool,
     },
@@ -185,21 +187,7 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
             let built = client.get_template(target, v1::ReadOptions::default()).await?;
             output.response(&built, |built| row(&built.template))
         }
-        TemplateCommand::List { all_namespaces, shared } => {
-            let only = (!all_namespaces).then_some(namespace.as_str());
-            let request = v1::ListTemplatesRequest {
-                namespace: only.unwrap_or_default().to_owned(),
-                include_shared: shared,
-                read: Some(context.read()),
-                ..Default::default()
-            };
-            output.response(&client.list_templates(request).await?, |answer| {
-                match answer.templates.as_slice() {
-                    [] => "No templates.".to_owned(),
-                    templates => view::rows(templates, only, human::now_nanos()),
-                }
-            })
-        }
+        TemplateCommand::List { all_namespaces, shared } => list(all_namespaces, shared, context).await,
         TemplateCommand::Get { name } => {
             let answer = client.get_template(named(name, context), context.read()).await?;
             let details = |template| view::details(template, human::now_nanos());
@@ -220,6 +208,38 @@ pub async fn run(args: TemplateArgs, context: &Context) -> Result<(), CliError> 
             output.response(&client.delete_template(request).await?, |_| deleted)
         }
     }
+}
+
+/// The output of `list`. Scripts rely on `templates` having only the namespaces that they asked for.
+#[derive(Serialize)]
+struct Listing {
+    #[serde(flatten)]
+    response: Shown,
+    shared_templates: Vec<Shown>,
+}
+
+async fn list(all_namespaces: bool, merges_shared: bool, context: &Context) -> Result<(), CliError> {
+    let namespace = context.namespace();
+    let only = (!all_namespaces).then_some(namespace.as_str());
+    let request = v1::ListTemplatesRequest {
+        namespace: only.unwrap_or_default().to_owned(),
+        include_shared: true,
+        read: Some(context.read()),
+        ..Default::default()
+    };
+    let mut answer = context.client.list_templates(request).await?;
+    if context.output.is_table() {
+        return context.output.response(&answer, |answer| match answer.templates.as_slice() {
+            [] => "No templates.".to_owned(),
+            templates => view::rows(templates, only, human::now_nanos()),
+        });
+    }
+    let owns_all = all_namespaces && !context.is_confined();
+    let is_own = |template: &v1::Template| owns_all || template.namespace == namespace;
+    let shared = answer.templates.iter().filter(|template| !is_own(template));
+    let shared_templates = shared.map(Shown::new).collect::<Result<_, _>>()?;
+    answer.templates.retain(|template| merges_shared || is_own(template));
+    context.output.value(&Listing { response: Shown::new(&answer)?, shared_templates })
 }
 
 fn named((namespace, name): (String, String), context: &Context) -> v1::TemplateRef {

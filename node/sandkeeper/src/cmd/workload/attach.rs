@@ -43,7 +43,7 @@ pub struct AttachArgs {
 
 /// Streams the output and returns the sandbox's exit code.
 pub async fn run(args: &AttachArgs, context: &Context) -> Result<(), CliError> {
-    let target = args.target.to_ref(context.namespace());
+    let target = args.target.resolve(context).await?;
     let name = args.target.name.clone().or(args.target.sandbox_id.clone()).unwrap_or_default();
     // Use the ID: another sandbox may take the name before this one exits.
     let sandbox_id = context.client.get(target, context.read()).await?.sandbox.unwrap_or_default().sandbox_id;

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::sandbox_path::SandboxPath;
+use crate::cmd::target;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
@@ -88,8 +89,7 @@ pub async fn run(args: CpArgs, context: &Context) -> Result<(), CliError> {
     let copied = Arc::new(AtomicU64::new(0));
     let (counted, seen) = (Arc::clone(&copied), || (copied.load(Ordering::Relaxed), 0));
     let start = async |name: String, task| {
-        let namespace = context.namespace();
-        context.client.exec(v1::SandboxRef { namespace, name, ..Default::default() }, task).await
+        Ok::<_, CliError>(context.client.exec(target::named(&name, context).await?, task).await?)
     };
     let (user, keep_owners) = (args.user.unwrap_or_default(), args.archive);
     match (end(&args.source), end(&args.destination)) {

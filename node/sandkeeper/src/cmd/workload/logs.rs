@@ -47,7 +47,7 @@ fn since(text: &str) -> Result<Duration, String> {
 /// Copies the log to standard output unchanged.
 pub async fn run(args: &LogsArgs, context: &Context) -> Result<(), CliError> {
     let request = v1::StreamLogsRequest {
-        r#ref: Some(args.target.to_ref(context.namespace())),
+        r#ref: Some(args.target.resolve(context).await?),
         follow: args.follow,
         tail_lines: args.tail.unwrap_or_default(),
         since: since_when(args.tail, args.since)?,

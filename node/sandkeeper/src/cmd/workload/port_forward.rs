@@ -13,7 +13,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
-use crate::cmd::target::by_id;
+use crate::cmd::target::{by_id, named};
 use crate::cmd::version_check::explain_no_tasks;
 use crate::context::Context;
 use crate::error::CliError;
@@ -40,7 +40,7 @@ const PAUSE: Duration = Duration::from_millis(100);
     sandkeeper port-forward db 5432\n  \
     sandkeeper port-forward web :80 :443")]
 pub struct PortForwardArgs {
-    /// Sandbox name
+    /// Sandbox name or ID
     #[arg(value_name = "NAME")]
     name: String,
     /// LOCAL:REMOTE, or PORT for the same port on both sides, or :REMOTE for any free local port
@@ -97,8 +97,7 @@ pub async fn run(args: &PortForwardArgs, context: &Context) -> Result<(), CliErr
 
 /// Finds the sandbox, and rejects what no connection could reach.
 async fn find(args: &PortForwardArgs, context: &Context) -> Result<v1::Sandbox, CliError> {
-    let target =
-        v1::SandboxRef { namespace: context.namespace(), name: args.name.clone(), ..Default::default() };
+    let target = named(&args.name, context).await?;
     let sandbox =
         context.client.get(target, context.read()).await?.sandbox.context("the response has no sandbox")?;
     // The first connection wakes such a sandbox.

@@ -1,5 +1,7 @@
 //! The standard streams and the exit of a process in a sandbox, for `exec` and `process attach`.
 
+pub mod interact;
+
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::AsFd;

@@ -40,7 +40,7 @@ pub struct StatsArgs {
 
 /// Prints one sample, or samples until the program is interrupted.
 pub async fn run(args: &StatsArgs, context: &Context) -> Result<(), CliError> {
-    let target = args.target.to_ref(context.namespace());
+    let target = args.target.resolve(context).await?;
     let redraws = !args.once && context.output.is_table() && io::stdout().is_terminal();
     loop {
         let sample = context.client.stats(target.clone()).await?;

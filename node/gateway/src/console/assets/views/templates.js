@@ -47,7 +47,9 @@ export function templatesPage(session, signal) {
         ],
     });
     const draw = () => {
-        show(status.templates && byUrgency(status.templates));
+        // A create names the template of another namespace in this way.
+        const shared = status.sharedTemplates.map((one) => ({ ...one, name: `${one.namespace}/${one.name}` }));
+        show(status.templates && [...byUrgency(status.templates), ...shared]);
         if (status.errors.has("templates")) failed(status.errors.get("templates"));
     };
     status.changes.listen(draw, signal);

@@ -30,14 +30,16 @@ pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {
         TlsCommand::Issue(args) => issue(args, output),
         TlsCommand::Show { path } => show::run(&path, output),
         TlsCommand::Rotate { step, dir, force } => {
-            rotate(step, &dir, (!force).then_some(&globals), output).await
+            let cluster = (!force).then(|| globals.with_context()).transpose()?;
+            rotate(step, &dir, cluster.as_ref(), output).await
         }
         TlsCommand::Revoke { identity } => {
-            let response = Context::new(globals)?.client.revoke_certificates(&identity).await?;
+            let response =
+                Context::new(globals.with_context()?)?.client.revoke_certificates(&identity).await?;
             output.response(&response, |_| format!("revoked the certificates of {identity}"))
         }
         TlsCommand::Revocations => {
-            let context = Context::new(globals)?;
+            let context = Context::new(globals.with_context()?)?;
             let response = context.client.list_revocations(context.read()).await?;
             output.response(&response, |response| revocations(&response.revocations))
         }

@@ -9,6 +9,7 @@ use sandkeeper_pki::{Authority, Identity, Kind, Profile, files, generate_secrets
 use sandkeeper_proto::text::shell_word;
 
 use crate::cmd::daemon::kept_token::kept_token;
+use crate::contexts::Contexts;
 use crate::error::CliError;
 
 /// The cluster name in the certificates.
@@ -128,13 +129,16 @@ impl SecurityFiles {
             |name: &&str| self.secure && ["SANDKEEPER_CA_FILE", "SANDKEEPER_TOKEN"].contains(name);
         let stale: Vec<_> =
             CREDENTIAL_VARIABLES.into_iter().filter(|name| is_set(name) && !is_replaced(name)).collect();
+        // Without servers, the suggested commands would reach the context's cluster.
+        let has_context =
+            || is_set(&"SANDKEEPER_CONTEXT") || !Contexts::load().is_ok_and(|saved| saved.current.is_none());
         let mut lines = String::new();
         if !stale.is_empty() {
             let _ = writeln!(lines, "  unset {}", stale.join(" "));
         }
         if self.secure {
             let _ = writeln!(lines, "  . {}", shell_word(&self.root.join(CLIENT_ENV).to_string_lossy()));
-        } else if !servers[0].ends_with(":7600") || is_set(&"SANDKEEPER_SERVERS") {
+        } else if !servers[0].ends_with(":7600") || is_set(&"SANDKEEPER_SERVERS") || has_context() {
             let _ = writeln!(lines, "  export SANDKEEPER_SERVERS={}", servers.join(","));
         }
         lines

@@ -16,6 +16,7 @@ use tokio::task::spawn_blocking;
 pub use self::args::FilesArgs;
 use self::args::FilesCommand;
 use super::sandbox_path::SandboxPath;
+use crate::cmd::target;
 use crate::context::Context;
 use crate::error::CliError;
 use crate::output::{Pipe, note};
@@ -27,10 +28,10 @@ const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Runs the subcommand.
 pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> Result<(), CliError> {
-    let file = |SandboxPath { name, path }| {
-        let sandbox = v1::SandboxRef { namespace: context.namespace(), name, ..Default::default() };
+    let sandbox = target::named(sandbox_of(&command), context).await?;
+    let file = |SandboxPath { path, .. }| {
         Some(v1::FileRef {
-            sandbox: Some(sandbox),
+            sandbox: Some(sandbox.clone()),
             path,
             user: user.clone().unwrap_or_default(),
             privileged: false,
@@ -111,6 +112,19 @@ pub async fn run(FilesArgs { command, user }: FilesArgs, context: &Context) -> R
             Ok(())
         }
     }
+}
+
+/// The name or ID of the one sandbox that the subcommand works in.
+fn sandbox_of(command: &FilesCommand) -> &str {
+    let (FilesCommand::Read { target, .. }
+    | FilesCommand::Write { target, .. }
+    | FilesCommand::Stat { target, .. }
+    | FilesCommand::List { target, .. }
+    | FilesCommand::Move { source: target, .. }
+    | FilesCommand::Remove { target, .. }
+    | FilesCommand::Mkdir { target, .. }
+    | FilesCommand::Watch { target, .. }) = command;
+    &target.name
 }
 
 async fn write(context: &Context, source: Option<PathBuf>, open: v1::OpenWrite) -> Result<(), CliError> {

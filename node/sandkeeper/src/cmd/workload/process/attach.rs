@@ -75,6 +75,7 @@ enum End {
 struct Session<'a> {
     args: &'a AttachArgs,
     context: &'a Context,
+    sandbox: v1::SandboxRef,
     process: v1::Process,
     typed: Option<Typed>,
     /// Set if the user types at the process's terminal.
@@ -85,7 +86,8 @@ struct Session<'a> {
 pub async fn run(args: &AttachArgs, context: &Context) -> Result<i32, CliError> {
     let task =
         v1::AttachTask { process: Some(args.selected.process()), offset: (!args.no_replay).then_some(0) };
-    let streams = context.client.attach_process(args.selected.sandbox(context), task).await?.split();
+    let sandbox = args.selected.sandbox(context).await?;
+    let streams = context.client.attach_process(sandbox.clone(), task).await?.split();
     let process = streams.1.process().cloned().unwrap_or_default();
     if args.interactive && !process.stdin {
         let name = &args.selected.process;
@@ -101,8 +103,14 @@ pub async fn run(args: &AttachArgs, context: &Context) -> Result<i32, CliError> 
     let mut interrupt = Interrupt::listen()?;
     let raw = is_interactive.then(TerminalMode::raw).transpose()?;
     let typed = (args.interactive || is_interactive).then(read_input);
-    let session =
-        Session { args, context, process, typed, keys: is_interactive.then(|| args.detach_keys.clone()) };
+    let session = Session {
+        args,
+        context,
+        sandbox,
+        process,
+        typed,
+        keys: is_interactive.then(|| args.detach_keys.clone()),
+    };
     let end = tokio::select! {
         end = session.follow(streams) => end?,
         number = interrupt.received() => End::Detached(128 + i32::from(number)),
@@ -187,11 +195,11 @@ impl Session<'_> {
     ) -> Result<(ExecInput, ExecOutput), CliError> {
         let process = Some(v1::ProcessRef { process: Some(Process::ProcessId(self.process.process_id)) });
         let task = v1::AttachTask { process, offset: Some(offset) };
-        let (client, sandbox) = (self.context.default_client(), self.args.selected.sandbox(self.context));
+        let client = self.context.default_client();
         while is_transient(&error) && Instant::now() < give_up {
             tracing::debug!(%error, "the stream broke, attaching again");
             sleep(PAUSE).await;
-            match client.attach_process(sandbox.clone(), task.clone()).await {
+            match client.attach_process(self.sandbox.clone(), task.clone()).await {
                 Ok(attached) => {
                     let (input, output) = attached.split();
                     // Ids count from 1 again in a sandbox that was restarted or replaced.

@@ -9,7 +9,7 @@ use sandkeeper_client::v1;
 use sandkeeper_client::v1::process_ref::Process;
 
 use super::process_io::{exit_with, stopwatch};
-use crate::cmd::target::Target;
+use crate::cmd::target::{Target, resolve};
 use crate::cmd::version_check::explain_no_tasks;
 use crate::context::Context;
 use crate::error::CliError;
@@ -59,7 +59,7 @@ enum ProcessCommand {
 /// A process of a sandbox.
 #[derive(Args, Debug)]
 struct Selected {
-    /// Sandbox name
+    /// Sandbox name or ID
     #[arg(value_name = "NAME")]
     sandbox: String,
     /// Process name, or its ID from `sandkeeper process list`
@@ -67,9 +67,9 @@ struct Selected {
 }
 
 impl Selected {
-    fn sandbox(&self, context: &Context) -> v1::SandboxRef {
+    async fn sandbox(&self, context: &Context) -> Result<v1::SandboxRef, CliError> {
         let namespace = context.chosen_namespace().unwrap_or_default();
-        v1::SandboxRef { namespace, name: self.sandbox.clone(), ..Default::default() }
+        resolve(v1::SandboxRef { namespace, name: self.sandbox.clone(), ..Default::default() }, context).await
     }
 
     /// A name begins with a letter, so it is never a number.
@@ -95,7 +95,8 @@ pub async fn run(args: ProcessArgs, context: &Context) -> Result<(), CliError> {
     let explain = |error: CliError| explain_no_tasks("process", error);
     match args.command {
         ProcessCommand::List { target } => {
-            let target = target.to_ref(context.chosen_namespace().unwrap_or_default());
+            let target =
+                resolve(target.to_ref(context.chosen_namespace().unwrap_or_default()), context).await?;
             let listed =
                 context.client.list_processes(target).await.map_err(|error| explain(error.into()))?;
             context.output.response(&listed, |listed| table(&listed.processes))
@@ -103,7 +104,7 @@ pub async fn run(args: ProcessArgs, context: &Context) -> Result<(), CliError> {
         ProcessCommand::Attach(args) => exit_with(attach::run(&args, context).await.map_err(explain)),
         ProcessCommand::Signal { selected, signal, tree } => {
             let task = v1::SignalTask { process: Some(selected.process()), signal, tree };
-            let sent = context.client.signal_process(selected.sandbox(context), task).await;
+            let sent = context.client.signal_process(selected.sandbox(context).await?, task).await;
             let name =
                 Signal::try_from(signal).map_or_else(|_| format!("signal {signal}"), |name| name.to_string());
             let sent = sent.map_err(|error| explain(error.into()))?;

@@ -1,6 +1,6 @@
 //! `sandkeeper run`.
 
-mod in_template;
+mod beside;
 
 use std::time::Duration;
 
@@ -32,14 +32,18 @@ const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);
 /// With --template and CMD, the command claims a warm instance and runs CMD in it as `exec` does, with the exit codes of
 /// `exec`. It prints a note if the sandbox has to start cold. If `sandkeeper run` is killed, CMD is stopped, and a
 /// sandbox without a TTL expires within an hour.
+///
+/// With -i or -t, CMD also runs as with `exec`, and defaults to the user's login shell. Its output is not in the
+/// sandbox's log, and with --keep the sandbox keeps running.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:\n  \
     sandkeeper run -- sh -c 'echo hello; exit 3'\n  \
+    sandkeeper run -it --image debian:12 -- bash\n  \
     sandkeeper run --image python:3 --ttl 10m -- python -c 'print(6 * 7)'\n  \
     sandkeeper run --template python -- python -c 'print(6 * 7)'\n  \
     sandkeeper run --image python:3 --egress-allow pypi.org,files.pythonhosted.org -- pip download six\n  \
     sandkeeper run --volume data:/data -- sh -c 'date >> /data/log'\n  \
-    sandkeeper run build --keep --working-dir /srv/app -- make\n\n\
+    sandkeeper run build --keep --cpu 2 --memory 1GiB --working-dir /srv/app -- make\n\n\
     Exit codes: the job's exit code, or 128 plus the number of the signal that killed it. 1: the job did not exit on \
     its own. 130: Ctrl-C. 141: the output pipe was closed. \
     If some output could not be shown, the exit code is nonzero and the sandbox is kept.")]
@@ -47,6 +51,8 @@ pub struct RunArgs {
     /// Sandbox name [default: generated]
     #[arg(default_value = "", hide_default_value = true)]
     name: String,
+    #[command(flatten)]
+    interaction: beside::Interaction,
     #[command(flatten)]
     spec: SpecArgs,
     #[command(flatten)]
@@ -60,6 +66,9 @@ pub struct RunArgs {
     /// Keep the sandbox, with its log and exit code, after the job exits
     #[arg(long)]
     keep: bool,
+    /// Accepted for those who know it from Docker. Removal is the default
+    #[arg(long = "rm", hide = true, conflicts_with = "keep")]
+    _remove: bool,
 }
 
 /// Creates the sandbox, follows it until it exits, and removes it.
@@ -76,7 +85,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     let given = spec::given(args.spec, args.life, &args.egress, args.mounts)?;
     let request = spec::request(name.clone(), Mode::Fast, given, request_id, context.namespace());
     let mut request = v1::CreateSandboxRequest { secret_envs, ..request };
-    let command = in_template::take_command(&mut request);
+    let command = beside::take_command(&mut request, args.interaction)?;
     let waits_for_start = request.mode() == v1::Mode::Strong;
     let client = if waits_for_start { context.client_with_deadline(timeout) } else { context.client.clone() };
     let (sandbox, signal) = Box::pin(make(request, &client, &mut interrupt, context)).await?;
@@ -86,7 +95,7 @@ pub async fn run(args: RunArgs, context: &Context) -> Result<(), CliError> {
     let (this, sandbox_id) = (target::by_id(&sandbox), &sandbox.sandbox_id);
     let job = async {
         match command {
-            Some(command) => in_template::execute(command, &sandbox, args.keep, context).await,
+            Some(command) => beside::execute(command, args.interaction, &sandbox, args.keep, context).await,
             None => follow(&name, this.clone(), None, timeout, context).await,
         }
     };

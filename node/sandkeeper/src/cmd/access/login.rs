@@ -1,0 +1,131 @@
+//! `sandkeeper login`.
+
+use std::env;
+use std::io::{self, IsTerminal};
+
+use anyhow::ensure;
+use clap::Args;
+use reqwest::Url;
+use sandkeeper_client::{ClientError, Code, v1};
+
+use super::roles;
+use crate::cmd::blocking::blocking;
+use crate::cmd::prompt;
+use crate::context::{Context, Globals};
+use crate::contexts::{Contexts, Saved};
+use crate::credentials::is_token;
+use crate::error::CliError;
+use crate::interrupt::Interrupt;
+use crate::output::{Output, warning};
+use crate::parse;
+
+const DEFAULT_NAME: &str = "default";
+const MAX_NAME: usize = 63;
+
+/// Check a cluster's address and credentials, and save them as the current context
+///
+/// The context keeps --servers, --namespace, the content of --ca-file and the token, or the paths of a client
+/// certificate. If the cluster needs a token and none is set, a terminal asks for it. Without --servers, an existing
+/// context keeps the settings that you do not give.
+///
+/// Later commands use the current context. Flags and variables override it, and with --servers or SANDKEEPER_SERVERS
+/// no part of it is used. See `sandkeeper context`.
+#[derive(Args, Debug)]
+#[command(
+    after_help = "Examples:\n  sandkeeper login prod --servers node-1:7600,node-2:7600 --ca-file ca.crt\n  \
+    sandkeeper login prod --token-file new.token"
+)]
+pub struct LoginArgs {
+    /// Name of the context [default: the current one if no servers are set, or else default]
+    #[arg(value_parser = context_name)]
+    name: Option<String>,
+    /// Address of one of the cluster's gateways, for `preview`
+    #[arg(long, value_name = "URL", value_parser = parse::gateway_url)]
+    gateway: Option<Url>,
+}
+
+/// Saves the context once the cluster has accepted its credentials.
+pub async fn run(args: LoginArgs, mut globals: Globals) -> Result<(), CliError> {
+    let output = Output::new(globals.output);
+    let known = blocking(Contexts::load).await?;
+    let selected =
+        globals.context_name.take().filter(|_| globals.context_is_flag || globals.servers.is_empty());
+    let chosen = args.name.or(selected);
+    let is_chosen = chosen.is_some();
+    let current = known.current.clone().filter(|_| globals.servers.is_empty());
+    let name = chosen.or(current).unwrap_or_else(|| DEFAULT_NAME.to_owned());
+    context_name(&name).map_err(CliError::Usage)?;
+    let may_ask = !globals.credentials.authenticates() && io::stdin().is_terminal();
+    if let Some(saved) = known.contexts.get(&name).filter(|_| globals.servers.is_empty()) {
+        globals.fall_back_to(saved.clone());
+    }
+    globals.credentials.load_token()?;
+    globals.credentials.load_ca()?;
+    let me = match identify(&globals).await {
+        Err(CliError::Client(error)) if may_ask && needs_token(&error) => {
+            let question = format!("Token for {}", globals.servers().join(","));
+            let typed = Interrupt::listen()?.unless(prompt::ask(&question, "--token-file")).await?;
+            globals.credentials.set_token(typed);
+            identify(&globals).await?
+        }
+        me => me?,
+    };
+    let saved = Saved {
+        servers: globals.servers(),
+        gateway: args.gateway.map(String::from).or(globals.saved_gateway),
+        namespace: globals.namespace.filter(|namespace| !namespace.is_empty()),
+        ..globals.credentials.into_saved()?
+    };
+    let result =
+        format!("Logged in to {} {}. The current context is {name}.", saved.servers.join(","), who(&me));
+    blocking(move || Contexts::change(|contexts| save(contexts, name, saved, is_chosen))).await?;
+    if env::var_os("SANDKEEPER_SERVERS").is_some() {
+        warning("commands use no context while SANDKEEPER_SERVERS is set");
+    }
+    output.response(&me, |_| result)
+}
+
+/// Parses the name of a new context.
+fn context_name(text: &str) -> Result<String, String> {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    if is_token(text) {
+        Err("expected a context name; pass a token with --token-file or SANDKEEPER_TOKEN".to_owned())
+    } else if text.contains(':') {
+        Err("expected a context name; pass an address with --servers".to_owned())
+    } else if (1..=MAX_NAME).contains(&text.len()) && text.chars().all(is_allowed) {
+        Ok(text.to_owned())
+    } else {
+        Err(format!("a context name has up to {MAX_NAME} letters, digits, `-`, `_` and `.`"))
+    }
+}
+
+async fn identify(globals: &Globals) -> Result<v1::WhoAmIResponse, CliError> {
+    Ok(Context::new(globals.clone())?.client.who_am_i().await?)
+}
+
+fn needs_token(error: &ClientError) -> bool {
+    error.code() == Some(Code::Unauthenticated)
+        && !error.reason().is_some_and(|reason| reason.starts_with("TLS_"))
+}
+
+fn who(me: &v1::WhoAmIResponse) -> String {
+    if me.credential == "none" {
+        "without credentials".to_owned()
+    } else {
+        format!("as {} ({})", me.name, roles::role(me.role()))
+    }
+}
+
+/// A context may hold the only copy of a token, so that of another cluster is replaced only by name.
+fn save(contexts: &mut Contexts, name: String, saved: Saved, is_chosen: bool) -> anyhow::Result<()> {
+    if let Some(old) = contexts.contexts.get(&name).filter(|_| !is_chosen) {
+        ensure!(
+            old.servers == saved.servers,
+            "context {name} has other servers ({}); choose a name with `sandkeeper login NAME`",
+            old.servers.join(",")
+        );
+    }
+    contexts.contexts.insert(name.clone(), saved);
+    contexts.current = Some(name);
+    Ok(())
+}

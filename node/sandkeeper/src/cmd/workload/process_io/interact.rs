@@ -1,0 +1,127 @@
+//! Connects a command in a sandbox to this program's standard streams, terminal and signals, for `exec` and `run`.
+
+use sandkeeper_client::{ClientError, Exec, ExecInput, v1};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+
+use super::{Typed, read_input, show};
+use crate::error::CliError;
+use crate::interrupt::Hangup;
+use crate::output::note;
+use crate::terminal::{self, TerminalMode};
+
+/// This program exits at this many stop signals, because the command may ignore them or the connection may hang.
+const ENOUGH: u32 = 3;
+
+/// What a command has, apart from its output.
+#[derive(Clone, Copy)]
+pub struct Streams {
+    has_input: bool,
+    has_terminal: bool,
+}
+
+impl Streams {
+    pub fn of(command: &v1::ExecCommand) -> Self {
+        Self { has_input: command.stdin, has_terminal: command.terminal.is_some() }
+    }
+
+    /// Forwards input, output and signals until the command exits.
+    pub async fn connect(self, running: Exec) -> Result<v1::ExecExited, CliError> {
+        let (input, mut output) = running.split();
+        let signals = Signals::listen()?;
+        // The terminal is restored on every return path.
+        let _raw = (self.has_terminal && self.has_input).then(TerminalMode::raw).transpose()?;
+        let typed = self.has_input.then(read_input);
+        let exit_code = tokio::select! {
+            end = show(&mut output) => end.map_err(explain_lost_connection)?,
+            error = feed(typed, &input) => return Err(error),
+            gave_up = signals.pass_on(&input, self.has_terminal) => return Err(gave_up),
+        };
+        Ok(v1::ExecExited { exit_code, usage: output.usage().copied() })
+    }
+}
+
+/// Gives the command a terminal like the current one, or else one of the size `fallback`.
+pub fn allocate_terminal(command: &mut v1::ExecCommand, fallback: Option<v1::TerminalSize>) {
+    command.terminal = terminal::size().or(fallback);
+    if command.terminal.is_none() {
+        note("Standard input is not a terminal, so no terminal is allocated for the command.");
+    } else if let Ok(kind) = std::env::var("TERM") {
+        command.envs.entry("TERM".to_owned()).or_insert(kind);
+    }
+}
+
+/// Says what an unreachable cluster means for a running command.
+pub fn explain_lost_connection(error: CliError) -> CliError {
+    let CliError::Client(ClientError::Unreachable(failures)) = error else { return error };
+    let why = failures.first().map(ToString::to_string).unwrap_or_default();
+    anyhow::anyhow!("lost the connection to the command, which terminates it: {why}").into()
+}
+
+/// Forwards standard input to the command. Returns only on a read error, so that partial input does not look complete.
+async fn feed(typed: Option<Typed>, input: &ExecInput) -> CliError {
+    if let Some(mut typed) = typed {
+        while let Some(piece) = typed.recv().await {
+            match piece {
+                Ok(bytes) => {
+                    if !input.write(bytes).await {
+                        break;
+                    }
+                }
+                Err(error) => {
+                    let error = anyhow::Error::new(error);
+                    return error.context("terminating the command: cannot read standard input").into();
+                }
+            }
+        }
+        input.end().await;
+    }
+    std::future::pending().await
+}
+
+/// The signals that are forwarded to the command.
+struct Signals {
+    asking: [(Signal, SignalKind); 3],
+    others: [(Signal, SignalKind); 2],
+    hangup: Hangup,
+    resized: Signal,
+}
+
+impl Signals {
+    fn listen() -> Result<Self, CliError> {
+        let on = |kind: SignalKind| signal(kind).map(|signal| (signal, kind));
+        Ok(Self {
+            asking: [on(SignalKind::interrupt())?, on(SignalKind::terminate())?, on(SignalKind::quit())?],
+            others: [on(SignalKind::user_defined1())?, on(SignalKind::user_defined2())?],
+            hangup: Hangup::listen()?,
+            resized: signal(SignalKind::window_change())?,
+        })
+    }
+
+    /// Forwards signals and terminal resizes. Returns when this program should give up.
+    async fn pass_on(mut self, input: &ExecInput, has_terminal: bool) -> CliError {
+        let mut asked = 0;
+        loop {
+            let [int, term, quit] = &mut self.asking;
+            let [usr1, usr2] = &mut self.others;
+            let (kind, asks) = tokio::select! {
+                _ = int.0.recv() => (int.1, true),
+                _ = term.0.recv() => (term.1, true),
+                _ = quit.0.recv() => (quit.1, true),
+                _ = usr1.0.recv() => (usr1.1, false),
+                _ = usr2.0.recv() => (usr2.1, false),
+                () = self.hangup.received() => return anyhow::anyhow!("terminating the command: the terminal was closed").into(),
+                _ = self.resized.recv() => {
+                    if let (true, Some(size)) = (has_terminal, terminal::size()) {
+                        input.resize(size).await;
+                    }
+                    continue;
+                }
+            };
+            asked += u32::from(asks);
+            if asked >= ENOUGH {
+                return anyhow::anyhow!("terminating the command: received {ENOUGH} stop signals").into();
+            }
+            input.signal(kind.as_raw_value()).await;
+        }
+    }
+}

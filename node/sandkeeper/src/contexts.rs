@@ -1,0 +1,155 @@
+//! The contexts file, in which `sandkeeper login` keeps the servers and credentials of clusters. Every function blocks.
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, File, TryLockError};
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, fchown};
+use std::path::{self, Path, PathBuf};
+use std::time::{Duration, Instant};
+use std::{env, thread};
+
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+
+use crate::{output, suggest, text_file};
+
+/// Names another file than the default one.
+const FILE_VARIABLE: &str = "SANDKEEPER_CONTEXTS_FILE";
+/// The largest file in bytes. A context with a CA certificate has about a thousand.
+pub const MAX_FILE: u64 = 1024 * 1024;
+/// How long a change waits for another one to finish.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+const LOCK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The content of the file.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Contexts {
+    /// The context that commands use unless they select one.
+    pub current: Option<String>,
+    #[serde(default)]
+    pub contexts: BTreeMap<String, Saved>,
+}
+
+/// How to reach one cluster. The fields are those of the global options.
+#[derive(Clone, Default, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct Saved {
+    pub servers: Vec<String>,
+    pub namespace: Option<String>,
+    /// The URL of a gateway, which may also get the token.
+    pub gateway: Option<String>,
+    #[serde(default)]
+    pub tls: bool,
+    pub token: Option<String>,
+    pub cert_file: Option<PathBuf>,
+    pub key_file: Option<PathBuf>,
+    /// The CA certificates in PEM.
+    pub ca: Option<String>,
+}
+
+impl Contexts {
+    /// Reads the user's file. A user without one, or without a home directory, has no contexts.
+    pub fn load() -> Result<Self> {
+        let Some(path) = path() else { return Ok(Self::default()) };
+        let found = Self::read(&path)?;
+        let has_token = found.contexts.values().any(|saved| saved.token.is_some());
+        if has_token && path.metadata().is_ok_and(|file| file.mode() & 0o077 != 0) {
+            output::warning(&format!(
+                "other users can access the tokens in {}; set its mode to 600",
+                path.display()
+            ));
+        }
+        Ok(found)
+    }
+
+    /// Changes the user's file. Readers see it before or after the change, and concurrent changes take turns.
+    pub fn change<T>(change: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
+        let path = path().with_context(|| format!("cannot save contexts; set HOME or {FILE_VARIABLE}"))?;
+        let failed = || format!("cannot write {}", path.display());
+        // A symbolic link stays, and its target is replaced.
+        let target = fs::canonicalize(&path).or_else(|_| path::absolute(&path)).with_context(failed)?;
+        let directory = lock_directory(&target).with_context(failed)?;
+        let mut contexts = Self::read(&target)?;
+        let result = change(&mut contexts)?;
+        contexts.write(&target).and_then(|()| Ok(directory.sync_all()?)).with_context(failed)?;
+        Ok(result)
+    }
+
+    /// The context with this name. The error lists the others.
+    pub fn get(&self, name: &str) -> Result<&Saved> {
+        self.contexts.get(name).ok_or_else(|| {
+            if self.contexts.is_empty() {
+                return anyhow!("there is no context {name}; create it with `sandkeeper login {name}`");
+            }
+            let names = self.contexts.keys().map(String::as_str);
+            anyhow!("there is no context {name}; {}", suggest::did_you_mean(name, names))
+        })
+    }
+
+    fn read(path: &Path) -> Result<Self> {
+        // This also covers a home directory that belongs to another user.
+        if !path.exists() {
+            return Ok(Self::default());
+        }
+        Self::parse(&text_file::read(path, MAX_FILE)?)
+            .map_err(|problem| anyhow!("{}: {problem}; correct or delete the file", path.display()))
+    }
+
+    fn parse(text: &str) -> Result<Self> {
+        // The parser's own message would quote the line, which may hold a token.
+        let found: Self = toml::from_str(text).map_err(|error| {
+            let before = text.get(..error.span().map_or(0, |span| span.start)).unwrap_or_default();
+            anyhow!("line {}: {}", before.matches('\n').count() + 1, error.message())
+        })?;
+        // Without servers, the token would go to the default address.
+        if let Some((name, _)) = found.contexts.iter().find(|(_, saved)| saved.servers.is_empty()) {
+            bail!("context {name} has no servers");
+        }
+        Ok(found)
+    }
+
+    fn write(&self, path: &Path) -> Result<()> {
+        let text = toml::to_string(self)?;
+        ensure!(
+            text.len() as u64 <= MAX_FILE,
+            "it would exceed 1 MiB; remove a context, or use a smaller CA file"
+        );
+        // Only its owner can read a temporary file.
+        let mut replacement = NamedTempFile::new_in(path.parent().context("it has no directory")?)?;
+        if let Ok(old) = path.metadata() {
+            fchown(&replacement, Some(old.uid()), None).context("cannot keep its owner")?;
+        }
+        replacement.write_all(text.as_bytes())?;
+        replacement.as_file().sync_all()?;
+        replacement.persist(path)?;
+        Ok(())
+    }
+}
+
+fn path() -> Option<PathBuf> {
+    let variable = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let directory = |name| variable(name).filter(|path| path.is_absolute());
+    variable(FILE_VARIABLE).or_else(|| {
+        let config = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")))?;
+        Some(config.join("sandkeeper/contexts.toml"))
+    })
+}
+
+/// Creates and locks the file's directory. The file itself cannot hold the lock, because a change replaces it.
+fn lock_directory(file: &Path) -> Result<File> {
+    ensure!(!file.exists() || file.is_file(), "it is not a regular file");
+    let parent = file.parent().context("it has no directory")?;
+    DirBuilder::new().recursive(true).mode(0o700).create(parent)?;
+    let directory = File::open(parent)?;
+    let began = Instant::now();
+    loop {
+        match directory.try_lock() {
+            Err(TryLockError::WouldBlock) if began.elapsed() < LOCK_TIMEOUT => thread::sleep(LOCK_INTERVAL),
+            Err(TryLockError::WouldBlock) => bail!("another process has locked its directory; try again"),
+            // NFS cannot lock a directory. The replacement is still atomic.
+            Ok(()) | Err(TryLockError::Error(_)) => return Ok(directory),
+        }
+    }
+}
