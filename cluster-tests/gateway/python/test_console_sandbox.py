@@ -118,6 +118,56 @@ def test_a_flood_and_a_huge_directory_leave_the_page_usable(page, box):
     expect(panel).to_contain_text("exited with code 4")
 
 
+def test_the_shell_survives_a_reload_and_a_closed_tab(browser, box):
+    context = browser.new_context()
+    context.set_default_timeout(60_000)
+
+    def open_tab():
+        page = context.new_page()
+        sign_in(page, TOKEN)
+        page.goto(f"{URL}/#/sandboxes/{box.sandbox_id}")
+        return page, open_terminal(page)
+
+    def run(page, line, expected):
+        page.keyboard.type(f"{line}\n")
+        expect(page.locator(".xterm-rows")).to_contain_text(expected)
+
+    page, screen = open_tab()
+    # The terminal responds to this query with input. It must not do so again when the output is replayed.
+    run(page, r"x=first; printf '\e[6n'; read -rsdR; echo asked-$x; read y; echo got-$y-$x", "asked-first")
+    page.reload()
+    expect(screen).to_contain_text("asked-first")
+    run(page, "typed", "got-typed-first")
+    page.goto("about:blank")
+    page.close()
+
+    page, _ = open_tab()
+    run(page, "echo again-$x", "again-first")
+    assert len(box.commands.list()) == 1
+    second, _ = open_tab()
+    run(second, "echo second-${x:-new}", "second-new")
+
+    # A restart of the sandbox has ended the shell that this page leaves.
+    second.goto("about:blank")
+    cli(f"update --id {box.sandbox_id} --env x=restarted --wait")
+    run(open_tab()[0], "echo third-$x", "third-restarted")
+    context.close()
+
+
+def test_the_keyboard_leaves_the_terminal(page, box):
+    open_terminal(page)
+    terminal = page.get_by_label("Terminal input")
+    page.keyboard.press("Tab")
+    expect(terminal).to_be_focused()
+    page.keyboard.press("Shift+Escape")
+    expect(page.get_by_text("Shift+Esc leaves the terminal.")).to_be_focused()
+    page.keyboard.press("Shift+Tab")
+    expect(page.get_by_role("tab", name="Processes")).to_be_focused()
+    for key in ["Shift+Tab", "Shift+Tab", "Enter"]:
+        page.keyboard.press(key)
+    expect(terminal).to_be_focused()
+
+
 def test_graphs_previews_and_processes(page, box):
     expect(region(page, "Resource usage").locator("figcaption")).to_have_text(
         [re.compile(r"CPUs\d"), re.compile(r"Memory in MiB[\d.,]+ [KM]iB")]

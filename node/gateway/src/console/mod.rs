@@ -60,6 +60,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "views/sandbox/graphs.js",
     "views/sandbox/logs.js",
     "views/sandbox/page.js",
+    "views/sandbox/parked.js",
     "views/sandbox/phase.js",
     "views/sandbox/previews.js",
     "views/sandbox/processes.js",

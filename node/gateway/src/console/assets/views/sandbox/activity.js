@@ -1,4 +1,4 @@
-// A sandbox's commands, cells, file transfers and refused connections, the newest first.
+// A sandbox's commands, cells, file operations and refused connections, the newest first.
 
 /** @import { Api } from "../../api.js" */
 /** @import { Activity, ActivityEntry, Sandbox } from "../../types.js" */
@@ -25,7 +25,7 @@ export function activityPanel(api, id, signal) {
         name: "entries",
         none: () =>
             empty(
-                onlyFailures.checked ? "No failures." : "No commands, cells or file transfers are recorded.",
+                onlyFailures.checked ? "No failures." : "No commands, cells or file operations are recorded.",
             ),
         searched: (/** @type {ActivityEntry} */ { kind, subject, output, error }) => [
             kind ?? "",
@@ -90,7 +90,9 @@ function entryOf(entry) {
             h(
                 "p",
                 { class: "muted" },
-                status === "running" ? "Its output appears when it ends." : "No output is recorded.",
+                status === "running" || status === "detached"
+                    ? "Its output appears when it ends."
+                    : "No output is recorded.",
             ),
     );
 }
@@ -99,7 +101,8 @@ function entryOf(entry) {
 function resultOf({ kind, status, exit_code, size_bytes }) {
     if (exit_code !== null) return `Exit code ${exit_code}`;
     if (kind === "connection") return "Refused";
-    return status === "succeeded" && kind !== "cell" ? bytes(size_bytes) : words(status ?? "");
+    const isTransfer = ["upload", "download", "sftp"].includes(kind ?? "");
+    return status === "succeeded" && isTransfer ? bytes(size_bytes) : words(status ?? "");
 }
 
 /** @param {number} seconds */

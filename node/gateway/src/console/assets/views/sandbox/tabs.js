@@ -10,6 +10,9 @@ import { whyClosed } from "./phase.js";
 import { processesPanel } from "./processes.js";
 import { terminalPanel } from "./terminal.js";
 
+/** The sandbox and the tab that were shown when the page was reloaded. */
+const CHOSEN_KEY = "sandkeeper.tab";
+
 /**
  * A panel calls the sandbox only once its tab is chosen, so that the page does not wake an idle sandbox.
  * @param {Api} api @param {string} id @param {AbortSignal} signal
@@ -32,7 +35,12 @@ export function tabsCard(api, id, signal) {
         opened,
     }));
     const notice = empty();
-    let [chosen, closed] = [0, ""];
+    const stored = sessionStorage.getItem(CHOSEN_KEY);
+    sessionStorage.removeItem(CHOSEN_KEY);
+    let chosen = Math.max(0, tabs.findIndex((_, index) => stored === `${id} ${index}`));
+    addEventListener("pagehide", () => sessionStorage.setItem(CHOSEN_KEY, `${id} ${chosen}`), { signal });
+    /** @type {string | undefined} Unset until the sandbox is loaded. */
+    let closed;
 
     const draw = () => {
         notice.hidden = chosen === 0 || !closed;

@@ -2,10 +2,12 @@
 
 /** @import { Api } from "../../api.js" */
 /** @import { Sandbox } from "../../types.js" */
+/** @import { Parked } from "./parked.js" */
 /** @import { Terminal } from "../../xterm/xterm.mjs" */
 import { h, update } from "../../dom.js";
 import { message, words } from "../../format.js";
 import { badge, button } from "../../widgets.js";
+import { unpark } from "./parked.js";
 import { whyClosed } from "./phase.js";
 import { Shell } from "./shell.js";
 
@@ -14,16 +16,19 @@ const SCROLLBACK_LINES = 5000;
 const MAX_BACKLOG = 64_000;
 const TONES = /** @type {const} */ ({ connected: "good", reconnecting: "warning", ended: "neutral" });
 
-/** @param {Api} api @param {string} id @param {AbortSignal} signal Leaving the page hangs up. */
+/** @param {Api} api @param {string} id @param {AbortSignal} signal Going to another page of the console hangs up. */
 export function terminalPanel(api, id, signal) {
     const screen = h("div", { class: "screen" });
     const state = h("span", { role: "status" });
     const warning = h("span", { class: "error", role: "alert" });
+    const hint = h("span", { class: "muted", id: "terminal-hint", tabindex: "-1" }, "Shift+Esc leaves the terminal.");
     const again = button("New shell", () => connect());
     /** @type {Terminal | undefined} */
     let terminal;
     /** @type {Shell | undefined} */
     let shell;
+    /** How many pieces of replayed output wait to be drawn. */
+    const replay = { pending: 0 };
 
     const load = async () => {
         const [xterm, { FitAddon }] = await Promise.all([
@@ -38,7 +43,11 @@ export function terminalPanel(api, id, signal) {
         loaded.loadAddon(fit);
         loaded.open(screen);
         fit.fit();
-        loaded.onData((text) => shell?.type(text));
+        letKeyboardLeave(loaded, hint);
+        loaded.onData((text) => {
+            // An earlier page has responded to the queries in replayed output.
+            if (replay.pending === 0 || !text.startsWith("\x1b")) shell?.type(text);
+        });
         loaded.onResize(({ rows, cols }) => shell?.resize({ rows, columns: cols }));
         const observer = new ResizeObserver(() => screen.clientWidth > 0 && fit.fit());
         observer.observe(screen);
@@ -53,7 +62,8 @@ export function terminalPanel(api, id, signal) {
         update(state, badge(TONES[name], words(name)), " ", detail);
         again.hidden = name !== "ended";
     };
-    const connect = async () => {
+    /** @param {() => Parked | undefined} [takeParked] */
+    const connect = async (takeParked) => {
         again.hidden = true;
         update(state, badge("busy", "Connecting"));
         update(warning);
@@ -65,15 +75,22 @@ export function terminalPanel(api, id, signal) {
         terminal.reset();
         terminal.focus();
         shell = new Shell(api, id, {
-            write: writerOf(terminal),
+            write: writerOf(terminal, replay),
+            lost: () => reconnect(),
             changed,
             warn: (text) => update(warning, text),
         });
-        await shell.start({ rows: terminal.rows, columns: terminal.cols }, signal);
+        const size = { rows: terminal.rows, columns: terminal.cols };
+        const parked = takeParked?.();
+        if (parked) shell.resume(parked, size, signal);
+        else await shell.start(size, signal);
     };
+    const reconnect = () => void connect(() => unpark(id));
+    // The browser has restored this page from its cache.
+    addEventListener("pageshow", ({ persisted }) => persisted && screen.checkVisibility() && reconnect(), { signal });
     return {
-        elements: [screen, h("footer", {}, state, warning, again)],
-        opened: () => (again.hidden ? terminal?.focus() : connect()),
+        elements: [screen, h("footer", {}, state, warning, hint, again)],
+        opened: () => (again.hidden ? terminal?.focus() : reconnect()),
         /** @param {Sandbox} sandbox */
         show(sandbox) {
             if (shell) shell.isPaused = whyClosed(sandbox) !== "";
@@ -81,14 +98,36 @@ export function terminalPanel(api, id, signal) {
     };
 }
 
-/** @param {Terminal} terminal @returns {(text: string) => Promise<void>} */
-function writerOf(terminal) {
+/**
+ * Programs need Tab and Esc, so Shift+Esc moves the focus to `hint`. Tab then skips the terminal, until it has the focus again.
+ * @param {Terminal} terminal @param {HTMLElement} hint
+ */
+function letKeyboardLeave(terminal, hint) {
+    const input = terminal.textarea;
+    input?.setAttribute("aria-describedby", hint.id);
+    input?.addEventListener("focus", () => input.setAttribute("tabindex", "0"));
+    terminal.attachCustomKeyEventHandler((event) => {
+        if (event.key !== "Escape" || !event.shiftKey) return true;
+        event.preventDefault();
+        input?.setAttribute("tabindex", "-1");
+        hint.focus();
+        return false;
+    });
+}
+
+/**
+ * @param {Terminal} terminal @param {{ pending: number }} replay
+ * @returns {(text: string, isReplay: boolean) => Promise<void>}
+ */
+function writerOf(terminal, replay) {
     let backlog = 0;
-    return (text) =>
+    return (text, isReplay) =>
         new Promise((resolve) => {
+            replay.pending += Number(isReplay);
             backlog += text.length;
             if (backlog < MAX_BACKLOG) resolve();
             terminal.write(text, () => {
+                replay.pending -= Number(isReplay);
                 backlog -= text.length;
                 resolve();
             });
