@@ -1,5 +1,7 @@
 //! What was done in a sandbox, and the end of its log, while it runs and afterwards.
 
+use std::path::PathBuf;
+
 use cluster_tests::{Cluster, ClusterOptions, by_name, eventually};
 use sandkeeper_client::ExecTask;
 use sandkeeper_client::v1::{self, ActivityKind as Kind, ActivityStatus as Status, Role};
@@ -79,6 +81,77 @@ async fn activity_outlives_a_move_the_sandbox_its_agents_and_the_leader() {
 
     sandbox(&cluster, "web").await;
     entries(&cluster, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activity_has_every_change_through_the_file_api() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    sandbox(&cluster, "web").await;
+    for line in ["mkdir web:a", "list web:a", "move web:a web:b", "remove web:b"] {
+        cluster.cli(&format!("files {line}")).await;
+    }
+    cluster.try_cli("files remove web:b").await.failed_saying(&["b"]);
+    let all =
+        entries(&cluster, &[Status::Succeeded, Status::Succeeded, Status::Succeeded, Status::Failed]).await;
+    let changes: Vec<_> = all.iter().map(|entry| (entry.kind(), entry.subject.as_str())).collect();
+    assert_eq!(
+        changes,
+        [(Kind::Mkdir, "a"), (Kind::Move, "a -> b"), (Kind::Remove, "b"), (Kind::Remove, "b")]
+    );
+    assert!(all.iter().all(|entry| entry.exit_code.is_none()) && !all[3].error.is_empty(), "{all:?}");
+}
+
+/// Starts a detached process in `web` that runs `rest` once the returned file exists.
+async fn detach(cluster: &Cluster, name: &str, rest: &str) -> PathBuf {
+    let trigger = cluster.folder().join(name);
+    let script = format!("until [ -e {} ]; do sleep 0.05; done; {rest}", trigger.display());
+    cluster.cli(&format!("exec --detach web -e API_TOKEN=hidden-value -- {script}")).await;
+    trigger
+}
+
+/// Waits until this many processes of `web` have exited, without reading its activity.
+async fn wait_for_exits(cluster: &Cluster, count: usize) {
+    eventually("the processes have exited", || async {
+        let all = cluster.client().list_processes(by_name("web")).await.map_err(|error| error.to_string())?;
+        let exited = all.processes.iter().filter(|process| process.exit_code.is_some()).count();
+        if exited == count { Ok(()) } else { Err(format!("{all:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activity_has_the_end_of_background_commands() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    sandbox(&cluster, "web").await;
+    let failure = detach(&cluster, "failure", "echo port in use: $API_TOKEN; exit 7").await;
+    let flood = detach(&cluster, "flood", "yes | head -c 40000000").await;
+    detach(&cluster, "never", "true").await;
+    entries(&cluster, &[Status::Detached; 3]).await;
+    for trigger in [failure, flood] {
+        std::fs::write(trigger, "").unwrap();
+    }
+    wait_for_exits(&cluster, 2).await;
+    cluster.cli("terminate web --wait").await;
+
+    let all = entries(&cluster, &[Status::Failed, Status::Succeeded, Status::Interrupted]).await;
+    assert!(all.iter().map(|entry| entry.exit_code).eq([Some(7), Some(0), None]), "{all:?}");
+    assert_eq!(all[0].output, "port in use: [redacted]\n");
+    // The agent has stopped reading the flood.
+    assert!(all[1].output.is_empty() && all[1].duration.is_some(), "{all:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn activity_has_the_exit_of_a_background_command_after_a_restart_of_the_agent() {
+    let mut cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    sandbox(&cluster, "web").await;
+    let trigger = detach(&cluster, "failure", "exit 7").await;
+    entries(&cluster, &[Status::Detached]).await;
+    cluster.kill_agent(0);
+    cluster.start_agent(0);
+    entries(&cluster, &[Status::Detached]).await;
+    std::fs::write(trigger, "").unwrap();
+    assert_eq!(entries(&cluster, &[Status::Failed]).await[0].exit_code, Some(7));
+    cluster.terminate_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

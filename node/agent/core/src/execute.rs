@@ -91,6 +91,8 @@ pub(crate) struct Executor<R> {
     freezes: HashMap<String, DropGuard>,
     /// The last save of each sandbox: cancelled when the call has returned.
     saves: HashMap<String, CancellationToken>,
+    /// The sandboxes that have exited because they were saved. Their phase no longer says so at their removal.
+    saved: BTreeSet<String>,
     /// Each sandbox's deliveries of a new expiry or lease that are in progress.
     deliveries: HashMap<String, TaskTracker>,
     /// The deletions of each exited sandbox's files that are in progress.
@@ -164,6 +166,7 @@ impl<R: Runtime> Executor<R> {
             repeated_probes: HashMap::new(),
             freezes: HashMap::new(),
             saves: HashMap::new(),
+            saved: BTreeSet::new(),
             deliveries: HashMap::new(),
             discards: HashMap::new(),
             tracked: HashMap::new(),
@@ -229,6 +232,9 @@ impl<R: Runtime> Executor<R> {
                 if matches!(sandbox.phase, Phase::Exited { .. } | Phase::Failed(_)) {
                     self.end_reading(sandbox_id);
                 }
+                if matches!(sandbox.phase, Phase::Exited { saved_memory: Some(_), .. }) {
+                    self.saved.insert(sandbox_id.clone());
+                }
                 if sandbox.phase != Phase::Probing {
                     self.end_probing(sandbox_id);
                 }
@@ -242,6 +248,7 @@ impl<R: Runtime> Executor<R> {
                 self.histories.remove(&sandbox_id);
                 self.repeated_probes.remove(&sandbox_id);
                 self.jobs.remove(&sandbox_id);
+                self.saved.remove(&sandbox_id);
                 self.build_logs.remove(&sandbox_id);
                 self.activity.iter().for_each(|activity| activity.forget(&sandbox_id));
                 if let Some(networks) = self.runtime.networks() {
@@ -276,6 +283,7 @@ impl<R: Runtime> Executor<R> {
                 let sandbox = self.state.table.get(&sandbox_id);
                 let is_recorded = sandbox.is_none_or(|sandbox| sandbox.order.spec.records_activity());
                 let activity = self.activity.clone().filter(|_| is_recorded);
+                let is_saved = self.saved.remove(&sandbox_id);
                 self.spawn(async move {
                     // The next generation has its files in the same place.
                     if let Some(discards) = discards {
@@ -291,7 +299,7 @@ impl<R: Runtime> Executor<R> {
                         runtime.remove(&sandbox_id, grace)
                     }));
                     match activity {
-                        Some(activity) => activity.retain(&*runtime, &sandbox_id, removal).await,
+                        Some(activity) => activity.retain(&*runtime, &sandbox_id, is_saved, removal).await,
                         None => removal.await,
                     }
                     if let Some(marks) = marks {

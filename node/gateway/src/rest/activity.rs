@@ -19,11 +19,11 @@ pub(super) fn routes() -> Vec<Operation> {
 
 enumeration! {
     /// A `connection` is one that the egress proxy has refused.
-    ActivityKind { Command, Terminal, Cell, Upload, Download, Sftp, Connection }
+    ActivityKind { Command, Terminal, Cell, Upload, Download, Sftp, Connection, Move, Remove, Mkdir }
 }
 
 enumeration! {
-    /// `interrupted`: its caller went away before it ended. `detached`: it has continued without a caller.
+    /// `interrupted`: its caller went away before it ended. `detached`: it continues without a caller, and its end is not known yet.
     ActivityStatus { Running, Succeeded, Failed, Interrupted, Detached }
 }
 
@@ -36,7 +36,7 @@ struct ActivityEntry {
     status: Option<ActivityStatus>,
     start_time: Time,
     duration: Option<Seconds>,
-    /// The command line, the code, the path or the destination.
+    /// The command line, the code, the paths or the destination.
     subject: String,
     exit_code: Option<i32>,
     /// The last 4 KiB of stdout and stderr together.

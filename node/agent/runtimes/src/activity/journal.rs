@@ -1,7 +1,8 @@
 //! The file with a sandbox's activity. The agent and its shims append to it.
 //!
 //! Each line is an `ActivityEntry` in base64, so a torn write damages no other. A later line replaces the one with its id.
-//! A line without a kind has the exit of a detached process, or marks the end of a generation.
+//! A line without a kind has the exit of a detached process, or marks the end of a generation. A mark with an exit
+//! code ends the detached processes too.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -119,13 +120,14 @@ impl Journal {
     }
 
     /// Marks the end of a generation, if anything is recorded. Blocks.
-    pub(super) fn end_generation(&self) -> io::Result<()> {
+    pub(super) fn end_generation(&self, is_saved: bool) -> io::Result<()> {
         if !self.0.exists() && !logs::older(&self.0).exists() {
             return Ok(());
         }
         self.append(&v1::ActivityEntry {
             status: ActivityStatus::Interrupted.into(),
             start_time: now(),
+            exit_code: (!is_saved).then_some(0),
             ..Default::default()
         })
     }
@@ -138,6 +140,7 @@ impl Journal {
         let stored = lines.filter_map(|line| v1::ActivityEntry::decode(&*STANDARD.decode(line).ok()?).ok());
         let (mut entries, mut processes) = (HashMap::<String, v1::ActivityEntry>::new(), HashMap::new());
         let mut last_end = 0;
+        let mut last_kill = 0;
         // The shim of an earlier release writes its entries regardless.
         let deleted = self.deletion_time();
         for mut entry in stored.chain(more).filter(|entry| Some(entry.start_time) > deleted) {
@@ -150,10 +153,13 @@ impl Journal {
                 entries.insert(entry.id.clone(), entry);
             } else if entry.status() == ActivityStatus::Interrupted {
                 last_end = entry.start_time;
+                if entry.exit_code.is_some() {
+                    last_kill = last_end;
+                }
             } else if let Some(started) = processes.get(&entry.process_id).and_then(|id| entries.get_mut(id))
                 && started.status() == ActivityStatus::Detached
             {
-                // A caller that has attached later has seen the exit.
+                // A caller that has attached later has seen the exit, or the supervisor has listed it.
                 let v1::ActivityEntry { status, duration, exit_code, .. } = entry;
                 (started.status, started.duration, started.exit_code) = (status, duration, exit_code);
                 started.output_truncated |= entry.size_bytes > started.size_bytes;
@@ -161,13 +167,19 @@ impl Journal {
                 if !entry.output.is_empty() {
                     (started.output, started.output_truncated) = (entry.output, entry.output_truncated);
                 }
-                (started.size_bytes, started.error) = (entry.size_bytes, entry.error);
+                started.size_bytes = started.size_bytes.max(entry.size_bytes);
+                started.error = entry.error;
             }
         }
         let mut entries: Vec<_> = entries.into_values().collect();
         for entry in &mut entries {
-            // Whoever relayed it was killed.
-            if entry.status() == ActivityStatus::Running && entry.start_time < last_end {
+            let ended = match entry.status() {
+                // Whoever relayed it was killed.
+                ActivityStatus::Running => last_end,
+                ActivityStatus::Detached => last_kill,
+                _ => continue,
+            };
+            if entry.start_time < ended {
                 entry.set_status(ActivityStatus::Interrupted);
             }
         }
@@ -192,7 +204,7 @@ mod tests {
             start_time,
             ..Default::default()
         };
-        journal.append(&entry(1)).and_then(|()| journal.end_generation()).unwrap();
+        journal.append(&entry(1)).and_then(|()| journal.end_generation(false)).unwrap();
         let (entries, _) = journal.read(vec![entry(i64::MAX)]).unwrap();
         assert!(
             entries
@@ -200,6 +212,19 @@ mod tests {
                 .map(v1::ActivityEntry::status)
                 .eq([ActivityStatus::Interrupted, ActivityStatus::Running])
         );
+    }
+
+    #[test]
+    fn a_detached_process_outlives_only_a_generation_that_was_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        let journal = Journal(dir.path().join("a"));
+        let kind = ActivityKind::Command.into();
+        let status = ActivityStatus::Detached.into();
+        journal.append(&v1::ActivityEntry { kind, status, start_time: 1, ..Default::default() }).unwrap();
+        for (is_saved, expected) in [(true, ActivityStatus::Detached), (false, ActivityStatus::Interrupted)] {
+            journal.end_generation(is_saved).unwrap();
+            assert_eq!(journal.read(Vec::new()).unwrap().0[0].status(), expected);
+        }
     }
 
     #[test]

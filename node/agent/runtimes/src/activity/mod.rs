@@ -9,6 +9,7 @@
 //! ```
 //! Whoever relays a task, the agent or the shim of tasks, describes it in a [`Recording`].
 
+mod background;
 #[cfg(test)]
 mod golden;
 mod journal;
@@ -31,6 +32,7 @@ use sandkeeper_proto::redaction::{Redactor, SEARCH_MARGIN, TextKind};
 use sandkeeper_proto::v1::{self, ActivityKind, ActivityStatus};
 use tokio::time::sleep;
 
+pub(crate) use self::background::follow;
 use self::journal::Journal;
 pub(crate) use self::journal::flush;
 pub use self::recording::Recorder;
@@ -138,8 +140,17 @@ impl Activity {
         self.secrets.forget(sandbox_id);
     }
 
-    /// Awaits `removal` of a sandbox's generation, and keeps what that deletes. Its retention begins.
-    pub async fn retain(&self, runtime: &impl Runtime, sandbox_id: &str, removal: impl Future<Output = ()>) {
+    /// Awaits `removal` of a sandbox's generation, and keeps what that deletes. Its retention begins. With
+    /// `is_saved`, its processes continue in a later generation.
+    pub async fn retain(
+        &self,
+        runtime: &impl Runtime,
+        sandbox_id: &str,
+        is_saved: bool,
+        removal: impl Future<Output = ()>,
+    ) {
+        // This is the last chance to learn the exits that only the supervisor knows.
+        drop(Box::pin(self.read(runtime, sandbox_id, Vec::new())).await);
         let log = runtime.log(sandbox_id);
         let clock = runtime.log_clock(sandbox_id);
         let journal = self.journal(sandbox_id);
@@ -162,7 +173,7 @@ impl Activity {
             let journal = activity.journal(&id);
             files::remove(&activity.path(&id, secrets::EXTENSION)).map_err(|fault| fault.source)?;
             refusals.iter().try_for_each(|entry| journal.append(entry))?;
-            journal.end_generation()?;
+            journal.end_generation(is_saved)?;
             tail?.map_or(Ok(()), |tail| activity.keep_log(&id, tail, &redactor))
         });
         if let Err(error) = kept.await {
@@ -206,18 +217,31 @@ impl Activity {
         sandbox_id: &str,
         limit: usize,
     ) -> io::Result<v1::GetActivityResponse> {
-        let journal = self.journal(sandbox_id);
         let refusals = refusals(runtime, sandbox_id, &self.secrets.redactor(sandbox_id)).await;
-        blocking(move || {
-            let (mut entries, was_rotated) = journal.read(refusals)?;
-            let dropped = entries.drain(..entries.len().saturating_sub(limit)).count();
-            Ok(v1::GetActivityResponse {
-                entries,
-                truncated: was_rotated || dropped > 0,
-                ..Default::default()
+        let mut all = self.read(runtime, sandbox_id, refusals).await?;
+        all.truncated |= all.entries.drain(..all.entries.len().saturating_sub(limit)).count() > 0;
+        Ok(all)
+    }
+
+    /// The journal's entries and `more`, with the exits that it has missed.
+    async fn read(
+        &self,
+        runtime: &impl Runtime,
+        sandbox_id: &str,
+        more: Vec<v1::ActivityEntry>,
+    ) -> io::Result<v1::GetActivityResponse> {
+        let read = |more| {
+            let journal = self.journal(sandbox_id);
+            blocking(move || {
+                let (entries, truncated) = journal.read(more)?;
+                io::Result::Ok(v1::GetActivityResponse { entries, truncated, ..Default::default() })
             })
-        })
-        .await
+        };
+        let all = read(more.clone()).await?;
+        if background::catch_up(runtime, sandbox_id, &self.journal(sandbox_id), &all.entries).await {
+            return read(more).await;
+        }
+        Ok(all)
     }
 
     /// The kept end of a sandbox's log.

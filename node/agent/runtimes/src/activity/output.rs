@@ -23,7 +23,7 @@ pub(super) enum Stream {
 }
 
 /// The streams are merged by whole lines, so that neither divides a secret in the other.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct OutputTail {
     lines: Vec<u8>,
     /// The unfinished line of each stream.

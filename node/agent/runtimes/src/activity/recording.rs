@@ -37,6 +37,8 @@ pub(crate) struct Recording {
     further_paths: VecDeque<String>,
     /// The entry's file is written, and the next message is about a further one.
     is_written: bool,
+    /// The entry is recorded as detached, and only the process's exit changes it.
+    is_followed: bool,
 }
 
 impl Recorder {
@@ -58,6 +60,11 @@ impl Recorder {
     /// `None` for a task that is not recorded. An attach has no kind, and only completes the entry of its process.
     pub(crate) fn task(&self, task: &v1::ExecTask) -> Option<Recording> {
         let (kind, path) = match task.task.as_ref()? {
+            Task::Start(v1::StartTask { command: Some(command), autostart: true, .. }) => {
+                // The first word is a marker.
+                let words = command.command.iter().skip(1).cloned().collect();
+                return Some(self.command(&v1::ExecCommand { command: words, ..command.clone() }));
+            }
             Task::Command(command) | Task::Start(v1::StartTask { command: Some(command), .. }) => {
                 return Some(self.command(command));
             }
@@ -70,6 +77,15 @@ impl Recorder {
                 let mut recording = self.start(Kind::Upload, path);
                 recording.further_paths = write.further_paths.iter().cloned().collect();
                 return Some(recording);
+            }
+            Task::File(v1::FileOperation { path, operation: Some(Operation::Move(to)), .. }) => {
+                return Some(self.start(Kind::Move, &format!("{path} -> {}", to.destination)));
+            }
+            Task::File(v1::FileOperation { path, operation: Some(Operation::Remove(_)), .. }) => {
+                (Kind::Remove, path.as_str())
+            }
+            Task::File(v1::FileOperation { path, operation: Some(Operation::MakeDirectory(_)), .. }) => {
+                (Kind::Mkdir, path.as_str())
             }
             Task::Attach(_) => (Kind::Unspecified, ""),
             _ => return None,
@@ -126,6 +142,7 @@ impl Recording {
             output: OutputTail::default(),
             further_paths: VecDeque::new(),
             is_written: false,
+            is_followed: false,
         }
     }
 
@@ -173,19 +190,39 @@ impl Recording {
                 self.print(Stream::Stdout, data);
             }
             Output::Stderr(data) => self.print(Stream::Stderr, data),
-            Output::Exited(v1::ExecExited { exit_code, usage }) => {
-                self.entry.exit_code = (!is_transfer).then_some(*exit_code);
-                self.entry.duration =
-                    usage.and_then(|usage| usage.wall_time).filter(|_| kind == Kind::Unspecified);
-                match usage.unwrap_or_default().limit() {
-                    ProcessLimit::Timeout => self.fail("timed out"),
-                    ProcessLimit::Memory => self.fail("out of memory"),
-                    ProcessLimit::Unspecified if *exit_code != 0 => self.fail(""),
-                    ProcessLimit::Unspecified => self.entry.set_status(ActivityStatus::Succeeded),
-                }
+            // The mark of the generation's end says whether the process was killed or saved.
+            Output::Exited(exited) if self.is_followed && has_ended_with_sandbox(exited) => {
+                self.record_detachment();
+            }
+            Output::Exited(exited) => {
+                set_exit(&mut self.entry, exited);
+                let is_process = matches!(kind, Kind::Command | Kind::Terminal | Kind::Unspecified);
+                self.entry.exit_code.take_if(|_| !is_process);
             }
             _ => {}
         }
+    }
+
+    /// Whether it has started a process that outlives its caller, and has not seen the exit.
+    pub(super) fn is_detached(&self) -> bool {
+        self.entry.kind() != Kind::Unspecified && self.entry.status() == ActivityStatus::Detached
+    }
+
+    pub(super) fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Records a detached process whose caller has gone, with its output so far.
+    pub(super) fn record_detachment(&mut self) {
+        self.is_followed = true;
+        self.record(self.entry.clone(), self.output.clone());
+    }
+
+    fn record(&self, mut entry: v1::ActivityEntry, output: OutputTail) {
+        let output = output.finish(&self.redactor);
+        entry.output = output.text;
+        entry.output_truncated |= output.is_truncated;
+        self.journal.record(entry);
     }
 
     pub(crate) fn end_cell(mut self, result: &v1::CellResult) {
@@ -223,6 +260,9 @@ impl Recording {
 
 impl Drop for Recording {
     fn drop(&mut self) {
+        if self.is_followed && self.is_detached() {
+            return;
+        }
         let mut entry = std::mem::take(&mut self.entry);
         if entry.kind() == Kind::Unspecified && entry.exit_code.is_none() {
             return;
@@ -230,11 +270,37 @@ impl Drop for Recording {
         if entry.kind() != Kind::Unspecified && entry.status() != ActivityStatus::Detached {
             entry.duration = self.began.elapsed().try_into().ok();
         }
-        let output = std::mem::take(&mut self.output).finish(&self.redactor);
-        entry.output = output.text;
-        entry.output_truncated |= output.is_truncated;
-        self.journal.record(entry);
+        let output = std::mem::take(&mut self.output);
+        self.record(entry, output);
     }
+}
+
+/// The journal's line for the exit of a listed process, if it has exited.
+pub(super) fn exit_of(process: &v1::Process) -> Option<v1::ActivityEntry> {
+    let mut entry =
+        v1::ActivityEntry { process_id: process.process_id, start_time: now(), ..Default::default() };
+    set_exit(&mut entry, &v1::ExecExited { exit_code: process.exit_code?, usage: process.usage });
+    Some(entry)
+}
+
+fn set_exit(entry: &mut v1::ActivityEntry, exited: &v1::ExecExited) {
+    let usage = exited.usage.unwrap_or_default();
+    entry.exit_code = Some(exited.exit_code);
+    entry.duration = usage.wall_time;
+    entry.error = match usage.limit() {
+        ProcessLimit::Timeout => "timed out".to_owned(),
+        ProcessLimit::Memory => "out of memory".to_owned(),
+        ProcessLimit::Unspecified => String::new(),
+    };
+    let has_failed = exited.exit_code != 0 || usage.limit() != ProcessLimit::Unspecified;
+    entry.set_status(if has_failed { ActivityStatus::Failed } else { ActivityStatus::Succeeded });
+}
+
+/// Such a kill has no duration, because the supervisor has gone.
+fn has_ended_with_sandbox(exited: &v1::ExecExited) -> bool {
+    exited.usage.is_some_and(|usage| {
+        usage.signal != 0 && usage.wall_time.is_none() && usage.limit() == ProcessLimit::Unspecified
+    })
 }
 
 /// A script is shown without the shell that runs it.

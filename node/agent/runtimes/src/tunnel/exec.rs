@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Tunnel, Up, legacy};
-use crate::activity::{Recorder, Recording};
+use crate::activity::{self, Recorder, Recording};
 use crate::runtime::Runtime;
 use crate::runtime::supervisor::{Channel, Inputs, Outputs, Task};
 
@@ -60,7 +60,11 @@ async fn forward(
     task: &v1::ExecTask,
     recording: &mut Option<Recording>,
 ) -> Result<(), Failure> {
-    let Task { started, inputs, outputs } = connection.start(task).await?;
+    let Task { started, inputs, mut outputs } = connection.start(task).await?;
+    let started = Output::Started(started);
+    if let Some(recording) = recording {
+        recording.observe(&started);
+    }
     let Tunnel { up, down } = tunnel;
     let (queue, queued) = mpsc::unbounded_channel();
     let taken = watch::Sender::new(0);
@@ -69,8 +73,12 @@ async fn forward(
         never = forward_input(queued, inputs, taken.subscribe()) => match never {},
         result = read_input(down, buffer, &queue) => result,
         () = up.0.closed() => Ok(()),
-        result = forward_output(started, outputs, up, &taken, recording) => result,
+        result = forward_output(started, &mut outputs, up, &taken, recording) => result,
+    }?;
+    if let Some(recording) = recording.take() {
+        activity::follow(recording, outputs);
     }
+    Ok(())
 }
 
 /// Queues the caller's messages until the caller is gone.
@@ -126,17 +134,13 @@ async fn forward_input(
 }
 
 async fn forward_output(
-    started: v1::ExecStarted,
-    mut outputs: Outputs,
+    mut output: Output,
+    outputs: &mut Outputs,
     up: &Up,
     taken: &watch::Sender<u64>,
     recording: &mut Option<Recording>,
 ) -> Result<(), Failure> {
-    let mut output = Output::Started(started);
     loop {
-        if let Some(recording) = recording {
-            recording.observe(&output);
-        }
         if let Output::StdinTaken(bytes) = output {
             taken.send_modify(|taken| *taken += bytes);
         }
@@ -145,6 +149,9 @@ async fn forward_output(
             return Ok(());
         }
         output = outputs.next().await?;
+        if let Some(recording) = recording {
+            recording.observe(&output);
+        }
     }
 }
 

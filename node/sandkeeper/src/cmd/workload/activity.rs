@@ -15,7 +15,7 @@ use crate::output::{self, note, warning};
 const SUBJECT_CHARS: usize = 100;
 const OUTPUT_LINES: usize = 10;
 
-/// Show a sandbox's commands, cells, file transfers and refused connections
+/// Show a sandbox's commands, cells, file operations and refused connections
 ///
 /// The last lines of output follow each failure. This also works after the sandbox has stopped or ended, by default for
 /// a day. Secrets that can be recognized are not recorded; use --delete for any others.
@@ -40,7 +40,7 @@ pub struct ActivityArgs {
 }
 
 pub async fn run(args: &ActivityArgs, context: &Context) -> Result<(), CliError> {
-    let target = args.target.to_ref(context.namespace());
+    let target = args.target.resolve(context).await?;
     if args.delete {
         let deleted = context.client.delete_activity(target).await?;
         return context

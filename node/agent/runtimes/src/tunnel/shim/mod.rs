@@ -144,7 +144,8 @@ impl Shim {
         let attached = v1::TaskAttached {
             sandbox_id,
             task_id,
-            is_connection: matches!(target, Target::Port(..)),
+            is_connection: matches!(task.task, Some(Task::Connect(_) | Task::Socket(_))),
+            is_reverse: matches!(&task.task, Some(Task::Socket(socket)) if socket.is_reverse()),
             caller_port: 0,
         };
         let buffer = InputBuffer::new(inputs.clone(), claim.clone());
