@@ -40,5 +40,6 @@ pub use config::{CallbackHost, Config, Judge0Config};
 pub use dns::DnsListener;
 pub use gateway::Gateway;
 pub use monitor::Monitor;
+pub use preview::{PREVIEW_HOST_LABEL, check_preview_host};
 pub use signing::SigningKey;
 pub use ssh::{HostKey, HostKeyError, SshConfig, SshListener};

@@ -1,7 +1,9 @@
-//! `--preview-origin`, which sets the label that lets other sites embed and call previews.
+//! `--preview-origin` and `--preview-host`, which set the labels for the origins of a sandbox's previews.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
+
+pub use sandkeeper_gateway::PREVIEW_HOST_LABEL as HOST_LABEL;
 
 use crate::error::CliError;
 use crate::parse;
@@ -28,18 +30,28 @@ pub fn origin(text: &str) -> Result<String, String> {
     Ok(origin)
 }
 
-/// The value of the label.
+/// Parses the host that previews present.
+pub fn host(text: &str) -> Result<String, String> {
+    sandkeeper_gateway::check_preview_host(text)?;
+    Ok(text.to_owned())
+}
+
+/// The value of [`LABEL`].
 pub fn value(origins: &[String]) -> String {
     origins.iter().map(String::as_str).collect::<BTreeSet<_>>().into_iter().collect::<Vec<_>>().join(",")
 }
 
-/// Adds the label for `origins`, if there are any.
+/// Adds the labels for `origins` and `host`, if they are set.
 pub fn add(
     mut labels: BTreeMap<String, String>,
     origins: &[String],
+    host: Option<String>,
 ) -> Result<BTreeMap<String, String>, CliError> {
     if !origins.is_empty() && labels.insert(LABEL.to_owned(), value(origins)).is_some() {
         return Err(CliError::Usage(format!("--preview-origin and --label both set {LABEL}; remove one")));
+    }
+    if host.is_some_and(|host| labels.insert(HOST_LABEL.to_owned(), host).is_some()) {
+        return Err(CliError::Usage(format!("--preview-host and --label both set {HOST_LABEL}; remove one")));
     }
     Ok(labels)
 }

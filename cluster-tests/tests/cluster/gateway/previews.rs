@@ -251,6 +251,93 @@ async fn only_listed_origins_embed_and_call_a_private_preview() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_preview_presents_a_local_host_only_on_request() {
+    let site = Site::start(&[], "--label team=a").await;
+    let own = format!("http://{}", site.host);
+    let local = format!("localhost:{}", site.server.local_addr().unwrap().port());
+    let sees = async |origin: &str, expected: [&str; 3]| {
+        eventually("the server sees the headers", || async {
+            let request = site.websocket(&format!("origin: {origin}\r\n")).await.2.to_lowercase();
+            let value = |name| request.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default();
+            let seen = ["host: ", "origin: ", "x-forwarded-host: "].map(value);
+            if seen == expected { Ok(()) } else { Err(request.clone()) }
+        })
+        .await;
+    };
+    sees(&own, [&site.host, &own, &site.host]).await;
+
+    site.cluster.cli("update web --preview-host localhost:${PORT}").await;
+    sees(&own, [&local, &format!("http://{local}"), &local]).await;
+    sees("http://other.test", [&local, "http://other.test", &site.host]).await;
+    sees(&format!("http://{local}"), [&local, "null", &site.host]).await;
+    let created = format!("HTTP/1.1 201 Created\r\nLocation: http://{local}/a\r\nConnection: close\r\n\r\n");
+    let reply = site.exchange("/", &[("x-api-key", &site.gateways.token)], &created).await;
+    assert_eq!(reply.header("location"), format!("{own}/a"));
+
+    assert_eq!(site.cluster.try_cli("update web --preview-host http://localhost").await.code, Some(2));
+    let http = site.gateways.http(0);
+    site.cluster.cli("update web --no-preview-host").await;
+    sees(&own, [&site.host, &own, &site.host]).await;
+    assert_eq!(http.get("/v1/sandboxes/web").await.json(200)["labels"], json!({"team": "a"}));
+    site.cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_template_or_e2bs_option_sets_the_host_of_previews() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    let gateways = Gateways::start(&cluster, 1).await;
+    cluster.cli("template create dev --grace 0s --preview-host localhost -- exec sleep 600").await;
+    let http = gateways.http(0);
+    let create = async |mask: Option<&str>| {
+        http.post("/sandboxes", &json!({"templateID": "dev", "network": {"maskRequestHost": mask}})).await
+    };
+    for (mask, expected) in [(None, "localhost"), (Some("app.test:${PORT}"), "app.test:${PORT}")] {
+        let created = create(mask).await.json(201);
+        let found = http.get(&format!("/sandboxes/{}", created["sandboxID"].as_str().unwrap())).await;
+        assert_eq!(found.json(200)["network"]["maskRequestHost"], expected);
+    }
+    let refused = create(Some("http://localhost")).await;
+    assert!(refused.status == 400 && refused.text.contains("maskRequestHost"), "{refused:?}");
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_command_line_prints_the_link() {
+    let mut site = Site::start(&[], "--label a=b").await;
+    let port = site.server.local_addr().unwrap().port();
+    let line = format!("preview web {port} --gateway {}", site.gateways.url(0));
+    let token = site.gateways.token.clone();
+    let link = site.cluster.cli_with_token(&token, &line).await;
+    assert_eq!(link, format!("http://{}/?sandkeeper_token={}\n", site.host, site.token));
+
+    let viewer = site.cluster.create_token("viewer", v1::Role::Viewer, "default").await;
+    site.cluster.try_cli_with_token(&viewer, &line).await.failed_saying(&["do not allow it to enter"]);
+    site.gateways.flags[0].clear();
+    site.gateways.restart(0).await;
+    site.cluster.try_cli_with_token(&token, &line).await.failed_saying(&["--domain"]);
+    site.gateways.kill(0);
+    site.cluster.try_cli_with_token(&token, &line).await.failed_saying(&["cannot get the link"]);
+    site.cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, Node.js, and Python with the pinned packages"]
+async fn vite_and_jupyterlab_work_with_their_default_settings() {
+    const DOMAIN: &str = "previews.test";
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    let mut gateways = Gateways::prepare(&cluster, 1).await;
+    gateways.flags[0] = vec![format!("--domain={DOMAIN}:{}", gateways.address(0).port())];
+    gateways.restart(0).await;
+    let ports = Ports::take(2);
+    Scripts::new(&cluster, &gateways)
+        .env("SANDKEEPER_TEST_DOMAIN", DOMAIN)
+        .env("SANDKEEPER_TEST_PORTS", format!("{},{}", ports.socket(0).port(), ports.socket(1).port()))
+        .pytest(&["test_dev_servers.py"])
+        .await;
+    cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python with the pinned packages"]
 async fn previews_proxy_authorize_and_wake() {
     let cluster =

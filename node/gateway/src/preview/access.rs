@@ -5,11 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::http::StatusCode;
-use sandkeeper_client::Client;
+use sandkeeper_client::{Client, v1};
 use sandkeeper_transport::shares::Claim;
 use url::Origin;
 
 use super::credentials::{CLUSTER_TOKEN_PREFIXES, Credentials, LINK_PARAMETER, TOKEN_HEADER};
+use super::local_host::PREVIEW_HOST_LABEL;
 use super::sharing;
 use crate::admission::claim_of;
 use crate::audit;
@@ -59,6 +60,8 @@ impl Key {
 pub(super) struct Permit {
     pub key: Key,
     pub namespace: String,
+    /// The value of [`PREVIEW_HOST_LABEL`].
+    pub host: Option<String>,
     /// Whose share of the gateway the request uses.
     pub claim: Claim,
     /// Has the rights to wake the sandbox and to connect to it.
@@ -83,9 +86,22 @@ impl Permit {
     }
 }
 
+/// What an admitted request needs to know about its sandbox.
+#[derive(Clone)]
+struct Destination {
+    namespace: String,
+    host: Option<String>,
+}
+
+impl Destination {
+    fn of(sandbox: &v1::Sandbox) -> Self {
+        Self { namespace: sandbox.namespace.clone(), host: sandbox.labels.get(PREVIEW_HOST_LABEL).cloned() }
+    }
+}
+
 /// The state that decides access to a sandbox.
 struct Exposure {
-    namespace: String,
+    destination: Destination,
     public_ports: Vec<u16>,
     has_public_traffic: bool,
     origins: Vec<Origin>,
@@ -103,8 +119,8 @@ pub(super) struct Gatekeeper {
     gateway: Gateway,
     /// By sandbox id. `None`: there is no such sandbox.
     exposures: Cache<Option<Arc<Exposure>>, ApiError>,
-    /// The namespace of a sandbox that a cluster token may enter, by both.
-    entered: Cache<String, ApiError>,
+    /// A sandbox that a cluster token may enter, by both.
+    entered: Cache<Destination, ApiError>,
     /// The time of the cluster's restore, while that is not confirmed.
     restore: Cache<Option<i64>, ApiError>,
 }
@@ -190,10 +206,10 @@ impl Gatekeeper {
     async fn check(self: &Arc<Self>, key: Key) -> Result<Permit, ApiError> {
         let id = key.sandbox_id.as_str();
         let mut claim = None;
-        let (namespace, client) = if let Proof::ClusterToken(token) = &key.proof {
+        let (Destination { namespace, host }, client) = if let Proof::ClusterToken(token) = &key.proof {
             let caller = Caller::with_token(&self.gateway, token).await?;
             claim = Some(claim_of(&caller.identity));
-            let enter = async { Ok(caller.enter(id).await?.namespace) };
+            let enter = async { Ok(Destination::of(&caller.enter(id).await?)) };
             (self.entered.get_or(&format!("{id} {token}"), enter).await?, caller.client)
         } else {
             let exposure = self.exposure(id).await?;
@@ -204,10 +220,11 @@ impl Gatekeeper {
             };
             let actor = format!("preview of port {}", key.port);
             let issuer = if let Proof::SignedToken(issuer) = &key.proof { issuer } else { &Issuer::GATEWAY };
-            (exposure.namespace.clone(), self.gateway.acting_for(&exposure.namespace, &actor, issuer)?)
+            let client = self.gateway.acting_for(&exposure.destination.namespace, &actor, issuer)?;
+            (exposure.destination.clone(), client)
         };
         let claim = claim.unwrap_or_else(|| Claim::namespace(&namespace));
-        Ok(Permit { key, namespace, claim, client, gatekeeper: Arc::clone(self) })
+        Ok(Permit { key, namespace, host, claim, client, gatekeeper: Arc::clone(self) })
     }
 
     /// The origins that may embed and call a preview. Nothing is shared from the gateway's own origin.
@@ -233,6 +250,7 @@ impl Gatekeeper {
                 }
                 found => found?,
             };
+            let destination = Destination::of(&sandbox);
             let is_open = [PUBLIC_PORTS_LABEL, PUBLIC_TRAFFIC_LABEL, sharing::LABEL]
                 .iter()
                 .any(|label| sandbox.labels.contains_key(*label));
@@ -244,12 +262,7 @@ impl Gatekeeper {
             let origins = sharing::origins(sandbox.labels.get(sharing::LABEL).map_or("", String::as_str));
             let has_public_traffic = self.gateway.config().allow_public_traffic
                 && sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true");
-            Ok(Some(Arc::new(Exposure {
-                namespace: sandbox.namespace,
-                public_ports,
-                has_public_traffic,
-                origins,
-            })))
+            Ok(Some(Arc::new(Exposure { destination, public_ports, has_public_traffic, origins })))
         };
         self.exposures.get_or(sandbox_id, read).await
     }

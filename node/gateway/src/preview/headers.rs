@@ -10,7 +10,7 @@ use axum::http::header::{
 };
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, Method, Version};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Version};
 use hyper::upgrade::OnUpgrade;
 
 use crate::auth::header;
@@ -20,6 +20,8 @@ use crate::host::{SANDBOX_ID_HEADER, SANDBOX_PORT_HEADER};
 /// The cookie that holds a preview token. Over HTTPS it has the prefix `__Host-`.
 pub(super) const COOKIE_NAME: &str = "sandkeeper_preview";
 const FORWARDED_FOR: &str = "x-forwarded-for";
+pub(super) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+pub(super) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const HOP_BY_HOP: [&str; 9] = [
     "connection",
     "keep-alive",
@@ -82,11 +84,11 @@ pub(super) fn for_application(head: &mut Parts, origin: &Origin, is_websocket: b
     remove_hop_by_hop(headers, is_websocket);
     retain(headers, |name, _| !NOT_FORWARDED.contains(&name) && !name.starts_with("x-forwarded-"));
     let set = [
-        (HOST.as_str(), origin.authority.as_str()),
-        (TRANSFER_ENCODING.as_str(), if is_chunked { "chunked" } else { "" }),
-        (FORWARDED_FOR, hops.as_str()),
-        ("x-forwarded-host", origin.authority.as_str()),
-        ("x-forwarded-proto", scheme(origin.https)),
+        (HOST, origin.authority.as_str()),
+        (TRANSFER_ENCODING, if is_chunked { "chunked" } else { "" }),
+        (HeaderName::from_static(FORWARDED_FOR), hops.as_str()),
+        (FORWARDED_HOST, origin.authority.as_str()),
+        (FORWARDED_PROTO, scheme(origin.https)),
     ];
     for (name, value) in set {
         if let Ok(value) = HeaderValue::from_str(value)

@@ -8,6 +8,7 @@ mod cells;
 mod connection;
 mod credentials;
 mod headers;
+mod local_host;
 mod pool;
 mod sharing;
 
@@ -26,6 +27,8 @@ use self::connection::{Connection, bad_gateway, no_response};
 use self::credentials::Credentials;
 pub(crate) use self::credentials::TOKEN_HEADER;
 use self::headers::Origin;
+use self::local_host::LocalHost;
+pub use self::local_host::{PREVIEW_HOST_LABEL, check_preview_host};
 use self::pool::{Pool, Pools};
 use self::sharing::Sender;
 use crate::config::Config;
@@ -123,6 +126,11 @@ impl Previews {
         let permit = self.gatekeeper.admit(&addressed, &credentials).await?;
 
         headers::for_application(&mut head, &origin, upgrade.is_some());
+        let local = permit.host.as_deref().map(|label| LocalHost::new(label, addressed.port)).transpose();
+        let local = local.map_err(|why| ApiError::invalid(&format!("labels.{PREVIEW_HOST_LABEL}"), why))?;
+        if let Some(local) = &local {
+            local.present(&mut head.headers, &origin, sender);
+        }
         let pool = self.pools.of(&permit.namespace, &permit.key.sandbox_id);
         let is_for_interpreter = addressed.port == INTERPRETER_PORT
             && matches!(head.uri.path().split('/').nth(1), Some("execute" | "contexts"));
@@ -139,6 +147,9 @@ impl Previews {
         };
         let switches = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         headers::for_client(response.headers_mut(), &origin, switches);
+        if let Some(local) = &local {
+            local.redirect(response.headers_mut(), &origin);
+        }
         // The version is that of the connection to the client, whatever the application speaks.
         *response.version_mut() = axum::http::Version::default();
         match upgrade {

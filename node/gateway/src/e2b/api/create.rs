@@ -108,7 +108,7 @@ pub(super) async fn create(
     let ttl = sandbox::first_lifetime(&gateway, &caller, new.timeout).await;
     let kills = new.auto_pause == Some(false) && !always_sends_auto_pause(&headers);
     let mut request = request(new, ttl, &caller, &creation)?;
-    request.labels.extend(network.public_label(gateway.config())?);
+    request.labels.extend(network.labels(gateway.config())?);
     let names = vec![request.name.clone()];
     let (owner, _connected) = (caller.clone(), queue.disconnected.clone().drop_guard());
     let work = Box::pin(queue.run(caller.client.clone(), move |queue_timeout| {

@@ -62,6 +62,9 @@ pub struct SpecArgs {
     /// Let pages of this origin embed and call the sandbox's previews, such as `https://app.example.com`; repeatable
     #[arg(long = "preview-origin", value_name = "ORIGIN", value_parser = preview_origins::origin)]
     preview_origins: Vec<String>,
+    /// Make previews present this host to the sandbox's servers, such as `localhost` for Vite or JupyterLab
+    #[arg(long, value_name = "HOST", value_parser = preview_origins::host)]
+    preview_host: Option<String>,
     /// Agent pool to place the sandbox in [default: default]
     #[arg(long, default_value = "", hide_default_value = true)]
     pool: String,
@@ -169,6 +172,7 @@ pub fn given(
         labels: preview_origins::add(
             public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
             &args.preview_origins,
+            args.preview_host,
         )?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,

@@ -7,6 +7,7 @@ pub mod exec;
 pub mod files;
 pub mod logs;
 pub mod port_forward;
+pub mod preview;
 pub mod process;
 pub mod process_io;
 pub mod run;

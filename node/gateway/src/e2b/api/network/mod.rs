@@ -3,6 +3,8 @@
 mod destinations;
 mod headers;
 
+use std::collections::BTreeMap;
+
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use sandkeeper_egress::{HeaderRule, RuleSet};
@@ -18,7 +20,7 @@ use crate::config::Config;
 use crate::error::ApiError;
 use crate::extract::{Json, Path};
 use crate::gateway::by_id;
-use crate::preview::PUBLIC_TRAFFIC_LABEL;
+use crate::preview::{PREVIEW_HOST_LABEL, PUBLIC_TRAFFIC_LABEL, check_preview_host};
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -31,6 +33,7 @@ pub(super) struct NetworkOptions {
     allow_internet_access: Option<bool>,
     allow_public_traffic: Option<bool>,
     expose_localhost_ports: Option<bool>,
+    mask_request_host: Option<String>,
     #[serde(flatten)]
     other: OtherOptions,
 }
@@ -44,17 +47,23 @@ pub(super) struct Wanted {
 }
 
 impl NetworkOptions {
-    /// The label that makes the sandbox's ports public, if the options ask for that.
-    pub(super) fn public_label(&self, config: &Config) -> Result<Option<(String, String)>, ApiError> {
+    /// The labels for the options of the sandbox's previews.
+    pub(super) fn labels(&self, config: &Config) -> Result<BTreeMap<String, String>, ApiError> {
+        let mut labels = BTreeMap::new();
+        if let Some(host) = &self.mask_request_host {
+            check_preview_host(host).map_err(|why| ApiError::invalid("network.maskRequestHost", why))?;
+            labels.insert(PREVIEW_HOST_LABEL.to_owned(), host.clone());
+        }
         if self.allow_public_traffic != Some(true) {
-            return Ok(None);
+            return Ok(labels);
         }
         if !config.allow_public_traffic {
             let advice = "start the gateway with --allow-public-traffic, send the traffic access token, or list ports in \
                           the template's label sandkeeper/public-ports";
             return Err(unsupported::option("allowPublicTraffic", advice));
         }
-        Ok(Some((PUBLIC_TRAFFIC_LABEL.to_owned(), "true".to_owned())))
+        labels.insert(PUBLIC_TRAFFIC_LABEL.to_owned(), "true".to_owned());
+        Ok(labels)
     }
 
     /// None: the options restrict nothing, and have no `rules`.
@@ -156,6 +165,10 @@ pub(super) async fn update(
     if options.allow_public_traffic.is_some() {
         return Err(unsupported::option("allowPublicTraffic", "set it when you create the sandbox"));
     }
+    if options.mask_request_host.is_some() {
+        let advice = "set it when you create the sandbox, or with `sandkeeper update --preview-host`";
+        return Err(unsupported::option("maskRequestHost", advice));
+    }
     let sandbox = sandbox::enter(&caller, &id).await?;
     let wanted = options.wanted(&caller, None).await?.unwrap_or_default();
     replace(&caller, &sandbox.sandbox_id, &wanted.for_sandbox(&caller, &sandbox).await?).await?;
@@ -167,6 +180,9 @@ pub(super) fn describe(config: &Config, sandbox: &v1::Sandbox) -> Value {
     let is_public = config.allow_public_traffic
         && sandbox.labels.get(PUBLIC_TRAFFIC_LABEL).is_some_and(|value| value == "true");
     let mut network = json!({ "allowPublicTraffic": is_public });
+    if let Some(host) = sandbox.labels.get(PREVIEW_HOST_LABEL) {
+        network["maskRequestHost"] = json!(host);
+    }
     let options = sandbox.options.as_deref().cloned().unwrap_or_default();
     let mut denied = options.egress_deny;
     if let Some(egress) = &sandbox.egress {
