@@ -47,8 +47,7 @@ fn start_counter() -> Task {
         command: Some(command),
         detach: true,
         name: "counter".to_owned(),
-        timeout: None,
-        job_setup: None,
+        ..Default::default()
     })
 }
 

@@ -56,6 +56,9 @@ pub struct Config {
     /// The sandbox is a container that can be saved. Its restore gives the orphans of commands to process 1.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub saveable: bool,
+    /// The home volume, which keeps the records of the processes that start with the sandbox.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub home: Option<PathBuf>,
 }
 
 impl Config {

@@ -13,19 +13,24 @@
 //! Architecture invariant: every process here has one thread, so it may fork freely. Nothing uses a file or a library of
 //! the image, except for reading `/etc/passwd` and `/etc/group`.
 
+mod autostart;
 mod config;
 mod connection;
 mod control;
 pub mod disk_reserve;
 mod files;
 pub mod frame;
+pub mod home;
+pub mod layers;
 mod message;
 mod monitor;
 pub mod passwd;
 mod peer;
+pub mod profile;
 pub mod program;
 mod server;
 mod sftp;
+mod sockets;
 mod spawn;
 mod system;
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Updates a user's entry in `/etc/passwd`. An SSH session does this. Under a read-only root it cannot, so the runtime
-//! does it before the sandbox starts.
+//! Updates a user's entry in `/etc/passwd`. The runtime does this before a sandbox with a home starts, and an SSH
+//! session does it for a user who has no entry.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

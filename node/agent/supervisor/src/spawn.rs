@@ -54,20 +54,29 @@ pub(crate) struct Program<'a> {
 impl Program<'_> {
     /// Starts the program in a new session. Returns its process id once the exec has succeeded.
     pub(crate) fn spawn(&self) -> Result<i32, Failure> {
-        if self.launch == Launch::Program {
-            return self.start();
-        }
         let mut envs = self.envs.clone();
+        if self.launch != Launch::Program {
+            self.log_in(&mut envs);
+        }
+        // Without a locale, shells and editors take each byte of a character for one.
+        let is_set = |name: &&str| envs.get(*name).is_some_and(|value| !value.is_empty());
+        if self.terminal && !["LC_ALL", "LC_CTYPE", "LANG"].iter().any(is_set) {
+            envs.insert("LANG".to_owned(), "C.UTF-8".to_owned());
+        }
+        Program { envs: &envs, ..*self }.start()
+    }
+
+    /// Prepares the account and the variables of a session.
+    fn log_in(&self, envs: &mut BTreeMap<String, String>) {
         // A sandbox without a user of its own sees the host's `/etc`.
         if let Some(user) = self.user {
-            login::prepare(user, self.home(), &mut envs);
+            login::prepare(user, self.home(), envs);
         }
         if self.terminal
             && let Ok(name) = std::fs::read_link(format!("/proc/self/fd/{}", self.stdio[0].as_raw_fd()))
         {
             envs.insert("SSH_TTY".to_owned(), name.to_string_lossy().into_owned());
         }
-        Program { envs: &envs, ..*self }.start()
     }
 
     fn start(&self) -> Result<i32, Failure> {

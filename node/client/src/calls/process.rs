@@ -33,6 +33,9 @@ impl Client {
         target: v1::SandboxRef,
         start: v1::StartTask,
     ) -> Result<v1::StartProcessResponse, ClientError> {
+        if start.autostart {
+            self.require_version(crate::versions::AUTOSTART, "autostart").await?;
+        }
         let task = task_in(target.clone(), Task::Start(v1::StartTask { detach: true, ..start.clone() }));
         if let Some(started) = self.start_task(&task, Rpc::Other).await? {
             return Ok(v1::StartProcessResponse { process: started.first.process });

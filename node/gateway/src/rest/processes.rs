@@ -44,6 +44,8 @@ struct Process {
     uid: u32,
     start_time: Option<Time>,
     detached: bool,
+    /// A process of this name is started whenever the sandbox starts.
+    autostart: bool,
     /// Null while the process runs.
     exit_code: Option<i32>,
     usage: Option<ProcessUsage>,
@@ -51,9 +53,10 @@ struct Process {
 
 impl From<v1::Process> for Process {
     fn from(wire: v1::Process) -> Self {
-        let v1::Process { process_id: id, name, pid, command, uid, detached, exit_code, .. } = wire;
+        let v1::Process { process_id: id, name, pid, command, uid, detached, autostart, exit_code, .. } =
+            wire;
         let (start_time, usage) = (Time::of(wire.start_time), wire.usage.map(Into::into));
-        Self { id, name, pid, command, uid, start_time, detached, exit_code, usage }
+        Self { id, name, pid, command, uid, start_time, detached, autostart, exit_code, usage }
     }
 }
 
@@ -83,6 +86,10 @@ struct NewProcess {
     timeout: Option<Seconds>,
     /// Gives it a terminal, which takes input. All of its output is then `stdout`.
     terminal: Option<TerminalSize>,
+    /// Starts it again whenever the sandbox starts, until it is sent SIGINT, SIGQUIT, SIGKILL or SIGTERM through the API.
+    /// Needs `name` and a sandbox with a home. Excludes `user` and all `envs` but `TERM`.
+    #[serde(default)]
+    autostart: bool,
 }
 
 #[derive(Deserialize)]
@@ -108,12 +115,18 @@ async fn start_process(
     _key: NoIdempotencyKey,
     Json(request): Json<NewProcess>,
 ) -> Result<(StatusCode, Json<Process>), ApiError> {
-    let NewProcess { command, name, envs, working_dir, user, timeout, terminal } = request;
+    let NewProcess { command, name, envs, working_dir, user, timeout, terminal, autostart } = request;
     let (stdin, terminal) = (terminal.is_some(), terminal.map(Into::into));
     let command =
         Some(v1::ExecCommand { command, envs, working_dir, user, stdin, terminal, ..Default::default() });
-    let task =
-        v1::StartTask { command, detach: true, timeout: timeout.map(Into::into), name, job_setup: None };
+    let task = v1::StartTask {
+        command,
+        detach: true,
+        timeout: timeout.map(Into::into),
+        name,
+        autostart,
+        ..Default::default()
+    };
     let started = call.client().start_process(call.sandbox(sandbox), task).await?;
     Ok((StatusCode::CREATED, Json(started.process.unwrap_or_default().into())))
 }

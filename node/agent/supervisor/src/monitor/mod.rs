@@ -11,7 +11,7 @@ mod tail;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use nix::sys::signal::{SigSet, Signal};
@@ -23,7 +23,8 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 use self::caller::Caller;
 use self::command::Command;
 use self::stdio::{MAX_PIPE_BYTES, Stdio};
-use self::tail::Tail;
+use self::tail::{Stream, Tail};
+use crate::autostart::Records;
 use crate::config::Config;
 use crate::connection::Connection;
 use crate::control::{Control, Received, Report};
@@ -52,12 +53,17 @@ pub(crate) struct Start {
 /// Runs a command for the caller at `stream`.
 pub(crate) fn run(start: Start, stream: UnixStream, config: &Config) {
     let Start { task, user_error, mut process, control } = start;
+    let is_restart = process.autostart && !task.autostart;
+    let start = |task| Command::start(task, user_error, config, &mut process);
     let started = system::signal_fd(&SigSet::from(Signal::SIGCHLD))
         .map_err(|error| Failure::cannot_start("cannot watch for the command's exit", error))
-        .and_then(|exits| Ok((exits, Command::start(task, user_error, config, &mut process)?)));
+        .and_then(|exits| Ok((exits, Records::new(config).record(task, start)?)));
     let (exits, (command, stdio)) = match started {
         Ok(started) => started,
         Err(failure) => {
+            if is_restart {
+                report_failed_start(process, &failure, &control);
+            }
             // This frees the process's name before the caller can retry.
             drop(control);
             let _ = Connection::new(stream).send_message(&failure.into());
@@ -69,6 +75,17 @@ pub(crate) fn run(start: Start, stream: UnixStream, config: &Config) {
     monitor.report(None, None);
     monitor.attach(stream, Some(0));
     monitor.run();
+}
+
+/// Lists a process that has no caller as exited, with the exit code of a shell and the reason as its output.
+fn report_failed_start(mut process: v1::Process, failure: &Failure, control: &Control) {
+    process.pid = std::process::id() as i32;
+    process.start_time = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
+    process.exit_code = Some(if failure.kind == TunnelFailureKind::ProgramNotFound { 127 } else { 126 });
+    let mut tail = Tail::default();
+    tail.push(Stream::Stderr, format!("sandkeeper: {}\n", failure.reason).as_bytes());
+    let report = Report { process, output_bytes: Some(tail.end()) };
+    let _ = control.send(&report, tail.save().ok().as_ref().map(AsFd::as_fd));
 }
 
 /// Sends the saved output and the exit of a process whose monitor has finished.

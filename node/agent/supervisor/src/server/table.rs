@@ -8,6 +8,8 @@ use fork::Signal;
 use sandkeeper_proto::v1::process_ref::Process as Key;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
+use crate::autostart::{self, Records};
+use crate::config::Config;
 use crate::control::{Control, Received, Report};
 use crate::message::Failure;
 use crate::tree::{self, Tree};
@@ -22,6 +24,8 @@ const MAX_SAVED_BYTES: u64 = 4 * 1024 * 1024;
 const MAX_COMMAND_BYTES: usize = 1024;
 const ARGUMENT_OVERHEAD: usize = 4;
 const MAX_NAME_BYTES: usize = 63;
+/// A process that a caller sends one of these no longer starts with its sandbox.
+const ENDING_SIGNALS: [Signal; 4] = [Signal::INT, Signal::QUIT, Signal::KILL, Signal::TERM];
 
 pub(super) struct Entry {
     /// Its `pid` is 0 until the command has started.
@@ -51,11 +55,18 @@ pub(super) struct Table {
     last_id: u64,
     /// See [`tree::needs_marker`].
     has_markers: bool,
+    records: Records,
 }
 
 impl Table {
     pub(super) fn new(has_markers: bool) -> Self {
         Self { has_markers, ..Self::default() }
+    }
+
+    /// Sets the records of the processes that start with the sandbox, and returns their tasks.
+    pub(super) fn recorded(&mut self, config: &Config) -> Vec<v1::StartTask> {
+        self.records = Records::new(config);
+        self.records.load()
     }
 
     /// Checks that `task` may start, and describes its process.
@@ -90,9 +101,10 @@ impl Table {
         let terminal = spec.is_some_and(|spec| spec.terminal.is_some());
         Ok(v1::Process {
             process_id: self.last_id,
-            command: spec.map(|spec| truncated(&spec.command)).unwrap_or_default(),
+            command: truncated(autostart::words(task)),
             name: name.clone(),
             detached: task.detach,
+            autostart: task.autostart || self.records.contains(name),
             terminal,
             stdin: terminal || spec.is_some_and(|spec| spec.stdin),
             ..v1::Process::default()
@@ -154,6 +166,7 @@ impl Table {
         self.entries
             .push(Entry { process, state: State::Finished { output: output.map(File::from), output_bytes } });
         let (mut count, mut saved_bytes) = (0, 0);
+        let mut recorded: Vec<String> = Vec::new();
         for index in (0..self.entries.len()).rev() {
             let State::Finished { output, .. } = &mut self.entries[index].state else { continue };
             count += 1;
@@ -162,6 +175,13 @@ impl Table {
                 *output = None;
             }
             if count > MAX_EXITED {
+                // A process that starts with the sandbox stays listed, so that a caller can end that.
+                let process = &self.entries[index].process;
+                let is_first = recorded.len() < autostart::MAX_RECORDS && !recorded.contains(&process.name);
+                if process.autostart && is_first && self.records.contains(&process.name) {
+                    recorded.push(process.name.clone());
+                    continue;
+                }
                 let mut entry = self.entries.remove(index);
                 entry.process.command = Vec::new();
                 self.unlisted.push_front(entry);
@@ -178,6 +198,9 @@ impl Table {
     pub(super) fn list(&mut self) -> Vec<v1::Process> {
         self.refresh();
         let mut processes: Vec<_> = self.started().map(|entry| entry.process.clone()).collect();
+        for process in &mut processes {
+            process.autostart = self.records.contains(&process.name);
+        }
         processes.sort_by_key(|process| process.process_id);
         processes
     }
@@ -209,6 +232,9 @@ impl Table {
         let signal = tree::signal(task.signal)
             .ok_or_else(|| invalid(format!("invalid signal {}: use a number from 1 to 64", task.signal)))?;
         let has_markers = self.has_markers;
+        let name = self.find(task.process.as_ref())?.process.name.clone();
+        let removed = if ENDING_SIGNALS.contains(&signal) { self.records.remove(&name) } else { Ok(false) };
+        let autostart = self.records.contains(&name);
         let Entry { process, state } = self.find(task.process.as_ref())?;
         let marker = has_markers.then_some(process.process_id);
         match (state, process.exit_code) {
@@ -216,9 +242,15 @@ impl Table {
                 Tree { marker, monitor: Some(*monitor), session: Some(process.pid) }.signal(signal);
             }
             (State::Monitored { .. }, None) => tree::signal_group(process.pid, signal),
+            _ if !matches!(removed, Ok(false)) => {}
             _ => return Err(invalid(format!("cannot signal process {}: it has exited", process.process_id))),
         }
-        Ok(process.clone())
+        removed.map_err(|error| {
+            let what =
+                format!("{name:?} still starts with its sandbox, because its record cannot be removed");
+            Failure::cannot_start(what, error)
+        })?;
+        Ok(v1::Process { autostart, ..process.clone() })
     }
 }
 

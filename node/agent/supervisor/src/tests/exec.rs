@@ -98,6 +98,20 @@ fn large_streams_arrive_whole_and_each_input_is_acknowledged() {
 }
 
 #[test]
+fn only_a_terminal_without_a_locale_gets_utf8() {
+    let supervisor = Supervisor::start();
+    let lang = |terminal, name: &str, value: &str| {
+        let envs = [(name.to_owned(), value.to_owned())].into();
+        supervisor.output(ExecCommand { terminal, envs, ..shell("echo $LANG") }).trim().to_owned()
+    };
+    let terminal = Some(v1::TerminalSize { rows: 24, columns: 80 });
+    assert_eq!(lang(terminal, "LANG", ""), "C.UTF-8");
+    assert_eq!(lang(terminal, "LANG", "de_DE"), "de_DE");
+    assert_eq!(lang(terminal, "LC_CTYPE", "C"), "");
+    assert_eq!(lang(None, "OTHER", ""), "");
+}
+
+#[test]
 fn a_terminal_is_resized_and_ends_with_ctrl_d() {
     let supervisor = Supervisor::start();
     let script = "stty -echo; echo $TERM $(stty size </dev/tty); cat; stty size >&2";

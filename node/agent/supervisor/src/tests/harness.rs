@@ -39,8 +39,7 @@ pub(crate) fn detached(name: &str, command: v1::ExecCommand) -> Task {
         command: Some(command),
         detach: true,
         name: name.into(),
-        timeout: None,
-        job_setup: None,
+        ..Default::default()
     })
 }
 

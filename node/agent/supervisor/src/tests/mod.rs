@@ -1,5 +1,6 @@
 //! Tests with a real supervisor, which is `examples/supervisor.rs`, and real processes.
 
+mod autostart;
 mod detached;
 mod exec;
 pub(crate) mod harness;

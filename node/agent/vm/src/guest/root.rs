@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::MsFlags;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
-use sandkeeper_supervisor::{Tmpfs, User, passwd};
+use sandkeeper_supervisor::{Tmpfs, User, home, layers, passwd, profile};
 
 use super::{devices, identity, modules};
 use crate::context::Context;
@@ -110,8 +110,13 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
     }
     let mut volumes: Vec<_> = spec.volumes.iter().enumerate().collect();
     volumes.sort_by_key(|(_, volume)| &volume.path);
+    // A new home is filled before any volume covers the image's files.
+    let mut prepared = Vec::new();
     for (index, volume) in volumes {
-        mount_volume(volume, &PathBuf::from(format!("volume-{index}")), user)?;
+        prepared.push((volume, prepare_volume(volume, &PathBuf::from(format!("volume-{index}")), user)?));
+    }
+    for (volume, data) in prepared {
+        bind_volume(volume, &data)?;
     }
     let is_bound = spec.read_only_root || spec.volumes.iter().any(|volume| volume.path == Path::new("/etc"));
     create_dir(&spec.working_dir)?;
@@ -121,19 +126,35 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
         // A sandbox with a full disk must start, so that its user can free space.
         warn(&error);
     }
+    if let Some(home) = spec.volumes.iter().find(|volume| volume.home)
+        // A caller that sets another `HOME` keeps the image's entry.
+        && (spec.read_only_root || spec.identity.envs.get("HOME").is_none_or(|set| home.path == Path::new(set)))
+    {
+        // An image without the file does not get one.
+        let _ =
+            passwd::update("/etc/passwd".as_ref(), (user.uid, user.gid), &home.path.to_string_lossy(), true);
+    }
+    if let Err(error) = keep_path(spec) {
+        warn(&error);
+    }
     if spec.read_only_root {
-        if let Some(home) = spec.volumes.iter().find(|volume| volume.home) {
-            // An image without the file does not get one.
-            let _ = passwd::update(
-                "/etc/passwd".as_ref(),
-                (user.uid, user.gid),
-                &home.path.to_string_lossy(),
-                true,
-            );
-        }
         restrict("/".as_ref(), MsFlags::MS_RDONLY)?;
     }
     std::env::set_current_dir("/")
+}
+
+/// Makes login shells keep the sandbox's `PATH`.
+fn keep_path(spec: &Spec) -> io::Result<()> {
+    let read = |file: &str| layers::read_file(&["/".into()], file);
+    let script = spec.identity.envs.get("PATH").and_then(|path| profile::script(path, read));
+    let Some(script) = script else { return Ok(()) };
+    let path = Path::new(profile::DIRECTORY).join(profile::SCRIPT);
+    create_dir(profile::DIRECTORY.as_ref())?;
+    // It may be a link or a FIFO.
+    let _ = fs::remove_file(&path);
+    File::create_new(&path)
+        .and_then(|mut file| file.write_all(script.as_bytes()).inspect_err(|_| _ = fs::remove_file(&path)))
+        .cannot(format_args!("write {}", path.display()))
 }
 
 fn engine_storage(name: &str) -> PathBuf {
@@ -172,7 +193,8 @@ fn has_files(path: &Path, depth: usize) -> bool {
         || fs::read_dir(path).into_iter().flatten().flatten().any(|entry| has_files(&entry.path(), depth - 1))
 }
 
-fn mount_volume(volume: &Volume, at: &Path, user: &User) -> io::Result<()> {
+/// Mounts a volume's disk, and returns the directory that the sandbox gets.
+fn prepare_volume(volume: &Volume, at: &Path, user: &User) -> io::Result<PathBuf> {
     mount_disk(&volume.serial, at, volume.read_only, &volume.path)?;
     let mut data = at.join("data");
     if volume.read_only && !data.exists() {
@@ -185,8 +207,24 @@ fn mount_volume(volume: &Volume, at: &Path, user: &User) -> io::Result<()> {
         let owned = chown(&data, Some(user.uid), Some(user.gid));
         owned.cannot(format_args!("set the owner of {}", volume.path.display()))?;
     }
+    if volume.home {
+        let source = home::Source {
+            layers: &["/".into()],
+            home: user.home.as_ref(),
+            uid: user.uid,
+            gid: user.gid,
+            stored_id: &|id| id,
+        };
+        if let Err(error) = home::fill(&data, &source).cannot("copy the image's files into the home") {
+            warn(&error);
+        }
+    }
+    Ok(data)
+}
+
+fn bind_volume(volume: &Volume, data: &Path) -> io::Result<()> {
     create_dir(&volume.path)?;
-    change(&data, &volume.path, MsFlags::MS_BIND)?;
+    change(data, &volume.path, MsFlags::MS_BIND)?;
     restrict(&volume.path, if volume.read_only { UNPRIVILEGED | MsFlags::MS_RDONLY } else { UNPRIVILEGED })
 }
 

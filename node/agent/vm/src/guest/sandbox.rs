@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::os::unix::process::CommandExt;
+use std::path::Path;
 use std::process::{Command, Stdio, exit};
 
 use fork::Fork;
@@ -18,7 +19,7 @@ use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt};
 
 use super::{cgroup, identity, root};
 use crate::context::Context;
-use crate::protocol::{self, Failure, MAX_REQUEST_BYTES, Reply, Spec};
+use crate::protocol::{self, Failure, MAX_REQUEST_BYTES, Reply, Spec, Volume};
 
 /// The supervisor's socket. The sandbox does not see it.
 pub(super) const SOCKET: &str = "/run/supervisor";
@@ -105,6 +106,8 @@ fn prepare(spec: &Spec, output: PipeWriter) -> io::Result<Config> {
     let home = if user.uid == 0 && user.home == "/" { "/root".to_owned() } else { user.home };
     user.home = config.envs.get("HOME").cloned().unwrap_or(home);
     config.envs.insert("HOME".to_owned(), user.home.clone());
+    let is_home = |volume: &&Volume| volume.home && volume.path == Path::new(&user.home);
+    config.home = spec.volumes.iter().find(is_home).map(|volume| volume.path.clone());
     config.user = Some(user);
     config.envs_file = Some(identity::ENVS_FILE.into());
     config.own_network = true;

@@ -16,13 +16,13 @@ use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, trust_files_in};
 use sandkeeper_agent_images::images::Image;
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::trust::{self, BUNDLE, SUDO_RULE};
-use sandkeeper_supervisor::{Tmpfs, passwd};
+use sandkeeper_supervisor::{Tmpfs, passwd, profile};
 
 use super::layers::{locate, path_of, read_bytes, read_file};
 use super::mounts::scratch_size;
 use super::user::User;
 use crate::network::Attached;
-use crate::runtime::images::{hosts, image_variables, image_volumes, user_name};
+use crate::runtime::images::{environment, hosts, image_variables, image_volumes, user_name};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The target of `/etc/mtab`.
@@ -160,7 +160,12 @@ pub(in crate::runtime) async fn write(
     let (usual, all) = (etc_binds(dir, sandbox, layers.is_none()), etc_binds(dir, sandbox, true));
     let volumes = image_volumes(sandbox, &image.config);
     let (hostname, user) = (sandbox.name.clone(), user_name(&image.config));
-    let home = sandbox.home().filter(|_| sandbox.read_only_root);
+    let variables = environment(sandbox, &image.config, None);
+    let value = |prefix: &str| variables.iter().find_map(|variable| variable.strip_prefix(prefix));
+    // A caller that sets another `HOME` keeps the image's entry.
+    let home = sandbox.home().filter(|home| sandbox.read_only_root || value("HOME=") == Some(home));
+    let path = value("PATH=").unwrap_or_default().to_owned();
+    let sandbox_id = sandbox.sandbox_id.clone();
     let has_authority = sandbox.authority.is_some();
     let written = blocking(move || {
         let binds =
@@ -176,7 +181,12 @@ pub(in crate::runtime) async fn write(
         if has_authority {
             layers.add_sudo_rule()?;
         }
-        home.map_or(Ok(()), |home| layers.set_home(&user, home))
+        // The sandbox works without these, and its user may have put anything in their place.
+        let entered = home.map_or(Ok(()), |home| layers.set_home(&user, home));
+        if let Err(fault) = entered.and(layers.keep_path(&path)) {
+            tracing::warn!(sandbox_id, %fault, "cannot prepare the account of a container's user");
+        }
+        Ok::<_, FileFault>(())
     });
     match written.await {
         // The sandbox must start, so that its user can free space.
@@ -239,13 +249,33 @@ impl Layers {
         })
     }
 
-    /// Enters the home of the image's user in `/etc/passwd`, if the image has that file. Blocks.
+    /// Enters the home of the image's user in `/etc/passwd`, if the container has that file. Blocks.
     fn set_home(&self, user: &str, home: &str) -> Result<(), FileFault> {
-        let old = read_file(&self.lower, "etc/passwd");
+        let old = self.read("etc/passwd");
         let user = User::of_image(user, &self.lower).ok().filter(|_| !old.is_empty());
         let new = user.and_then(|user| passwd::updated(&old, (user.uid, user.gid), home, true));
-        let (Some(new), Some(etc)) = (new, self.directory(Path::new("/etc"))?) else { return Ok(()) };
-        self.replace(&etc.join("passwd"), |path| files::write_for_all(path, &new))
+        new.map_or(Ok(()), |new| self.update("/etc", "passwd", &new))
+    }
+
+    /// Makes login shells keep `path`. Blocks.
+    fn keep_path(&self, path: &str) -> Result<(), FileFault> {
+        let script = profile::script(path, |file| self.read(file));
+        script.map_or(Ok(()), |script| self.update(profile::DIRECTORY, profile::SCRIPT, &script))
+    }
+
+    /// Reads a file as the container sees it. On a disk, its user may have changed it.
+    fn read(&self, path: &str) -> String {
+        read_file(&[std::slice::from_ref(&self.upper), &self.lower].concat(), path)
+    }
+
+    /// Writes a file. A full disk keeps the old one.
+    fn update(&self, dir: &str, name: &str, content: &str) -> Result<(), FileFault> {
+        let Some(dir) = self.directory(Path::new(dir))? else { return Ok(()) };
+        let path = dir.join(name);
+        let temporary = dir.join(".sandkeeper-new");
+        self.replace(&temporary, |path| files::write_for_all(path, content))
+            .and_then(|()| fs::rename(&temporary, &path).map_err(FileFault::of("replace", &path)))
+            .inspect_err(|_| _ = fs::remove_file(&temporary))
     }
 
     fn replace(&self, path: &Path, create: impl Fn(&Path) -> Result<(), FileFault>) -> Result<(), FileFault> {

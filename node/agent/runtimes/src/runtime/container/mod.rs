@@ -3,9 +3,9 @@
 pub(super) mod architecture;
 pub(super) mod cgroup_lock;
 pub(super) mod disk;
+pub(super) mod home;
 pub(super) mod init_layer;
 pub(super) mod inputs;
-pub(super) mod layers;
 pub(super) mod mount_points;
 mod mounts;
 pub(super) mod seccomp;
@@ -18,6 +18,7 @@ pub(super) mod user;
 use std::collections::BTreeMap;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
+pub(super) use sandkeeper_supervisor::layers;
 
 use crate::config::{DEFAULT_CLASS, class_names};
 

@@ -34,6 +34,7 @@ use crate::config::is_shim;
 use crate::network::Attached;
 use crate::runtime::container::architecture;
 use crate::runtime::container::disk::Disk;
+use crate::runtime::container::home;
 use crate::runtime::container::init_layer::{self, Layers, Layout};
 use crate::runtime::container::inputs::{self, Inputs, Sources, hand_over};
 use crate::runtime::container::mount_points;
@@ -189,11 +190,13 @@ async fn make(
     // The guard has now recorded its process, so it can be dismissed after any failure.
     guard.wait_for("ready").await.map_err(StartError::Here)?;
     let (rootfs, Recorded { supervision, spec }) = rootfs?;
-    architecture::check(&inputs.image, lower_layers(&rootfs)).await?;
+    let image_layers = lower_layers(&rootfs);
+    architecture::check(&inputs.image, image_layers.clone()).await?;
     let rootfs = match &inputs.disk {
         Some(disk) => disk.overlay(rootfs).map_err(StartError::Here)?,
         None => rootfs,
     };
+    home::fill(&order.spec, &inputs, &image_layers, shared.ids).await;
     let upper = writable_layer(&rootfs).filter(|_| shared.has_local_layers);
     let layers = upper.map(|upper| Layers { upper, lower: lower_layers(&rootfs), root: ids.host(0) });
     let root: Vec<_> =

@@ -7,10 +7,9 @@ use oci_spec::image::ImageConfiguration;
 use sandkeeper_agent_base::spec::{SandboxSpec, is_reserved};
 use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, ID_VARIABLE};
 use sandkeeper_supervisor::PAUSE;
+use sandkeeper_supervisor::profile::{self, DEFAULT_PATH};
 use sandkeeper_supervisor::trust::BUNDLE;
 
-/// The search path, unless the image or the caller sets one.
-const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The most `VOLUME` paths of an image that take effect.
 const MAX_IMAGE_VOLUMES: usize = 64;
 /// Programs that refuse to run, or complain, unless they are process 1: s6-overlay's `/init`, systemd and others.
@@ -68,7 +67,11 @@ pub(in crate::runtime) fn environment(
     user_home: Option<&str>,
 ) -> Vec<String> {
     let home = |home: &str| format!("HOME={home}");
-    let defaults = [Some(PATH.to_owned()), user_home.map(home), Some(format!("HOSTNAME={}", sandbox.name))];
+    let defaults = [
+        Some(format!("PATH={DEFAULT_PATH}")),
+        user_home.map(home),
+        Some(format!("HOSTNAME={}", sandbox.name)),
+    ];
     let generation = sandbox.generation.to_string();
     let identity = [
         (ID_VARIABLE, &sandbox.sandbox_id),
@@ -77,7 +80,10 @@ pub(in crate::runtime) fn environment(
         ("SANDKEEPER_SANDBOX_NAME", &sandbox.name),
     ];
     let mut all: Vec<_> = defaults.into_iter().flatten().collect();
-    all.extend(image_variables(image));
+    all.extend(image_variables(image).into_iter().map(|variable| match variable.strip_prefix("PATH=") {
+        Some(path) if sandbox.home().is_some() => format!("PATH={}", profile::with_home(path)),
+        _ => variable,
+    }));
     let trust = sandbox.trust_environment(BUNDLE, &all);
     all.extend(sandbox.home().map(home));
     all.extend(sandbox.variables().map(|(name, value)| format!("{name}={value}")));

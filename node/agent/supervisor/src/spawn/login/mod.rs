@@ -7,11 +7,10 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use crate::home::{SKELETON, VOLUME};
 use crate::passwd;
 use crate::user::{User, read_regular};
 
-/// The mount path of a sandbox's home volume.
-const HOME_VOLUME: &str = "/home/agent";
 /// The files of variables that Debian's sshd reads. The first has precedence.
 const VARIABLE_FILES: [&str; 2] = ["/etc/default/locale", "/etc/environment"];
 /// The scripts that sshd runs before a session. Only the first that exists is run.
@@ -20,7 +19,7 @@ const RC_FILES: [&str; 2] = [".ssh/rc", "/etc/ssh/sshrc"];
 /// Makes `/etc/passwd` describe the user, because many programs look there for the home, and not at `HOME`. A full disk
 /// keeps the file as it is. Also adds the system's variables that `envs` lacks.
 pub(super) fn prepare(user: &User, home: &Path, envs: &mut BTreeMap<String, String>) {
-    let (ids, is_volume) = ((user.uid, user.gid), home == Path::new(HOME_VOLUME));
+    let (ids, is_volume) = ((user.uid, user.gid), home == Path::new(VOLUME));
     let _ = passwd::update("/etc/passwd".as_ref(), ids, &home.to_string_lossy(), is_volume);
     for file in VARIABLE_FILES {
         for (name, value) in variables(&read_regular(file.as_ref())).rev() {
@@ -39,11 +38,11 @@ fn variables(text: &str) -> impl DoubleEndedIterator<Item = (&str, &str)> {
     })
 }
 
-/// Gives a home volume the image's start-up files, once. Call it as the user, who can put links into the home. After a
+/// Gives an older home volume the image's start-up files, once. Call it as the user, who can put links into the home. After a
 /// failure, the next session tries again.
 pub(super) fn fill_home(home: &Path) {
-    if home == Path::new(HOME_VOLUME) {
-        let _ = skeleton::copy_once("/etc/skel".as_ref(), home);
+    if home == Path::new(VOLUME) {
+        let _ = skeleton::copy_once(SKELETON.as_ref(), home);
     }
 }
 

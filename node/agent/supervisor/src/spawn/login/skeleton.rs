@@ -1,12 +1,12 @@
-//! Copies `/etc/skel` into a home.
+//! Copies `/etc/skel` into a home that did not get it when it was new.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-/// Marks a home that has received the files, so that those which its user removes stay removed.
-const MARKER: &str = ".sandkeeper-skel";
+use crate::home::SKELETON_MARKER as MARKER;
+
 /// The session waits for the copy. Entries that exceed this total are left out.
 const MAX_BYTES: u64 = 64 << 20;
 /// What an entry counts at least.

@@ -21,6 +21,12 @@ const MAX_ATTRIBUTE_NAME_BYTES: usize = 250;
 const MAX_ATTRIBUTES_BYTES: usize = 4096;
 /// The longest timeout of a process. It keeps deadlines far from overflow.
 const MAX_TIMEOUT: Duration = Duration::from_hours(365 * 24);
+/// The longest path of a Unix socket.
+const MAX_SOCKET_PATH_BYTES: usize = 107;
+const MAX_HOST_BYTES: usize = 255;
+const MAX_LISTENER_ID_BYTES: usize = 64;
+/// RFC 4254 defines the opcodes from 1 to this.
+const LAST_TERMINAL_MODE: u32 = 159;
 /// SIGRTMAX.
 const MAX_SIGNAL: i32 = 64;
 
@@ -45,6 +51,7 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
         Task::Signal(signal) => check_signal(fields, "start.task.signal.", signal),
         Task::File(file) => check_file_operation(fields, "start.task.file.", "start.task.file.", file),
         Task::Connect(connect) => _ = fields.port("start.task.connect.port", connect.port),
+        Task::Socket(socket) => check_socket(fields, socket),
         Task::Job(_) => fields.refuse("start.task.job", "is reserved for the leader; use SubmitJob"),
         Task::Build(_) => fields.refuse("start.task.build", "is reserved for the leader; use StartBuild"),
         Task::ListProcesses(_)
@@ -82,6 +89,21 @@ pub(crate) fn check_start(fields: &mut Fields, prefix: &str, start: &v1::StartTa
     fields.require(start.job_setup.is_none(), &format!("{prefix}job_setup"), "is reserved for agents");
     if !start.name.is_empty() {
         check_process_name(fields, &format!("{prefix}name"), &start.name);
+    }
+    if start.autostart {
+        let mut require = |holds, field, rule: &str| fields.require(holds, &format!("{prefix}{field}"), rule);
+        require(start.detach && !start.name.is_empty(), "autostart", "needs a detached process with a name");
+        require(command.session == 0, "command.session", "cannot be set with autostart");
+        require(
+            command.user.is_empty(),
+            "command.user",
+            "cannot be set with autostart, which runs the process as the sandbox's user",
+        );
+        require(
+            command.envs.keys().all(|name| name == "TERM"),
+            "command.envs",
+            "cannot be set with autostart, which would store them in the home; set them on the sandbox",
+        );
     }
 }
 
@@ -128,6 +150,33 @@ pub(crate) fn check_file_operation(fields: &mut Fields, file: &str, options: &st
     }
 }
 
+fn check_socket(fields: &mut Fields, task: &v1::SocketTask) {
+    use v1::socket_task::Operation;
+    let mut part = Fields::default();
+    let is_text = |text: &str, most: usize| text.len() <= most && !text.contains('\0');
+    match &task.operation {
+        None => part.refuse("operation", "must be set to one that this node supports"),
+        Some(Operation::ConnectHost(v1::HostPort { host, port })) => {
+            let rule = format!("must have at most {MAX_HOST_BYTES} bytes, without NUL");
+            part.require(is_text(host, MAX_HOST_BYTES), "connect_host.host", rule);
+            _ = part.port("connect_host.port", *port);
+        }
+        Some(Operation::ConnectPath(path) | Operation::ListenPath(path)) => {
+            let rule = format!("must have 1 to {MAX_SOCKET_PATH_BYTES} bytes, without NUL");
+            part.require(!path.is_empty() && is_text(path, MAX_SOCKET_PATH_BYTES), "path", rule);
+        }
+        Some(Operation::ListenPort(port)) => {
+            part.require(u16::try_from(*port).is_ok(), "listen_port", "must be from 0 to 65535");
+        }
+        Some(Operation::ListenTemporary(_)) => {}
+        Some(Operation::Accept(accept)) => {
+            let is_valid = (1..=MAX_LISTENER_ID_BYTES).contains(&accept.listener_id.len());
+            part.require(is_valid, "accept.listener_id", "must be the id of a listener");
+        }
+    }
+    fields.take_in("start.task.socket.", part);
+}
+
 fn check_mode(fields: &mut Fields, field: &str, mode: Option<u32>) {
     fields.require(mode.is_none_or(|mode| mode <= 0o7777), field, "must be at most octal 7777");
 }
@@ -170,6 +219,8 @@ fn check_command(fields: &mut Fields, prefix: &str, command: &v1::ExecCommand) {
     }
     part.check(check_program(&command.command, &command.envs, &command.working_dir));
     check_user(&mut part, "user", &command.user);
+    let are_modes = command.terminal_modes.keys().all(|code| (1..=LAST_TERMINAL_MODE).contains(code));
+    part.require(are_modes, "terminal_modes", format!("must have opcodes from 1 to {LAST_TERMINAL_MODE}"));
     fields.take_in(prefix, part);
 }
 
@@ -233,6 +284,29 @@ mod tests {
     }
 
     #[test]
+    fn autostart_needs_a_name_and_stores_no_user_or_variables() {
+        let start = |name: &str, user: &str, variable: &str| {
+            let command = Some(v1::ExecCommand {
+                command: vec!["true".into()],
+                user: user.into(),
+                envs: [(variable.to_owned(), "value".to_owned())].into(),
+                ..Default::default()
+            });
+            Task::Start(v1::StartTask {
+                command,
+                detach: true,
+                name: name.into(),
+                autostart: true,
+                ..Default::default()
+            })
+        };
+        exec_task(Some(v1::ExecTask::from(start("web", "", "TERM")))).unwrap();
+        let fields =
+            ["autostart", "command.user", "command.envs"].map(|field| format!("start.task.start.{field}"));
+        assert_eq!(refused(start("", "root", "TOKEN")), fields);
+    }
+
+    #[test]
     fn process_tasks_are_checked_up_to_their_limits() {
         let start = |name: String, timeout: Duration| {
             let command = Some(v1::ExecCommand { command: vec!["true".into()], ..Default::default() });
@@ -241,7 +315,7 @@ mod tests {
                 detach: true,
                 timeout: timeout.try_into().ok(),
                 name,
-                job_setup: None,
+                ..Default::default()
             })
         };
         let signal = |process, signal| {

@@ -1,14 +1,16 @@
-//! Keeps agents and supervisors that do not know `ExecCommand.session` from running a session's line as a program.
+//! Keeps agents and supervisors that do not know `ExecCommand.session` from running a session's line as a program, and
+//! those that do not know `StartTask.autostart` from starting a process only once.
 //!
-//! They ignore the field, so the command gets a first word that names no program. A current supervisor skips that word.
+//! They ignore the fields, so the command gets a first word that names no program. A current supervisor skips that word.
 
 use sandkeeper_proto::legacy_reasons::has_run_marker;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, SessionKind, TunnelFailure, TunnelFailureKind};
 
 const MARKER: &str = ":session";
+const AUTOSTART_MARKER: &str = ":autostart";
 
-/// Marks the command of a session. Other tasks stay unchanged.
+/// Marks the command of a session, or of a process that starts with its sandbox. Other tasks stay unchanged.
 pub(super) fn marked(mut task: v1::ExecTask) -> v1::ExecTask {
     if let Some(Task::Command(command) | Task::Start(v1::StartTask { command: Some(command), .. })) =
         &mut task.task
@@ -16,16 +18,21 @@ pub(super) fn marked(mut task: v1::ExecTask) -> v1::ExecTask {
     {
         command.command.insert(0, MARKER.to_owned());
     }
+    if let Some(Task::Start(v1::StartTask { command: Some(command), autostart: true, .. })) = &mut task.task {
+        command.command.insert(0, AUTOSTART_MARKER.to_owned());
+    }
     task
 }
 
 /// Explains the failure to run the marker as a program.
 pub(super) fn explained(failure: TunnelFailure) -> TunnelFailure {
-    if !has_run_marker(&failure, MARKER) {
+    let reason = if has_run_marker(&failure, MARKER) {
+        "this sandbox does not support SSH sessions; upgrade its agent, and then restart the sandbox"
+    } else if has_run_marker(&failure, AUTOSTART_MARKER) {
+        "this sandbox does not support autostart; upgrade its agent, and then restart the sandbox"
+    } else {
         return failure;
-    }
-    let reason =
-        "this sandbox does not support SSH sessions; upgrade its agent, and then restart the sandbox";
+    };
     TunnelFailure {
         kind: TunnelFailureKind::NotSupported.into(),
         reason: reason.to_owned(),
@@ -58,5 +65,17 @@ mod tests {
         assert_eq!(program(SessionKind::Unspecified), "reboot");
         assert_eq!(reported(SessionKind::Unspecified), TunnelFailureKind::ProgramNotFound);
         assert_eq!(reported(SessionKind::Shell), TunnelFailureKind::NotSupported);
+    }
+
+    #[test]
+    fn an_old_supervisor_does_not_ignore_autostart() {
+        let command = Some(v1::ExecCommand { command: vec!["httpd".to_owned()], ..Default::default() });
+        let task =
+            marked(Task::Start(v1::StartTask { command, autostart: true, ..Default::default() }).into());
+        let Some(Task::Start(sent)) = task.task else { panic!("it is a start") };
+        let reason = format!("{}: No such file or directory", sent.command.unwrap().command[0]);
+        let kind = TunnelFailureKind::ProgramNotFound.into();
+        let failure = explained(TunnelFailure { kind, reason, ..Default::default() });
+        assert!(failure.reason.contains("does not support autostart"), "{failure:?}");
     }
 }

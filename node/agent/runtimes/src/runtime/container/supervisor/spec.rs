@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use sandkeeper_agent_base::spec::HOME;
 use sandkeeper_agent_shim::shim::supervisor::{self, INIT, RELAY};
 use sandkeeper_supervisor::{Config, PAUSE, User};
 use serde_json::{Value, json};
@@ -33,11 +34,12 @@ pub(in crate::runtime) fn add(
     if let Some(mounts) = spec["mounts"].as_array_mut() {
         mounts.push(mount);
     }
+    let has_home = spec["mounts"].as_array().into_iter().flatten().any(|mount| mount["destination"] == HOME);
     let process = &mut spec["process"];
     if process["args"] != json!([PAUSE]) && (no_init || has_own_init(process)) {
         return false;
     }
-    supervise(process, own_network);
+    supervise(process, own_network, has_home);
     process["args"] = json!(command(name, INIT));
     true
 }
@@ -45,7 +47,7 @@ pub(in crate::runtime) fn add(
 /// The relay of a container that has the copy `name`, and whose first process is `process`.
 pub(in crate::runtime) fn relay(mut process: Value, name: &str, own_network: bool) -> Value {
     if !Path::new(program(&process)).starts_with(MOUNT) {
-        supervise(&mut process, own_network);
+        supervise(&mut process, own_network, false);
     }
     process["args"] = json!(command(name, RELAY));
     // The workload may have removed its directory.
@@ -65,8 +67,9 @@ fn program(process: &Value) -> &str {
     process["args"][0].as_str().unwrap_or_default()
 }
 
-/// Turns the description of a workload into that of its supervisor, except for the arguments.
-fn supervise(process: &mut Value, own_network: bool) {
+/// Turns the description of a workload into that of its supervisor, except for the arguments. `has_home`: a volume is
+/// mounted at [`HOME`].
+fn supervise(process: &mut Value, own_network: bool, has_home: bool) {
     let variable =
         |entry: &String| entry.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
     let id = |value: &Value| value.as_u64().unwrap_or(0) as u32;
@@ -75,6 +78,7 @@ fn supervise(process: &mut Value, own_network: bool) {
     config.workload = Some(strings(&process["args"]));
     config.envs = strings(&process["env"]).iter().filter_map(variable).collect();
     config.working_dir = process["cwd"].as_str().unwrap_or("/").into();
+    config.home = config.envs.get("HOME").filter(|home| has_home && *home == HOME).map(Into::into);
     let user = &process["user"];
     config.user = Some(User {
         uid: id(&user["uid"]),

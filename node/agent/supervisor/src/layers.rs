@@ -15,19 +15,19 @@ use rustix::fs::{CWD, Mode, OFlags, getxattr, openat, readlinkat};
 /// The most bytes that are read of a file.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 /// The most links that one lookup follows, as in Linux.
-pub(super) const MAX_LINKS: usize = 40;
+pub const MAX_LINKS: usize = 40;
 /// The deepest path that is found. Each level holds a descriptor for each layer.
 const MAX_DEPTH: usize = 32;
 /// The attributes of a directory that hides those below it.
 const OPAQUE: [&str; 2] = ["trusted.overlay.opaque", "user.overlay.opaque"];
 
 /// Reads a file of an image, or returns nothing if it is missing. `layers`: the uppermost first. Blocks.
-pub(in crate::runtime) fn read_file(layers: &[PathBuf], path: &str) -> String {
+pub fn read_file(layers: &[PathBuf], path: &str) -> String {
     String::from_utf8_lossy(&read_bytes(layers, path)).into_owned()
 }
 
 /// Like [`read_file`], for any content.
-pub(in crate::runtime) fn read_bytes(layers: &[PathBuf], path: &str) -> Vec<u8> {
+pub fn read_bytes(layers: &[PathBuf], path: &str) -> Vec<u8> {
     let (found, mut bytes) = (locate(layers, Path::new(path)), Vec::new());
     let file = found.first().filter(|file| file.metadata().is_ok_and(|found| found.is_file()));
     let opened = file.and_then(|file| File::open(path_of(file)).ok());
@@ -36,7 +36,7 @@ pub(in crate::runtime) fn read_bytes(layers: &[PathBuf], path: &str) -> Vec<u8> 
 }
 
 /// Finds `path`, and follows links. Returns a file, or the directories that are merged there, or nothing. Blocks.
-pub(in crate::runtime) fn locate(layers: &[PathBuf], path: &Path) -> Vec<File> {
+pub fn locate(layers: &[PathBuf], path: &Path) -> Vec<File> {
     let root = open_layers(layers);
     let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<OsString>>();
     let (mut entered, mut left, mut links) = (Vec::<Vec<File>>::new(), names(path), 0);
@@ -61,13 +61,14 @@ pub(in crate::runtime) fn locate(layers: &[PathBuf], path: &Path) -> Vec<File> {
     entered.pop().unwrap_or(root)
 }
 
-pub(super) fn open_layers(layers: &[PathBuf]) -> Vec<File> {
+/// Opens the top directories of an image's layers.
+pub fn open_layers(layers: &[PathBuf]) -> Vec<File> {
     let open = |layer: &PathBuf| openat(CWD, layer, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok();
     layers.iter().filter_map(open).map(File::from).collect()
 }
 
 /// The visible instances of `name` in these directories: one file or link, or any number of directories.
-pub(super) fn entry(directories: &[File], name: &OsStr) -> Vec<File> {
+pub fn entry(directories: &[File], name: &OsStr) -> Vec<File> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut found = Vec::new();
     for directory in directories {
@@ -93,7 +94,7 @@ fn is_opaque(directory: &File) -> bool {
 }
 
 /// A path that leads to an open file.
-pub(in crate::runtime) fn path_of(file: &File) -> PathBuf {
+pub fn path_of(file: &File) -> PathBuf {
     format!("/proc/self/fd/{}", file.as_raw_fd()).into()
 }
 
