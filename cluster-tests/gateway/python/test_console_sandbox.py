@@ -144,6 +144,9 @@ def test_the_shell_survives_a_reload_and_a_closed_tab(browser, box):
     page, _ = open_tab()
     run(page, "echo again-$x", "again-first")
     assert len(box.commands.list()) == 1
+    # A headless tab is always visible, and would keep its share of the browser's six connections.
+    page.evaluate("Object.defineProperty(document, 'hidden', { value: true })")
+    page.dispatch_event("body", "visibilitychange")
     second, _ = open_tab()
     run(second, "echo second-${x:-new}", "second-new")
 

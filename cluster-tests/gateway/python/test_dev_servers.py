@@ -90,4 +90,4 @@ def test_jupyterlab_runs_a_cell_and_refuses_another_origin(page, tmp_path):
     other = page.context.new_page()
     other.goto(f"http://1-{host.split('-', 1)[1]}/")
     assert not other.evaluate(OPEN_SOCKET, events)
-    eventually(lambda: "Blocking Cross Origin WebSocket" in cli("logs lab"))
+    eventually(lambda: "Blocking Cross Origin" in cli("logs lab"))

@@ -13,6 +13,7 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_console_jobs.py",
     "test_console_sandbox.py",
     "test_continuity.py",
+    "test_dev_servers.py",
     "test_egress.py",
     "test_grants.py",
     "test_interpreter.py",

@@ -1,5 +1,6 @@
 //! `sandkeeper preview`. Only a gateway knows its domain and can sign a link, so this command calls its REST API.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
@@ -68,6 +69,11 @@ pub async fn run(args: &PreviewArgs, context: &Context) -> Result<(), CliError> 
     let sandbox = context.client.get(target, context.read()).await?.sandbox.unwrap_or_default();
     let client = client(credentials, context.chosen_deadline().unwrap_or(DEFAULT_DEADLINE))?;
     let gateway = access.url.origin().ascii_serialization();
+    if exposes_token(&access.url) {
+        output::warning(&format!(
+            "the token is sent to {gateway} without TLS, so others on the network can read it; use an https:// address"
+        ));
+    }
     let preview = request(&client, access, &sandbox.sandbox_id, args.port)
         .await
         .with_context(|| format!("cannot get the link from the gateway at {gateway}"))?;
@@ -78,6 +84,12 @@ pub async fn run(args: &PreviewArgs, context: &Context) -> Result<(), CliError> 
         Some(url) if context.output.is_table() => output::text(url),
         Some(_) => context.output.value(&preview),
     }
+}
+
+fn exposes_token(gateway: &Url) -> bool {
+    let host = gateway.host_str().unwrap_or_default().trim_matches(['[', ']']);
+    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    gateway.scheme() == "http" && !is_loopback
 }
 
 /// `E2B_API_URL` may name another provider, so it never gets the command line's token. A context's token goes only to
@@ -138,4 +150,19 @@ async fn request(
         return serde_json::from_slice(&body).map_err(|_| unknown());
     }
     Err(serde_json::from_slice(&body).map_or_else(|_| unknown(), |Refusal { message }| anyhow!(message)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_plain_http_beyond_loopback_exposes_the_token() {
+        let exposes = |url: &str| exposes_token(&Url::parse(url).unwrap());
+        assert!(exposes("http://gateway.test:7603") && exposes("http://192.0.2.1"));
+        for safe in ["https://gateway.test", "http://localhost:7603", "http://127.0.0.1", "http://[::1]:7603"]
+        {
+            assert!(!exposes(safe), "{safe}");
+        }
+    }
 }
