@@ -455,6 +455,7 @@ impl Parts {
         let enter = async {
             bootstrap::enter(raft, &config.join).await?;
             bootstrap::announce_addresses(raft).await?;
+            bootstrap::complete_join(raft).await?;
             // The node has joined, so this branch never completes.
             std::future::pending::<Result<(), BootstrapError>>().await
         };

@@ -111,6 +111,34 @@ pub async fn enter(node: &RaftNode, join: &[String]) -> Result<Entered, Bootstra
     Ok(entered)
 }
 
+/// Asks for a vote if this node turns out to be a learner after [`enter`] has returned. A new node that restarts before
+/// its log has its own addition looks like a removed one until that entry arrives. Returns once it has its role, or is
+/// a learner that was removed.
+///
+/// # Errors
+/// If the cluster refuses the node.
+pub async fn complete_join(node: &RaftNode) -> Result<(), BootstrapError> {
+    let mut round = 0;
+    while let JoinStatus::Between { membership, others, is_learner } = join_status(node).await? {
+        if is_learner {
+            let seen = look(node, &others).await;
+            if is_missing(node.local(), membership, seen.nodes.values()) {
+                break;
+            }
+            let inside: Vec<_> = seen.nodes.values().filter(|other| other.initialized).collect();
+            if let Some(member) = inside.get(round % inside.len().max(1))
+                && let Err(JoinError::Refused(why)) =
+                    join_through(node, member.node_id, &member.peer_address).await
+            {
+                return Err(BootstrapError::Refused(why));
+            }
+            round += 1;
+        }
+        sleep(ROUND_PAUSE).await;
+    }
+    Ok(())
+}
+
 async fn form_or_join(node: &RaftNode, join: &[String]) -> Result<Entered, BootstrapError> {
     node.not_a_copy().await.map_err(BootstrapError::Refused)?;
     let expect = node.local().bootstrap_expect;
@@ -238,6 +266,8 @@ enum JoinStatus {
         membership: u64,
         /// The addresses of the other members.
         others: Vec<String>,
+        /// Whether that membership has this node.
+        is_learner: bool,
     },
     /// It has a vote, or is a member that wants none.
     Member,
@@ -259,6 +289,7 @@ async fn join_status(node: &RaftNode) -> Result<JoinStatus, BootstrapError> {
         JoinStatus::Between {
             membership: known.log_id().map_or(0, |id| id.index()),
             others: others.map(|(_, other)| other.peer_address.clone()).collect(),
+            is_learner: known.get_node(&me).is_some(),
         }
     });
     found.await.map_err(stopped)

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::rig::{Site, add_learner, cluster, enter_all, eventually, leader, soon, write};
-use crate::raft::bootstrap::{BootstrapError, Entered, enter};
+use crate::raft::bootstrap::{BootstrapError, Entered, complete_join, enter};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_alone_forms_a_cluster_of_one() {
@@ -85,6 +85,16 @@ async fn a_learner_that_was_removed_does_not_come_back_by_itself() {
     let gone = site.start().await;
     assert_eq!(enter(&gone.node, &site.config.join).await, Ok(Entered::Restarted));
     assert_eq!(nodes[at].node.members().len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_learner_that_looked_removed_at_its_start_gets_a_vote() {
+    let (_sites, nodes) = cluster(3, |_| {}).await;
+    let site = Site::new("late", None);
+    let late = site.start().await;
+    add_learner(&nodes, &late).await;
+    assert_eq!(complete_join(&late.node).await, Ok(()));
+    assert!(late.node.voters().contains(&late.node.local().node_id));
 }
 
 async fn outsiders(names: &[&str], expect: usize) -> Vec<Result<Entered, BootstrapError>> {
