@@ -364,6 +364,9 @@ impl State {
         if let EventKind::SandboxUpdated(SandboxUpdate { envs: Some(change), .. }) = kind {
             self.change_spec(id, |_, spec| change.applied_to(spec));
         }
+        if let EventKind::SandboxUpdated(SandboxUpdate { image: Some(change), .. }) = kind {
+            self.change_spec(id, |_, spec| change.applied_to(spec));
+        }
         if let EventKind::SandboxUpdated(SandboxUpdate { on_expiry: Some(on_expiry), .. }) = *kind {
             self.change_spec(id, |_, spec| SharedSpec {
                 options: SandboxOptions { on_expiry, ..spec.options().clone() }.stored(),

@@ -375,8 +375,8 @@ impl Command {
             Self::Template(command) => matches!(command.action, TemplateAction::Create { .. }),
             Self::Job(command) => matches!(**command, JobCommand::Submit { .. }),
             Self::Catalog(command) => command.action.is_new_work(),
-            // A new environment restarts the sandbox, as a reset does.
-            Self::UpdateSandbox { update, .. } => update.envs.is_some(),
+            // A new environment or image restarts the sandbox, as a reset does.
+            Self::UpdateSandbox { update, .. } => update.envs.is_some() || update.image.is_some(),
             Self::CreateCluster { .. }
             | Self::TerminateSandbox { .. }
             | Self::RegisterAgent(_)
@@ -671,6 +671,14 @@ impl Command {
     pub fn digest(&self) -> [u8; 16] {
         let digest = match self {
             Self::CreateInStream { create, .. } => digest_of(create),
+            // A tag may have moved between two attempts.
+            Self::UpdateSandbox { target, update } if update.image.is_some() => {
+                let mut update = update.clone();
+                if let Some(change) = &mut update.image {
+                    change.pulled = None;
+                }
+                digest_of(&Self::UpdateSandbox { target: target.clone(), update })
+            }
             // An index may have gained blobs between two attempts.
             Self::Catalog(command) if let CatalogAction::Tag(name, content) = &command.action => {
                 digest_of(&("tag", name, content.digest))

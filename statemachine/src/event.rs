@@ -419,12 +419,41 @@ pub struct SandboxUpdate {
     /// Changes its limits and its allocation, without a restart. In a command, an amount of 0 stays as it is.
     #[serde(with = "tags::Resize")]
     pub resources: Option<crate::resources::Resources>,
+    /// Changes the image of later generations.
+    #[serde(with = "tags::ImageChange")]
+    pub image: Option<Box<ImageChange>>,
     /// Replaces all labels.
     pub labels: Option<Labels>,
     /// See [`FailurePolicy`].
     pub failure_policy: Option<FailurePolicy>,
     /// Seconds.
     pub recovery_timeout_seconds: Option<u32>,
+}
+
+/// A change of a sandbox's image.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct ImageChange {
+    /// See [`SharedSpec::image`].
+    pub image: String,
+    /// The digest that a registry has for the tag in `image`. A control node fills this in, and the decider appends it.
+    pub pulled: Option<String>,
+    /// See [`SharedSpec::cluster_image`]. The decider fills this in.
+    pub cluster_image: Option<Box<ClusterImage>>,
+    /// Whether it may discard kept files, saved memory and the files on a disk.
+    pub discard_files: bool,
+}
+
+impl ImageChange {
+    /// A caller's request for this image.
+    pub fn new(image: String, discard_files: bool) -> Self {
+        Self { image, pulled: None, cluster_image: None, discard_files }
+    }
+
+    pub(crate) fn applied_to(&self, spec: &SharedSpec) -> SharedSpec {
+        let cluster_image = self.cluster_image.clone();
+        SharedSpec { image: self.image.clone(), cluster_image, kept_files: None, ..spec.clone() }
+    }
 }
 
 /// A change of a sandbox's environment variables.

@@ -23,6 +23,7 @@ mod egress;
 mod encoding;
 mod entry;
 mod event;
+mod host_dirs;
 mod ids;
 mod image;
 mod image_name;
@@ -80,8 +81,10 @@ pub use egress::{EgressChange, EgressHeader, EgressOptions, EgressRules};
 pub use encoding::{EncodingError, decode};
 pub use entry::{DecodeError, ENTRY_FORMAT, Entry, EntryHead, MAX_ENTRY_BYTES};
 pub use event::{
-    EnvChange, Event, EventKind, Header, RequestMemory, RequestRef, SandboxCreated, SandboxUpdate, Subject,
+    EnvChange, Event, EventKind, Header, ImageChange, RequestMemory, RequestRef, SandboxCreated,
+    SandboxUpdate, Subject,
 };
+pub use host_dirs::{HostDir, HostDirNeeds, HostMount};
 pub use ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,

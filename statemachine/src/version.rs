@@ -93,3 +93,6 @@ pub const BACKUPS_SINCE: u32 = 18;
 
 /// The first version in which machines can leave by themselves, and the join tokens of agents may be long-lived.
 pub(crate) const DISPOSABLE_AGENTS_SINCE: u32 = 18;
+
+/// The first version that records the host directories that agents offer.
+pub(crate) const HOST_DIRS_SINCE: u32 = 18;

@@ -57,3 +57,9 @@ pub const KEPT_FILES: u64 = 18;
 pub const BACKUP_SCHEDULE: u64 = 18;
 /// Agents that report their shutdown, or leave by themselves, and revocations that keep SSH keys.
 pub const DEPARTURES: u64 = 18;
+/// Changing the image of a sandbox, and SSH keys that share their boxes.
+pub const PERSONAL_BOXES: u64 = 18;
+/// Processes that start with their sandbox.
+pub const AUTOSTART: u64 = 18;
+/// Listeners and Unix sockets in a sandbox, and the permission for reverse forwarding.
+pub const SOCKETS: u64 = 18;

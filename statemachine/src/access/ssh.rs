@@ -16,6 +16,9 @@ use crate::ids::{Digest, Label, Timestamp};
 pub struct SshKeyId(u64);
 
 impl SshKeyId {
+    /// The label with the id of the key that owns a box.
+    pub(crate) const LABEL: &str = "sandkeeper/ssh-key";
+
     /// The id of the key with this SHA-256.
     pub fn of(digest: &Digest) -> Self {
         Self(digest.0[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte)))
@@ -88,6 +91,9 @@ pub struct SshKey {
     /// the key was added before cluster version 11.
     #[serde(with = "tags::Verified")]
     pub verified: Option<bool>,
+    /// The key whose boxes it reaches instead of having its own.
+    #[serde(with = "tags::BoxesOf")]
+    pub boxes_of: Option<SshKeyId>,
     /// How it was registered.
     pub origin: SshKeyOrigin,
     /// When it was registered.
@@ -133,6 +139,9 @@ pub enum SshCommand {
         namespace: Label,
         /// The key.
         key: SshPublicKey,
+        /// See [`SshKey::boxes_of`]. None: a registered key keeps its boxes.
+        #[serde(with = "tags::BoxesOf")]
+        boxes_of: Option<SshKeyId>,
         /// When the caller's certificate expires, which the state does not know.
         certificate_expires: Option<Timestamp>,
     },
@@ -163,6 +172,9 @@ pub enum SshCommand {
         namespace: Label,
         /// The key.
         key: SshPublicKey,
+        /// See [`SshKey::boxes_of`]. None: a registered key keeps its boxes.
+        #[serde(with = "tags::BoxesOf")]
+        boxes_of: Option<SshKeyId>,
         /// When the caller's certificate expires.
         certificate_expires: Option<Timestamp>,
     },

@@ -153,6 +153,7 @@ impl State {
             on_expiry: None,
             egress: None,
             resources: None,
+            image: None,
             labels: Some(claim.labels.clone()),
             failure_policy: Some(claim.failure_policy),
             recovery_timeout_seconds: Some(claim.recovery_timeout_seconds),

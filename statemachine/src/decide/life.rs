@@ -1,5 +1,6 @@
 //! Updating, resetting and terminating a sandbox.
 
+use crate::access::SshKeyId;
 use crate::capabilities::Capabilities;
 use crate::cause::Reason;
 use crate::command::{SandboxRef, Target};
@@ -58,12 +59,16 @@ impl Draft {
         check_not_terminating(&sandbox)?;
         let expire_time = update.expire_time.map(|time| self.admit_expiry(&sandbox, time)).transpose()?;
         let resources = update.resources.map_or(Ok(None), |asked| self.new_size(&sandbox, asked, context))?;
-        let update = &SandboxUpdate { expire_time, resources, ..update.clone() };
         let status = &sandbox.status;
-        if let (Some(principal), Some(_)) = (&self.principal, &update.envs) {
+        if let Some(principal) = &self.principal
+            && (update.envs.is_some() || update.image.is_some())
+        {
             // Variables such as LD_PRELOAD decide what runs.
             self.state().may_enter(principal, &sandbox)?;
         }
+        let image = update.image.as_ref().map_or(Ok(None), |asked| self.new_image(&sandbox, asked))?;
+        let labels = update.labels.as_ref().map(|new| with_owner(new, &status.labels)).transpose()?;
+        let update = &SandboxUpdate { expire_time, resources, image, labels, ..update.clone() };
         let old = &*sandbox.spec.template;
         if let Some(Some(policy)) = update.on_expiry {
             if old.job.or(old.build).is_some() {
@@ -79,6 +84,7 @@ impl Draft {
         let unchanged = new_envs.is_none()
             && new_egress.is_none()
             && resources.is_none()
+            && update.image.is_none()
             && update.on_expiry.is_none_or(|policy| policy == old.options().on_expiry)
             && update.expire_time.is_none_or(|time| time == status.expire_time && !status.is_provisional())
             && update.labels.as_ref().is_none_or(|labels| *labels == status.labels)
@@ -95,37 +101,48 @@ impl Draft {
             .map_or(0, |new| new.environment_bytes().saturating_sub(old.environment_bytes()));
         let egress = new_egress
             .map_or(0, |new| new.options().egress_bytes().saturating_sub(old.options().egress_bytes()));
-        let more = (labels.saturating_sub(status.labels.text_bytes()) + envs + egress) as u64;
+        let image = update.image.as_ref().map_or(0, |new| new.image.len().saturating_sub(old.image.len()));
+        let more = (labels.saturating_sub(status.labels.text_bytes()) + envs + egress + image) as u64;
         if more > 0 {
             self.check_kept_bytes(more)?;
         }
         let changes_envs = new_envs.is_some();
-        let restarts = new_envs.map_or(Ok(false), |envs| self.restarts_for(&sandbox, envs, context))?;
+        if let Some(envs) = new_envs {
+            self.check_environment(&sandbox, envs)?;
+        }
+        // While an older generation is held, no agent has been told to start the current one.
+        let has_started = matches!(status.phase, Phase::Allocated | Phase::Running | Phase::Lost)
+            && !sandbox.holds_older_generation();
+        let restarts = has_started && (changes_envs || update.image.is_some());
+        if restarts {
+            self.check_reset(&sandbox, context)?;
+        }
         if let Some(resources) = resources {
             self.make_room_for_save(cause, &sandbox, resources)?;
         }
         self.push_sandbox(cause, &sandbox, EventKind::SandboxUpdated(update.clone()), "");
         let revision = self.state().revision();
-        if changes_envs {
-            self.invalidate_memory(cause, &sandbox, "its environment changed");
+        let reason = if update.image.is_some() { "its image changed" } else { "its environment changed" };
+        if update.image.is_some() {
+            self.leave_image(cause, &sandbox, reason);
+        } else if changes_envs {
+            self.invalidate_memory(cause, &sandbox, reason);
+            if restarts && RootFiles::of(old) == RootFiles::Agent && status.phase == Phase::Running {
+                self.discard_files(cause, &sandbox, reason);
+            }
         }
         if restarts {
-            if RootFiles::of(old) == RootFiles::Agent && status.phase == Phase::Running {
-                self.discard_files(cause, &sandbox, "its environment changed");
-            }
-            self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, "its environment changed");
+            self.push_sandbox(cause, &sandbox, EventKind::SandboxReset, reason);
             self.place_again(cause, &sandbox, None, context);
         }
         Ok(self.answer_about(&sandbox, revision))
     }
 
-    /// Checks a new environment, and returns whether the sandbox must restart to get it.
-    fn restarts_for(
+    fn check_environment(
         &self,
         sandbox: &Sandbox,
         SharedSpec { envs, secrets, .. }: SharedSpec,
-        context: &dyn DecisionContext,
-    ) -> Result<bool, Rejection> {
+    ) -> Result<(), Rejection> {
         let takes_secrets =
             |agent: &Agent| agent.spec.effective_capabilities().features.contains(Capabilities::SECRETS);
         let holder = sandbox.holder().and_then(|agent| self.state().agent(agent));
@@ -136,15 +153,7 @@ impl Draft {
             )));
         }
         let whole = Some(Box::new(EnvChange { secrets, set: envs, unset: Vec::new() }));
-        check_update(&SandboxUpdate { envs: whole, ..SandboxUpdate::default() })
-            .map_err(Rejection::Invalid)?;
-        // While an older generation is held, no agent has been told to start the current one.
-        let started = matches!(sandbox.status.phase, Phase::Allocated | Phase::Running | Phase::Lost)
-            && !sandbox.holds_older_generation();
-        if started {
-            self.check_reset(sandbox, context)?;
-        }
-        Ok(started)
+        check_update(&SandboxUpdate { envs: whole, ..SandboxUpdate::default() }).map_err(Rejection::Invalid)
     }
 
     pub(super) fn reset_sandbox(
@@ -290,6 +299,17 @@ impl Draft {
             self.push_sandbox(cause, sandbox, EventKind::SandboxRemoved { released: None }, reason);
         }
     }
+}
+
+/// The labels that replace `old`. A box keeps the label without which its owner could not log in.
+fn with_owner(new: &Labels, old: &Labels) -> Result<Labels, Rejection> {
+    let Some(owner) = old.get(SshKeyId::LABEL).filter(|_| new.get(SshKeyId::LABEL).is_none()) else {
+        return Ok(new.clone());
+    };
+    let labels: Labels = new.iter().chain([(SshKeyId::LABEL, owner)]).collect();
+    check_update(&SandboxUpdate { labels: Some(labels.clone()), ..SandboxUpdate::default() })
+        .map_err(Rejection::Invalid)?;
+    Ok(labels)
 }
 
 /// Checks that a sandbox may be changed or entered.

@@ -20,6 +20,7 @@ mod explain;
 mod fork;
 mod holds;
 mod housekeeping;
+mod image;
 mod jobs;
 mod kept_files;
 mod life;

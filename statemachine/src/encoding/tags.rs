@@ -156,6 +156,14 @@ pub(crate) type Discarded = Tag<18, 3>;
 pub(crate) type NoActivity = Tag<18, 4>;
 /// [`crate::Token::earlier_uses`].
 pub(crate) type EarlierUses = Tag<18, 5>;
+/// [`crate::SandboxUpdate::image`].
+pub(crate) type ImageChange = Tag<18, 6>;
+/// [`crate::SshKey::boxes_of`], and the same in the commands that add a key.
+pub(crate) type BoxesOf = Tag<18, 7>;
+/// [`crate::SandboxOptions::host_mounts`] and [`crate::Capabilities::host_dirs`].
+pub(crate) type HostDirs = Tag<18, 50>;
+/// [`crate::EgressRules::reverse_forwarding`].
+pub(crate) type ReverseForwarding = Tag<18, 30>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

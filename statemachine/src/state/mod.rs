@@ -278,6 +278,12 @@ impl State {
         ids
     }
 
+    /// Whether a sandbox of a namespace has this label, and is not TERMINATING. It reads them all.
+    pub(crate) fn has_label_in(&self, namespace: &Label, label: &str, value: &str) -> bool {
+        let mut ids = self.names.get(namespace).into_iter().flat_map(OrdMap::values);
+        ids.any(|id| self.indexed_sandbox(id).status.labels.get(label) == Some(value))
+    }
+
     /// Sandboxes whose id is greater than `after`, by id.
     pub fn sandboxes_after(&self, after: Option<&SandboxId>) -> impl Iterator<Item = &Sandbox> {
         let start = after.map_or(Bound::Unbounded, |id| Bound::Excluded(id.clone()));

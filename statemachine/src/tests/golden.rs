@@ -81,6 +81,7 @@ pub fn every_kind() -> Entry {
     agent.labels = labels.clone();
     let update = SandboxUpdate {
         resources: None,
+        image: None,
         envs: None,
         on_expiry: None,
         egress: None,

@@ -376,6 +376,7 @@ fn network_mode(text: &str) -> NetworkMode {
 fn update(words: &Words) -> SandboxUpdate {
     SandboxUpdate {
         resources: None,
+        image: None,
         envs: None,
         on_expiry: None,
         egress: None,

@@ -84,7 +84,7 @@ pub enum VolumeEvent {
     MemorySaved(SavedMemory),
     /// Its memory image must not be used.
     MemoryDiscarded,
-    /// A detached machine volume has neither data nor a pin any more.
+    /// A detached machine volume or disk has neither data nor a pin any more.
     Emptied,
     /// Its head has changed other than by a new checkpoint. Since version 11.
     HeadChanged(CheckpointChange),

@@ -116,8 +116,10 @@ impl Client {
         request: v1::UpdateSandboxRequest,
     ) -> Result<v1::UpdateSandboxResponse, ClientError> {
         self.check_update(&request).await?;
-        let kind = if super::version::changes_egress(&request) { Kind::LONG } else { Kind::SHORT };
-        change!(self, kind, request)
+        // A new image may have to be pulled.
+        let (client, kind) = self.for_upload(!request.image.is_empty());
+        let kind = if super::version::changes_egress(&request) { Kind::LONG } else { kind };
+        change!(client, kind, request)
     }
 
     /// Restarts a sandbox as its next generation.

@@ -13,6 +13,10 @@ impl Client {
         &self,
         request: v1::AddSshKeyRequest,
     ) -> Result<v1::AddSshKeyResponse, ClientError> {
+        if !request.boxes_of.is_empty() {
+            self.require_version(crate::versions::PERSONAL_BOXES, "giving a key the boxes of another")
+                .await?;
+        }
         self.unary(IDEMPOTENT, &request).await
     }
 

@@ -119,6 +119,9 @@ impl Client {
     }
 
     pub(crate) async fn check_update(&self, update: &v1::UpdateSandboxRequest) -> Result<(), ClientError> {
+        if !update.image.is_empty() {
+            return self.require_version(crate::versions::PERSONAL_BOXES, "changing the image").await;
+        }
         if update.resources.is_some() {
             return self.require_version(crate::versions::RESIZES_AND_COMMITS, "resizing a sandbox").await;
         }

@@ -127,7 +127,9 @@ async fn tunnel(mut client: AgentServiceClient<Channel>, open: v1::OpenTunnel) {
         up.send(v1::TunnelUp { output, ..v1::TunnelUp::default() }).await.unwrap();
     };
     match open.kind.unwrap() {
-        Kind::Resumable(_) | Kind::Activity(_) => unreachable!("these tests make plain calls"),
+        Kind::Resumable(_) | Kind::Activity(_) | Kind::PullImage(_) => {
+            unreachable!("these tests make plain calls")
+        }
         Kind::Logs(_) => send(Output::Stdout(LOG.into())).await,
         Kind::Exec(v1::ExecTask { task: Some(Task::Command(command)), .. })
             if command.command == [MISSING] =>

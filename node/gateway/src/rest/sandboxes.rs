@@ -164,6 +164,11 @@ struct SandboxUpdate {
     expire_time: Option<Option<Time>>,
     /// Resizes a running container in place. An amount that is left out stays as it is.
     resources: Option<super::spec::Resources>,
+    /// A running sandbox restarts with this image, and keeps its home and named volumes. The response waits for the pull.
+    image: Option<String>,
+    /// Lets a change of the image discard kept files, saved memory and all files on a disk.
+    #[serde(default)]
+    discard_files: bool,
     /// Replaces all labels.
     labels: Option<BTreeMap<String, String>>,
     failure_policy: Option<FailurePolicy>,
@@ -233,6 +238,7 @@ async fn update_sandbox(
         ("egress_deny", update.options.egress_deny.is_some()),
         ("egress_headers", update.options.egress_headers.is_some()),
         ("resources", update.resources.is_some()),
+        ("image", update.image.is_some()),
     ])?;
     let options = v1::SandboxOptions {
         egress_deny: update.options.egress_deny.unwrap_or_default(),
@@ -254,6 +260,8 @@ async fn update_sandbox(
         unset_envs: update.unset_envs,
         secret_envs: update.secret_envs,
         resources: update.resources.map(Into::into),
+        image: update.image.unwrap_or_default(),
+        discard_files: update.discard_files,
     };
     let updated = call.client().update(request).await?;
     Ok(Sandbox::with_warning(updated.sandbox, updated.warning))

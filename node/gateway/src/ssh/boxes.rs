@@ -1,7 +1,7 @@
 //! The boxes of one key, and the sandboxes behind them.
 //!
 //! Architecture invariant: a sandbox is reached only through [`Boxes::find`] or [`Boxes::list`], which check that both its
-//! name and its label contain the key's id. Keys that share a namespace therefore cannot reach each other's boxes.
+//! name and its label contain the owner's id. Keys that share a namespace therefore reach only the boxes that they were given.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,19 +63,24 @@ impl Boxes {
         self.config.signup_quota.is_some() && !self.key.signed_up
     }
 
+    /// The id that this key's boxes carry.
+    fn owner(&self) -> &String {
+        if self.key.boxes_of.is_empty() { &self.key.id } else { &self.key.boxes_of }
+    }
+
     /// The start of the names of this key's sandboxes.
     fn prefix(&self) -> String {
-        format!("box-{}-", self.key.id)
+        format!("box-{}-", self.owner())
     }
 
     fn labels(&self) -> BTreeMap<String, String> {
-        [(KEY_LABEL.to_owned(), self.key.id.clone())].into()
+        [(KEY_LABEL.to_owned(), self.owner().clone())].into()
     }
 
     /// `None`: the sandbox is not a box of this key.
     fn name_of(&self, sandbox: &v1::Sandbox) -> Option<BoxName> {
         let name = BoxName::parse(sandbox.name.strip_prefix(&self.prefix())?).ok()?;
-        (sandbox.labels.get(KEY_LABEL) == Some(&self.key.id)).then_some(name)
+        (sandbox.labels.get(KEY_LABEL) == Some(self.owner())).then_some(name)
     }
 
     pub(super) async fn find(&self, name: &BoxName) -> Result<Option<v1::Sandbox>, BoxError> {
@@ -92,7 +97,8 @@ impl Boxes {
         if self.name_of(&sandbox).as_ref() != Some(name) {
             return Err(BoxError::Other(format!(
                 "the sandbox {} is not your box, because it lacks the label {KEY_LABEL}={}; use another name",
-                sandbox.name, self.key.id
+                sandbox.name,
+                self.owner()
             )));
         }
         Ok(Some(sandbox))

@@ -5,16 +5,15 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use russh::server::{ChannelOpenHandle, Handle, Msg};
-use russh::{Channel, ChannelOpenFailure};
+use russh::Channel;
+use russh::server::{Handle, Msg};
 use sandkeeper_client::v1::Phase;
-use sandkeeper_client::{PortReader, PortWriter, v1};
+use sandkeeper_client::{ClientError, v1};
 use tokio::time::sleep;
-use tokio_util::sync::CancellationToken;
 
 use super::awake::{Awake, touch};
 use super::boxes::{BoxError, Boxes, reference};
-use super::channels::{self, Output, Request, Session, Target};
+use super::channels::{Output, Request, Session, Target};
 use super::commands::{BoxName, Command, HELP};
 use super::logins::Login;
 use super::start::{Start, report};
@@ -30,9 +29,6 @@ const WAKE_PAUSE: Duration = Duration::from_millis(100);
 const FIRST_CHANNEL_WAIT: Duration = Duration::from_millis(250);
 /// How often such a connection looks for a box that does not exist yet.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// The codes of RFC 4254 for a channel that is not opened.
-const PROHIBITED: u32 = 1;
-const CONNECT_FAILED: u32 = 2;
 
 /// The user of one connection.
 pub(super) struct User {
@@ -186,49 +182,25 @@ impl User {
     }
 
     fn whoami(&self) -> String {
-        let v1::SshKey { id, fingerprint, namespace, .. } = self.boxes().key();
-        format!("Key ID:       {id}\nFingerprint:  {fingerprint}\nNamespace:    {namespace}\n")
+        let v1::SshKey { id, fingerprint, namespace, boxes_of, .. } = self.boxes().key();
+        let shared = if boxes_of.is_empty() { String::new() } else { format!("Boxes of:     {boxes_of}\n") };
+        format!("Key ID:       {id}\nFingerprint:  {fingerprint}\nNamespace:    {namespace}\n{shared}")
     }
 
-    /// Serves a direct-tcpip channel. `closed` is cancelled when the client has closed it.
-    pub(super) async fn forward(
+    /// Makes a call to the selected box once that runs.
+    pub(super) async fn in_selected_box<T, F: Future<Output = Result<T, ClientError>>>(
         &self,
-        channel: Channel<Msg>,
-        reply: ChannelOpenHandle,
-        (host, port): (String, u32),
-        closed: CancellationToken,
-    ) {
+        call: impl Fn(v1::Sandbox) -> F,
+    ) -> Result<T, BoxError> {
         self.has_opened_channel.store(true, Ordering::Relaxed);
-        let is_loopback =
-            ["localhost", "127.0.0.1", "::1"].iter().any(|name| host.eq_ignore_ascii_case(name));
-        let (true, Ok(port @ 1..)) = (is_loopback, u16::try_from(port)) else {
-            let reason = "forwarding reaches only your own box; use localhost and a port from 1 to 65535";
-            return reply
-                .reject(ChannelOpenFailure::Other { code: PROHIBITED, reason: reason.to_owned() })
-                .await;
-        };
-        match closed.run_until_cancelled(Box::pin(self.connect(port))).await {
-            Some(Ok(connection)) => {
-                reply.accept().await;
-                channels::forward(channel, connection, closed).await;
-            }
-            Some(Err(error)) => {
-                let reason = super::messages::plain(&error.to_string());
-                reply.reject(ChannelOpenFailure::Other { code: CONNECT_FAILED, reason }).await;
-            }
-            None => {}
-        }
-    }
-
-    async fn connect(&self, port: u16) -> Result<(PortWriter, PortReader), BoxError> {
-        let (start, mut attempt) = (self.start(&self.selected, None), 1);
+        let start = self.start(&self.selected, None);
+        let mut attempt = 1;
         loop {
-            let target = reference(&start.run().await?);
-            match self.boxes().client().forward_port(target, port).await {
+            match call(start.run().await?).await {
                 Err(error) if error.reason() == Some("NOT_RUNNING") && attempt < WAKE_ATTEMPTS => {
                     attempt += 1
                 }
-                connected => return Ok(connected?),
+                called => return Ok(called?),
             }
             sleep(WAKE_PAUSE).await;
         }

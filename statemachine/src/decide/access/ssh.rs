@@ -25,11 +25,11 @@ impl Draft {
         command: &SshCommand,
     ) -> Result<Outcome, Rejection> {
         match command {
-            SshCommand::Add { namespace, key, certificate_expires }
-            | SshCommand::AddSigned { namespace, key, certificate_expires } => {
+            SshCommand::Add { namespace, key, boxes_of, certificate_expires }
+            | SshCommand::AddSigned { namespace, key, boxes_of, certificate_expires } => {
                 let is_signed = matches!(command, SshCommand::AddSigned { .. });
                 self.attempt(|draft| {
-                    draft.add_ssh_key(cause, namespace, key, *certificate_expires, is_signed)
+                    draft.add_ssh_key(cause, namespace, key, *boxes_of, *certificate_expires, is_signed)
                 })?;
             }
             SshCommand::Remove { namespace, id } => self.remove_ssh_key(cause, namespace.as_ref(), *id)?,
@@ -45,6 +45,7 @@ impl Draft {
         cause: &mut Cause,
         namespace: &Label,
         public: &SshPublicKey,
+        boxes_of: Option<SshKeyId>,
         certificate_expires: Option<Timestamp>,
         is_signed: bool,
     ) -> Result<(), Rejection> {
@@ -66,11 +67,14 @@ impl Draft {
         // Admins and operators can enter every box anyway, so they may vouch for a key.
         let is_verified = is_signed || caller.is_none_or(|caller| caller.role != Role::User);
         let is_recorded = origin != SshKeyOrigin::Admin && state.cluster_version() >= DERIVED_ACCESS_SINCE;
+        let owner = boxes_of.map(|other| self.owner_of_boxes(namespace, public.id(), other, is_verified));
+        let owner = owner.transpose()?;
         let mut key = SshKey {
             public: public.clone(),
             namespace: namespace.clone(),
             grants,
             verified: is_recorded.then_some(is_verified),
+            boxes_of: owner.filter(|owner| *owner != public.id()),
             origin,
             created: now,
             expires,
@@ -95,14 +99,55 @@ impl Draft {
                 }
                 let is_same = (&known.origin, known.expires, known.verified)
                     == (&key.origin, key.expires, key.verified);
+                if owner.is_none() {
+                    key.boxes_of = known.boxes_of;
+                }
                 if is_permanent(known) || is_same {
-                    return Ok(());
+                    if key.boxes_of == known.boxes_of {
+                        return Ok(());
+                    }
+                    key = SshKey { boxes_of: key.boxes_of, ..known.clone() };
                 }
             }
             None => self.make_room_for_ssh_key(namespace)?,
         }
         self.push_ssh_key(cause, key);
         Ok(())
+    }
+
+    /// The id that the boxes of the key `other` carry. Fails unless the key `id` may be given them.
+    fn owner_of_boxes(
+        &self,
+        namespace: &Label,
+        id: SshKeyId,
+        other: SshKeyId,
+        is_verified: bool,
+    ) -> Result<SshKeyId, Rejection> {
+        let state = self.state();
+        let refused = |why: &str| {
+            Rejection::FailedPrecondition(format!("cannot give key {id} the boxes of key {other}: {why}"))
+        };
+        if !is_verified {
+            return Err(refused("it is unverified; add it with its private key at hand, or ask an admin"));
+        }
+        let registered = state.ssh().key(other).filter(|key| key.namespace == *namespace);
+        let owner = match registered {
+            _ if other == id => return Ok(id),
+            Some(key) => key.boxes_of.unwrap_or(other),
+            // The boxes of a lost key outlast its removal.
+            None if state.has_label_in(namespace, SshKeyId::LABEL, &other.to_string()) => other,
+            None => return Err(Rejection::SshKeyNotFound(other)),
+        };
+        if owner != id && state.ssh().keys(Some(namespace), None).any(|key| key.boxes_of == Some(id)) {
+            return Err(refused("other keys share its boxes; remove those first"));
+        }
+        let reaches_own = state.ssh().key(id).is_none_or(|key| key.boxes_of.is_none());
+        if owner != id && reaches_own && state.has_label_in(namespace, SshKeyId::LABEL, &id.to_string()) {
+            return Err(refused(
+                "it has boxes of its own, which it could no longer reach; remove them first",
+            ));
+        }
+        Ok(owner)
     }
 
     /// Removes a registration that yields to the key's owner. The event reveals neither the owner nor the new namespace.
@@ -200,7 +245,16 @@ impl Draft {
         // Anybody may run programs on the agents of an open cluster.
         let grants = Grants { process: !self.state().is_secured(), ..Grants::default() };
         let (public, origin, created) = (public.clone(), SshKeyOrigin::SignUp, self.next_time());
-        let key = SshKey { public, namespace, grants, verified: None, origin, created, expires: None };
+        let key = SshKey {
+            public,
+            namespace,
+            grants,
+            verified: None,
+            boxes_of: None,
+            origin,
+            created,
+            expires: None,
+        };
         self.push_ssh_key(cause, key);
         Ok(())
     }
@@ -240,6 +294,7 @@ impl Draft {
         let details = (key.origin == SshKeyOrigin::SignUp).then(|| "signed up".to_owned()).into_iter();
         let details = details
             .chain(key.is_unverified().then(|| "unverified".to_owned()))
+            .chain(key.boxes_of.map(|owner| format!("boxes of key {owner}")))
             .chain(key.grants.names().map(|grant| format!("grant {grant}")))
             .chain(key.expires.map(|time| format!("expires {}", format_time(time))));
         for detail in details {

@@ -42,7 +42,7 @@ fn ssh_keys_get_the_new_expiry_time() {
     let mut world = World::secured();
     let user = world.issue(spec("a", Role::User, Some("a")), Some(10 * SECOND));
     let (key, namespace) = (ssh::key(1), label("a"));
-    let add = SshCommand::Add { namespace, key: key.clone(), certificate_expires: None };
+    let add = SshCommand::Add { namespace, key: key.clone(), boxes_of: None, certificate_expires: None };
     world.call(&user, access(AccessCommand::Ssh(add))).unwrap();
     world.must(rotate("second", SECOND, Some(100 * SECOND)));
     let logs_in =

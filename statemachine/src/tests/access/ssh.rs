@@ -27,11 +27,11 @@ fn ssh(command: SshCommand) -> Command {
 }
 
 fn add(namespace: &str, key: SshPublicKey) -> Command {
-    ssh(SshCommand::Add { namespace: label(namespace), key, certificate_expires: None })
+    ssh(SshCommand::Add { namespace: label(namespace), key, boxes_of: None, certificate_expires: None })
 }
 
 fn add_signed(namespace: &str, key: SshPublicKey) -> Command {
-    ssh(SshCommand::AddSigned { namespace: label(namespace), key, certificate_expires: None })
+    ssh(SshCommand::AddSigned { namespace: label(namespace), key, boxes_of: None, certificate_expires: None })
 }
 
 fn remove(namespace: Option<&str>, number: usize) -> Command {
@@ -162,7 +162,10 @@ fn a_key_is_removed_with_its_credential_unless_an_admin_added_it() {
     }
     let certificate_expires = Some(world.now.plus(5 * SECOND));
     world
-        .call(&certified, ssh(SshCommand::Add { namespace: label("a"), key: key(5), certificate_expires }))
+        .call(
+            &certified,
+            ssh(SshCommand::Add { namespace: label("a"), key: key(5), boxes_of: None, certificate_expires }),
+        )
         .unwrap();
     assert_eq!(world.events_of(&user, add("a", key(0))), 0);
     assert_eq!(world.events_of(&user, add("a", key(2))), 1);
@@ -262,4 +265,71 @@ fn comments_keys_and_signups_are_bounded() {
     give(remove(None, first)).unwrap();
     give(sign_up(key(extra))).unwrap();
     assert_eq!(draft.state().quotas().len(), MAX_SSH_SIGNUPS);
+}
+
+fn add_for(number: usize, other: usize) -> Command {
+    let boxes_of = Some(key(other).id());
+    ssh(SshCommand::AddSigned {
+        namespace: label("default"),
+        key: key(number),
+        boxes_of,
+        certificate_expires: None,
+    })
+}
+
+fn box_of(number: usize) -> CreateSandbox {
+    let mut create = create(&format!("box-{number}"));
+    create.spec.request_id = format!("box-{number}").parse().unwrap();
+    create.labels = [(SshKeyId::LABEL, key(number).id().to_string())].into();
+    CreateSandbox { wait: Some(60 * SECOND), ..create }
+}
+
+#[test]
+fn further_keys_get_the_boxes_of_the_first_also_after_its_removal() {
+    let mut world = World::new();
+    world.must(add("default", key(1)));
+    world.must(add("other", key(9)));
+    world.must(Command::CreateSandbox(box_of(1).into()));
+    world.must(Command::CreateSandbox(box_of(5).into()));
+    world.must(add_for(2, 1));
+    world.must(remove(None, 1));
+    world.must(add_for(3, 2));
+    world.must(add("default", key(4)));
+    world.must(add_for(4, 1));
+    for number in [2, 3, 4] {
+        world.must(add("default", key(number)));
+        assert_eq!(world.resolve(&key(number)).unwrap().boxes_of, Some(key(1).id()));
+    }
+    let loaded = State::from_snapshot_chunks(world.state.snapshot_chunks().map(Ok::<_, Infallible>));
+    assert!(loaded.unwrap() == world.state);
+
+    assert_eq!(world.give(add_for(6, 9)).unwrap_err().code(), "SSH_KEY_NOT_FOUND");
+    assert!(world.give(add_for(5, 1)).unwrap_err().to_string().contains("boxes of its own"));
+    world.must(add_for(2, 2));
+    assert_eq!(world.resolve(&key(2)).unwrap().boxes_of, None);
+}
+
+#[test]
+fn an_unverified_key_gets_no_boxes_of_another() {
+    let mut world = World::secured();
+    let user = world.user("default");
+    world.call(&user, add_signed("default", key(1))).unwrap();
+    let boxes_of = Some(key(1).id());
+    let unsigned =
+        SshCommand::Add { namespace: label("default"), key: key(2), boxes_of, certificate_expires: None };
+    assert_eq!(world.denied(&user, ssh(unsigned)), "FAILED_PRECONDITION");
+    world.call(&user, add_for(2, 1)).unwrap();
+}
+
+#[test]
+fn new_labels_keep_the_owner_of_a_box() {
+    let mut world = World::new();
+    world.must(Command::CreateSandbox(box_of(1).into()));
+    for labels in [Labels::new(), [("team", "a")].into()] {
+        let count = labels.len();
+        let update = SandboxUpdate { labels: Some(labels), ..SandboxUpdate::default() };
+        world.must(Command::UpdateSandbox { target: by_name("box-1"), update });
+        let labels = &world.state.sandbox_named(&name("box-1")).unwrap().status.labels;
+        assert_eq!((labels.len(), labels.get(SshKeyId::LABEL)), (count + 1, Some("0000000000000001")));
+    }
 }

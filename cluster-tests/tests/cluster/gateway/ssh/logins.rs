@@ -190,3 +190,28 @@ async fn a_login_warns_of_a_lifetime_and_starts_a_box_that_it_has_stopped() {
     assert!(second.stdout == "thesis\n" && !second.stderr.contains("deleted"), "{second:#?}");
     cluster.terminate_all().await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs OpenSSH"]
+async fn a_person_keeps_their_boxes_with_another_key_and_other_labels() {
+    let (cluster, mut gateways) = start(1).await;
+    gateways.serve_ssh("--ssh-template=box").await;
+    cluster.cli("template create box -- exec sleep 600").await;
+    let laptop = Person::registered(&cluster, &gateways, "laptop").await;
+    let desktop = Person::new(&cluster, &gateways, "desktop").await;
+    laptop.run("echo kept >note").await;
+    let name = laptop.sandbox(&cluster, "default").await.name;
+    let first = laptop.public_key().display().to_string();
+    cluster.cli(&format!("ssh-key add {} --boxes-of {first}", desktop.public_key().display())).await;
+    for change in ["--label team=a", "--no-labels"] {
+        cluster.cli(&format!("update {name} {change}")).await;
+        assert_eq!(desktop.run("cat note").await, "kept\n");
+    }
+    desktop.run("spinup work").await;
+    assert_eq!(laptop.run("list").await.lines().count(), 3);
+
+    cluster.cli(&format!("ssh-key remove {first}")).await;
+    laptop.fails("", "true", 255, "Permission denied (publickey)").await;
+    assert_eq!(desktop.run("cat note").await, "kept\n");
+    cluster.terminate_all().await;
+}

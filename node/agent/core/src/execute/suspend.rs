@@ -98,6 +98,7 @@ impl<R: Runtime> Executor<R> {
         match kind? {
             v1::open_tunnel::Kind::Logs(_)
             | v1::open_tunnel::Kind::Activity(_)
+            | v1::open_tunnel::Kind::PullImage(_)
             | v1::open_tunnel::Kind::Exec(v1::ExecTask {
                 task: Some(Task::Stats(_) | Task::EgressLog(_) | Task::Commit(_)),
                 ..

@@ -58,6 +58,10 @@ impl<R: Runtime> Executor<R> {
             Some(Kind::Activity(request)) => self.activity.clone().map_or(Purpose::Unknown, |activity| {
                 Purpose::Activity(Arc::clone(&self.runtime), activity, sandbox_id, request)
             }),
+            Some(Kind::PullImage(image)) => self
+                .runtime
+                .images()
+                .map_or(Purpose::Unknown, |images| Purpose::Pull { images, namespace, image }),
             Some(Kind::Logs(logs)) => Purpose::Logs(self.log_source(&sandbox_id), logs),
             Some(Kind::Exec(v1::ExecTask { task: Some(Task::Job(task)), .. })) => {
                 self.job(&sandbox_id, namespace, task).map_or(Purpose::NotRunning, Purpose::Job)

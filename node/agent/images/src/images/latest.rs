@@ -4,6 +4,7 @@
 //! download, and none gets the result of a pull that began before the tag moved.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use super::pull::final_error;
 use super::registry::Registry;
@@ -22,6 +23,26 @@ impl Images {
         let origin = Registry::origin(tag, config);
         let (_, digest) = Box::pin(origin.document(None)).await.map_err(|error| final_error(tag, error))?;
         Ok(tag.pinned(&digest))
+    }
+
+    /// Obtains the image that `reference` names now. Returns its digest, if a registry has resolved a tag.
+    pub async fn ensure_latest(
+        &self,
+        namespace: &str,
+        reference: &str,
+    ) -> Result<Option<String>, Arc<ImageError>> {
+        ImageName::check_unreserved(reference)?;
+        let name = ImageName::parse(reference)?;
+        let records = self.0.store.of(&name).records(None).await?;
+        let text = name.to_string();
+        let is_installed =
+            records.iter().any(|record| record.name == text && !record.labels.contains_key(PULLED[0]));
+        if is_installed || name.digest().is_some() {
+            return self.ensure_for(namespace, reference).await.map(|_| None);
+        }
+        let latest = self.latest(&name).await?;
+        self.ensure_for(namespace, &latest.to_string()).await?;
+        Ok(latest.digest().map(str::to_owned))
     }
 
     /// Points the agent's own `tag` to `image`, unless an operator has installed that name.

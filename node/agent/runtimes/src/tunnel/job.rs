@@ -1,5 +1,7 @@
-//! Sends the result of a job, a build or a commit, or a part of a build's log, to a control node.
+//! Sends the result of a job, a build, a commit or a pull, or a part of a build's log, to a control node.
 
+use sandkeeper_agent_base::causes::with_causes;
+use sandkeeper_agent_images::images::Images;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
@@ -35,6 +37,22 @@ pub(super) async fn commit(
         Ok(v1::TaskResult { image_digest, ..v1::TaskResult::default() })
     };
     respond(tunnel, committed).await
+}
+
+/// Pulls the image that a sandbox is about to get.
+pub(super) async fn pull(
+    tunnel: &mut Tunnel,
+    images: &Images,
+    namespace: &str,
+    image: &str,
+) -> Result<(), Failure> {
+    let pulled = async {
+        let digest = Box::pin(images.ensure_latest(namespace, image)).await;
+        let digest =
+            digest.map_err(|error| Failure::new(TunnelFailureKind::CanNotStart, with_causes(&*error)))?;
+        Ok(v1::TaskResult { image_digest: digest.unwrap_or_default(), ..v1::TaskResult::default() })
+    };
+    respond(tunnel, pulled).await
 }
 
 async fn respond(

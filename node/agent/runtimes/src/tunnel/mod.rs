@@ -28,6 +28,7 @@ pub use logs::Source;
 use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Phase, Sandbox};
+use sandkeeper_agent_images::images::Images;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;
@@ -82,6 +83,15 @@ pub enum Purpose<R> {
     Activity(Arc<R>, Activity, String, v1::ActivityRequest),
     /// An image of a container's files, for this namespace.
     Commit(Arc<R>, String, String),
+    /// The pull of an image.
+    Pull {
+        /// The agent's images.
+        images: Images,
+        /// The namespace whose pull it is.
+        namespace: String,
+        /// The image's name.
+        image: String,
+    },
     /// A connection, statistics or a job, but the sandbox is not running.
     NotRunning,
     /// A request that this agent does not recognize.
@@ -354,6 +364,9 @@ async fn work<R: Runtime>(
         }
         Ok(Purpose::Commit(runtime, sandbox_id, namespace)) => {
             job::commit(tunnel, &*runtime, &sandbox_id, &namespace).await
+        }
+        Ok(Purpose::Pull { images, namespace, image }) => {
+            job::pull(tunnel, &images, &namespace, &image).await
         }
         Ok(Purpose::NotRunning) => Err(ExecError::NotRunning.into()),
         Ok(Purpose::Unknown) => Err(Failure::too_old()),

@@ -38,12 +38,16 @@ enum SshKeyCommand {
     /// With the role `user`, ssh-keygen proves that the key is yours. It needs the private key next to FILE, or in your
     /// SSH agent. Otherwise the key is unverified, and logs in only with the user name ns+NAMESPACE.
     #[command(after_help = "Examples:\n  sandkeeper ssh-key add ~/.ssh/id_ed25519.pub -n ada\n  \
+        sandkeeper ssh-key add desktop.pub --boxes-of laptop.pub -n ada\n  \
         ssh-add -L | sandkeeper ssh-key add -")]
     Add {
         /// File with one OpenSSH public key per line, or - for standard input
         // With hyphens allowed, clap does not print a private key that is pasted here.
         #[arg(allow_hyphen_values = true)]
         file: PathBuf,
+        /// Give the keys the boxes of this key of the same namespace: its ID, SHA256 fingerprint or public key file
+        #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+        boxes_of: Option<String>,
     },
     /// List SSH keys
     #[command(visible_alias = "ls")]
@@ -73,7 +77,11 @@ enum SshKeyCommand {
 /// Runs the subcommand.
 pub async fn run(args: SshKeyArgs, context: &Context) -> Result<(), CliError> {
     match args.command {
-        SshKeyCommand::Add { file } => add(file, context).await,
+        SshKeyCommand::Add { file, boxes_of: None } => add(file, "", context).await,
+        SshKeyCommand::Add { file, boxes_of: Some(other) } => match &ids_of(other).await?[..] {
+            [id] => add(file, &id.to_string(), context).await,
+            _ => Err(CliError::Usage("--boxes-of takes one key, but its file has several".to_owned())),
+        },
         SshKeyCommand::List { all_namespaces } => {
             let namespace = if all_namespaces { String::new() } else { context.namespace() };
             let empty = match namespace.as_str() {
@@ -92,7 +100,7 @@ pub async fn run(args: SshKeyArgs, context: &Context) -> Result<(), CliError> {
 }
 
 /// Prints the keys that were added, also if a later one fails.
-async fn add(file: PathBuf, context: &Context) -> Result<(), CliError> {
+async fn add(file: PathBuf, boxes_of: &str, context: &Context) -> Result<(), CliError> {
     let (mut added, mut failure) = (v1::ListSshKeysResponse::default(), None);
     let keys = read_keys(file.clone()).await?;
     let own_file = (keys.len() == 1).then_some(file.as_path());
@@ -107,7 +115,9 @@ async fn add(file: PathBuf, context: &Context) -> Result<(), CliError> {
             _ => None,
         };
         let (namespace, signature) = (context.namespace(), signature.unwrap_or_default());
-        match context.client.add_ssh_key(v1::AddSshKeyRequest { namespace, public_key, signature }).await {
+        let request =
+            v1::AddSshKeyRequest { namespace, public_key, signature, boxes_of: boxes_of.to_owned() };
+        match context.client.add_ssh_key(request).await {
             Ok(answer) => {
                 added.header = answer.header;
                 added.keys.extend(answer.key);
@@ -144,9 +154,9 @@ async fn add(file: PathBuf, context: &Context) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Removes every key that it can, and returns the last error.
-async fn remove(key: String, request_id: Option<String>, context: &Context) -> Result<(), CliError> {
-    let ids = match key.parse().ok().or_else(|| id_of_fingerprint(&key)) {
+/// The keys that an ID, a fingerprint or a file names.
+async fn ids_of(key: String) -> Result<Vec<SshKeyId>, CliError> {
+    Ok(match key.parse().ok().or_else(|| id_of_fingerprint(&key)) {
         Some(id) => vec![id],
         None if key == "-" || Path::new(&key).exists() => {
             read_keys(key.into()).await?.into_iter().map(|(id, _)| id).collect()
@@ -159,7 +169,12 @@ async fn remove(key: String, request_id: Option<String>, context: &Context) -> R
                     .to_owned(),
             ));
         }
-    };
+    })
+}
+
+/// Removes every key that it can, and returns the last error.
+async fn remove(key: String, request_id: Option<String>, context: &Context) -> Result<(), CliError> {
+    let ids = ids_of(key).await?;
     let mut failure = None;
     for id in &ids {
         let request_id = match &request_id {
@@ -227,6 +242,9 @@ fn rows(keys: &[v1::SshKey]) -> String {
             roles::grants(key.grants()),
             human::age(key.create_time, now),
             match key {
+                _ if !key.boxes_of.is_empty() => {
+                    format!("{} (boxes of {})", human::or_none(&key.comment), key.boxes_of)
+                }
                 v1::SshKey { signed_up: true, .. } => "(signed up)".to_owned(),
                 v1::SshKey { unverified: true, .. } => {
                     format!("{} (unverified)", human::or_none(&key.comment))

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, ValueEnum};
 use jiff::Timestamp;
 use sandkeeper_client::v1;
@@ -19,13 +20,16 @@ use crate::error::CliError;
 use crate::output::{self, note};
 use crate::{human, parse, preview_origins, public_ports};
 
-/// Change a sandbox's size, expiry, labels, ports, failure policy, environment or egress rules
+/// Change a sandbox's image, size, expiry, labels, ports, failure policy, environment or egress rules
 ///
 /// A running container is resized in place, within its agent's free capacity and not below the memory that it uses. A
 /// stopped sandbox gets its new size at its next start.
 ///
 /// A change of the environment restarts a running sandbox as its next generation. The sandbox keeps its volumes, and
 /// files outside them are lost. A stopped sandbox gets the new environment at its next start.
+///
+/// A change of the image does the same. An agent pulls the image first, and a failed pull changes nothing. Kept files,
+/// saved memory and a disk belong to the old image, so a sandbox that has them needs --discard-files.
 ///
 /// A change of egress rules restarts nothing. Each egress flag replaces its whole list. The command returns when the
 /// agent enforces the rules and has closed the connections that they forbid, and fails if the agent does not confirm
@@ -34,6 +38,7 @@ use crate::{human, parse, preview_origins, public_ports};
 #[command(
     after_help = "Examples:\n  sandkeeper update web --ttl 1h\n  sandkeeper update web --no-expiry\n  \
     sandkeeper update web --env LEVEL=debug --unset-env TRACE --wait\n  \
+    sandkeeper update web --image python:3.14 --wait\n  \
     sandkeeper update web --cpu 2 --memory 4GiB\n  \
     sandkeeper update web --label team=b --label tier=1\n  \
     sandkeeper update web --public-port 3000\n  \
@@ -43,13 +48,20 @@ use crate::{human, parse, preview_origins, public_ports};
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["ttl", "expire_time", "no_expiry", "labels", "no_labels", "failure_policy", "recovery_timeout", "envs", "unset_envs",
         "secret_envs", "secret_env_files", "public_ports", "no_public_ports", "preview_origins", "no_preview_origins",
-        "no-egress", "egress-allow", "egress-deny", "egress-header", "egress-intercept", "unset_egress", "cpu", "memory"]))]
-#[command(group = ArgGroup::new("environment").multiple(true).args(["envs", "unset_envs", "secret_envs", "secret_env_files"]))]
+        "preview_host", "no_preview_host",
+        "no-egress", "egress-allow", "egress-deny", "egress-header", "egress-intercept", "unset_egress", "cpu", "memory", "image"]))]
+#[command(group = ArgGroup::new("restart").multiple(true).args(["image", "envs", "unset_envs", "secret_envs", "secret_env_files"]))]
 #[command(group = ArgGroup::new("expiry").args(["ttl", "expire_time", "no_expiry"]))]
 #[command(mut_arg("egress-intercept", |arg| arg.hide(true)))]
 pub struct UpdateArgs {
     #[command(flatten)]
     target: Target,
+    /// New image, or the same tag for its newest image; restarts the sandbox if it is running, and keeps its home
+    #[arg(long, value_name = "IMAGE", value_parser = NonEmptyStringValueParser::new())]
+    image: Option<String>,
+    /// With --image: discard kept files, saved memory and all files on the disk
+    #[arg(long, requires = "image")]
+    discard_files: bool,
     /// New CPU limit, such as 2 or 500m
     #[arg(long, value_name = "CPUS", value_parser = parse::cpu)]
     cpu: Option<u64>,
@@ -66,7 +78,7 @@ pub struct UpdateArgs {
     /// Remove the expiry, so that the sandbox lives until it is terminated
     #[arg(long)]
     no_expiry: bool,
-    /// Replace all labels with these; repeatable
+    /// Replace all labels with these, except the one that names the owner of a box; repeatable
     #[arg(long = "label", short = 'l', value_name = "KEY=VALUE")]
     labels: Vec<String>,
     /// With --label: keep the other labels, and with them the public ports
@@ -87,6 +99,12 @@ pub struct UpdateArgs {
     /// Let no other origin embed or call the sandbox's private previews
     #[arg(long, conflicts_with = "preview_origins")]
     no_preview_origins: bool,
+    /// Make previews present this host to the sandbox's servers, such as `localhost` for Vite or JupyterLab
+    #[arg(long, value_name = "HOST", value_parser = preview_origins::host)]
+    preview_host: Option<String>,
+    /// Make previews present their own host again
+    #[arg(long, conflicts_with = "preview_host")]
+    no_preview_host: bool,
     /// What to do when the sandbox fails or its agent is lost
     #[arg(long, value_enum)]
     failure_policy: Option<FailurePolicy>,
@@ -101,8 +119,8 @@ pub struct UpdateArgs {
     /// Remove an environment variable or a secret, and restart the sandbox if it is running; repeatable
     #[arg(long = "unset-env", value_name = "KEY")]
     unset_envs: Vec<String>,
-    /// With a change of the environment: wait until the restarted sandbox is running
-    #[arg(long, requires = "environment")]
+    /// With a change of the image or the environment: wait until the restarted sandbox is running
+    #[arg(long, requires = "restart")]
     wait: bool,
     #[command(flatten)]
     guard: ChangeArgs,
@@ -135,18 +153,20 @@ impl UpdateArgs {
     fn preview_labels(&self) -> Vec<&'static str> {
         let ports = self.no_public_ports || !self.public_ports.is_empty();
         let origins = self.no_preview_origins || !self.preview_origins.is_empty();
+        let host = self.no_preview_host || self.preview_host.is_some();
         ports
             .then_some([public_ports::LABEL, public_ports::ALL_LABEL])
             .into_iter()
             .flatten()
             .chain(origins.then_some(preview_origins::LABEL))
+            .chain(host.then_some(preview_origins::HOST_LABEL))
             .collect()
     }
 }
 
 /// Updates and prints the sandbox.
 pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError> {
-    let (target, wait) = (args.target.to_ref(context.namespace()), args.wait);
+    let (target, wait) = (args.target.resolve(context).await?, args.wait);
     let secrets = std::mem::take(&mut args.secrets).read().await?;
     let changes_egress = args.egress != EgressArgs::default() || !args.unset_egress.is_empty();
     let sets_secrets = !secrets.is_empty();
@@ -154,6 +174,7 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     let keeps_other_labels =
         args.keep_labels || (!preview_labels.is_empty() && !args.no_labels && args.labels.is_empty());
     let mut request = request(args, secrets, context.namespace(), human::now_nanos())?;
+    request.r#ref = Some(target.clone());
     if keeps_other_labels {
         // The API replaces all labels. The revision keeps a concurrent change from being lost.
         let found = context.client.get(target.clone(), v1::ReadOptions::default()).await?;
@@ -165,7 +186,8 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
         }
     }
     let mut before = None;
-    if sets_secrets || !request.envs.is_empty() || !request.unset_envs.is_empty() {
+    let image = request.image.clone();
+    if sets_secrets || !image.is_empty() || !request.envs.is_empty() || !request.unset_envs.is_empty() {
         before =
             context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
     }
@@ -174,10 +196,21 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     } else {
         context.client.clone()
     };
-    let v1::UpdateSandboxResponse { header, sandbox, warning } = client.update(request).await?;
+    let updated = if image.is_empty() {
+        client.update(request).await
+    } else {
+        let client =
+            context.chosen_deadline().map_or(client.clone(), |limit| client.with_upload_deadline(limit));
+        output::with_progress(&format!("pulling {image}"), Box::pin(client.update(request))).await
+    };
+    let v1::UpdateSandboxResponse { header, sandbox, warning } = updated?;
     output::warning(&warning);
     if let (Some(before), Some(after)) = (&before, &sandbox) {
-        note(effect(before, after, sets_secrets));
+        note(if image.is_empty() {
+            effect(before, after, sets_secrets)
+        } else {
+            image_effect(before, after)
+        });
     }
     let wait = wait && sandbox.as_ref().is_some_and(is_active);
     wait::print_started(header, sandbox, wait, context).await
@@ -186,6 +219,21 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
 /// Whether the sandbox is running, or will be without another command.
 fn is_active(sandbox: &v1::Sandbox) -> bool {
     matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running)
+}
+
+/// What a change of the image did to the sandbox.
+fn image_effect(before: &v1::Sandbox, after: &v1::Sandbox) -> String {
+    let name = &after.name;
+    let follows_tag = after.options.as_ref().is_some_and(|options| options.always_pull);
+    if before.revision == after.revision && follows_tag {
+        format!("{name} already follows that tag, and gets its newest image at its next start.")
+    } else if before.revision == after.revision {
+        format!("{name} already has that image.")
+    } else if is_active(after) {
+        format!("Starting {name} with {}; it keeps only its home and named volumes.", after.image)
+    } else {
+        format!("{name} gets {} at its next start; it keeps only its home and named volumes.", after.image)
+    }
 }
 
 /// What a change of the environment did to the sandbox.
@@ -245,6 +293,7 @@ fn request(
     let resources = v1::Resources { cpu_millis: args.cpu.map(signed), memory_bytes: args.memory.map(signed) };
     let resources = Some(resources).filter(|resources| *resources != v1::Resources::default());
     changes("resources", resources.is_some());
+    changes("image", args.image.is_some());
     let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
     let expire_time = match (args.ttl, args.expire_time) {
         // The request carries a time, so the server cannot apply its limit for a TTL.
@@ -261,6 +310,8 @@ fn request(
     };
     Ok(v1::UpdateSandboxRequest {
         resources,
+        image: args.image.unwrap_or_default(),
+        discard_files: args.discard_files,
         options: (sets_deny || sets_headers).then_some(options),
         egress,
         request_id: args.guard.request_id,
@@ -271,6 +322,7 @@ fn request(
         labels: preview_origins::add(
             public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
             &args.preview_origins,
+            args.preview_host,
         )?,
         failure_policy: args.failure_policy.map_or(0, |policy| policy.to_wire().into()),
         recovery_timeout_seconds: whole_seconds("--recovery-timeout", args.recovery_timeout)?,

@@ -14,7 +14,7 @@ fn keeper(id: &str) -> Command {
     Command::RegisterAgent(Box::new(agent))
 }
 
-fn with_box(failure_policy: FailurePolicy) -> World {
+pub(super) fn with_box(failure_policy: FailurePolicy) -> World {
     let mut world = with_store();
     world.must(keeper("a1"));
     world.push_image("app", &[1, 2]);
@@ -39,7 +39,7 @@ impl World {
         Command::KeepFiles { target, image: content(&[manifest, 2]) }
     }
 
-    fn stop_with(&mut self, manifest: u8) {
+    pub(super) fn stop_with(&mut self, manifest: u8) {
         let id = Some(CallerId { id: format!("stop-{manifest}").parse().unwrap(), retention: SECOND });
         let request = Request { actor: Actor::Leader, id, command: stop_keeping() };
         self.run(&request).0.unwrap();
@@ -51,7 +51,7 @@ impl World {
     }
 
     /// The manifest that the next generation starts from.
-    fn root(&self) -> u8 {
+    pub(super) fn root(&self) -> u8 {
         assert!(reloaded(&self.state) == self.state);
         self.named("box").spec.template.root_image().unwrap().digest.0[0]
     }

@@ -5,6 +5,7 @@ mod containers;
 mod images;
 mod jobs;
 mod kept_files;
+mod new_image;
 
 use std::convert::Infallible;
 use std::sync::Arc;

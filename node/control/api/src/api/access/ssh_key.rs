@@ -47,6 +47,7 @@ impl SshKeyService for Api {
         let certificate_expires = certificate_expiry(&request).map(Timestamp);
         let ((call, wire), mut fields) = (Call::confined(request, DEFAULT_DEADLINE)?, Fields::default());
         let namespace = fields.label_or_default("namespace", &wire.namespace);
+        let boxes_of = fields.optional("boxes_of", &wire.boxes_of);
         let key = fields.done().and_then(|()| convert::public_key(&wire.public_key));
         let key = key.map_err(rejected)?;
         let digest = key.digest;
@@ -56,9 +57,9 @@ impl SshKeyService for Api {
         }
         let version = self.read(None, call.deadline).await?.state.cluster_version();
         let command = if is_signed && version >= DERIVED_ACCESS_SINCE {
-            SshCommand::AddSigned { namespace, key, certificate_expires }
+            SshCommand::AddSigned { namespace, key, boxes_of, certificate_expires }
         } else {
-            SshCommand::Add { namespace, key, certificate_expires }
+            SshCommand::Add { namespace, key, boxes_of, certificate_expires }
         };
         let read = self.change_ssh(&call, command).await?;
         let key = resolve(&read, &digest)?;

@@ -202,6 +202,7 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
         on_expiry,
         egress: rules,
         resources: size,
+        image,
         labels,
         failure_policy,
         recovery_timeout_seconds,
@@ -227,6 +228,10 @@ pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
     if let Some(size) = size {
         values.resources = Some(resources(*size));
         changed.push("resources".to_owned());
+    }
+    if let Some(change) = image {
+        values.image.clone_from(&change.image);
+        changed.push("image".to_owned());
     }
     if let Some(labels) = labels {
         values.labels = labels.into();

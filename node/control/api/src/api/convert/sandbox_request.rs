@@ -3,8 +3,8 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{check_grace, check_update};
 use sandkeeper_statemachine::{
-    Actor, CallerId, Command, EgressChange, EnvChange, Fork, Rejection, Request, Resources, SandboxRef,
-    SandboxUpdate, StartMode, Timestamp,
+    Actor, CallerId, Command, EgressChange, EnvChange, Fork, ImageChange, Rejection, Request, Resources,
+    SandboxRef, SandboxUpdate, StartMode, Timestamp,
 };
 
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
@@ -30,7 +30,7 @@ pub(crate) fn update(
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
     let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry, egress, \
-                 egress_deny, egress_headers, resources";
+                 egress_deny, egress_headers, resources, image";
     fields.require(
         !paths.is_empty(),
         "update_mask",
@@ -67,6 +67,9 @@ pub(crate) fn update(
             }
             "resources" => {
                 update.resources = Some(new_resources(&mut fields, wire.resources.unwrap_or_default()))
+            }
+            "image" => {
+                update.image = Some(Box::new(ImageChange::new(wire.image.clone(), wire.discard_files)))
             }
             "failure_policy" => {
                 update.failure_policy = Some(failure_policy(&mut fields, wire.failure_policy));

@@ -5,6 +5,7 @@ pub(super) mod batch;
 pub(super) mod create_stream;
 pub(super) mod explain;
 pub(super) mod fork;
+mod image;
 mod kept_files;
 pub(super) mod list;
 pub(super) mod pages;
@@ -231,11 +232,14 @@ impl SandboxService for Api {
         &self,
         request: Request<v1::UpdateSandboxRequest>,
     ) -> Answer<v1::UpdateSandboxResponse> {
-        let (call, mut wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let may_pull = !request.get_ref().image.is_empty();
+        let (call, mut wire) =
+            Call::confined(request, if may_pull { DEFAULT_CHECKPOINT_DEADLINE } else { DEFAULT_DEADLINE })?;
         self.seal_update(&mut wire, &call).await?;
         let deadline = call.deadline;
-        let command =
+        let mut command =
             sandbox_request::update(wire, call.actor.clone(), &self.parts().retention).map_err(rejected)?;
+        Box::pin(self.pull_new_image(&mut command, &call)).await?;
         Box::pin(self.check_shrink(&command, &call)).await?;
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
             if update.expire_time.is_some() || update.on_expiry.is_some() || update.resources.is_some()

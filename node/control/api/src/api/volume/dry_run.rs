@@ -63,7 +63,8 @@ fn first_checkpoint(volume: &Volume) -> Option<Command> {
     }))))
 }
 
-struct DryRun;
+/// The context of a decision that is discarded.
+pub(in crate::api) struct DryRun;
 
 impl DecisionContext for DryRun {
     fn new_uuid(&mut self) -> Uuid {
