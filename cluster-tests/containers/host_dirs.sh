@@ -44,8 +44,7 @@ another_namespace_cannot_mount_it() {
     sk template share lent
     eventually prints 1 query .template.pool.ready template get lent
     SANDKEEPER_TOKEN=$token refuses 'on offer to namespace other: docs;' sk create box -n other --template default/lent
-    sk create box --template lent
-    prints '*CLAIMED*' sk get box -o json
+    [[ $(sk create box --template lent 2>&1) == *'claimed a warm instance'* ]]
     prints later inside box 'cat /data/sub/left'
     terminate box
     sk template delete lent
@@ -57,7 +56,7 @@ templates_and_files_have_host_mounts() {
     sk create box --template reader --mode strong
     prints '*"shared/sub:/data:ro"*' sk get box -o json
     refuses Read-only inside box 'cat /data/left; touch /data/new'
-    printf 'name: filed\nimage: %s\nmode: strong\ncommand: [":pause"]\nmount_host: docs:/docs\n' "$image" >sandbox.yaml
+    printf 'name: filed\nimage: %s\ncommand: [":pause"]\nmount_host: docs:/docs\n' "$image" >sandbox.yaml
     sk create --batch sandbox.yaml
     sk wait filed --for running
     prints manual inside filed 'cat /docs/file'

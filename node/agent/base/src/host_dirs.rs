@@ -179,7 +179,7 @@ fn check_one(dir: &HostDir, ids: IdMap, private: &[PathBuf]) -> Result<Offer, St
     let writes_as_root = owner.map_or(ids == IdMap::Identity, |owner| owner.uid == 0 || owner.gid == 0);
     let needs_nosuid = dir.writable && writes_as_root;
     if needs_nosuid && !mount_flags(&opened).map_err(unusable)?.contains(StatVfsMountFlags::NOSUID) {
-        let userns = if owner.is_some() { "" } else { "use --userns, " };
+        let userns = if owner.is_some() { "" } else { "use --userns and give it to the id 2000000000, " };
         return Err(format!(
             "a container could leave a setuid program of root in it; offer it with `:ro`, {userns}give it to an \
              ordinary user and group and offer it with `:owner`, or run `mount --bind -o nosuid {0} {0}`",

@@ -80,7 +80,7 @@ pub struct MountedHostDir {
     pub root: PathBuf,
     /// The part of `root` that is mounted. It is not trusted.
     pub subdir: PathBuf,
-    /// The empty directory on which the launcher mounts it.
+    /// The directory that the launcher creates and mounts it on.
     pub source: PathBuf,
     /// This includes the mounts below it.
     pub read_only: bool,

@@ -1,9 +1,6 @@
 //! Plans the host directories of a container. Its launcher mounts them.
 
-use std::fs;
-
 use rustix::fs::StatVfsMountFlags;
-use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::host_dirs::{self, Offer};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
@@ -13,6 +10,10 @@ use serde_json::{Value, json};
 
 use super::Containers;
 use crate::runtime::images::StartError;
+
+/// Where launchers mount the directories of containers with shifted ids, each in its own mount namespace. Container root
+/// cannot enter the agent's data directory.
+const PUBLIC_SOURCE: &str = "/run/sandkeeper-host";
 
 /// An entry of the option `mount_hosts`, with the offer that it names.
 #[derive(Debug)]
@@ -62,9 +63,10 @@ impl Containers {
         for (index, request) in
             requests(&self.host_dirs, sandbox).map_err(StartError::Here)?.iter().enumerate()
         {
-            let source = self.shims.guards.dir(&sandbox.sandbox_id).path().join(format!("host-{index}"));
-            let created = source.clone();
-            blocking(move || fs::create_dir(&created).map_err(FileFault::of("create", &created))).await?;
+            let source = match self.ids {
+                IdMap::Shifted => format!("{PUBLIC_SOURCE}-{index}").into(),
+                _ => self.shims.guards.dir(&sandbox.sandbox_id).path().join(format!("host-{index}")),
+            };
             let host_flags = inspect(request).await?;
             let read_only = request.read_only || host_flags.contains(StatVfsMountFlags::RDONLY);
             // The OCI runtime replaces the flags of the top mount with these.

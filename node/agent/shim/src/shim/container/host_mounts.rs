@@ -9,16 +9,18 @@ use std::path::Path;
 use fork::{Fork, fork};
 use nix::sched::{CloneFlags, unshare};
 use rustix::fs::{CWD, StatVfsMountFlags};
-use rustix::mount::{MountAttrFlags, MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
+use rustix::mount::{
+    MountAttrFlags, MountPropagationFlags, MoveMountFlags, OpenTreeFlags, mount_change, move_mount, open_tree,
+};
 use sandkeeper_agent_base::host_dirs;
 use sandkeeper_ioctls::namespaces::restrict_mount_tree;
 
 use crate::shim::children::wait_for;
-use crate::shim::container_spec::{MountIds, MountedHostDir};
+use crate::shim::container_spec::{ContainerSpec, Flavor, MountIds, MountedHostDir};
 use crate::shim::mounts::mount_points;
 
 /// The process must have one thread.
-pub(super) fn mount(dir: &MountedHostDir) -> io::Result<()> {
+pub(super) fn mount(dir: &MountedHostDir, container: &ContainerSpec) -> io::Result<()> {
     let opened = host_dirs::open(&host_dirs::open_root(&dir.root)?, &dir.subdir)?;
     // The OCI runtime would make it writable.
     if !dir.read_only && host_dirs::mount_flags(&opened)?.contains(StatVfsMountFlags::RDONLY) {
@@ -34,11 +36,21 @@ pub(super) fn mount(dir: &MountedHostDir) -> io::Result<()> {
             if users.is_some() { ", and `:owner` a file system such as ext4, XFS or Btrfs" } else { "" };
         io::Error::other(format!("{error}; host directories need Linux 5.12{more}"))
     })?;
+    fs::create_dir_all(&dir.source)?;
     move_mount(&tree, "", CWD, &dir.source, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+    let table = fs::read("/proc/self/mountinfo")?;
+    let top = dir.source.canonicalize()?;
     if dir.needs_nosuid {
-        require_nosuid(&fs::read("/proc/self/mountinfo")?, &dir.source.canonicalize()?)?;
+        require_nosuid(&table, &top)?;
     }
-    restrict_mount_tree(tree.as_fd(), MountAttrFlags::MOUNT_ATTR_NOSUID, None)
+    restrict_mount_tree(tree.as_fd(), MountAttrFlags::MOUNT_ATTR_NOSUID, None)?;
+    // For a user namespace, crun 1.8 copies a source in advance and without the mounts below it, which would show what
+    // they cover. If that fails, it binds all of it later, in a namespace whose mounts it has made private.
+    let has_submounts = mount_points(&table).any(|path| path != top && path.starts_with(&top));
+    if has_submounts && container.program.flavor == Flavor::Crun && container.root != 0 {
+        mount_change(&top, MountPropagationFlags::UNBINDABLE)?;
+    }
+    Ok(())
 }
 
 /// Fails if a writable mount at or below `top` honours setuid bits. `table` is in the format of `mountinfo`.

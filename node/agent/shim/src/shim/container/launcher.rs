@@ -104,7 +104,7 @@ fn run(
         container.nesting.as_ref().map(|nesting| mounts::prepare(nesting, container.overlay.rootless));
     let users = users.transpose().map_err(StageError::of("cannot prepare the mounts for nesting"))?;
     for host_dir in &container.host_dirs {
-        super::host_mounts::mount(host_dir)
+        super::host_mounts::mount(host_dir, container)
             .map_err(StageError::of(format!("cannot mount the host directory {}", host_dir.name)))?;
     }
     mount_root(container).map_err(StageError::of("cannot mount the root file system"))?;
