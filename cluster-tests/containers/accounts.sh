@@ -40,19 +40,19 @@ a_new_home_is_the_users() {
     prints key inside box 'test ! -e ~/.rc; test ! -e ~/.logout; cat ~dev/key'
     terminate box
 
-    image=account create fixed --home --read-only
+    image=account create fixed --home-size 64MiB --read-only
     prints '/home/agent 20000000 works' inside fixed 'echo ~dev; wc -c <~/large/file; sh -lc tool'
     terminate fixed
-    image=account create own --home --env HOME=/home/dev
+    image=account create own --home-size 64MiB --env HOME=/home/dev
     prints /home/dev inside own 'echo ~dev'
     terminate own
-    sk create first --mode strong --image account --home --no-init --grace 0s -- sleep 600
+    sk create first --mode strong --image account --home-size 64MiB --no-init --grace 0s -- sleep 600
     prints '/home/agent image' inside first 'echo ~dev; cat ~/.rc'
     terminate first
 }
 
 a_disk_keeps_its_other_users() {
-    image=account create box --home --disk 64MiB
+    image=account create box --home-size 64MiB --disk 64MiB
     sk exec box --user root -- sh -c 'echo new:x:77:77::/new:/bin/sh >>/etc/passwd; sed -i s,/home/agent,/old, /etc/passwd'
     restart box
     prints '/home/agent /new' inside box 'echo ~dev ~new'
