@@ -95,7 +95,7 @@ async fn set_egress_policy(
     Json(rules): Json<EgressRules>,
 ) -> Result<Json<EgressChange>, ApiError> {
     // An empty body would otherwise lift the policy.
-    if rules.egress.is_none() && rules.deny.is_empty() && rules.reverse_forwarding != Some(true) {
+    if rules.egress.is_none() && rules.deny.is_empty() {
         return Err(ApiError::invalid("body", "must have `egress` or `deny`; DELETE removes a policy"));
     }
     change_policy(&call, Some(rules)).await

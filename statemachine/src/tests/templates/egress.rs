@@ -131,7 +131,7 @@ fn under_any_rule_reverse_forwarding_needs_a_policy_that_permits_it() {
     };
     assert!(World::of_version(17).rejection(permit()).contains("version 18"));
     let mut world = with_proxy(NetworkMode::Bridge);
-    let is_allowed = |world: &World| world.state.allows_reverse_forwarding(world.named("web"));
+    let is_allowed = |world: &World| world.state.allows_reverse_forwarding(&world.named("web"));
     let mut web = create("web");
     web.spec.template_mut().image = "debian".into();
     world.must(make(web));

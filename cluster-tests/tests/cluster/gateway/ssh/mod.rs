@@ -7,5 +7,7 @@ pub mod harness;
 mod latency;
 mod limits;
 mod logins;
+mod parity;
+mod reverse;
 mod teams;
 mod vms;

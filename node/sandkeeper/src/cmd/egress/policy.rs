@@ -38,6 +38,8 @@ enum PolicyCommand {
         #[command(flatten)]
         flags: EgressArgs,
         /// Permit `ssh -R` and `ssh -A`, whose connections bypass the policy and each sandbox's own rules
+        ///
+        /// Without other rules, the policy keeps those that apply now.
         #[arg(long)]
         allow_reverse_forwarding: bool,
     },
@@ -80,11 +82,19 @@ impl Which {
 /// Runs the subcommand.
 pub async fn run(args: PolicyArgs, context: &Context) -> Result<(), CliError> {
     let request = match args.command {
-        PolicyCommand::Set { which, flags, allow_reverse_forwarding } => v1::SetEgressPolicyRequest {
-            rules: Some(rules(&flags, allow_reverse_forwarding)?),
-            reverse_forwarding: allow_reverse_forwarding,
-            ..which.request(context)?
-        },
+        PolicyCommand::Set { which, flags, allow_reverse_forwarding } => {
+            let request = which.request(context)?;
+            let rules = if allow_reverse_forwarding && flags == EgressArgs::default() {
+                current_rules(&request, context).await?
+            } else {
+                rules(&flags)?
+            };
+            v1::SetEgressPolicyRequest {
+                rules: Some(rules),
+                reverse_forwarding: allow_reverse_forwarding,
+                ..request
+            }
+        }
         PolicyCommand::Delete(which) => which.request(context)?,
         PolicyCommand::Exempt => {
             v1::SetEgressPolicyRequest { namespace: context.namespace(), exempt: true, ..Default::default() }
@@ -111,15 +121,30 @@ pub async fn run(args: PolicyArgs, context: &Context) -> Result<(), CliError> {
     context.output.response(&response, |_| shown)
 }
 
-fn rules(flags: &EgressArgs, reverse_forwarding: bool) -> Result<v1::EgressRules, CliError> {
+fn rules(flags: &EgressArgs) -> Result<v1::EgressRules, CliError> {
     let problem = if !flags.headers.is_empty() || flags.intercept {
         "a policy cannot set headers; give --egress-header to a sandbox or a template"
-    } else if *flags == EgressArgs::default() && !reverse_forwarding {
+    } else if *flags == EgressArgs::default() {
         "a policy needs --egress-allow, --egress-deny or --no-egress; `sandkeeper egress policy delete` removes it"
     } else {
         return Ok(flags.rules());
     };
     Err(CliError::Usage(problem.to_owned()))
+}
+
+/// The rules that apply now where `request` sets a policy.
+async fn current_rules(
+    request: &v1::SetEgressPolicyRequest,
+    context: &Context,
+) -> Result<v1::EgressRules, CliError> {
+    let wanted = v1::ListEgressPoliciesRequest { namespace: request.namespace.clone(), read: None };
+    let mut found = context.client.list_egress_policies(wanted).await?;
+    let rules = if request.default_policy {
+        found.default_policy
+    } else {
+        found.policies.pop().and_then(|policy| policy.rules)
+    };
+    Ok(rules.unwrap_or_default())
 }
 
 async fn list(namespace: &str, context: &Context) -> Result<v1::ListEgressPoliciesResponse, CliError> {
