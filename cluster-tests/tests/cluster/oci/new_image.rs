@@ -16,7 +16,7 @@ fn version(number: &str) -> Archive {
 }
 
 async fn create(cluster: &Cluster, flags: &str) {
-    cluster.cli(&format!("create box --home --mode strong {flags} -- exec sleep 3600")).await;
+    cluster.cli(&format!("create box --home-size 64MiB --mode strong {flags} -- exec sleep 3600")).await;
     cluster.cli(WRITE).await;
 }
 
@@ -93,7 +93,8 @@ fn a_container_that_saves_its_memory_gets_a_new_root() {
         cluster.try_cli("update box --image app:2").await.failed_saying(&["--discard-files"]);
         cluster.cli("update box --image app:2 --discard-files --wait").await;
         assert_eq!(cluster.cli(LOOK).await, "2 home\n");
-        cluster.cli("suspend box --wait").await;
+        cluster.cli("suspend box").await;
+        cluster.cli("wait box --for suspended").await;
         cluster.cli("update box --image app:3 --discard-files").await;
         cluster.cli("start box --wait").await;
         assert_eq!(cluster.cli(LOOK).await, "3 home\n");

@@ -114,6 +114,8 @@ fn version_5_matches_its_golden_file() {
         "on_expiry",
         "egress",
         "resources",
+        "image",
+        "host_dirs",
     ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));

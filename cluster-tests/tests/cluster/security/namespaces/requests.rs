@@ -230,9 +230,8 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         ("VolumeMount", "volume_id")
         | ("Egress", "allow")
         // The name of a mounted image is looked up like that of the sandbox's own.
-        | ("SandboxOptions", "egress_deny" | "mount_images")
         // A host directory belongs to an agent. `oci::host_dirs` tests whom it is offered to.
-        | ("SandboxOptions", "mount_hosts")
+        | ("SandboxOptions", "egress_deny" | "mount_images" | "mount_hosts")
         // The id is only compared with that of the named secret.
         | ("SetSecretRequest", "value" | "expected_secret_id")
         // A gateway may name any. The test checks separately that a user may not.

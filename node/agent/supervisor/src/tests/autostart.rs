@@ -64,7 +64,8 @@ fn a_process_starts_in_every_generation_until_it_is_killed() {
         assert_eq!(second.signal(name, 15, false).code(), 0);
     }
     assert!(second.list().iter().all(|process| !process.autostart));
-    assert_eq!(second.signal("once", 15, false).failure().0, Kind::Invalid);
+    // Without its record, it leaves the list at the next exit, such as that of the server.
+    assert!(matches!(second.signal("once", 15, false).failure().0, Kind::Invalid | Kind::NotFound));
     assert_eq!(fs::read_dir(home.path().join(RECORDS)).unwrap().count(), 0);
 }
 

@@ -12,11 +12,12 @@ fn update_to(image: &str, discard_files: bool) -> Command {
 fn a_tag_that_has_moved_restarts_the_sandbox_once() {
     let mut world = with_box(FailurePolicy::Manual);
     world.push_image("app", &[3, 2]);
-    for _ in 0..2 {
-        world.must(update_to("app", false));
-        world.settle();
-        assert_eq!((world.root(), world.named("box").status.generation), (3, 2));
-    }
+    world.must(update_to("app", false));
+    // The report is about the first generation.
+    world.report_all(Phase::Allocated, &ReportedState::Absent);
+    world.settle();
+    world.must(update_to("app", false));
+    assert_eq!((world.root(), world.named("box").status.generation), (3, 2));
     world.wait(100 * HOURS);
     assert_eq!(world.collect_blobs(Some(0)), [2, 3]);
 }
@@ -43,7 +44,7 @@ fn kept_files_and_suspended_processes_are_discarded_only_on_request() {
 fn it_needs_a_name_an_image_and_version_18() {
     let mut world = with_store();
     world.created(create("box"));
-    assert_eq!(world.give(update_to(" ", false)).unwrap_err().code(), "INVALID_ARGUMENT");
+    assert_eq!(world.give(update_to(" ", false)).unwrap_err().code(), "INVALID");
     assert!(world.give(update_to("app", false)).unwrap_err().to_string().contains("it has no image"));
 
     let mut old = World::of_version(17);

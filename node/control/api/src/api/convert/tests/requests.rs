@@ -239,7 +239,7 @@ fn an_update_changes_what_its_mask_names() {
     assert_eq!(update.labels, Some(one("a", "b").into()));
 
     assert_eq!(fields(sandbox_request::update(wire(&[]), actor(), &RETENTION)), ["update_mask"]);
-    assert_eq!(fields(sandbox_request::update(wire(&["image"]), actor(), &RETENTION)), ["update_mask"]);
+    assert_eq!(fields(sandbox_request::update(wire(&["pool"]), actor(), &RETENTION)), ["update_mask"]);
     let past = v1::UpdateSandboxRequest { expire_time: -1, ..wire(&["expire_time"]) };
     assert_eq!(fields(sandbox_request::update(past, actor(), &RETENTION)), ["expire_time"]);
     let labels = v1::UpdateSandboxRequest { labels: many(65), ..wire(&["labels"]) };
