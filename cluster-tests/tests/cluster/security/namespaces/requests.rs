@@ -222,7 +222,9 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         ("ListVolumesRequest", "page_token") => Named::VolumePage,
         ("ListVolumeSnapshotsRequest", "page_token") => Named::SnapshotPage,
         ("ListTemplatesRequest" | "ListImagesRequest", "page_token") => Named::TemplatePage,
-        ("RemoveSshKeyRequest", "id") | ("ListSshKeysRequest", "page_token") => Named::SshKey,
+        ("RemoveSshKeyRequest", "id") | ("ListSshKeysRequest", "page_token") | (_, "boxes_of") => {
+            Named::SshKey
+        }
         ("SetSecretRequest" | "DeleteSecretRequest", "name") => Named::Secret,
         ("SandboxOptions", "egress_headers") => Named::HeaderRule,
         ("StreamLogsRequest", "position") => Named::LogPosition,
@@ -258,6 +260,9 @@ fn named_by(field: &FieldDescriptor) -> Option<Named> {
         // These stay inside the sandbox.
         | ("StartTask" | "ProcessRef", "name")
         | ("ForwardPortRequest", "data")
+        | ("SocketTask", "connect_path" | "listen_path")
+        | ("HostPort", "host")
+        | ("AcceptConnection", "listener_id")
         | ("WriteOperation", "further_paths")
         | ("BuildRecipe", "dockerfile" | "target")
         | ("BuildOptions", "architecture" | "no_cache_stages" | "extra_hosts")
