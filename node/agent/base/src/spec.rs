@@ -22,6 +22,10 @@ pub use self::trust::*;
 pub use self::volume::{HOME, VolumeKind, VolumeSpec, in_mount_order, is_reserved};
 use crate::capacity::Capacity;
 
+/// The label in which a parsed image configuration keeps `Healthcheck` and `Shell`, as a JSON object. Only Docker's format
+/// defines these fields.
+pub const DOCKER_FIELDS_LABEL: &str = "sandkeeper/docker-fields";
+
 /// The longest sandbox id: a UUID has 36 characters, an adopted sandbox's name up to 63.
 const MAX_ID: usize = 128;
 

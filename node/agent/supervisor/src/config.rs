@@ -59,6 +59,10 @@ pub struct Config {
     /// The home volume, which keeps the records of the processes that start with the sandbox.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub home: Option<PathBuf>,
+    /// Commands behave as with `docker exec`: process 1 inherits their orphans, they get no variables of a login, a script
+    /// needs `#!`, and the pipes that background processes hold are closed after Docker's delays.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub as_docker: bool,
 }
 
 impl Config {

@@ -5,16 +5,16 @@ mod login;
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, ErrorKind, Read as _, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, exit};
 
 use fork::{Fork, fork};
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::SigSet;
-use nix::unistd::setsid;
+use nix::unistd::{AccessFlags, access, setsid};
 use rustix::process::ioctl_tiocsctty;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
@@ -49,6 +49,8 @@ pub(crate) struct Program<'a> {
     pub(crate) terminal: bool,
     /// This process may hold inherited descriptors that an exec would not close.
     pub(crate) close_inherited: bool,
+    /// A file that is neither a program nor has `#!` is refused. The C library would run it with `/bin/sh`.
+    pub(crate) needs_format: bool,
 }
 
 impl Program<'_> {
@@ -127,6 +129,9 @@ impl Program<'_> {
         let Some((program, arguments)) = self.command.split_first() else {
             return Failure::new(TunnelFailureKind::CanNotStart, "the command is empty");
         };
+        if self.needs_format && self.lacks_format(program) {
+            return Failure::cannot_start(program, io::Error::from(nix::errno::Errno::ENOEXEC));
+        }
         let mut command = Command::new(program);
         if self.launch == Launch::LoginShell {
             command.arg0(format!("-{}", program.rsplit('/').next().unwrap_or(program)));
@@ -215,7 +220,21 @@ impl Program<'_> {
     }
 
     fn is_in_path(&self, program: &str) -> bool {
+        self.candidates(program).any(|path| path.exists())
+    }
+
+    /// The files that the name of a program may stand for, in the order of the search.
+    fn candidates(&self, program: &str) -> impl Iterator<Item = PathBuf> {
         let path = self.envs.get("PATH").map_or("/bin:/usr/bin", String::as_str);
-        path.split(':').any(|directory| Path::new(directory).join(program).exists())
+        let path = if program.contains('/') { "" } else { path };
+        path.split(':').map(move |directory| Path::new(directory).join(program))
+    }
+
+    fn lacks_format(&self, program: &str) -> bool {
+        let is_executable = |path: &PathBuf| path.is_file() && access(path, AccessFlags::X_OK).is_ok();
+        let Some(path) = self.candidates(program).find(is_executable) else { return false };
+        let mut start = Vec::new();
+        let read = File::open(path).and_then(|file| file.take(4).read_to_end(&mut start));
+        read.is_ok() && !start.starts_with(b"#!") && start != b"\x7fELF"
     }
 }

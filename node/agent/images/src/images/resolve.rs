@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use containerd_api::types::Descriptor;
 use oci_spec::image::{Digest, ImageConfiguration, ImageManifest};
+use sandkeeper_agent_base::spec::DOCKER_FIELDS_LABEL;
+use serde_json::{Value, json};
 
 use super::manifest::{self, Document};
 use super::platform::{Machine, Search};
@@ -146,7 +148,7 @@ impl Inner {
 /// Parses the configuration of an image whose manifest has `listed` layers. The error says why no agent can run it.
 pub fn parse_configuration(bytes: &[u8], listed: usize) -> Result<ImageConfiguration, String> {
     check_configuration(bytes.len() as u64)?;
-    let config: ImageConfiguration = serde_json::from_slice(bytes)
+    let mut config: ImageConfiguration = serde_json::from_slice(bytes)
         .map_err(|error| format!("cannot parse the image configuration: {error}"))?;
     let diff_ids = config.rootfs().diff_ids();
     if diff_ids.len() != listed {
@@ -162,7 +164,18 @@ pub fn parse_configuration(bytes: &[u8], listed: usize) -> Result<ImageConfigura
     if diff_ids.iter().any(|id| id.parse::<Digest>().is_err()) {
         return Err("the configuration lists a layer with an invalid digest".to_owned());
     }
+    keep_docker_fields(&mut config, bytes);
     Ok(config)
+}
+
+/// See [`DOCKER_FIELDS_LABEL`].
+fn keep_docker_fields(image: &mut ImageConfiguration, bytes: &[u8]) {
+    let Some(mut config) = image.config().clone() else { return };
+    let document: Value = serde_json::from_slice(bytes).unwrap_or_default();
+    let fields =
+        json!({ "Healthcheck": document["config"]["Healthcheck"], "Shell": document["config"]["Shell"] });
+    config.labels_mut().get_or_insert_default().insert(DOCKER_FIELDS_LABEL.to_owned(), fields.to_string());
+    image.set_config(Some(config));
 }
 
 /// Checks the size of a configuration, whose content goes into the container's record.

@@ -38,6 +38,8 @@ pub(super) struct Command<'a> {
     pid: i32,
     started: Instant,
     is_session: bool,
+    /// See [`Config::as_docker`].
+    pub(super) as_docker: bool,
     /// Whether orphans become children of this process.
     adopts_orphans: bool,
     /// When the whole tree is killed next.
@@ -73,8 +75,15 @@ impl<'a> Command<'a> {
         })?;
 
         let mut envs = config.envs.clone();
+        let as_docker = config.as_docker && spec.session == 0 && task.job_setup.is_none();
         if let Some(user) = &user {
-            describe_user(&mut envs, user, !spec.user.is_empty());
+            let is_named = !spec.user.is_empty();
+            if is_named {
+                envs.insert("HOME".to_owned(), user.home.clone());
+            }
+            if !as_docker {
+                describe_user(&mut envs, user, is_named);
+            }
         }
         let uid = user.as_ref().map(|user| user.uid);
         process.uid = uid.unwrap_or_else(|| geteuid().as_raw());
@@ -102,7 +111,8 @@ impl<'a> Command<'a> {
             stdio.maximize_outputs();
         }
 
-        let adopts_orphans = prctl::set_child_subreaper(true).is_ok();
+        // A timeout must reach all descendants.
+        let adopts_orphans = (!as_docker || timeout.is_some()) && prctl::set_child_subreaper(true).is_ok();
         let marker = tree::needs_marker(config).then_some(process.process_id);
         envs.extend(marker.map(|id| (tree::MARKER.to_owned(), id.to_string())));
         let oom_kills_at_start = oom_kills(&config.oom_counters);
@@ -119,6 +129,7 @@ impl<'a> Command<'a> {
             stdio: streams.each_ref().map(AsFd::as_fd),
             terminal: spec.terminal.is_some(),
             close_inherited: false,
+            needs_format: as_docker,
         }
         .spawn()?;
 
@@ -129,6 +140,7 @@ impl<'a> Command<'a> {
             pid,
             started,
             is_session,
+            as_docker,
             adopts_orphans,
             kill_at: timeout
                 .filter(|timeout| !timeout.is_zero())
@@ -243,11 +255,8 @@ impl<'a> Command<'a> {
     }
 }
 
-/// Sets the variables that a login sets. For the sandbox's own user, the sandbox's values take precedence.
+/// Sets the user's name, as a login does. For the sandbox's own user, the sandbox's values take precedence.
 fn describe_user(envs: &mut BTreeMap<String, String>, user: &User, is_named: bool) {
-    if is_named {
-        envs.insert("HOME".to_owned(), user.home.clone());
-    }
     if let Some(name) = Accounts::load().user_name(user.uid) {
         for variable in ["USER", "LOGNAME"] {
             if is_named || !envs.contains_key(variable) {

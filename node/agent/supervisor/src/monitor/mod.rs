@@ -39,6 +39,8 @@ const INPUTS_PER_TURN: usize = 64;
 /// After a command has exited, its background processes may hold its pipes. The output ends when the monitor has waited
 /// this long for more, or when a stream has delivered [`MAX_PIPE_BYTES`]. See [`Monitor::awaits_eof`] for sessions.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
+/// Docker's daemon waits this long for the output of background processes. containerd closes their pipes as much later.
+const DOCKER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A command to run.
 pub(crate) struct Start {
@@ -71,6 +73,9 @@ pub(crate) fn run(start: Start, stream: UnixStream, config: &Config) {
         }
     };
     let mut monitor = Monitor::new(process, Tail::default());
+    if command.as_docker {
+        monitor.drain_time = DOCKER_DRAIN_TIMEOUT;
+    }
     (monitor.command, monitor.stdio, monitor.control) = (Some((command, exits)), stdio, Some(control));
     monitor.report(None, None);
     monitor.attach(stream, Some(0));
@@ -125,6 +130,8 @@ struct Monitor<'a> {
     drain_time: Duration,
     /// All further output is discarded.
     output_ended: bool,
+    /// When the pipes that background processes hold are closed.
+    close_at: Option<Instant>,
     buffer: Vec<u8>,
 }
 
@@ -140,6 +147,7 @@ impl Monitor<'_> {
             tail,
             drain_time: DRAIN_TIMEOUT,
             output_ended: false,
+            close_at: None,
             buffer: Vec::with_capacity(frame::MAX_DATA_BYTES),
         }
     }
@@ -148,6 +156,9 @@ impl Monitor<'_> {
     fn run(mut self) {
         loop {
             self.send_output();
+            if self.close_at.take_if(|at| *at <= Instant::now()).is_some() {
+                self.stdio.outputs.clear();
+            }
             let will_kill = self.command.as_ref().is_some_and(|(command, _)| command.kill_at().is_some());
             let is_idle = self.callers.is_empty() && self.stdio.outputs.is_empty() && self.control.is_none();
             if self.output_ended && is_idle && !will_kill {
@@ -169,7 +180,7 @@ impl Monitor<'_> {
             .iter()
             .map(|caller| caller.peer.poll_fd(has_room && caller.accepts_input()))
             .collect();
-        let mut deadlines = Vec::new();
+        let mut deadlines = Vec::from_iter(self.close_at);
         if let Some((command, exits)) = &self.command {
             fds.push(PollFd::new(exits, PollFlags::IN));
             deadlines.extend(command.kill_at());
@@ -352,6 +363,9 @@ impl Monitor<'_> {
         if is_drained && !self.output_ended && !self.awaits_eof() {
             self.output_ended = true;
             self.stdio.finish();
+            if self.command.as_ref().is_some_and(|(command, _)| command.as_docker) && !self.process.detached {
+                self.close_at = Some(Instant::now() + DOCKER_DRAIN_TIMEOUT);
+            }
             // Without the file, later callers get only the exit.
             let saved = (self.tail.end() > 0).then(|| self.tail.save().ok()).flatten();
             self.report(Some(self.tail.end()), saved.as_ref());

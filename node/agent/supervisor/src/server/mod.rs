@@ -118,7 +118,7 @@ fn start(
     system::block_signals().map_err(failed)?;
     listener.set_nonblocking(true).map_err(failed)?;
     // gVisor may lack this.
-    let _ = prctl::set_child_subreaper(true);
+    let _ = prctl::set_child_subreaper(!config.as_docker);
     let spawn = |command: &[String]| {
         let (stdin, stdout) = (system::null().map_err(failed)?, io::stdout());
         let program = Program {
@@ -133,6 +133,7 @@ fn start(
             stdio: [stdin.as_fd(), stdout.as_fd(), stdout.as_fd()],
             terminal: false,
             close_inherited: true,
+            needs_format: false,
         };
         program.spawn()
     };

@@ -9,7 +9,7 @@ use sandkeeper_supervisor::home::{self, Source};
 
 use super::inputs::Inputs;
 use super::user::User;
-use crate::runtime::images::{image_variables, user_name};
+use crate::runtime::images::image_variables;
 
 /// Does nothing to a home that has files. A failure is logged, and never fails the start. `layers`: those of the image,
 /// the uppermost first. `ids`: the agent's, with which volumes are stored.
@@ -19,7 +19,7 @@ pub(in crate::runtime) async fn fill(sandbox: &SandboxSpec, inputs: &Inputs, lay
     let Some(volume) = volume.filter(|_| sandbox.restore.is_none()) else { return };
     let directory = volume.source.clone();
     let layers = layers.to_vec();
-    let name = user_name(&inputs.image.config);
+    let name = super::docker::user_name(sandbox, &inputs.image.config);
     let variables = image_variables(&inputs.image.config);
     let filled = blocking(move || {
         let user = User::of_image(&name, &layers)?;

@@ -18,11 +18,12 @@ use sandkeeper_async::blocking;
 use sandkeeper_supervisor::trust::{self, BUNDLE, SUDO_RULE};
 use sandkeeper_supervisor::{Tmpfs, passwd, profile};
 
+use super::docker::{self, Settings, user_name};
 use super::layers::{locate, path_of, read_bytes, read_file};
 use super::mounts::scratch_size;
 use super::user::User;
 use crate::network::Attached;
-use crate::runtime::images::{environment, hosts, image_variables, image_volumes, user_name};
+use crate::runtime::images::{environment, image_variables, image_volumes};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The target of `/etc/mtab`.
@@ -50,7 +51,7 @@ pub(in crate::runtime) async fn inspect(
     volumes: Vec<PathBuf>,
     copies_up: bool,
 ) -> Result<(User, Layout), String> {
-    let (name, size) = (user_name(&image.config), scratch_size(sandbox, volumes.len()));
+    let (name, size) = (user_name(sandbox, &image.config), scratch_size(sandbox, volumes.len()));
     blocking(move || {
         let layout =
             Layout { scratch: coverable(&layers, volumes, copies_up, size), odd_etc: has_odd_etc(&layers) };
@@ -159,7 +160,10 @@ pub(in crate::runtime) async fn write(
     };
     let (usual, all) = (etc_binds(dir, sandbox, layers.is_none()), etc_binds(dir, sandbox, true));
     let volumes = image_volumes(sandbox, &image.config);
-    let (hostname, user) = (sandbox.name.clone(), user_name(&image.config));
+    let hostname = docker::hostname(sandbox);
+    let hosts = docker::hosts(sandbox);
+    let user = user_name(sandbox, &image.config);
+    let as_docker = Settings::of(sandbox).is_some();
     let variables = environment(sandbox, &image.config, None);
     let value = |prefix: &str| variables.iter().find_map(|variable| variable.strip_prefix(prefix));
     // A caller that sets another `HOME` keeps the image's entry.
@@ -171,13 +175,17 @@ pub(in crate::runtime) async fn write(
         let binds =
             if layers.as_ref().is_some_and(|layers| has_odd_etc(&layers.lower)) { all } else { usual };
         let name_servers = resolv_conf.and_then(|path| fs::read(path).ok()).unwrap_or_default();
-        let contents = [hosts(&hostname).into_bytes(), format!("{hostname}\n").into_bytes(), name_servers];
+        let contents = [hosts.into_bytes(), format!("{hostname}\n").into_bytes(), name_servers];
         binds
             .iter()
             .zip(&contents)
             .try_for_each(|((path, _), content)| files::write_for_all(path, content))?;
         let Some(layers) = layers else { return Ok(()) };
         layers.fill(&contents, &volumes)?;
+        if as_docker {
+            // Programs recognize Docker by this file.
+            layers.update("/", ".dockerenv", "")?;
+        }
         if has_authority {
             layers.add_sudo_rule()?;
         }

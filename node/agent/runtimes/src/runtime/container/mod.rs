@@ -3,6 +3,7 @@
 pub(super) mod architecture;
 pub(super) mod cgroup_lock;
 pub(super) mod disk;
+pub(super) mod docker;
 pub(super) mod home;
 pub(super) mod init_layer;
 pub(super) mod inputs;

@@ -8,6 +8,7 @@ use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_supervisor::Tmpfs;
 
+use super::docker::Settings;
 use super::user::User;
 use crate::runtime::volumes::MountedVolume;
 
@@ -19,7 +20,7 @@ pub(in crate::runtime) fn standard(sandbox: &SandboxSpec, ids: IdMap) -> Result<
     let adapt = |default: Mount| match default.destination().to_str() {
         Some("/dev/shm") => {
             let options = ["nosuid", "noexec", "nodev", "mode=1777"];
-            tmpfs("shm", "/dev/shm", &options, limited(sandbox).map(Tmpfs::shm))
+            tmpfs("shm", "/dev/shm", &options, shm_size(sandbox))
         }
         Some("/dev") if limited(sandbox).is_some() => {
             tmpfs("tmpfs", "/dev", &["nosuid", "strictatime", "mode=755"], limited(sandbox).map(Tmpfs::dev))
@@ -67,6 +68,12 @@ pub(in crate::runtime) fn volume(volume: &MountedVolume) -> Result<Mount, OciSpe
 /// A read-only file of the agent.
 pub(in crate::runtime) fn file(source: &Path, destination: &str) -> Result<Mount, OciSpecError> {
     mount("bind", source, destination, &["bind", "ro", "nosuid", "nodev", "noexec"])
+}
+
+/// A requested size cannot exceed the usual share of the memory limit.
+fn shm_size(sandbox: &SandboxSpec) -> Option<Tmpfs> {
+    let requested = Settings::of(sandbox).map(|settings| settings.shm_bytes().saturating_mul(2));
+    limited(sandbox).into_iter().chain(requested).min().map(Tmpfs::shm)
 }
 
 /// The memory limit, if there is one.

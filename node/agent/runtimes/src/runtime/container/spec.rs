@@ -17,9 +17,9 @@ use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
 use sandkeeper_agent_shim::shim::cgroup::cpu_quota;
 
-use super::mounts;
 use super::user::User;
-use crate::runtime::images::{command_line, environment, working_dir};
+use super::{docker, mounts};
+use crate::runtime::images::{command_line, working_dir};
 use crate::runtime::volumes::MountedVolume;
 
 /// The capabilities of container root: Docker's default, without CAP_MKNOD (creating devices) and CAP_NET_RAW (forging
@@ -98,6 +98,7 @@ pub(in crate::runtime) struct Parts<'a> {
 }
 
 pub(in crate::runtime) fn oci_spec(parts: &Parts<'_>) -> Result<Spec, String> {
+    docker::Settings::parse(parts.sandbox)?;
     let command = command_line(parts.sandbox, parts.image)?;
     build(parts, command).map_err(|error| format!("cannot build the container spec: {error}"))
 }
@@ -130,7 +131,7 @@ fn build(parts: &Parts<'_>, command: Vec<String>) -> Result<Spec, OciSpecError> 
     SpecBuilder::default()
         .version("1.0.2")
         .root(RootBuilder::default().path("rootfs").readonly(sandbox.read_only_root).build()?)
-        .hostname(sandbox.name.clone())
+        .hostname(docker::hostname(sandbox))
         .process(process(parts, command)?)
         .mounts(all_mounts(parts)?)
         .linux(linux.namespaces(namespaces).build()?)
@@ -175,7 +176,7 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
         .terminal(false)
         .user(user.oci()?)
         .args(command)
-        .env(environment(sandbox, parts.image, Some(&user.home)))
+        .env(docker::environment(sandbox, parts.image, &user.home))
         .cwd(working_dir(sandbox, parts.image))
         .capabilities(capabilities)
         .rlimits([

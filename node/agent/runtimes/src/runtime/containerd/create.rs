@@ -34,6 +34,7 @@ use crate::config::is_shim;
 use crate::network::Attached;
 use crate::runtime::container::architecture;
 use crate::runtime::container::disk::Disk;
+use crate::runtime::container::docker::user_name;
 use crate::runtime::container::home;
 use crate::runtime::container::init_layer::{self, Layers, Layout};
 use crate::runtime::container::inputs::{self, Inputs, Sources, hand_over};
@@ -41,7 +42,7 @@ use crate::runtime::container::mount_points;
 use crate::runtime::container::spec::{Parts, oci_spec};
 use crate::runtime::container::supervisor::start::StartReport;
 use crate::runtime::container::user::User;
-use crate::runtime::images::{CREATE, StartError, image_volumes, user_name};
+use crate::runtime::images::{CREATE, StartError, image_volumes};
 use crate::runtime::oom_score;
 use crate::runtime::shim_client::{self, Start};
 
@@ -330,7 +331,7 @@ async fn make_container(
     attached: &Attached,
 ) -> Result<(Vec<Mount>, Recorded), StartError> {
     let image = &*inputs.image;
-    let named = user_name(&image.config);
+    let named = user_name(&order.spec, &image.config);
     // A disk's files stay visible and read-only.
     let may_cover = order.spec.read_only_root && inputs.disk.is_none() && shared.has_local_layers;
     let volumes = if may_cover { image_volumes(&order.spec, &image.config) } else { Vec::new() };

@@ -8,6 +8,7 @@ use sandkeeper_supervisor::{Config, PAUSE, User};
 use serde_json::{Value, json};
 
 use super::program::{MOUNT, command};
+use crate::runtime::container::docker;
 use crate::runtime::container::spec::capabilities;
 use crate::runtime::container::user::User as ImageUser;
 use crate::runtime::{images, oom_score};
@@ -88,7 +89,9 @@ fn supervise(process: &mut Value, own_network: bool, has_home: bool) {
     });
     let score = process["oomScoreAdj"].as_i64().unwrap_or(0) as i32;
     config.workload_oom_score_adj = Some(score);
-    config.task_oom_score_adj = Some(oom_score::of_tasks(score));
+    config.as_docker = config.envs.contains_key(docker::REPORT);
+    // Docker gives all processes of a container one score.
+    config.task_oom_score_adj = Some(if config.as_docker { score } else { oom_score::of_tasks(score) });
     process["oomScoreAdj"] = json!(*oom_score::SUPERVISOR);
     // The supervisor's allocator reserves more than a small limit, so the limit applies only to what it starts.
     if let Some(limits) = process["rlimits"].as_array_mut() {
