@@ -3,7 +3,7 @@
 use sandkeeper_client::v1;
 
 pub(super) const PACKAGES: &str = r#"ARG EXTRA_PACKAGES
-ARG PACKAGES="default-jdk-headless g++ golang-go nodejs python3 rustc $EXTRA_PACKAGES"
+ARG PACKAGES="default-jdk-headless g++ golang-go nodejs pypy3 python3 rustc $EXTRA_PACKAGES"
 # Slim images lack this directory, which Java's packages need.
 RUN mkdir -p /usr/share/man/man1"#;
 pub(super) const INSTRUCTIONS: &str = include_str!("judge.Dockerfile");

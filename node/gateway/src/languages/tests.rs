@@ -10,8 +10,17 @@ fn load(text: &str) -> Result<Languages, String> {
 
 #[test]
 fn built_in_languages_have_the_ids_of_judge0() {
-    let ids: Vec<_> = Languages::builtin().iter().map(|language| language.judge0_ids[0]).collect();
+    let languages = Languages::builtin();
+    let ids: Vec<_> = languages.iter().filter_map(|language| language.judge0_ids.first().copied()).collect();
     assert_eq!(ids, [46, 50, 54, 60, 62, 63, 71, 73]);
+}
+
+#[test]
+fn only_its_name_selects_pypy() {
+    let languages = Languages::builtin();
+    let pypy = languages.get("pypy").unwrap();
+    assert!(pypy.extensions.is_empty() && pypy.judge0_ids.is_empty());
+    assert_eq!(languages.by_extension("py").unwrap().name, "python");
 }
 
 #[test]

@@ -43,6 +43,7 @@ fn the_installed_template_judges_a_contest() {
         a_language_can_be_added(&work).await;
         compile_errors_are_shown(&work).await;
         runtimes_follow_the_memory_limit(&work).await;
+        pypy_runs_on_request(&work).await;
         an_input_may_have_100_mib(&work).await;
         three_problems_get_all_verdicts(&work).await;
     });
@@ -149,6 +150,22 @@ async fn runtimes_follow_the_memory_limit(work: &Workspace) {
             let name = solution(work, extension, behavior);
             work.expect(&format!("{name} --tests one --cpu-time-limit 30s"), verdict).await;
         }
+    }
+}
+
+async fn pypy_runs_on_request(work: &Workspace) {
+    work.write("name/1.in", "");
+    work.write("name/1.ans", "pypy");
+    work.write("name.py", "import sys; print(sys.implementation.name)");
+    work.write("churn.py", "k = {}\nfor i in range(128000): k[i % 14000] = [0.5] * 1024\nprint('pypy')");
+    work.write("syntax.py", "print(");
+    for (solution, verdict) in [
+        ("name.py", "wrong_answer"),
+        ("name.py --language pypy", "accepted"),
+        ("churn.py --language pypy", "accepted"),
+        ("syntax.py --language pypy", "compile_error"),
+    ] {
+        work.expect(&format!("{solution} --tests name --cpu-time-limit 30s"), verdict).await;
     }
 }
 
