@@ -29,7 +29,10 @@ pub(super) fn parse(
     let fields = expand_fields(text, words)?;
     let mut options = Options::new(&fields);
     let name = options.take("type").unwrap_or("bind").to_lowercase();
-    let (name, written_target) = (name.as_str(), options.take("target"));
+    let name = name.as_str();
+    // BuildKit resolves a missing target of these types like any relative path.
+    let default_target = matches!(name, "bind" | "cache" | "tmpfs").then_some(".");
+    let written_target = options.take("target").or(default_target);
     let mut target = written_target.map(|path| config.absolute(path));
     let writable = options.boolean("rw")?.unwrap_or(matches!(name, "cache" | "tmpfs"));
     let read_only = options.boolean("ro")?.unwrap_or(!writable);
@@ -86,8 +89,8 @@ pub(super) fn parse(
     if let Some(option) = options.0.keys().find(|key| !IGNORED.contains(&key.as_str())) {
         bail!("the option {option:?} is not supported for type={name}");
     }
-    if target.as_deref().map_or(name != "secret", |path| path == "/") {
-        bail!("type={name} needs a target other than /; add target=PATH");
+    if target.as_deref() == Some("/") {
+        bail!("type={name} needs a target other than /; set target=PATH, or a WORKDIR before this step");
     }
     if let Some(target) = &target {
         check_target(Path::new(target))?;

@@ -39,7 +39,7 @@ fn mistakes_are_reported_by_name_and_line() {
         ("SHELL bash", "JSON array"),
         ("STOPSIGNAL SIGNONE", "unknown signal"),
         ("WORKDIR", "needs an argument"),
-        ("RUN --mount=type=cache true", "needs a target"),
+        ("RUN --mount=type=cache,target=/ true", "needs a target"),
         ("RUN --mount=type=cache,target=/a,size=1 true", "\"size\" is not supported"),
         ("RUN cat <<EOF\ntext", "heredoc does not end"),
         ("ADD --parents a b", "ADD --parents is not supported"),
@@ -76,12 +76,24 @@ fn some_mistakes_need_the_agent() {
         ("FROM --platform=linux/mips base", "line 1: FROM --platform=linux/mips"),
         ("FROM base\nEXPOSE $PORT/tcp\nEXPOSE $UNSET/tcp", "line 3: EXPOSE"),
         ("FROM base\nRUN --mount=target=. make", "a target other than /"),
+        ("FROM base\nRUN --mount=type=bind make", "a target other than /"),
         (&doubling, "expand to more than"),
     ] {
         check(&recipe(dockerfile)).unwrap();
         let error = planned(&recipe(dockerfile)).err().unwrap().to_string();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn a_mount_without_a_target_is_on_the_working_directory() {
+    for mount in ["type=bind", "source=lib,rw", "type=bind,target=$UNSET", "type=cache", "type=tmpfs"] {
+        let recipe = recipe(&format!("FROM base\nWORKDIR /src\nRUN --mount={mount} make"));
+        check(&recipe).unwrap();
+        assert_eq!(last_run(&recipe).mounts[0].target.as_deref(), Some("/src"), "{mount}");
+    }
+    let secret = last_run(&recipe("FROM base\nWORKDIR /src\nRUN --mount=type=secret,id=a,env=A make"));
+    assert_eq!(secret.mounts[0].target, None);
 }
 
 #[test]
