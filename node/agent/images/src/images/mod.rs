@@ -1,7 +1,7 @@
 //! Pulls, imports and unpacks images into containerd or the agent's own store.
 //!
 //! Runtimes call [`Images::ensure`]. An image that is present is used without contacting its registry. A missing image
-//! is pulled once for all callers, and a failure affects only them.
+//! is pulled once for all callers, and a failure affects only them. Pulls of different images unpack a common layer once.
 //!
 //! Architecture invariants:
 //! - The store holds all state. It is queried each time, so other programs may add and remove images.
@@ -76,7 +76,7 @@ use self::resolve::Resolved;
 use self::single_flight::SingleFlight;
 pub use self::slots::Slots;
 use self::source::Source;
-use self::store::{Lease, PULLED, Store, UnpackError, containerd, local};
+use self::store::{PULLED, Store, UnpackError, containerd, local};
 use crate::cluster_client::ClusterClient;
 
 /// The namespace of containerd in which all of Sandkeeper's images and containers are.
@@ -158,6 +158,8 @@ struct Inner {
     disk_space: DiskSpace,
     reserve: Reserve,
     unpacking: Slots,
+    /// Lets one pull at a time unpack a layer. It is taken after a slot of `unpacking`.
+    layer_locks: Slots,
     /// The names of the images that commits have replaced.
     superseded: tokio::sync::Mutex<HashSet<String>>,
     /// Resolved images by scope and digest. A digest's content never changes, so entries stay valid.
@@ -185,6 +187,7 @@ impl Images {
             snapshotter: config.snapshotter.clone(),
             ids,
             scope: scope::Scope::default(),
+            lease: None,
         };
         Self::of_store(Store::Containerd(store), config, reserve)
     }
@@ -231,6 +234,7 @@ impl Images {
             disk_space: DiskSpace::default(),
             reserve,
             unpacking: Slots::new(2 * UNPACKING, UNPACKING),
+            layer_locks: Slots::new(1, 1),
             superseded: tokio::sync::Mutex::default(),
             known: Mutex::default(),
             list: watch::Sender::default(),
@@ -365,7 +369,7 @@ impl Inner {
         let Request { namespace, name, progress, .. } = request;
         // If this is interrupted, the lease keeps the downloaded data for the next attempt.
         let (store, lease) = self.store.of(name).leased(lease_time(self.config.pull_deadline)).await?;
-        let pulled = self.download(&store, &lease, request).await;
+        let pulled = self.download(&store, request).await;
         if let Err(error @ ImageError::NoRoom { .. }) = pulled {
             // Nothing was downloaded, and the lease would block the eviction of other images.
             lease.end().await;
@@ -392,7 +396,6 @@ impl Inner {
     async fn download(
         &self,
         store: &Store,
-        lease: &Lease,
         request: Request<'_>,
     ) -> Result<(Descriptor, Reservation), ImageError> {
         let Request { namespace, name, progress, urgency, registry } = request;
@@ -401,7 +404,7 @@ impl Inner {
             Registry::origin(name, &self.config.registries),
         );
         let from = |source| async move {
-            let pull = Pull { images: self, store, lease, name, source, progress, namespace, urgency };
+            let pull = Pull { images: self, store, name, source, progress, namespace, urgency };
             pull.run().instrument(tracing::warn_span!("pull", image = %name)).await
         };
         if let Some(owner) = name.owner() {
@@ -436,7 +439,9 @@ impl Inner {
         progress: &Progress,
     ) -> Result<(), ImageError> {
         let _slot = self.unpacking.take(&self.config.snapshotter, namespace).await;
-        store.unpack(&resolved.config_digest, &resolved.layers, progress).await.map_err(|error| match error {
+        let unpacked =
+            store.unpack(&resolved.config_digest, &resolved.layers, &self.layer_locks, progress).await;
+        unpacked.map_err(|error| match error {
             UnpackError::Store(error) => error,
             UnpackError::Corrupt(why) => ImageError::Unusable { name: name.to_string(), why },
         })

@@ -14,7 +14,7 @@ use super::manifest::Document;
 use super::platform::{Machine, Search};
 use super::registry::{Registry, RegistryError};
 use super::source::Source;
-use super::store::{Committed, Expected, Lease, Opened, Store};
+use super::store::{Committed, Expected, Opened, Store};
 use super::{ImageError, ImageName, Inner, Progress, Stage, resolve};
 
 /// The most digest mismatches of one blob. The first may be a network error.
@@ -40,10 +40,8 @@ pub(super) struct Request<'a> {
 /// One pull.
 pub(super) struct Pull<'a> {
     pub(super) images: &'a Inner,
-    /// The store, scoped to `lease`.
+    /// The store, with a lease that protects the downloads from garbage collection.
     pub(super) store: &'a Store,
-    /// Protects the downloads from garbage collection.
-    pub(super) lease: &'a Lease,
     pub(super) name: &'a ImageName,
     pub(super) source: Source<'a>,
     pub(super) urgency: Urgency,
@@ -134,9 +132,14 @@ impl Pull<'_> {
             let digest = &image.layers[count - 1].blob.digest;
             while self.store.size(digest).await?.is_none() && arrivals.changed().await.is_ok() {}
             let _slot = self.images.unpacking.take(&self.images.config.snapshotter, self.namespace).await;
+            let locks = &self.images.layer_locks;
             // The caller unpacks the rest, and reports a layer that cannot be unpacked.
             if arrivals.has_changed().is_err()
-                || self.store.unpack_layers(&image.layers[..count], &Progress::default()).await.is_err()
+                || self
+                    .store
+                    .unpack_layers(&image.layers[..count], locks, &Progress::default())
+                    .await
+                    .is_err()
             {
                 break;
             }
@@ -151,9 +154,7 @@ impl Pull<'_> {
         self.blob(expected(config)).await?;
         let Some(image) = self.images.read(self.name, &target.digest).await? else { return Ok(()) };
         for layer in image.layers.iter().rev() {
-            if self.store.is_unpacked(&layer.chain_id).await?
-                && self.lease.keep_layer(&layer.chain_id).await?
-            {
+            if self.store.keep_layer(&layer.chain_id).await? {
                 break;
             }
         }

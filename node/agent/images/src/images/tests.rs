@@ -64,6 +64,18 @@ impl Blobs {
         blobs
     }
 
+    /// One image for this machine, with these uncompressed layers.
+    fn with_layers(layers: Vec<Vec<u8>>) -> Self {
+        let mut blobs = Self::default();
+        let diff_ids: Vec<_> = layers.iter().map(|tar| digest(tar)).collect();
+        let config = json!({"os": "linux", "architecture": host(), "rootfs": {"type": "layers", "diff_ids": diff_ids}});
+        let layers: Vec<_> = layers.into_iter().map(|layer| blobs.add("layer.v1.tar", layer)).collect();
+        let config = blobs.add("config.v1+json", config.to_string().into());
+        let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
+        blobs.add("manifest.v1+json", manifest.to_string().into());
+        blobs
+    }
+
     /// A registry in which every tag names the last blob.
     async fn serve(self) -> Mock {
         Mock::start(move |seen| {
@@ -94,6 +106,23 @@ fn open(containerd: &Containerd, mirrors: Vec<Mirror>) -> Images {
     Images::at(&containerd.address(), ImagesConfig { registries, ..ImagesConfig::default() }).unwrap()
 }
 
+/// The number of images in [`pull_images_with_a_common_layer`].
+const SIBLINGS: usize = 4;
+
+/// Pulls images at once, each for another namespace. Each adds one layer to a base that is slow to unpack.
+async fn pull_images_with_a_common_layer(images: &Images) {
+    let base = tar(&(0..2000).map(|number| (format!("file-{number}"), Vec::new())).collect::<Vec<_>>());
+    let mut registries = Vec::new();
+    for number in 0..SIBLINGS {
+        let layers = vec![base.clone(), tar(&[(format!("top-{number}"), Vec::new())])];
+        registries.push(Blobs::with_layers(layers).serve().await);
+    }
+    let pull = async |registry: &Mock| {
+        images.ensure_for(&registry.host, &format!("{}/app:1", registry.host)).await.unwrap();
+    };
+    futures::future::join_all(registries.iter().map(pull)).await;
+}
+
 fn mark(image: &Image) -> &str {
     image.config.author().as_deref().unwrap()
 }
@@ -118,6 +147,20 @@ async fn a_pull_leaves_the_configured_reserve_free() {
             Err(error) => assert!(!fits && error.to_string().contains("--disk-reserve"), "{error}"),
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
+async fn concurrent_pulls_make_containerd_unpack_a_common_layer_once() {
+    let containerd = Containerd::new();
+    let images = open(&containerd, Vec::new());
+    pull_images_with_a_common_layer(&images).await;
+
+    // containerd numbers its snapshots, also those that are discarded.
+    let snapshots = images.0.store.directory().await.unwrap().unwrap().join("snapshots");
+    let number = |entry: std::fs::DirEntry| entry.file_name().to_str().unwrap().parse::<usize>().unwrap();
+    let highest = std::fs::read_dir(snapshots).unwrap().map(|entry| number(entry.unwrap())).max();
+    assert_eq!(highest, Some(1 + SIBLINGS));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -21,6 +21,7 @@ use super::manifest::{self, Document};
 use super::name::ImageName;
 use super::progress::{Progress, Stage};
 use super::scope::Scope;
+use super::slots::Slots;
 
 /// An image store.
 #[derive(Clone, Debug)]
@@ -192,10 +193,22 @@ impl Store {
         }
     }
 
+    /// Whether a layer is unpacked. If it is, the lease protects it and those below it from now on.
+    pub(super) async fn keep_layer(&self, chain_id: &str) -> Result<bool, ImageError> {
+        match self {
+            Self::Containerd(store) => Ok(store.keep_layer(chain_id).await?),
+            Self::Local(_) => self.is_unpacked(chain_id).await,
+        }
+    }
+
     /// Unpacks the missing layers, lowest first. Only the store's lease protects them.
+    ///
+    /// `locks` has one slot for each layer. A caller waits while another unpacks the same layer, and takes over if that
+    /// one fails or is cancelled.
     pub(super) async fn unpack_layers(
         &self,
         layers: &[Layer],
+        locks: &Slots,
         progress: &Progress,
     ) -> Result<(), UnpackError> {
         let mut present = layers.len();
@@ -204,6 +217,12 @@ impl Store {
         }
         for (number, layer) in layers.iter().enumerate().skip(present) {
             progress.set(Stage::Unpacking { done: number, layers: layers.len() });
+            // The key includes the blob, so an image that only claims to have this layer delays nobody.
+            let key = format!("{} {}", layer.chain_id, layer.blob.digest);
+            let _lock = locks.take(&key, "").await;
+            if self.keep_layer(&layer.chain_id).await? {
+                continue;
+            }
             let below = if number == 0 { "" } else { &layers[number - 1].chain_id };
             match self {
                 Self::Containerd(store) => store.unpack_one(layer, below).await?,
@@ -218,9 +237,10 @@ impl Store {
         &self,
         config: &str,
         layers: &[Layer],
+        locks: &Slots,
         progress: &Progress,
     ) -> Result<(), UnpackError> {
-        self.unpack_layers(layers, progress).await?;
+        self.unpack_layers(layers, locks, progress).await?;
         if let Self::Containerd(store) = self {
             // From now on the name also protects the layers.
             let top = layers.last().map_or("", |layer| &layer.chain_id);
@@ -256,14 +276,6 @@ pub(super) enum Lease {
 }
 
 impl Lease {
-    /// Protects an unpacked layer and those below it. `false`: it no longer exists.
-    pub(super) async fn keep_layer(&self, chain_id: &str) -> Result<bool, ImageError> {
-        match self {
-            Self::Containerd(lease) => Ok(lease.keep_layer(chain_id).await?),
-            Self::Local(store) => Store::Local(store.clone()).is_unpacked(chain_id).await,
-        }
-    }
-
     /// Ends the protection.
     pub(super) async fn end(self) {
         match self {

@@ -1,8 +1,10 @@
 //! The agent's own store.
 
 use std::fs;
+use std::mem::MaybeUninit;
 use std::process::Command;
 
+use rustix::fs::inotify;
 use sandkeeper_agent_base::causes::with_causes;
 
 use super::root::archive;
@@ -61,6 +63,25 @@ async fn shared_layers_stay_until_their_last_image_is_removed() {
     }
     images.sweep().await.unwrap();
     assert_eq!(counts(dir.path()), [0, 0, 0]);
+}
+
+#[tokio::test]
+#[ignore = "needs root"]
+async fn concurrent_pulls_unpack_a_common_layer_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let images = open(dir.path());
+    images.sweep().await.unwrap();
+    // Each unpack creates one directory there.
+    let events = inotify::init(inotify::CreateFlags::NONBLOCK).unwrap();
+    inotify::add_watch(&events, dir.path().join(DIRECTORY).join("tmp"), inotify::WatchFlags::CREATE).unwrap();
+
+    pull_images_with_a_common_layer(&images).await;
+
+    let mut buffer = [MaybeUninit::uninit(); 4096];
+    let mut reader = inotify::Reader::new(&events, &mut buffer);
+    let unpacks = std::iter::from_fn(|| reader.next().ok().map(drop)).count();
+    assert_eq!(unpacks, 1 + SIBLINGS);
+    assert_eq!(counts(dir.path())[0], 1 + SIBLINGS);
 }
 
 #[tokio::test]

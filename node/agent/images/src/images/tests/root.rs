@@ -43,14 +43,9 @@ fn layers() -> Vec<Vec<u8>> {
 }
 
 pub(super) fn archive(layers: Vec<Vec<u8>>) -> Vec<u8> {
-    let mut blobs = Blobs::default();
-    let rootfs =
-        json!({"type": "layers", "diff_ids": layers.iter().map(|tar| digest(tar)).collect::<Vec<_>>()});
-    let config = json!({"os": "linux", "architecture": host(), "rootfs": rootfs});
-    let layers: Vec<_> = layers.into_iter().map(|layer| blobs.add("layer.v1.tar", layer)).collect();
-    let config = blobs.add("config.v1+json", config.to_string().into());
-    let manifest = json!({"schemaVersion": 2, "config": config, "layers": layers});
-    let manifest = blobs.add("manifest.v1+json", manifest.to_string().into());
+    let mut blobs = Blobs::with_layers(layers);
+    let manifest = blobs.0.pop().unwrap();
+    let manifest = blobs.add("manifest.v1+json", manifest);
     blobs.index(&[manifest]);
     blobs.layout()
 }

@@ -49,6 +49,8 @@ pub(in crate::images) struct Store {
     /// The map under which layers are unpacked.
     pub(in crate::images) ids: IdMap,
     pub(in crate::images) scope: Scope,
+    /// The ID of the lease that `client` uses.
+    pub(in crate::images) lease: Option<String>,
 }
 
 /// Maps `NotFound` to `None`.
@@ -212,7 +214,21 @@ impl Store {
             Err(status) => Err(status),
         };
         let client = made.map_err(failed)?;
-        Ok((Self { client, ..self.clone() }, Lease { store: self.clone(), id }))
+        Ok((Self { client, lease: Some(id.clone()), ..self.clone() }, Lease { store: self.clone(), id }))
+    }
+
+    /// Whether a layer is unpacked. If it is, the lease protects it and those below it from now on.
+    pub(in crate::images) async fn keep_layer(&self, chain_id: &str) -> Result<bool, ContainerdFault> {
+        if !self.is_unpacked(chain_id).await? {
+            return Ok(false);
+        }
+        let Some(id) = self.lease.clone() else { return Ok(true) };
+        let r#type = format!("snapshots/{}", self.snapshotter);
+        let request = AddResourceRequest { id, resource: Some(Resource { id: chain_id.to_owned(), r#type }) };
+        let response = found(self.client.leases().add_resource(request).await);
+        response.map_err(ContainerdFault::of("add a layer to a lease"))?;
+        // It may have been collected before the lease had it.
+        self.is_unpacked(chain_id).await
     }
 }
 
@@ -225,16 +241,6 @@ pub(in crate::images) struct Lease {
 }
 
 impl Lease {
-    /// Protects an unpacked layer and those below it. `false`: it no longer exists.
-    pub(in crate::images) async fn keep_layer(&self, chain_id: &str) -> Result<bool, ContainerdFault> {
-        let r#type = format!("snapshots/{}", self.store.snapshotter);
-        let resource = Some(Resource { id: chain_id.to_owned(), r#type });
-        let request = AddResourceRequest { id: self.id.clone(), resource };
-        let response = found(self.store.client.leases().add_resource(request).await);
-        response.map_err(ContainerdFault::of("add a layer to a lease"))?;
-        self.store.is_unpacked(chain_id).await
-    }
-
     /// Deletes the lease. If that fails, it expires later.
     pub(in crate::images) async fn end(self) {
         let request = DeleteRequest { id: self.id.clone(), sync: false };
