@@ -54,6 +54,7 @@ sandboxes_share_a_mounted_image() {
     done
     build_data second
     create newer --mount-image data:latest:/mnt/data --mount-image "$image:/opt/tools" "${@:2}"
+    prints second sk run --template reader --mount-image data:/other -- cat /other/set/word
     sk image delete data
     sk template delete reader
     sk image prune --older-than 0s

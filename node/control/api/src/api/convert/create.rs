@@ -96,7 +96,7 @@ pub(super) fn what(
     if spec.template.options().controls_egress() && from_template.is_none() {
         spec.template_mut().network.mode.get_or_insert(NetworkMode::Bridge);
     }
-    let create = CreateSandbox {
+    let mut create = CreateSandbox {
         spec,
         volumes,
         from_template,
@@ -107,7 +107,15 @@ pub(super) fn what(
         wait,
         queue,
     };
+    // Some options need an image, which may be the template's. The decider checks the create again once it is merged.
+    let inherits_image = create.from_template.is_some() && create.spec.template.image.is_empty();
+    if inherits_image {
+        create.spec.template_mut().image.push_str("inherited");
+    }
     fields.check(check_create(&create));
+    if inherits_image {
+        create.spec.template_mut().image = String::new();
+    }
     create
 }
 
