@@ -34,6 +34,8 @@ async fn images_are_imported_tagged_exported_and_deleted() {
     let exported =
         fs::read(cluster.folder().join("out/blobs").join(blob_digest(&layer).replace(':', "/"))).unwrap();
     assert_eq!(blob_digest(&exported), blob_digest(&layer));
+    let config: Value = serde_json::from_str(&cluster.cli("image get app --config").await).unwrap();
+    assert_eq!(config["rootfs"]["diff_ids"], json!([blob_digest(&layer)]));
     assert!(script(&cluster, "sk image export app out.tar").await.stderr.contains("already exists"));
 
     let prune =
@@ -69,6 +71,8 @@ async fn the_platforms_of_an_archive_become_one_index() {
         sk image export app -n two two.tar; mkdir two; tar -C two -xf two.tar; grep -rhx '.....' two/blobs | sort >&2";
     assert!(succeeded(script(&cluster, copy).await).ends_with("amd64\narm64\n"));
     assert!(cluster.cli("image get app -n two").await.contains("image.index"));
+    let config = json_of(&cluster, "image get app -n two --config").await;
+    assert_eq!(config["rootfs"]["diff_ids"], json!([blob_digest(b"amd64")]));
 }
 
 #[tokio::test(flavor = "multi_thread")]

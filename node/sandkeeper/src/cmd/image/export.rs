@@ -5,14 +5,14 @@ use std::collections::HashSet;
 use std::io;
 use std::path::Path;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use sandkeeper_agent::images::ImageName;
-use sandkeeper_client::{BlobDownload, Client, Code, v1};
-use serde::Deserialize;
+use sandkeeper_client::{BlobDownload, Client, v1};
 use serde_json::{Value, json};
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 
+use super::documents::{self, Descriptor, Document, MAX_DOCUMENT_BYTES};
 use crate::cmd::blocking::blocking;
 use crate::cmd::destination::Destination;
 use crate::context::Context;
@@ -21,23 +21,8 @@ use crate::human;
 use crate::interrupt::Interrupt;
 use crate::output::with_bar;
 
-/// The largest manifest or index that a cluster accepts.
-const MAX_MANIFEST_BYTES: u64 = 4 * 1024 * 1024;
 /// The block size of tar.
 const BLOCK: usize = 512;
-
-/// What an index or a manifest refers to.
-#[derive(Deserialize)]
-struct Document {
-    manifests: Option<Vec<Descriptor>>,
-    config: Option<Descriptor>,
-    layers: Option<Vec<Descriptor>>,
-}
-
-#[derive(Deserialize)]
-struct Descriptor {
-    digest: String,
-}
 
 /// Exports an image. Nothing arrives at `path` before all blobs are verified.
 pub async fn run(target: v1::ImageRef, path: &Path, context: &Context) -> Result<(), CliError> {
@@ -85,11 +70,10 @@ impl Archive<'_> {
         let (mut left, mut root_size, mut complete) = (vec![image.digest.clone()], None, Vec::new());
         while let Some(digest) = left.pop() {
             let Some(download) = self.open(&digest).await? else { continue };
-            let bytes = download.bytes(MAX_MANIFEST_BYTES).await?;
+            let bytes = download.bytes(MAX_DOCUMENT_BYTES).await?;
             root_size.get_or_insert(bytes.len());
             self.add(&blob_path(&digest), &bytes).await?;
-            let document: Document = serde_json::from_slice(&bytes)
-                .with_context(|| format!("cannot parse the manifest {digest}"))?;
+            let document = Document::parse(&bytes, &digest)?;
             left.extend(document.manifests.into_iter().flatten().map(|child| child.digest));
             if let Some(config) = document.config {
                 complete.extend(self.add_platform(config, document.layers.unwrap_or_default()).await?);
@@ -137,23 +121,14 @@ impl Archive<'_> {
         Ok(Some(json!({"Config": blob_path(&config.digest), "Layers": layers})))
     }
 
-    /// `None` if the archive has the blob, or the cluster does not. An index may list platforms that were never uploaded.
+    /// `None` if the archive has the blob, or the cluster does not.
     async fn open(&mut self, digest: &str) -> Result<Option<BlobDownload>, CliError> {
         if self.blobs.contains(digest) {
             return Ok(None);
         }
-        let request = v1::DownloadBlobRequest {
-            namespace: self.namespace.clone(),
-            digest: digest.to_owned(),
-            offset: 0,
-        };
-        match self.client.download_blob(request).await {
-            Err(error) if error.code() == Some(Code::NotFound) => Ok(None),
-            download => {
-                self.blobs.insert(digest.to_owned());
-                Ok(Some(download?))
-            }
-        }
+        let download = documents::open(self.client, &self.namespace, digest).await?;
+        self.blobs.extend(download.as_ref().map(|_| digest.to_owned()));
+        Ok(download)
     }
 
     async fn add(&mut self, path: &str, content: &[u8]) -> Result<(), CliError> {

@@ -2,6 +2,7 @@
 
 pub mod build;
 mod builds;
+mod documents;
 mod export;
 pub mod import;
 pub mod upload;
@@ -84,10 +85,14 @@ enum ImageCommand {
     },
     /// Show an image
     #[command(after_help = "Examples:\n  sandkeeper image get app:1\n  \
-        sandkeeper image get app:1 -o json | jq -r .image.digest")]
+        sandkeeper image get app:1 -o json | jq -r .image.digest\n  \
+        sandkeeper image get app:1 --config | jq .config.Env")]
     Get {
         /// Image, as NAME, NAME:TAG or NAME@DIGEST
         name: String,
+        /// Print its OCI configuration instead. Of several platforms, the first is used
+        #[arg(long)]
+        config: bool,
     },
     /// Give an image another name
     #[command(after_help = "Examples:\n  sandkeeper image tag app:1 app:stable")]
@@ -155,8 +160,13 @@ pub async fn run(args: ImageArgs, context: &Context) -> Result<(), CliError> {
                 view::images(&listed.images, all_namespaces)
             })
         }
-        ImageCommand::Get { name } => {
+        ImageCommand::Get { name, config } => {
             let found = client.get_image(named(name), context.read()).await?;
+            if config {
+                let image = found.image.unwrap_or_default();
+                let config = Box::pin(documents::configuration(client, &namespace, &image)).await?;
+                return output.value(&config);
+            }
             output.response(&found, |found| found.image.as_ref().map_or_else(String::new, view::image))
         }
         ImageCommand::Tag { source, name, id } => {
