@@ -92,6 +92,44 @@ the_daemon_is_restarted() {
     eventually inside small 'docker run --rm tools true'
 }
 
+# service_is SANDBOX CODE: `service docker status` exits with this code for every user, and Docker agrees.
+service_is() {
+    prints "$2 $2 $2 $(($2 > 0))" inside "$1" 'for name in root user nobody; do
+            sudo -u $name /usr/sbin/service docker status >/dev/null && echo 0 || echo $?
+        done
+        docker ps >/dev/null 2>&1 && echo 0 || echo 1'
+}
+
+the_service_command_controls_the_daemon() {
+    local first
+    sk create managed --template docker
+    first=$(inside managed 'cat /run/docker.pid')
+    service_is managed 0
+    prints "Docker is running. $first" inside managed 'sudo service docker start; cat /run/docker.pid'
+    refuses 'only root' inside managed '/usr/sbin/service docker stop'
+    refuses Usage inside managed 'sudo service docker wrong'
+
+    # A daemon that exits by itself is back after 1 s.
+    inside managed 'sudo service docker stop; sudo service docker stop; sleep 3'
+    service_is managed 3
+    inside managed 'sudo service docker start'
+    service_is managed 0
+
+    inside managed 'echo wrong | sudo tee /etc/docker/daemon.json'
+    refuses 'cannot start' inside managed 'sudo service docker restart'
+    service_is managed 3
+    prints '*\[a=b\]' inside managed 'echo "{\"labels\": [\"a=b\"]}" | sudo tee /etc/docker/daemon.json >/dev/null
+        sudo service docker restart; docker info -f {{.Labels}}'
+    sk terminate managed --wait
+
+    # Here nothing has started the daemon.
+    sk create idle --template docker -e DOCKER_OPTS=--label=c=d --ready-command true -- sleep 600
+    service_is idle 3
+    prints '*\[c=d\]' inside idle 'sudo service docker start; docker info -f {{.Labels}}'
+    service_is idle 0
+    sk terminate idle --wait
+}
+
 commands_and_flags_apply() {
     sk create own --template docker -- with-docker sh -c 'docker info -f {{.Driver}}; exec sleep 600'
     eventually prints overlay2 sk logs own
@@ -136,6 +174,7 @@ before_the_restart() {
     push_tools
     runs_a_container --runtime-class real-runc
     commands_and_flags_apply
+    the_service_command_controls_the_daemon
     a_fork_has_images_containers_and_volumes
     compose_serves_a_preview
     storage_counts_as_disk_use box

@@ -7,6 +7,8 @@ use sandkeeper_client::v1::{self, probe::Check};
 use super::provision::{self, HELPER};
 
 const SCRIPT: &str = "/usr/local/bin/with-docker";
+/// What `service docker` runs. It replaces that of the package.
+const INIT_SCRIPT: &str = "/etc/init.d/docker";
 /// Enough for the daemon, a build and a few services.
 const MEMORY_BYTES: i64 = 2 << 30;
 const READY_PERIOD: Duration = Duration::from_millis(200);
@@ -16,7 +18,12 @@ const READY_FAILURES: u32 = 600;
 
 /// These follow all instructions of `base`, so that the templates share those layers.
 pub(super) fn instructions() -> String {
-    include_str!("docker.Dockerfile").to_owned() + &provision::copy(SCRIPT, include_str!("docker.sh"))
+    [
+        include_str!("docker.Dockerfile"),
+        &provision::copy(SCRIPT, include_str!("docker.sh")),
+        &provision::copy(INIT_SCRIPT, &format!("#!/bin/sh\nexec {SCRIPT} --service \"$@\"\n")),
+    ]
+    .concat()
 }
 
 pub(super) fn spec() -> v1::CreateSandboxRequest {
