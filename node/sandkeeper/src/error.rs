@@ -193,7 +193,7 @@ fn authentication_advice(refusal: &Refusal) -> &'static str {
 }
 
 /// Whether no agent could run the sandbox even when empty.
-fn never_fits(refusal: &Refusal) -> bool {
+pub fn never_fits(refusal: &Refusal) -> bool {
     let count = |name: &str| refusal.details.get(name).and_then(|count| count.parse::<u64>().ok());
     let unfit = ["too_small", "without_runtime", "without_labels", "without_network", "without_volumes"];
     let unfit: u64 = unfit.into_iter().filter_map(count).sum();
@@ -201,7 +201,7 @@ fn never_fits(refusal: &Refusal) -> bool {
 }
 
 /// The capability that every agent of the pool lacks.
-fn missing_capability(refusal: &Refusal) -> Option<&str> {
+pub fn missing_capability(refusal: &Refusal) -> Option<&str> {
     refusal.details.get("missing_capability").map(String::as_str).filter(|name| !name.is_empty())
 }
 

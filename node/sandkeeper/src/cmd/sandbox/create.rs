@@ -6,7 +6,7 @@ use clap::Args;
 use sandkeeper_client::lifetime::home_deletion_time;
 use sandkeeper_client::v1;
 
-use super::{create_batch, create_stream};
+use super::{create_batch, create_stream, fit};
 use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::LifecycleArgs;
 use crate::cmd::spec::mounts::{MountArgs, create_when_released};
@@ -65,6 +65,9 @@ pub struct CreateArgs {
     secrets: SecretArgs,
     #[command(flatten)]
     many: ManyArgs,
+    /// Do not wait for capacity if the pool has agents, and none of them could run the sandbox even when empty
+    #[arg(long, conflicts_with = "stream")]
+    require_fit: bool,
     /// Idempotency key: repeating a request with the same ID returns the same sandbox [default: generated]
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     request_id: String,
@@ -86,9 +89,11 @@ struct ManyArgs {
 
 /// Creates the sandbox and prints it.
 pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
-    let CreateArgs { name, mode, spec, life, egress, mounts, secrets, many, request_id } = args;
+    let CreateArgs { name, mode, spec, life, egress, mounts, secrets, many, require_fit, request_id } = args;
     match many {
-        ManyArgs { batch: Some(file), .. } => return create_batch::run(&file, request_id, context).await,
+        ManyArgs { batch: Some(file), .. } => {
+            return create_batch::run(&file, request_id, require_fit, context).await;
+        }
         ManyArgs { stream: Some(file), .. } => return create_stream::run(&file, context).await,
         ManyArgs { batch: None, stream: None } => {}
     }
@@ -112,7 +117,8 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     let doing = format!("creating {}", request.name);
     let named =
         v1::SandboxRef { namespace: context.namespace(), name: request.name.clone(), ..Default::default() };
-    let create = Box::pin(create_when_released(&client, request));
+    let at_once = require_fit.then(|| fit::without_wait(&request));
+    let create = Box::pin(fit::send(at_once, request, |request| create_when_released(&client, request)));
     let answer = transfers::of_sandbox(&doing, &context.client, &named, create).await?;
     if answer.duplicate {
         note("This request ID was already processed; showing the original response.");
@@ -221,7 +227,7 @@ mod tests {
             public-port=81 preview-host=localhost preview-origin=https://app.example.com egress-deny=A.test,10.0.0.1 egress-intercept \
             egress-header=a.test=Accept:a,${secret:B} always-pull no-activity nesting show-limits save-memory idle-cpu=0.1 \
             mount-image=data:1:/mnt mount-host=data/sub:/work:ro";
-        let mut covered = vec!["batch", "stream", "secret-env-file", "env-from"];
+        let mut covered = vec!["batch", "stream", "secret-env-file", "env-from", "require-fit"];
         for probe in [
             "ready-tcp=80 no-egress",
             "ready-http=80/healthz egress-allow=10.0.0.1,a.test:22",

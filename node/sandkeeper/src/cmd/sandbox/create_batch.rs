@@ -8,6 +8,7 @@ use sandkeeper_async::try_blocking;
 use sandkeeper_client::v1;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 
+use super::fit;
 use crate::cmd::target;
 use crate::context::Context;
 use crate::error::CliError;
@@ -19,7 +20,12 @@ use crate::text_file;
 const MAX_FILE: u64 = 32 * 1024 * 1024;
 
 /// Creates the sandboxes and prints them.
-pub async fn run(file: &Path, request_id: String, context: &Context) -> Result<(), CliError> {
+pub async fn run(
+    file: &Path,
+    request_id: String,
+    require_fit: bool,
+    context: &Context,
+) -> Result<(), CliError> {
     let path = file.to_owned();
     let entries = try_blocking(move || read(&path)).await.map_err(anyhow::Error::from)??;
     let invalid = |problem: String| CliError::Usage(format!("{}: {problem}", text_file::name(file)));
@@ -36,7 +42,12 @@ pub async fn run(file: &Path, request_id: String, context: &Context) -> Result<(
     if let Some(conflict) = shared_volume(&request) {
         return Err(invalid(conflict));
     }
-    let answer = with_progress(&what, context.client.batch_create(request)).await?;
+    let at_once = require_fit.then(|| v1::BatchCreateSandboxesRequest {
+        creates: request.creates.iter().map(fit::without_wait).collect(),
+        ..request.clone()
+    });
+    let create = Box::pin(fit::send(at_once, request, |request| context.client.batch_create(request)));
+    let answer = with_progress(&what, create).await?;
     if answer.duplicate {
         note("This request ID was already processed; showing the original response.");
     }

@@ -5,6 +5,7 @@ pub mod create_batch;
 pub mod create_stream;
 mod discards;
 pub mod explain;
+mod fit;
 pub mod fork;
 pub mod get;
 pub mod list;
