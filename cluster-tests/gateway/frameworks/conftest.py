@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from environments import OFFLINE, sandkeeper, variables, write_files
 
-# It is small, because each Compose trial loads it into its own Docker.
+# It is small, because each Compose trial copies it into its own Docker.
 TASK_BASE = r"""
 FROM docker-root AS debian
 WORKDIR /image

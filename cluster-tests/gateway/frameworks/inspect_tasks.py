@@ -35,10 +35,22 @@ async def scripts(*pairs):
     return outputs
 
 
+async def timed(*scripts):
+    """Runs each script with a timeout, and returns the outputs."""
+    outputs = []
+    for script in scripts:
+        try:
+            outputs.append((await sandbox().exec(["bash", "-c", script], timeout=10)).stdout.strip())
+        except TimeoutError:
+            outputs.append("timed out")
+    return outputs
+
+
 @solver
 def call(name, arguments):
     async def solve(state, generate):
-        state.store.set("result", await {"checks": checks, "scripts": scripts}[name](*arguments))
+        function = {"checks": checks, "scripts": scripts, "timed": timed}[name]
+        state.store.set("result", await function(*arguments))
         return state
 
     return solve

@@ -82,3 +82,16 @@ def test_an_aborted_run_is_cleaned_up(start, tmp_path, ending):
     if ending == signal.SIGKILL:
         assert start("inspect", "sandbox", "cleanup", "sandkeeper").wait() == 0
     assert sandboxes() == []
+
+
+@pytest.mark.parametrize("keys", [{}, {"cap_add": ["CHOWN"]}], ids=["plain", "with-docker"])
+def test_a_sample_that_fits_no_agent_fails_at_once(docker, evaluate, keys):
+    config = json.dumps({"services": {"default": {"image": "task-base", "cpus": 999, **keys}}})
+    (error,) = evaluate("scripts", config, ":true")
+    assert "Unplaceable" in error and "cpu 999" in error, error
+
+
+def test_an_image_without_timeout_keeps_its_servers(evaluate, tmp_path):
+    write_files(tmp_path, {"Dockerfile": "FROM task-base\nRUN rm /bin/timeout /usr/bin/timeout"})
+    scripts = ["sleep 600 &>/dev/null & echo $! >/server", "sleep 600", "kill -0 $(</server) && echo alive"]
+    assert evaluate("timed", "Dockerfile", *scripts) == [["", "timed out", "alive"]]

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
+import posixpath
+import shlex
 import tempfile
 from collections import defaultdict
+from collections.abc import Mapping
 from functools import cached_property
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from typing import Any
 
 from harbor.environments import definition, docker
@@ -21,10 +24,11 @@ from harbor.environments.tar_transfer import extract_dir
 from harbor.models.task.config import NetworkMode, NetworkPolicy
 from harbor.utils.env import is_sensitive_env_key
 
-from ._evals import cli, compose, images
+from ._evals import cli, compose, container, launch, plain
 from ._evals.cache import Cache
 from ._evals.compose_files import ROOT, Project
 from ._evals.sandbox import Sandbox, Spec, slug
+from ._evals.service import Service
 
 __all__ = ["Environment", "Options"]
 
@@ -40,10 +44,12 @@ class Options(EnvironmentOptions):
 
 
 class Environment(ComposeServiceOpsMixin, BaseEnvironment):
-    """One sandbox for each trial. It runs the task's image, or Docker if the task has a Compose file."""
+    """One sandbox for each trial. It runs the task's image, or Docker if its Compose files need that."""
 
     options_model = Options
     options: Options
+    # The running services, by name.
+    _containers: Mapping[str, container.Container | Service] = {}
 
     @staticmethod
     def type() -> str:
@@ -96,9 +102,10 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
     def _sandbox(self) -> Sandbox:
         return Sandbox("harbor", self.session_id)
 
-    @cached_property
-    def _main(self) -> _Container | _Services:
-        return _Services(self, self._sandbox) if self._uses_compose else _Container(self._sandbox)
+    @property
+    def _files(self) -> _Files | _Services:
+        """What copies to and from the main container."""
+        return _Services(self) if isinstance(self._containers.get("main"), Service) else _Files(self._sandbox)
 
     async def start(self, force_build: bool) -> None:
         image = self.task_env_config.docker_image
@@ -112,12 +119,17 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
             spec["disk"] = f"{self._effective_storage_mb}MiB"
 
         try:
-            if isinstance(self._main, _Services):
-                self._main.services = await compose.up(self._sandbox, spec, self._project(image), cache)
+            name = self.environment_name
+            if self._uses_compose:
+                project = self._project(image)
+                mounts = _main_service(volumes=[f"{path}:{path}" for path in self._mount_targets()])
+                self._containers = await launch.up(
+                    self._sandbox, spec, project, name, cache, is_sensitive_env_key, only_with_docker=[mounts]
+                )
             else:
-                section = {"context": str(self.environment_dir.resolve())}
-                image = image or await images.build(cache, self.environment_name, section)
-                await self._sandbox.start(spec | self._container(image))
+                self._containers = {
+                    "main": await container.up(self._sandbox, spec, self._service(image), name, cache)
+                }
         except asyncio.CancelledError:
             self.logger.warning(
                 "The start was cancelled. Waiting for capacity counts towards the build timeout, "
@@ -125,21 +137,22 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
             )
             await self._sandbox.terminate()
             raise
+        if (workdir := self.task_env_config.workdir) and not self._uses_compose:
+            await self._exec("main", f"mkdir -p {shlex.quote(workdir)}", "/", None, None, 0)
         await self._upload_environment_dir_after_start()
         await self.ensure_dirs(self._mount_targets(writable_only=True))
 
-    def _container(self, image: str) -> Spec:
-        env = self._startup_env()
-        return {
-            "image": image,
-            # As with Docker, the image's entrypoint runs, and gets these arguments.
-            "args": ["sh", "-c", "sleep infinity"],
-            "working-dir": self.task_env_config.workdir,
-            "env": {key: value for key, value in env.items() if not is_sensitive_env_key(key)},
-            "secret-env": {key: value for key, value in env.items() if is_sensitive_env_key(key)},
-            "cpu": self._effective_cpus,
-            "memory": self._effective_memory_mb and f"{self._effective_memory_mb}MiB",
+    def _service(self, image: str | None) -> plain.Service:
+        """What Harbor's own Compose files describe."""
+        source: dict[str, object] = {"image": image} if image else {"build": {}}
+        service = {
+            **source,
+            "command": ["sh", "-c", "sleep infinity"],
+            "environment": self._startup_env(),
+            "cpus": self._effective_cpus,
+            "mem_limit": self._effective_memory_mb and f"{self._effective_memory_mb}M",
         }
+        return plain.describe("main", service, self.environment_dir.resolve(), is_sensitive_env_key, {})
 
     def _project(self, image: str | None) -> Project:
         """The files and variables of Harbor's Docker environment, with the sandbox as the host."""
@@ -150,7 +163,7 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
             _main_service(cpus=self._effective_cpus, mem_limit=memory),
             (docker.COMPOSE_PREBUILT_PATH if image else docker.COMPOSE_BUILD_PATH).read_text(),
             *(file.read_text() for file in self._compose_files),
-            _main_service(environment=env, volumes=[f"{path}:{path}" for path in self._mount_targets()]),
+            _main_service(environment=env),
         ]
         own = ComposeInfraEnvVars(
             main_image_name=slug(self.environment_name),
@@ -166,7 +179,9 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
         await (self._sandbox.terminate() if delete else self._sandbox.keep())
 
     async def _apply_network_policy(self, network_policy: NetworkPolicy) -> None:
-        await self._sandbox.update(_egress(network_policy) or {"unset-egress": "allow"})
+        main = self._containers.get("main")
+        if not (isinstance(main, container.Container) and main.is_isolated):
+            await self._sandbox.update(_egress(network_policy) or {"unset-egress": "allow"})
 
     async def exec(
         self,
@@ -177,47 +192,57 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
         user: str | int | None = None,
     ) -> ExecResult:
         cwd = cwd or self.task_env_config.workdir
-        return await self._main.exec(
-            command, cwd, self._merge_env(env), timeout_sec, self._resolve_user(user)
+        return await self._exec(
+            "main", command, cwd, self._merge_env(env), timeout_sec, self._resolve_user(user)
         )
 
-    async def upload_file(self, source_path: Path | str, target_path: str) -> None:
-        await self._main.upload_file(source_path, target_path)
-
-    async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
-        await self._main.upload_dir(source_dir, target_dir)
-
-    async def download_file(self, source_path: str, target_path: Path | str) -> None:
-        await self._main.download_file(source_path, target_path)
-
-    async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
-        await self._main.download_dir(source_dir, target_dir)
-
-    def _compose_service_transport(self, service: str | None) -> _Services:
-        if not isinstance(self._main, _Services):
-            raise self._compose_unsupported(service)
-        return self._main
-
-
-class _Container:
-    """Harbor's operations on the sandbox itself."""
-
-    def __init__(self, sandbox: Sandbox) -> None:
-        self._sandbox = sandbox
-
-    async def exec(
+    async def _exec(
         self,
+        service: str,
         command: str,
         cwd: str | None,
         env: dict[str, str] | None,
         timeout: int | None,
         user: str | int | None,
     ) -> ExecResult:
-        name = None if user is None else str(user)
-        result = await self._sandbox.exec(
-            ["bash", "-c", command], cwd=cwd, env=env, user=name, timeout=timeout
+        """Run a command as Harbor's Docker environment does, which merges the output and kills nothing."""
+        if service not in self._containers:
+            return ExecResult(stdout=f'service "{service}" is not running\n', return_code=1)
+        execution = self._containers[service].exec(
+            ["bash" if service == "main" else "sh", "-c", command],
+            cwd=cwd,
+            env=env,
+            user=None if user is None else str(user),
+            merge_output=True,
         )
-        return _exec_result(result, timeout)
+        if not (result := await self._sandbox.watch(execution, timeout)):
+            raise _timed_out(timeout)
+        return ExecResult(stdout=result.output or None, return_code=result.code)
+
+    async def upload_file(self, source_path: Path | str, target_path: str) -> None:
+        target_path += Path(source_path).name if target_path.endswith("/") else ""
+        await self._files.upload_file(source_path, target_path)
+
+    async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
+        await self._files.upload_dir(source_dir, target_dir)
+
+    async def download_file(self, source_path: str, target_path: Path | str) -> None:
+        await self._files.download_file(source_path, target_path)
+
+    async def download_dir(self, source_dir: str, target_dir: Path | str) -> None:
+        await self._files.download_dir(source_dir, target_dir)
+
+    def _compose_service_transport(self, service: str | None) -> _Services:
+        if not isinstance(files := self._files, _Services):
+            raise self._compose_unsupported(service)
+        return files
+
+
+class _Files:
+    """Harbor's operations on the files of the sandbox itself."""
+
+    def __init__(self, sandbox: Sandbox) -> None:
+        self._sandbox = sandbox
 
     async def upload_file(self, source: Path | str, target: str) -> None:
         await self._sandbox.upload(Path(source), target)
@@ -243,15 +268,12 @@ class _Container:
 class _Services(DinDComposeOps):
     """Harbor's operations on the services in the sandbox."""
 
-    # A login shell would reset the image's PATH.
-    _MAIN_LOGIN_SHELL = False
     _CP_FILE_TIMEOUT_SEC = _CP_DIR_TIMEOUT_SEC = 600
 
-    def __init__(self, environment: Environment, sandbox: Sandbox) -> None:
-        self._env = environment
-        self._sandbox = sandbox
-        self._host = _Container(sandbox)
-        self.services: dict[str, compose.Service] = {}
+    def __init__(self, environment: Environment) -> None:
+        self._env = self._environment = environment
+        self._sandbox = environment._sandbox
+        self._host = _Files(self._sandbox)
 
     async def exec(
         self,
@@ -263,15 +285,21 @@ class _Services(DinDComposeOps):
         *,
         service: str | None = None,
     ) -> ExecResult:
-        """Unlike Harbor's, this puts no value of a variable on a command line."""
-        name = service or "main"
-        if not env or name not in self.services:
-            # Compose reports a service that does not run.
-            return await super().exec(command, cwd, None, timeout_sec, user, service=service)
-        docker, variables = self.services[name].docker_exec(cwd, env, None if user is None else str(user))
-        shell = ["bash" if name == "main" else "sh", "-c", command]
-        result = await self._sandbox.exec([*docker, *shell], env=variables, user="0", timeout=timeout_sec)
-        return _exec_result(result, timeout_sec)
+        return await self._environment._exec(service or "main", command, cwd, env, timeout_sec, user)
+
+    async def upload_file(self, source_path: Path | str, target_path: str) -> None:
+        if await self._prepare(target_path):
+            target_path = posixpath.join(target_path, Path(source_path).name)
+        await super().upload_file(source_path, target_path)
+
+    async def upload_dir(self, source_dir: Path | str, target_dir: str) -> None:
+        await self._prepare(target_dir)
+        await super().upload_dir(source_dir, target_dir)
+
+    async def _prepare(self, target: str) -> bool:
+        """Create the parents of an upload's target, and return whether the target is a directory."""
+        script = f"mkdir -p {shlex.quote(str(PurePosixPath(target).parent))}; test -d {shlex.quote(target)}"
+        return bool((await self.exec(script, cwd="/", timeout_sec=600, user=0)).return_code == 0)
 
     async def _compose_exec(self, subcommand: list[str], timeout_sec: int | None = None) -> ExecResult:
         result = await self._sandbox.exec([*compose.COMMAND, *subcommand], user="0", timeout=timeout_sec)
@@ -280,7 +308,8 @@ class _Services(DinDComposeOps):
         return _exec_result(result, timeout_sec)
 
     async def _host_exec(self, command: str, timeout_sec: int | None = None) -> ExecResult:
-        return await self._host.exec(command, None, None, timeout_sec, 0)
+        result = await self._sandbox.exec(["bash", "-c", command], user="0", timeout=timeout_sec)
+        return _exec_result(result, timeout_sec)
 
     async def _stage_file_to_host(self, source_path: Path | str, host_path: str) -> None:
         await self._host.upload_file(source_path, host_path)
@@ -297,9 +326,13 @@ class _Services(DinDComposeOps):
 
 def _exec_result(result: cli.Result, timeout: int | None) -> ExecResult:
     if result.timed_out:
-        # Harbor would take a TimeoutError for the timeout of the whole phase.
-        raise RuntimeError(f"the command timed out after {timeout} s")
+        raise _timed_out(timeout)
     return ExecResult(stdout=result.output, stderr=result.errors, return_code=result.code)
+
+
+def _timed_out(timeout: int | None) -> RuntimeError:
+    """Harbor would take a TimeoutError for the timeout of the whole phase."""
+    return RuntimeError(f"Command timed out after {timeout} seconds")
 
 
 def _egress(policy: NetworkPolicy) -> Spec:

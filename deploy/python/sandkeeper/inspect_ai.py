@@ -8,6 +8,8 @@ import json
 import os
 import posixpath
 import shlex
+import time
+from dataclasses import dataclass
 from typing import Literal, overload
 
 from inspect_ai.util import (
@@ -24,9 +26,11 @@ from inspect_ai.util import (
     sandboxenv,
 )
 
-from ._evals import cli, compose, inspect_config
+from ._evals import cli, inspect_config, launch
 from ._evals.cache import Cache
+from ._evals.container import Container
 from ._evals.sandbox import LABEL, Sandbox
+from ._evals.service import Service
 
 __all__ = ["Environment"]
 
@@ -38,22 +42,36 @@ _READ = """
 [ ! -p "$1" ] || { echo "cannot read a pipe" >&2; exit 1; }
 head -c "$2" "$1"
 """
+# The image's PATH may have directories that the workload can write to.
+_SURVEY = 'for p in /usr/bin/timeout /bin/timeout ""; do [ -x "$p" ] && break; done; echo "$p"; pwd'
 _FILE_TIMEOUT = 600
+# As in Inspect's Docker provider: SIGKILL follows SIGTERM after 5 s, and the response may take 5 s more.
+_KILL_AFTER = "5s"
+_RESPONSE_TIMEOUT = 10
+# The exit codes of the `timeout` of GNU and of BusyBox.
+_TIMED_OUT = (124, 137, 143)
 _FILE_ERRORS = (errno.ENOENT, errno.EACCES, errno.EPERM, errno.EISDIR, errno.ENOTDIR)
 
 _cache = Cache()
 _running: set[Sandbox] = set()
 
 
+@dataclass(frozen=True)
+class _Survey:
+    working_dir: str
+    # The path of the program `timeout`, if the image has it.
+    timeout: str
+
+
 @sandboxenv(name="sandkeeper")
 class Environment(SandboxEnvironment):
     """A sample's sandbox, or one of the Compose services in it."""
 
-    def __init__(self, sandbox: Sandbox, container: Sandbox | compose.Service) -> None:
+    def __init__(self, container: Container | Service) -> None:
         super().__init__()
-        self._sandbox = sandbox
+        self._sandbox = container.sandbox
         self._container = container
-        self._working_dir: str | None = None
+        self._survey: _Survey | None = None
 
     @classmethod
     def config_files(cls) -> list[str]:
@@ -74,13 +92,11 @@ class Environment(SandboxEnvironment):
         project = inspect_config.project(config, metadata)
         default = inspect_config.default_service(project)
         sandbox = Sandbox("inspect", task_name)
-        containers: dict[str, Sandbox | compose.Service] = {}
         try:
-            if spec := await inspect_config.plain_sandbox(project, task_name, _cache):
-                await sandbox.start(spec)
-                containers[default] = sandbox
-            else:
-                containers.update(await compose.up(sandbox, {}, project, _cache))
+            # Inspect's Docker provider also begins a sample whose services are unhealthy.
+            containers = await launch.up(sandbox, {}, project, task_name, _cache, accept_unhealthy=True)
+            if isinstance(only := next(iter(containers.values()), None), Container):
+                containers = {default: only}
             if default not in containers:
                 raise ValueError(f"the service {default} is missing or has exited; it must keep running")
         except BaseException:
@@ -88,7 +104,7 @@ class Environment(SandboxEnvironment):
             raise
         _running.add(sandbox)
         # Inspect takes the first one as the default.
-        return {name: cls(sandbox, containers[name]) for name in [default, *containers]}
+        return {name: cls(containers[name]) for name in [default, *containers]}
 
     @classmethod
     async def sample_cleanup(
@@ -123,7 +139,7 @@ class Environment(SandboxEnvironment):
 
     async def connection(self, *, user: str | None = None) -> SandboxConnection:
         flags = ["exec", "-it", *([f"--user={user}"] if user else [])]
-        if isinstance(self._container, Sandbox):
+        if isinstance(self._container, Container):
             words = [*flags, self._sandbox.name, "--"]
         else:
             words = ["exec", "-it", self._sandbox.name, "--", "docker", *flags, self._container.container]
@@ -172,16 +188,30 @@ class Environment(SandboxEnvironment):
         )
         if result.code == 0:
             return result.stdout
+        if user and f"user {user}" in (failure := _start_failure(result)).replace('"', ""):
+            raise SandboxUserUnsupportedError(failure)
         for number in _FILE_ERRORS:
             if f": {os.strerror(number)}\n" in result.errors:
                 raise OSError(number, os.strerror(number), file)
         raise OSError(errno.EIO, (result.errors or result.output[:1024]).strip(), file)
 
     async def _absolute(self, path: str) -> str:
-        if self._working_dir is None:
-            result = await self._run(["/bin/sh", "-c", "pwd"], b"", None, None, None, _FILE_TIMEOUT, 8192)
-            self._working_dir = result.check("find the working directory").removesuffix("\n")
-        return posixpath.join(self._working_dir, path)
+        try:
+            return posixpath.join((await self._surveyed()).working_dir, path)
+        except cli.SandkeeperError as error:
+            raise SandboxUnavailableError(str(error)) from error
+
+    async def _surveyed(self) -> _Survey:
+        if self._survey is None:
+            execution = self._container.exec(["/bin/sh", "-c", _SURVEY], limit=8192)
+            result = await self._sandbox.watch(execution, _FILE_TIMEOUT)
+            if not result:
+                raise cli.SandkeeperError(f"cannot find the working directory within {_FILE_TIMEOUT} s")
+            # An image without a shell can still run commands.
+            output = "\n/" if result.code in (126, 127) else result.check("find the working directory")
+            timeout, _, working_dir = output.removesuffix("\n").partition("\n")
+            self._survey = _Survey(working_dir, timeout)
+        return self._survey
 
     async def _run(
         self,
@@ -197,23 +227,35 @@ class Environment(SandboxEnvironment):
         """Run a command, and raise the errors that Inspect expects."""
         stdin = stdin.encode() if isinstance(stdin, str) else stdin
         try:
-            result = await self._container.exec(
-                command,
+            # As in Docker's provider. The sandbox's own timeout would kill what a finished command has left.
+            wrapper = timeout and (await self._surveyed()).timeout
+            execution = self._container.exec(
+                [wrapper, "-k", _KILL_AFTER, f"{timeout}s", *command] if wrapper else command,
                 cwd=cwd,
                 env=env,
                 user=user,
-                timeout=timeout,
                 stdin=stdin,
                 limit=limit,
                 record_stdout=record_stdout,
             )
+            began = time.monotonic()
+            if timeout and not wrapper:
+                result: cli.Result | None = await asyncio.wait_for(execution, timeout)
+            else:
+                result = await self._sandbox.watch(execution, timeout and timeout + _RESPONSE_TIMEOUT)
         except cli.SandkeeperError as error:
             raise SandboxUnavailableError(str(error)) from error
-        if result.timed_out:
-            output = result.output + result.errors
-            raise SandboxTimeoutError(f"the command timed out after {timeout} s", output, reason="command")
-        if user and f"user {user}" in (failure := _start_failure(result)).replace('"', ""):
-            raise SandboxUserUnsupportedError(failure)
+        except asyncio.TimeoutError:
+            raise SandboxTimeoutError(
+                f"Command timed out after {timeout} seconds", reason="command"
+            ) from None
+        if not result:
+            raise SandboxTimeoutError(
+                f"the sandbox has not responded within {timeout} s", reason="no_response"
+            )
+        if timeout and result.code in _TIMED_OUT and time.monotonic() - began >= timeout:
+            output = result.output + result.errors or None
+            raise SandboxTimeoutError(f"Command timed out after {timeout} seconds", output, reason="command")
         return result
 
 

@@ -42,23 +42,41 @@ fn the_examples_of_the_guides_work() {
     });
 }
 
-#[test]
-#[ignore = "needs root, crun, nft, iproute2, debootstrap, Python with the pinned packages and the frameworks"]
-fn the_wheels_adapters_run_harbor_and_inspect() {
+/// Runs these Python tests on an agent that allows nesting.
+fn test_with_docker(slots: u64, files: &'static [&'static str]) {
     let root = docker_root();
     alone(move || async move {
         let world = World::start();
         // An empty package mirror suffices, because the root has Docker.
         fs::write(world.pages().join("Packages"), "").unwrap();
-        let mut options = ClusterOptions { slots: 3, ..Mirror::options(1, 1) };
+        let mut options = ClusterOptions { slots, ..Mirror::options(1, 1) };
         options.agent_flags.push("--allow-nesting".to_owned());
         let cluster = start(options).await;
         let gateways = Gateways::start(&cluster, 1).await;
         run(cluster.admin_command("image import --name docker-root").arg(pack(&root, cluster.folder())));
         let scripts = scripts(&cluster, &gateways).await.within(2 * TIME_LIMIT);
         let scripts = scripts.env("SANDKEEPER_TEST_WEB_SERVERS", format!("{ALLOWED},{FORBIDDEN}"));
-        scripts.pytest(&["../frameworks/test_harbor.py", "../frameworks/test_inspect.py"]).await;
+        scripts.env("SANDKEEPER_TEST_DOCKER_ROOT", &root).pytest(files).await;
     });
+}
+
+#[test]
+#[ignore = "needs root, crun, nft, iproute2, debootstrap, Python with the pinned packages and the frameworks"]
+fn the_wheels_adapters_run_harbor_and_inspect() {
+    test_with_docker(
+        3,
+        &[
+            "../frameworks/test_harbor.py",
+            "../frameworks/test_inspect.py",
+            "../frameworks/test_compose_images.py",
+        ],
+    );
+}
+
+#[test]
+#[ignore = "needs root, crun, nft, iproute2, debootstrap, Python with the pinned packages and the frameworks"]
+fn the_wheels_adapters_give_the_results_of_the_frameworks_docker_providers() {
+    test_with_docker(16, &["../frameworks/test_as_docker.py"]);
 }
 
 /// Kills the leader whenever the file `request` appears, and removes the file once all nodes are back.

@@ -32,6 +32,23 @@ class SandkeeperError(RuntimeError):
     """The cluster refused or failed an operation."""
 
 
+class Refused(SandkeeperError):
+    """The cluster has rejected a create, so no sandbox exists."""
+
+
+class Unplaceable(Refused):
+    """No agent could run the sandbox, even when empty."""
+
+
+class NoSecretsKey(Refused):
+    """The cluster cannot store secret variables."""
+
+
+# The program ends a refusal with its status code, and with its reason code if it has one.
+_CODES = re.compile(r"\((?:[A-Z_]+, )?([A-Z_]+)\)$", re.MULTILINE)
+_REFUSALS = {"NO_CAPACITY": Unplaceable, "NO_SECRETS_KEY": NoSecretsKey}
+
+
 @dataclass(frozen=True)
 class Result:
     code: int
@@ -53,6 +70,15 @@ class Result:
             reason = "timed out" if self.timed_out else f"exit code {self.code}"
             raise SandkeeperError(f"cannot {action} ({reason}): {self.errors[-8192:].strip()}")
         return self.output
+
+    def check_create(self, action: str) -> None:
+        """Like `check`, but tell why the cluster has rejected a create."""
+        try:
+            self.check(action)
+        except SandkeeperError as error:
+            if codes := _CODES.search(self.errors):
+                raise _REFUSALS.get(codes[1], Refused)(str(error)) from None
+            raise
 
 
 @dataclass
@@ -94,6 +120,7 @@ async def run(
     env: Mapping[str, str] | None = None,
     stdin: bytes | IO[bytes] = b"",
     stdout: int | IO[bytes] = subprocess.PIPE,
+    stderr: int = subprocess.PIPE,
     limit: int = OUTPUT_LIMIT,
     on_cancel: signal.Signals = signal.SIGKILL,
 ) -> Result:
@@ -104,7 +131,7 @@ async def run(
         env={**os.environ, **(env or {})},
         stdin=subprocess.PIPE if isinstance(stdin, bytes) else stdin,
         stdout=stdout,
-        stderr=subprocess.PIPE,
+        stderr=stderr,
         # The framework decides what Ctrl-C cancels.
         start_new_session=True,
     )

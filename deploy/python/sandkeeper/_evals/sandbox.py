@@ -11,9 +11,11 @@ import logging
 import os
 import re
 import shlex
+import subprocess
 import threading
+import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Coroutine, Sequence
 from pathlib import Path, PurePosixPath
 from typing import IO, Any
 
@@ -31,6 +33,8 @@ _EXIT_RECORD_SIZE = 4096
 _LARGE_COMMAND = 512 << 10
 _START_DEADLINE = "--deadline=25h"
 _COPY_DEADLINE = "--deadline=1h"
+# A request that takes more seconds than this has waited for the cluster.
+_STALL = 1
 
 _logger = logging.getLogger(__name__)
 _reported: set[str] = set()
@@ -42,34 +46,44 @@ def slug(text: str) -> str:
 
 
 class Sandbox:
-    """Whoever calls `start` must call `terminate` or `keep`, also if the start fails."""
+    """Whoever calls `start` must call `terminate` or `keep`, also if the start fails. It may try again."""
 
     def __init__(self, framework: str, task: str) -> None:
         self.framework = framework
         self.name = f"{slug(task)}-{uuid.uuid4().hex[:12]}"
         self._released = threading.Event()
         self._updating = threading.Lock()
+        self._renewer: threading.Thread | None = None
+        # The supervisor limits the number of commands.
+        self._commands: set[asyncio.Task[Result]] = set()
 
     async def start(self, spec: Spec) -> None:
-        """Create the sandbox, and wait for capacity and until it runs."""
+        """Create the sandbox, and wait until it runs. It waits for capacity, unless it can never fit."""
         ttl = _ttl()
         own = {"label": {LABEL: self.framework}, "ttl": f"{ttl}s", "wait-for-capacity": True}
-        spec = {"capacity-timeout": "24h", **spec, **_overrides(), **own}
+        overrides = _overrides()
+        if isinstance(overrides.get("env"), dict):
+            overrides["env"] = {**spec.get("env", {}), **overrides["env"]}
+        spec = {"capacity-timeout": "24h", **spec, **overrides, **own}
         # The TTL also runs while the sandbox waits.
-        threading.Thread(target=self._renew, args=(ttl,), daemon=True).start()
+        if not self._renewer:
+            self._renewer = threading.Thread(target=self._renew, args=(ttl,), daemon=True)
+            self._renewer.start()
+        size = ", ".join(f"{key} {spec[key]}" for key in ("cpu", "memory") if spec.get(key))
+        action = f"start {self.name} with {size or 'no limits'}"
         if "template" in spec:
             variables = cli.Variables()
             variables.add_env(spec.pop("env", None))
             variables.add_inherited("secret-env", spec.pop("secret-env", None))
-            flags = [_START_DEADLINE, *cli.flags(spec), *variables.flags]
+            flags = [_START_DEADLINE, "--require-fit", *cli.flags(spec), *variables.flags]
             started = await cli.run("create", self.name, *flags, env=variables.values)
+            started.check_create(action)
         else:
             # A batch cannot use a template, but only a file can give `args` to the image's entrypoint.
             file = json.dumps({"allow-setuid": True, "start-timeout": "1h", **spec, "name": self.name})
-            created = await cli.run("create", "--batch=-", cli.DEADLINE, stdin=file.encode())
-            created.check(f"create {self.name}")
-            started = await cli.run("wait", self.name, _START_DEADLINE)
-        started.check(f"start {self.name}")
+            created = await cli.run("create", "--batch=-", "--require-fit", cli.DEADLINE, stdin=file.encode())
+            created.check_create(action)
+            (await cli.run("wait", self.name, _START_DEADLINE)).check(f"start {self.name}")
 
     def _renew(self, ttl: int) -> None:
         while not self._released.wait(ttl / 10):
@@ -89,6 +103,11 @@ class Sandbox:
     async def terminate(self) -> None:
         await self._release("terminate", self.name, "--grace=0s", "--wait")
 
+    async def discard(self) -> None:
+        """Terminate the sandbox, so that it can be started again."""
+        ended = await cli.run("terminate", self.name, "--grace=0s", "--wait", cli.DEADLINE)
+        ended.check(f"terminate {self.name}")
+
     async def keep(self) -> None:
         """Leave the sandbox running for a day."""
         await self._release("update", self.name, "--ttl=24h")
@@ -101,6 +120,9 @@ class Sandbox:
         self._released.set()
         # The request completes even if the caller is cancelled.
         await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, send))
+        for command in self._commands:
+            command.cancel()
+        await asyncio.gather(*self._commands, return_exceptions=True)
 
     async def update(self, changes: Spec) -> None:
         (await cli.run("update", self.name, cli.DEADLINE, *cli.flags(changes))).check(f"update {self.name}")
@@ -116,8 +138,12 @@ class Sandbox:
         stdin: bytes | IO[bytes] = b"",
         limit: int = cli.OUTPUT_LIMIT,
         record_stdout: bool = True,
+        merge_output: bool = False,
     ) -> Result:
-        """Run a command. A failure of the cluster raises an error, and is never taken for the command's."""
+        """Run a command. A failure of the cluster raises an error, and is never taken for the command's.
+
+        A timeout or a cancellation kills all of its descendants. `merge_output` puts all output in stdout.
+        """
         if sum(len(os.fsencode(word)) for word in command) > _LARGE_COMMAND:
             command = await self._as_script(command, user)
         flags = ["--interactive", "--usage", "-ojson", cli.DEADLINE]
@@ -134,19 +160,47 @@ class Sandbox:
             *command,
             env=variables.values,
             stdin=stdin,
+            stderr=subprocess.STDOUT if merge_output else subprocess.PIPE,
             limit=limit + _EXIT_RECORD_SIZE,
         )
-        record = _EXIT_RECORD.search(result.stderr, max(0, len(result.stderr) - _EXIT_RECORD_SIZE))
+        errors = result.stdout if merge_output else result.stderr
+        record = _EXIT_RECORD.search(errors, max(0, len(errors) - _EXIT_RECORD_SIZE))
         if not record:
             # As in a shell, these codes mean that the program is not executable or is missing.
             if result.code not in (126, 127):
-                result.check(f"run a command in {self.name}")
+                Result(result.code, b"", errors).check(f"run a command in {self.name}")
             return result
         usage = json.loads(record[0])["usage"]
         if usage["sandbox_end"] != "SANDBOX_END_UNSPECIFIED":
             raise SandkeeperError(f"the sandbox has ended; run `sandkeeper explain {self.name}` to see why")
-        stdout, stderr = result.stdout[-limit:], result.stderr[: record.start()][-limit:]
+        errors = errors[: record.start()][-limit:]
+        stdout, stderr = (errors, b"") if merge_output else (result.stdout[-limit:], errors)
         return Result(result.code, stdout, stderr, timed_out=usage["limit"] == "PROCESS_LIMIT_TIMEOUT")
+
+    async def watch(self, execution: Coroutine[Any, Any, Result], timeout: float | None) -> Result | None:
+        """Return the result of an `exec`, or None after the timeout.
+
+        As with `docker exec`, the command keeps running after a timeout or a cancellation.
+        """
+        command = asyncio.create_task(execution)
+        self._commands.add(command)
+        command.add_done_callback(self._forget)
+        await asyncio.wait([command], timeout=timeout or None)
+        if timeout and not command.done():
+            # An election must not use up the command's time.
+            began = time.monotonic()
+            await cli.run("process", "list", self.name, cli.DEADLINE)
+            if time.monotonic() - began > _STALL:
+                await asyncio.wait([command], timeout=timeout)
+        if command.cancelled():
+            raise SandkeeperError(f"the sandbox {self.name} was released while a command ran")
+        return command.result() if command.done() else None
+
+    def _forget(self, command: asyncio.Task[Result]) -> None:
+        self._commands.discard(command)
+        # Otherwise asyncio would log the error of a command that nobody waits for.
+        if not command.cancelled():
+            command.exception()
 
     async def _as_script(self, command: Sequence[str], user: str | None) -> list[str]:
         path = f"/dev/shm/{uuid.uuid4()}"
