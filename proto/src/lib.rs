@@ -122,6 +122,15 @@ impl v1::JobTask {
         fields.into_iter().find_map(|(name, is_set)| is_set.then_some(name))
     }
 
+    /// Names a field that needs cluster version 18.
+    pub fn package_field(&self) -> Option<&'static str> {
+        if self.cases.iter().any(|case| case.test_id > 0) {
+            return Some("test_id");
+        }
+        let mut programs = self.checker.iter().chain(&self.interactor);
+        programs.any(|program| program.writes_score.is_some()).then_some("writes_score")
+    }
+
     /// How often the command may run for one case.
     pub fn max_passes(&self) -> u32 {
         self.checker.iter().chain(&self.interactor).map(|program| program.max_passes).fold(1, u32::max)

@@ -63,3 +63,5 @@ pub const PERSONAL_BOXES: u64 = 18;
 pub const AUTOSTART: u64 = 18;
 /// Listeners and Unix sockets in a sandbox, and the permission for reverse forwarding.
 pub const SOCKETS: u64 = 18;
+/// Cases that share one run, and validators that must write a score.
+pub const LINKED_TESTS: u64 = 18;

@@ -6,7 +6,7 @@ use super::access::IDEMPOTENT;
 use super::change;
 use crate::client::{Client, Kind};
 use crate::error::ClientError;
-use crate::versions::{CALLBACKS, JUDGE, SCORES};
+use crate::versions::{CALLBACKS, JUDGE, LINKED_TESTS, SCORES};
 
 impl Client {
     /// Queues a job. The call does not wait for it to run. A large request needs [`Self::pack_job`] first.
@@ -19,6 +19,9 @@ impl Client {
         }
         if let Some(field) = request.task.as_ref().and_then(v1::JobTask::scoring_field) {
             self.require_version(SCORES, field).await?;
+        }
+        if let Some(field) = request.task.as_ref().and_then(v1::JobTask::package_field) {
+            self.require_version(LINKED_TESTS, field).await?;
         }
         if !request.callback_url.is_empty() {
             self.require_version(CALLBACKS, "a job with a callback").await?;

@@ -56,6 +56,7 @@ impl JobCase {
             points: self.points,
             group: self.group.unwrap_or_default(),
             checker_args: self.checker_args.unwrap_or_default(),
+            test_id: 0,
         })
     }
 }
@@ -171,6 +172,7 @@ impl JobProgram {
             style: style.unwrap_or_default().into(),
             max_points: self.max_points,
             max_passes: self.max_passes.unwrap_or_default(),
+            writes_score: None,
             command,
             files: values::files(&format!("{field}.files"), self.files)?,
             compile: self

@@ -1,5 +1,6 @@
 //! Compiles a job's programs once, and judges its cases one after the other. Everything here blocks.
 
+use std::collections::HashMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read as _, Seek as _};
 use std::os::fd::AsFd as _;
@@ -69,13 +70,14 @@ fn fill<'a>(
         interactor,
         budget: Budget::default(),
         has_accepted: false,
+        tests: HashMap::new(),
     };
     if task.cases.is_empty() {
         let (run, _) = judge.case(&v1::JobCase { stdin: Some(stdin_of(task)), ..v1::JobCase::default() })?;
         *result = v1::JobResult { compile: result.compile.take(), ..verdict::of_only_run(run) };
     }
     for (number, case) in (1..).zip(&task.cases) {
-        let judged = if scores.skips(case) { Ok((scores::skipped(), None)) } else { judge.case(case) };
+        let judged = if scores.skips(case) { Ok((scores::skipped(), None)) } else { judge.case_once(case) };
         let (mut run, award) = judged.map_err(|error| io::Error::other(format!("case {number}: {error}")))?;
         scores.record(case, &mut run, award);
         let stops = task.stop_on_failure && run.status() != CaseStatus::Accepted;
@@ -96,11 +98,29 @@ struct Judge<'a> {
     budget: Budget,
     /// An earlier case was accepted, so the checker works.
     has_accepted: bool,
+    /// What cases share, by their `test_id`.
+    tests: HashMap<u32, Judged>,
 }
 
+/// The result of a case, and what its checker has awarded.
+type Judged = (v1::CaseResult, Option<Award>);
+
 impl Judge<'_> {
+    /// Runs a case, unless the same test has run before.
+    fn case_once(&mut self, case: &v1::JobCase) -> io::Result<Judged> {
+        if let Some((mut run, award)) = self.tests.get(&case.test_id).cloned() {
+            self.budget.keep_streams(&mut run);
+            return Ok((run, award));
+        }
+        let (run, award) = self.case(case)?;
+        if case.test_id > 0 {
+            self.tests.insert(case.test_id, (v1::CaseResult { files: Vec::new(), ..run.clone() }, award));
+        }
+        Ok((run, award))
+    }
+
     /// The result is that of the last pass, with the highest measurements of any.
-    fn case(&mut self, case: &v1::JobCase) -> io::Result<(v1::CaseResult, Option<Award>)> {
+    fn case(&mut self, case: &v1::JobCase) -> io::Result<Judged> {
         let Context { task, inputs, .. } = self.context;
         let (mut input, mut passes) = (inputs.expose(case.stdin.as_ref())?, v1::JobResult::default());
         for pass in 0..task.max_passes() {

@@ -123,6 +123,13 @@ impl<'a> Jury<'a> {
         let message = comments.into_iter().map(text).find(|text| !text.is_empty()).unwrap_or_default();
         let cause = match exit_code(run) {
             Some(REJECTS) => return Ok(Ruling::new(CaseStatus::WrongAnswer, message)),
+            Some(ACCEPTS) if next_input.is_none() && self.spec.writes_score == Some(points.is_empty()) => {
+                if points.is_empty() {
+                    "accepted the output without writing score.txt".to_owned()
+                } else {
+                    "wrote score.txt, although the problem has no custom scores".to_owned()
+                }
+            }
             Some(ACCEPTS) => {
                 let award = match (points, share) {
                     ([], []) => None,
