@@ -11,11 +11,20 @@ use budget::Budget;
 pub use node::{Error, Key, Node, Value};
 pub use print::to_yaml;
 
+/// Each rewrite of lenient YAML copies the text and restarts the parser. After this many bytes, the syntax error is
+/// reported instead.
+const MAX_REWRITTEN_BYTES: usize = 128 << 20;
+
 /// Parses consecutive JSON values or YAML documents.
 pub fn parse(text: &str) -> Result<Vec<Node>, Error> {
+    parse_within(text, &mut { MAX_REWRITTEN_BYTES })
+}
+
+/// Like [`parse`], for one of many files. The bytes that are parsed again after a rewrite are taken from `allowance`.
+pub fn parse_within(text: &str, allowance: &mut usize) -> Result<Vec<Node>, Error> {
     let start = text.trim_start();
     if !start.starts_with(['{', '[']) {
-        return yaml::parse(text, Budget::limited(), |_| true);
+        return yaml::parse(text, Budget::limited(), allowance, |_| true);
     }
     let json_error = match json::parse(text, Budget::limited()) {
         Ok(documents) => return Ok(documents),
@@ -25,10 +34,11 @@ pub fn parse(text: &str) -> Result<Vec<Node>, Error> {
     // YAML's flow style starts like JSON, but its keys rarely have double quotes.
     let first_key = start.trim_start_matches(|c: char| matches!(c, '{' | '[') || c.is_whitespace());
     if !first_key.starts_with(['"', '/']) {
-        yaml::parse(text, Budget::limited(), |_| true)
+        yaml::parse(text, Budget::limited(), allowance, |_| true)
     } else if start.starts_with('[') {
         // Release 0.1.0 read every list as YAML, so a list may have trailing commas and `#` comments.
-        yaml::parse(text, Budget::limited(), |plain| !is_broken_json(plain)).map_err(|_| json_error)
+        yaml::parse(text, Budget::limited(), allowance, |plain| !is_broken_json(plain))
+            .map_err(|_| json_error)
     } else {
         Err(json_error)
     }

@@ -205,7 +205,7 @@ mod tests {
             parts.iter().flat_map(|a| parts.iter().flat_map(move |b| parts.map(|c| [*a, *b, c].concat())));
         for text in triples.chain(["k".repeat(2000)]) {
             let printed = to_yaml(&json!([{ &text: text }])).unwrap();
-            let documents = yaml::parse(&printed, Budget::limited(), |_| true).expect(&printed);
+            let documents = yaml::parse(&printed, Budget::limited(), &mut 0, |_| true).expect(&printed);
             let Value::List(items) = &documents[0].value else { panic!("{printed}") };
             let (key, value) = &items[0].entries().unwrap()[0];
             assert_eq!((&*key.text, value.text().unwrap()), (text.as_str(), text.as_str()), "{printed}");

@@ -9,12 +9,15 @@ use super::budget::{Budget, Size, too_deep};
 use super::lenient;
 use super::node::{Error, Key, Node, Value, check_unique};
 
-/// Each rewrite copies the text and restarts the parser. After this many bytes, the syntax error is reported instead.
-const MAX_REWRITTEN_BYTES: usize = 128 << 20;
-
-/// Parses all documents. Fails at an unquoted scalar that `allow_plain` rejects.
-pub fn parse(text: &str, budget: Budget, allow_plain: fn(&str) -> bool) -> Result<Vec<Node>, Error> {
-    let (mut text, mut rewritten_bytes) = (text.to_owned(), 0);
+/// Parses all documents. Fails at an unquoted scalar that `allow_plain` rejects. Each rewrite takes the text's size from
+/// `allowance`.
+pub fn parse(
+    text: &str,
+    budget: Budget,
+    allowance: &mut usize,
+    allow_plain: fn(&str) -> bool,
+) -> Result<Vec<Node>, Error> {
+    let mut text = text.to_owned();
     loop {
         let (documents, syntax_error) = {
             let mut options = Options::default();
@@ -27,9 +30,11 @@ pub fn parse(text: &str, budget: Budget, allow_plain: fn(&str) -> bool) -> Resul
                 std::iter::from_fn(|| builder.node(0, Role::Value).transpose()).collect();
             (documents, builder.syntax_error)
         };
-        rewritten_bytes += text.len();
         match syntax_error.and_then(|error| lenient::rewrite(&text, &error)) {
-            Some(rewritten) if rewritten_bytes <= MAX_REWRITTEN_BYTES => text = rewritten,
+            Some(rewritten) if text.len() <= *allowance => {
+                *allowance -= text.len();
+                text = rewritten;
+            }
             _ => return documents,
         }
     }

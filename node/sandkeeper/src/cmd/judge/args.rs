@@ -12,7 +12,7 @@ use crate::parse;
 /// Judge solutions against a problem package or a directory of tests
 ///
 /// Each solution is compiled once and run on each test, in the template that `sandkeeper template install judge` builds.
-/// The exit code is 0 only if every test is accepted. Without a solution, --problem judges the package's own, and the exit
+/// The exit code is 0 only if the verdict is `accepted`. Without a solution, --problem judges the package's own, and the exit
 /// code is 0 only if each gets its expected verdict. Flags override a package's limits. Ctrl-C deletes the jobs.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:\n  sandkeeper judge solution.cpp --tests tests\n  \
@@ -38,7 +38,7 @@ pub struct JudgeArgs {
     /// Skip the tests after the first that is not accepted
     #[arg(long)]
     pub(super) stop_on_failure: bool,
-    /// Language of the solution: bash, c, cpp, go, java, javascript, python, rust or an added one [default: by extension]
+    /// Language of the solution: bash, c, cpp, go, java, javascript, pypy, python, rust or an added one [default: by extension]
     #[arg(long, value_name = "NAME", requires = "solutions")]
     pub(super) language: Option<String>,
     /// File that runs, in a solution of several files [default: the one named main]

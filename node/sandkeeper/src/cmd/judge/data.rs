@@ -1,11 +1,14 @@
 //! Turns test files into cases. Small sets are inline, and others are packed into blobs in a temporary file.
+//!
+//! Each distinct file is stored once, and a test that occurs several times with the same flags runs once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt::Write as _;
 use std::fs::File;
-use std::io::{BufWriter, Seek as _};
+use std::io::{BufWriter, Seek as _, SeekFrom, Write as _};
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
@@ -13,7 +16,7 @@ use aws_lc_rs::digest::SHA256;
 use sandkeeper_agent::images::SavedBlob;
 use sandkeeper_client::v1;
 
-use super::problem::Test;
+use super::problem::Problem;
 use super::text;
 use crate::human;
 use crate::output::note;
@@ -27,53 +30,128 @@ const MAX_FILE_BYTES: u64 = 1 << 30;
 const MAX_TOTAL_BYTES: u64 = 8 << 30;
 const READ_BYTES: u64 = 1 << 20;
 
-/// Returns the cases, and the blobs that they refer to by digest. The same tests give the same blobs. This blocks.
-pub fn load(tests: &[Test], convert: bool) -> Result<(Vec<v1::JobCase>, BTreeMap<String, SavedBlob>)> {
-    let file = Arc::new(tempfile::tempfile().context("cannot create a temporary file; set TMPDIR")?);
-    let mut out = BufWriter::new(&*file);
-    let (mut groups, mut total, mut converted) = (Vec::<Vec<Range<u64>>>::new(), 0, false);
-    for path in tests.iter().flat_map(|test| [&test.input].into_iter().chain(&test.answer)) {
-        converted |= text::copy(path, MAX_FILE_BYTES, convert, &mut out)?;
-        let range = total..out.stream_position()?;
-        total = range.end;
-        ensure!(total <= MAX_TOTAL_BYTES, "the tests exceed the limit of {}", human::bytes(MAX_TOTAL_BYTES));
-        match groups.last_mut() {
-            Some(group) if total - group[0].start <= SHARED_BYTES => group.push(range),
-            _ => groups.push(vec![range]),
+/// The distinct contents of the test files, one after the other in a temporary file.
+struct Store {
+    file: Arc<File>,
+    convert: bool,
+    has_converted: bool,
+    contents: Vec<Range<u64>>,
+    /// The index of each content, by its digest.
+    by_digest: HashMap<String, usize>,
+    by_real_path: HashMap<PathBuf, Stored>,
+}
+
+/// Files and contents are numbered as they are found.
+#[derive(Clone, Copy)]
+struct Stored {
+    file: usize,
+    content: usize,
+}
+
+impl Store {
+    fn add(&mut self, path: &Path) -> Result<Stored> {
+        let real_path = path.canonicalize().with_context(|| format!("cannot load {}", path.display()))?;
+        if let Some(stored) = self.by_real_path.get(&real_path) {
+            return Ok(*stored);
         }
+        let start = self.contents.last().map_or(0, |range| range.end);
+        let mut out = BufWriter::new(&*self.file);
+        out.seek(SeekFrom::Start(start))?;
+        self.has_converted |= text::copy(path, MAX_FILE_BYTES, self.convert, &mut out)?;
+        out.flush()?;
+        let range = start..out.stream_position()?;
+        // The next file overwrites a copy.
+        let content =
+            *self.by_digest.entry(digest(&self.file, range.clone())?).or_insert(self.contents.len());
+        if content == self.contents.len() {
+            ensure!(
+                range.end <= MAX_TOTAL_BYTES,
+                "the tests exceed the limit of {}",
+                human::bytes(MAX_TOTAL_BYTES)
+            );
+            self.contents.push(range);
+        }
+        let stored = Stored { file: self.by_real_path.len(), content };
+        self.by_real_path.insert(real_path, stored);
+        Ok(stored)
     }
-    out.into_inner().map_err(std::io::IntoInnerError::into_error)?;
-    if converted {
+
+    /// Returns each content as a part of a blob, which is added to `blobs`.
+    fn pack(&self, blobs: &mut BTreeMap<String, SavedBlob>) -> Result<Vec<v1::JobData>> {
+        let mut data = Vec::new();
+        let mut rest = &self.contents[..];
+        while let Some(Range { start: offset, .. }) = rest.first().cloned() {
+            let count = rest.iter().take_while(|range| range.end - offset <= SHARED_BYTES).count().max(1);
+            let end = rest[count - 1].end;
+            let digest = digest(&self.file, offset..end)?;
+            for range in &rest[..count] {
+                let length = range.end - range.start;
+                let blob = v1::BlobRange {
+                    digest: digest.clone(),
+                    offset: range.start - offset,
+                    length: Some(length),
+                };
+                data.push(v1::JobData { blob: (length > 0).then_some(blob), ..Default::default() });
+            }
+            if end > offset {
+                blobs.insert(digest, SavedBlob { file: Arc::clone(&self.file), offset, size: end - offset });
+            }
+            rest = &rest[count..];
+        }
+        Ok(data)
+    }
+}
+
+/// Returns the cases, and the blobs that they refer to by digest. The same tests give the same blobs. This blocks.
+pub fn load(problem: &Problem, convert: bool) -> Result<(Vec<v1::JobCase>, BTreeMap<String, SavedBlob>)> {
+    let mut store = Store {
+        file: Arc::new(tempfile::tempfile().context("cannot create a temporary file; set TMPDIR")?),
+        convert,
+        has_converted: false,
+        contents: Vec::new(),
+        by_digest: HashMap::new(),
+        by_real_path: HashMap::new(),
+    };
+    let files = problem.tests.iter().map(|test| test.files().map(|path| store.add(path)).collect());
+    let files: Vec<Vec<Stored>> = files.collect::<Result<_>>()?;
+    if store.has_converted {
         note("Tests with CRLF or a byte order mark are sent as Unix text. --binary sends them unchanged.");
     }
 
-    let (mut data, mut blobs) = (Vec::new(), BTreeMap::new());
-    for group in groups {
-        let (offset, end) = (group[0].start, group[group.len() - 1].end);
-        let digest = digest(&file, offset..end)?;
-        for range in group {
-            data.push(if total <= INLINE_BYTES || range.is_empty() {
-                v1::JobData { content: read(&file, range)?.into(), blob: None }
-            } else {
-                blobs.insert(
-                    digest.clone(),
-                    SavedBlob { file: Arc::clone(&file), offset, size: end - offset },
-                );
-                let (offset, length) = (range.start - offset, Some(range.end - range.start));
-                v1::JobData {
-                    blob: Some(v1::BlobRange { digest: digest.clone(), offset, length }),
-                    ..Default::default()
-                }
-            });
-        }
-    }
-    let mut data = data.into_iter();
-    let case = |test: &Test| v1::JobCase {
-        stdin: data.next(),
-        expected_output: test.answer.as_ref().and_then(|_| data.next()),
-        ..test.case.clone()
+    let mut blobs = BTreeMap::new();
+    let sizes = files
+        .iter()
+        .flatten()
+        .map(|stored| &store.contents[stored.content])
+        .map(|range| range.end - range.start);
+    let data = if sizes.sum::<u64>() <= INLINE_BYTES {
+        let inline = |range: &Range<u64>| {
+            Ok(v1::JobData { content: read(&store.file, range.clone())?.into(), blob: None })
+        };
+        store.contents.iter().map(inline).collect::<Result<_>>()?
+    } else {
+        store.pack(&mut blobs)?
     };
-    Ok((tests.iter().map(case).collect(), blobs))
+
+    let mut cases = Vec::<v1::JobCase>::new();
+    let mut first_cases = HashMap::new();
+    for (test, own) in problem.tests.iter().zip(files) {
+        let identity = |stored: &Stored| if problem.merges_copies { stored.content } else { stored.file };
+        let key = (own.iter().map(identity).collect::<Vec<_>>(), &test.case.checker_args);
+        let first = *first_cases.entry(key).or_insert(cases.len());
+        let test_id = cases.get_mut(first).map_or(0, |earlier| {
+            earlier.test_id = first as u32 + 1;
+            earlier.test_id
+        });
+        let mut own = own.iter().map(|stored| data[stored.content].clone());
+        cases.push(v1::JobCase {
+            stdin: own.next(),
+            expected_output: own.next(),
+            test_id,
+            ..test.case.clone()
+        });
+    }
+    Ok((cases, blobs))
 }
 
 fn read(file: &File, range: Range<u64>) -> Result<Vec<u8>> {
@@ -89,4 +167,38 @@ fn digest(file: &File, range: Range<u64>) -> Result<String> {
     }
     hash.finish().as_ref().iter().try_for_each(|byte| write!(digest, "{byte:02x}"))?;
     Ok(digest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cmd::judge::problem::Test;
+
+    #[test]
+    fn a_test_is_stored_once_and_runs_once_for_the_same_flags() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        for (name, byte) in [("first", b'a'), ("copy", b'a'), ("other", b'b')] {
+            std::fs::write(path(name), vec![byte; 200_000]).unwrap();
+        }
+        std::os::unix::fs::symlink("first", path("link")).unwrap();
+        let test = |(name, flag): (&'static str, &str)| Test {
+            name: name.to_owned(),
+            input: path(name),
+            answer: None,
+            case: v1::JobCase { checker_args: vec![flag.to_owned()], ..Default::default() },
+        };
+        for (merges_copies, expected) in [(true, [1, 1, 0, 1, 0]), (false, [1, 0, 0, 1, 0])] {
+            let tests =
+                [("first", "x"), ("copy", "x"), ("other", "x"), ("link", "x"), ("link", "y")].map(test);
+            let problem = Problem { tests: tests.into(), merges_copies, ..Problem::default() };
+            let (cases, blobs) = load(&problem, true).unwrap();
+            assert_eq!(cases.iter().map(|case| case.test_id).collect::<Vec<_>>(), expected);
+            let offsets = cases.iter().map(|case| case.stdin.clone().unwrap().blob.unwrap().offset);
+            assert_eq!(offsets.collect::<Vec<_>>(), [0, 0, 200_000, 0, 0]);
+            let blob = blobs.values().next().unwrap();
+            assert_eq!(read(&blob.file, 199_999..200_001).unwrap(), b"ab");
+            assert_eq!(blobs.values().map(|blob| blob.size).sum::<u64>(), 400_000);
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! What a package expects of a solution.
 
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 
 use regex::bytes::Regex;
 use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
@@ -25,6 +26,8 @@ pub struct Expectation {
     pub rules: Vec<Rule>,
     /// The rules may hold for the first failure alone, because judges of this format stop there.
     pub is_lazy: bool,
+    /// The package's graders decide the verdict, and the rules for the whole problem apply to that.
+    pub is_graded: bool,
     /// It must get some of the points, but not all.
     pub is_partial: bool,
     /// Overrides the rules in [`Self::bounds_time`].
@@ -34,7 +37,7 @@ pub struct Expectation {
 #[derive(Clone)]
 pub struct Rule {
     /// Selects tests and groups by their names. `None`: the whole problem.
-    pub scope: Option<Regex>,
+    pub scope: Option<Arc<Regex>>,
     /// Every test gets one of these.
     pub permitted: Verdicts,
     /// Some test gets one of these.
@@ -47,19 +50,26 @@ impl Rule {
         Self { scope: None, permitted, required, score: None }
     }
 
-    fn holds(&self, result: &v1::JobResult, tests: &[String], is_lazy: bool) -> bool {
+    fn holds(&self, result: &v1::JobResult, tests: &[String], expected: &Expectation) -> bool {
         let covers = |name: &str| self.scope.as_ref().is_none_or(|scope| scope.is_match(name.as_bytes()));
         let cases = tests.iter().zip(&result.cases).filter(|(name, _)| covers(name));
         let must_pass = self.permitted & !PASSED == 0;
-        if cases.clone().next().is_none()
-            || (must_pass && cases.clone().any(|(_, case)| verdict(case.status()).is_none()))
-        {
+        let statuses: Vec<_> = if expected.is_graded && self.scope.is_none() {
+            let overall = result.summary.unwrap_or_default().verdict();
+            if must_pass && overall != CaseStatus::Accepted {
+                return false;
+            }
+            vec![overall]
+        } else {
+            cases.map(|(_, case)| case.status()).collect()
+        };
+        if statuses.is_empty() || (must_pass && statuses.iter().any(|status| verdict(*status).is_none())) {
             return false;
         }
-        let mut found: Vec<_> = cases.filter_map(|(_, case)| verdict(case.status())).collect();
+        let mut found: Vec<_> = statuses.into_iter().filter_map(verdict).collect();
         found.extend((result.status() == JobStatus::CompileError).then_some(COMPILE));
         let fits = |set: Verdicts| set == 0 || (set & !self.permitted == 0 && set & self.required != 0);
-        let first_failure = found.iter().copied().find(|verdict| is_lazy && verdict & PASSED == 0);
+        let first_failure = found.iter().copied().find(|verdict| expected.is_lazy && verdict & PASSED == 0);
 
         // `secret` has all points of a problem.
         let groups = result.groups.iter().filter(|group| covers(&group.name)).map(|group| group.summary);
@@ -84,6 +94,13 @@ impl Expectation {
             .unwrap_or(self.rules.iter().any(|rule| rule.scope.is_none() && rule.permitted & TIME == 0))
     }
 
+    /// Whether a result is right enough for its time to count.
+    pub fn is_measured(&self, result: &v1::JobResult, tests: &[String]) -> bool {
+        let is_partial = result.summary.is_some_and(|all| all.verdict() == CaseStatus::PartiallyAccepted);
+        self.is_met(result, tests) != Some(false)
+            || (self.is_graded && is_partial && result.status() == JobStatus::Exited)
+    }
+
     /// `None`: nothing is expected.
     pub fn is_met(&self, result: &v1::JobResult, tests: &[String]) -> Option<bool> {
         if !matches!(result.status(), JobStatus::Exited | JobStatus::CompileError) {
@@ -93,7 +110,12 @@ impl Expectation {
         let is_partial = summary.score.map_or((1..summary.total).contains(&summary.accepted), |score| {
             score > 0.0 && summary.max_score.is_none_or(|most| score < most)
         });
-        let holds = self.rules.iter().all(|rule| rule.holds(result, tests, self.is_lazy));
+        let is_partial = match summary.verdict() {
+            _ if !self.is_graded => is_partial,
+            CaseStatus::Accepted => is_partial,
+            other => other == CaseStatus::PartiallyAccepted,
+        };
+        let holds = self.rules.iter().all(|rule| rule.holds(result, tests, self));
         (!self.rules.is_empty()).then_some(holds && (is_partial || !self.is_partial))
     }
 }

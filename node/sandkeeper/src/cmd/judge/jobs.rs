@@ -1,4 +1,4 @@
-//! Submits a job for each solution, and waits for the results.
+//! Submits jobs, and waits for their results.
 
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use sandkeeper_client::{Client, Code};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::plan::Plan;
+use super::plan::{self, Plan};
 use crate::context::Context;
 use crate::error::CliError;
 use crate::interrupt::Interrupt;
@@ -33,14 +33,51 @@ pub async fn judge(
     indexes: &[usize],
     cpu_time: Duration,
 ) -> Result<Vec<(usize, v1::Job)>, CliError> {
-    let batch = &Batch { context, plan, cpu_time, stop: CancellationToken::new(), step: RefCell::default() };
+    let cpu_time_limit = Some(cpu_time.try_into().context("invalid --cpu-time-limit")?);
     let programs: Vec<_> = indexes
         .iter()
         .filter_map(|&index| Some((index, plan.entries[index].program.as_ref().ok()?)))
         .collect();
-    let (mut interrupt, done, total) = (Interrupt::listen()?, Cell::new(0), programs.len());
-    let runs = stream::iter(programs)
-        .map(|(index, program)| Box::pin(async move { (index, batch.run(program).await) }));
+    let mut tasks = programs.into_iter().map(|(index, program)| {
+        let v1::JobProgram { command, files, compile, .. } = program.clone();
+        (
+            index,
+            v1::JobTask {
+                command,
+                files,
+                compile: compile.map(Box::new),
+                cpu_time_limit,
+                ..plan.task.clone()
+            },
+        )
+    });
+    run_all(context, &plan.sandbox, &mut tasks).await
+}
+
+/// Runs one job that is not a solution, in the same image.
+pub async fn run_tool(
+    context: &Context,
+    plan: &Plan,
+    task: v1::JobTask,
+    memory: u64,
+) -> Result<v1::Job, CliError> {
+    let sandbox =
+        v1::CreateSandboxRequest { resources: Some(plan::resources(memory)), ..plan.sandbox.clone() };
+    let mut jobs = Box::pin(run_all(context, &sandbox, &mut [(0, task)].into_iter())).await?;
+    Ok(jobs.pop().unwrap_or_default().1)
+}
+
+async fn run_all(
+    context: &Context,
+    sandbox: &v1::CreateSandboxRequest,
+    tasks: &mut dyn ExactSizeIterator<Item = (usize, v1::JobTask)>,
+) -> Result<Vec<(usize, v1::Job)>, CliError> {
+    let batch = &Batch { context, sandbox, stop: CancellationToken::new(), step: RefCell::default() };
+    let mut interrupt = Interrupt::listen()?;
+    let done = Cell::new(0);
+    let total = tasks.len();
+    let runs =
+        stream::iter(tasks).map(|(index, task)| Box::pin(async move { (index, batch.run(task).await) }));
     let all = async {
         let (mut runs, mut jobs, mut failure) = (runs.buffer_unordered(PARALLEL_JOBS), Vec::new(), None);
         loop {
@@ -67,26 +104,16 @@ pub async fn judge(
 
 struct Batch<'a> {
     context: &'a Context,
-    plan: &'a Plan,
-    cpu_time: Duration,
+    sandbox: &'a v1::CreateSandboxRequest,
     stop: CancellationToken,
     /// For the progress message.
     step: RefCell<String>,
 }
 
 impl Batch<'_> {
-    async fn run(&self, program: &v1::JobProgram) -> Result<v1::Job, CliError> {
-        let (client, sandbox) = (&self.context.client, self.plan.sandbox.clone());
+    async fn run(&self, task: v1::JobTask) -> Result<v1::Job, CliError> {
+        let (client, sandbox) = (&self.context.client, self.sandbox.clone());
         let is_builtin = sandbox.template == "judge" && sandbox.template_namespace.is_empty();
-        let v1::JobProgram { command, files, compile, .. } = program.clone();
-        let cpu_time_limit = Some(self.cpu_time.try_into().context("invalid --cpu-time-limit")?);
-        let task = v1::JobTask {
-            command,
-            files,
-            compile: compile.map(Box::new),
-            cpu_time_limit,
-            ..self.plan.task.clone()
-        };
         let (namespace, sandbox, task) = (self.context.namespace(), Some(sandbox), Some(task));
         let mut request = v1::SubmitJobRequest { namespace, sandbox, task, ..Default::default() };
         self.step.replace("uploading the sources".to_owned());

@@ -1,18 +1,21 @@
 //! `sandkeeper judge`.
 //!
 //! A [`package`] or a [`directory`] of tests becomes a [`problem`], and that becomes a [`plan`] with one job for each
-//! solution. The agents compare and score.
+//! solution. The agents compare and score, except that a legacy package has its own [`grading`].
 
 mod args;
 mod data;
 mod directory;
 mod expectation;
+mod grader;
+mod grading;
 mod jobs;
 mod layout;
 mod overview;
 mod package;
 mod plan;
 mod problem;
+mod pypy;
 mod source;
 mod text;
 mod tree;
@@ -23,9 +26,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 pub use args::JudgeArgs;
-use sandkeeper_client::v1;
+use sandkeeper_client::{v1, versions};
 
-use self::plan::{Plan, TimeLimit};
+use self::plan::{Entry, Plan, TimeLimit};
 use self::problem::DerivedTime;
 use super::blocking::blocking;
 use super::image::upload::upload;
@@ -44,18 +47,39 @@ pub async fn run(args: Box<JudgeArgs>, context: &Context) -> Result<(), CliError
     let mut plan = with_progress("reading the tests", blocking(move || plan::load(&args))).await?;
     let blobs = std::mem::take(&mut plan.blobs);
     Box::pin(upload(&context.client, &context.namespace(), "uploading the tests", blobs)).await?;
+    if plan.task.package_field().is_some() && !context.client.has_version(versions::LINKED_TESTS).await? {
+        plan.task.cases.iter_mut().for_each(|case| case.test_id = 0);
+        plan.task
+            .checker
+            .iter_mut()
+            .chain(&mut plan.task.interactor)
+            .for_each(|jury| jury.writes_score = None);
+    }
+    Box::pin(pypy::choose(context, &mut plan)).await?;
     let (limit, mut jobs) = match plan.time {
         TimeLimit::Fixed(limit) => (limit, Jobs::new()),
         TimeLimit::Derived(rule) => Box::pin(derive_limit(context, &plan, rule)).await?,
     };
     let shown = || (0..plan.entries.len()).filter(|index| plan.entries[*index].is_shown);
     let pending: Vec<_> = shown().filter(|index| !jobs.contains_key(index)).collect();
-    jobs.extend(Box::pin(jobs::judge(context, &plan, &pending, limit)).await?);
+    jobs.extend(Box::pin(judge(context, &plan, &pending, limit)).await?);
     let judged: Vec<_> = shown().map(|index| (&plan.entries[index], jobs.remove(&index))).collect();
     match &judged[..] {
         [(_, Some(job))] if shows_tests => view::report(job, &plan.tests, context.output),
         _ => overview::report(&judged, &plan.tests, limit, context.output),
     }
+}
+
+/// Runs and grades these entries of the plan.
+async fn judge(
+    context: &Context,
+    plan: &Plan,
+    indexes: &[usize],
+    cpu_time: Duration,
+) -> Result<Jobs, CliError> {
+    let mut jobs = Jobs::from_iter(jobs::judge(context, plan, indexes, cpu_time).await?);
+    Box::pin(grader::grade(context, plan, jobs.values_mut().collect())).await?;
+    Ok(jobs)
 }
 
 /// Measures the package's correct solutions. Also returns their jobs.
@@ -66,17 +90,22 @@ async fn derive_limit(
 ) -> Result<(Duration, Jobs), CliError> {
     let correct: Vec<_> =
         (0..plan.entries.len()).filter(|index| plan.entries[*index].expected.bounds_time()).collect();
-    let jobs = Jobs::from_iter(jobs::judge(context, plan, &correct, MEASURING_TIME).await?);
+    let jobs = Box::pin(judge(context, plan, &correct, MEASURING_TIME)).await?;
     let times = jobs.iter().filter_map(|(index, job)| {
         let (entry, result) = (&plan.entries[*index], job.result.as_ref()?);
         let time = Duration::try_from(result.cpu_time?).ok()?;
-        (entry.expected.is_met(result, &plan.tests) != Some(false)).then_some((time, &entry.name))
+        entry.expected.is_measured(result, &plan.tests).then_some((entry, time))
     });
-    let (slowest, name) = times.max().with_context(|| {
-        for (index, job) in jobs.iter().take(1) {
-            note(format!("{}: {} {}", plan.entries[*index].name, view::verdict(job), job.reason));
+    // CPython's time would let slow solutions pass, so it counts only if there is no other.
+    let slowest = times.max_by_key(|(entry, time)| (!entry.lacks_pypy, *time));
+    let (Entry { name, .. }, slowest) = slowest.with_context(|| {
+        if let Some((index, job)) = jobs.iter().find(|(_, job)| job.status() == v1::JobStatus::Failed) {
+            return format!("cannot measure {}: {}", plan.entries[*index].name, job.reason);
         }
-        "the package has no time limit, and no accepted solution from which to derive one; pass --cpu-time-limit"
+        for (index, job) in jobs.iter().take(1) {
+            note(format!("{}: {}", plan.entries[*index].name, view::verdict(job)));
+        }
+        "the package has no time limit, and no accepted solution from which to derive one; pass --cpu-time-limit".to_owned()
     })?;
     let limit = rule.of(slowest);
     note(format!(

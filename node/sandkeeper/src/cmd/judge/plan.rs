@@ -4,20 +4,24 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use sandkeeper_agent::images::SavedBlob;
 use sandkeeper_client::v1;
-use sandkeeper_gateway::languages::Languages;
+use sandkeeper_gateway::languages::{Language, Languages};
 
 use super::args::JudgeArgs;
 use super::expectation::{ACCEPTED, Expectation, Rule};
+use super::grading::Grading;
 use super::problem::{DerivedTime, Jury, Problem, Solution};
-use super::source::Source;
+use super::source::{PYPY, PYTHON, Source};
 use super::{data, directory, package};
+use crate::human;
 
 const DEFAULT_CPU_TIME: Duration = Duration::from_secs(2);
-const DEFAULT_MEMORY: u64 = 256 << 20;
+pub const DEFAULT_MEMORY: u64 = 256 << 20;
 const COMPILER_MEMORY: u64 = 512 << 20;
+/// Each solution gets the included files. This bounds their names and records for all solutions together.
+const MAX_INCLUDED_BYTES: usize = 32 << 20;
 
 pub struct Plan {
     /// The name of each case.
@@ -28,6 +32,10 @@ pub struct Plan {
     pub task: v1::JobTask,
     pub time: TimeLimit,
     pub entries: Vec<Entry>,
+    pub grading: Option<Grading>,
+    pub grader: Option<v1::JobProgram>,
+    /// An empty program for PyPy, if a solution depends on whether that runs.
+    pub pypy_probe: Option<v1::JobProgram>,
 }
 
 #[derive(Clone, Copy)]
@@ -42,8 +50,36 @@ pub struct Entry {
     pub expected: Expectation,
     /// Its files and commands, or why it cannot run.
     pub program: Result<v1::JobProgram, String>,
+    /// Replaces a program for PyPy if the image lacks that.
+    pub with_cpython: Option<v1::JobProgram>,
+    /// It runs with CPython, although its judge would use PyPy.
+    pub lacks_pypy: bool,
     /// Otherwise it serves only to derive the time limit.
     pub is_shown: bool,
+}
+
+/// The ways to run a solution.
+struct Programs {
+    preferred: v1::JobProgram,
+    with_cpython: Option<v1::JobProgram>,
+}
+
+impl Entry {
+    fn new(
+        source: Source,
+        expected: Expectation,
+        mut programs: Result<Programs, String>,
+        is_shown: bool,
+    ) -> Self {
+        Self {
+            name: source.name,
+            expected,
+            with_cpython: programs.as_mut().ok().and_then(|programs| programs.with_cpython.take()),
+            program: programs.map(|programs| programs.preferred),
+            lacks_pypy: false,
+            is_shown,
+        }
+    }
 }
 
 pub fn load(args: &JudgeArgs) -> Result<Plan> {
@@ -58,26 +94,31 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
     };
     let (own, limits) = (std::mem::take(&mut problem.solutions), &args.limits);
     let memory = limits.memory_limit.or(problem.limits.memory).unwrap_or(DEFAULT_MEMORY);
-    let builder = Builder { args, languages, problem: &problem, memory };
+    // Whoever has redefined Python gets that definition.
+    let pypy = languages.get(PYPY).filter(|_| languages.get(PYTHON) == Languages::builtin().get(PYTHON));
+    let builder = Builder { args, languages: &languages, pypy, problem: &problem, memory };
+    let included =
+        |source: &Source| source.files.iter().map(|file| size_of_val(file) + file.path.len()).sum();
+    ensure!(
+        problem.included.iter().map(included).max().unwrap_or(0) * own.len() <= MAX_INCLUDED_BYTES,
+        "the lists of included files exceed the limit of {} MiB for all solutions",
+        MAX_INCLUDED_BYTES >> 20
+    );
+    let is_graded = problem.grading.is_some();
     let mut entries = Vec::new();
     for Solution { source, expected } in own {
-        let name = source.name.clone();
-        let program = match source.language(&builder.languages) {
-            Ok(_) => builder.solution(source, &[]).map_err(|error| format!("{error:#}")),
+        let programs = match source.language(&languages) {
+            Ok(_) => builder.programs(&source, &[]).map_err(|error| format!("{error:#}")),
             Err(_) => Err("its language is not supported, or is ambiguous".to_owned()),
         };
-        entries.push(Entry { name, expected, program, is_shown: given.is_empty() });
+        entries.push(Entry::new(source, Expectation { is_graded, ..expected }, programs, given.is_empty()));
     }
-    for source in given {
-        let (name, expected) =
-            (source.name.clone(), Expectation::new("accepted", Some(Rule::new(ACCEPTED, ACCEPTED))));
-        let program = Ok(builder.solution(source, &args.compiler_option)?);
-        entries.push(Entry {
-            name,
-            expected: Expectation { sets_time: Some(false), ..expected },
-            program,
-            is_shown: true,
-        });
+    for mut source in given {
+        source.prefers_pypy = problem.prefers_pypy && args.language.is_none();
+        let programs = builder.programs(&source, &args.compiler_option)?;
+        let accepted = Expectation::new("accepted", Some(Rule::new(ACCEPTED, ACCEPTED)));
+        let expected = Expectation { sets_time: Some(false), is_graded, ..accepted };
+        entries.push(Entry::new(source, expected, Ok(programs), true));
     }
     ensure!(
         entries.iter().any(|entry| entry.program.is_ok()),
@@ -88,7 +129,12 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
         (fixed, _) => TimeLimit::Fixed(fixed.unwrap_or(DEFAULT_CPU_TIME)),
     };
     let task = builder.task()?;
-    let (cases, blobs) = data::load(&problem.tests, !args.binary)?;
+    let grader = problem.grader.as_ref().map(|grader| builder.jury(grader)).transpose()?;
+    let is_run = |entry: &&Entry| {
+        entry.is_shown || (matches!(time, TimeLimit::Derived(_)) && entry.expected.bounds_time())
+    };
+    let needs_pypy = entries.iter().filter(is_run).any(|entry| entry.with_cpython.is_some());
+    let (cases, blobs) = data::load(&problem, !args.binary)?;
     let tests = problem.tests.into_iter().map(|test| test.name).collect();
     Ok(Plan {
         tests,
@@ -97,6 +143,9 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
         task: v1::JobTask { cases, ..task },
         time,
         entries,
+        grading: problem.grading,
+        grader,
+        pypy_probe: pypy.filter(|_| needs_pypy).map(pypy_probe),
     })
 }
 
@@ -107,11 +156,21 @@ fn given(args: &JudgeArgs, path: &Path, languages: &Languages) -> Result<Source>
     Ok(source)
 }
 
+fn pypy_probe(pypy: &Language) -> v1::JobProgram {
+    v1::JobProgram {
+        command: pypy.run_command(DEFAULT_MEMORY, &[]),
+        files: vec![v1::JobFile { path: pypy.source_file.clone(), ..Default::default() }],
+        ..Default::default()
+    }
+}
+
+pub fn resources(memory: u64) -> v1::Resources {
+    v1::Resources { cpu_millis: None, memory_bytes: Some(i64::try_from(memory).unwrap_or(i64::MAX)) }
+}
+
 /// Where the jobs run.
 fn sandbox(args: &JudgeArgs, memory: u64) -> v1::CreateSandboxRequest {
-    let memory_bytes = Some(i64::try_from(memory).unwrap_or(i64::MAX));
-    let resources = Some(v1::Resources { cpu_millis: None, memory_bytes });
-    let mut sandbox = v1::CreateSandboxRequest { resources, ..Default::default() };
+    let mut sandbox = v1::CreateSandboxRequest { resources: Some(resources(memory)), ..Default::default() };
     if let Some(image) = &args.image {
         sandbox.image.clone_from(image);
         sandbox.set_network(v1::NetworkMode::None);
@@ -124,7 +183,9 @@ fn sandbox(args: &JudgeArgs, memory: u64) -> v1::CreateSandboxRequest {
 /// Flags take precedence over a package's limits.
 struct Builder<'a> {
     args: &'a JudgeArgs,
-    languages: Languages,
+    languages: &'a Languages,
+    /// Runs the solutions that prefer it.
+    pypy: Option<&'a Language>,
     problem: &'a Problem,
     memory: u64,
 }
@@ -162,13 +223,47 @@ impl Builder<'_> {
         }
     }
 
-    fn solution(&self, source: Source, options: &[String]) -> Result<v1::JobProgram> {
-        let (language, all) = (source.language(&self.languages)?, &self.problem.included);
+    /// The language whose extensions and included files `language` shares.
+    fn family<'b>(&'b self, language: &'b Language) -> &'b Language {
+        self.languages.get(PYTHON).filter(|_| language.name == PYPY).unwrap_or(language)
+    }
+
+    fn programs(&self, source: &Source, options: &[String]) -> Result<Programs> {
+        let language = source.language(self.languages)?;
+        let permitted = &self.problem.languages;
+        ensure!(
+            permitted.is_empty() || permitted.contains(&self.family(language).name),
+            "{} is in {}, but the package permits only {}",
+            source.name,
+            language.name,
+            permitted.join(", ")
+        );
+        let size: usize = source.files.iter().map(|file| file.content.len()).sum();
+        if let Some(limit) = self.problem.limits.code.filter(|limit| size as u64 > *limit) {
+            bail!("{} exceeds the package's limit of {} for code", source.name, human::bytes(limit));
+        }
+        let usual = self.solution(source, language, options)?;
+        match self.pypy.filter(|_| source.prefers_pypy && language.name == PYTHON) {
+            Some(pypy) => {
+                Ok(Programs { preferred: self.solution(source, pypy, options)?, with_cpython: Some(usual) })
+            }
+            None => Ok(Programs { preferred: usual, with_cpython: None }),
+        }
+    }
+
+    fn solution(&self, source: &Source, language: &Language, options: &[String]) -> Result<v1::JobProgram> {
+        let family = self.family(language);
+        let all = &self.problem.included;
         let is_own = |other: &&Source| {
-            other.language.is_some() && other.language(&self.languages).ok() == Some(language)
+            let own = other.language.as_ref().and_then(|_| other.language(self.languages).ok());
+            own.is_some_and(|own| self.family(own) == family)
         };
         let included = all.iter().find(is_own).or_else(|| all.iter().find(|other| other.language.is_none()));
-        let (files, language) = source.arrange(language, included)?;
+        let mut language = language.clone();
+        if language.extensions.is_empty() {
+            language.extensions.clone_from(&family.extensions);
+        }
+        let (files, language) = source.clone().arrange(&language, included)?;
         let compile = language.compile_command(options);
         ensure!(
             compile.is_some() || options.is_empty(),
@@ -195,7 +290,7 @@ impl Builder<'_> {
                 vec!["./run".to_owned()],
             )
         } else {
-            let (files, language) = source.clone().arrange(source.language(&self.languages)?, None)?;
+            let (files, language) = source.clone().arrange(source.language(self.languages)?, None)?;
             (files, language.compile_command(&[]), language.run_command(memory_limit, &[]))
         };
         let compile = compile.map(|command| v1::JobCompile { time_limit: None, ..self.compile(command) });

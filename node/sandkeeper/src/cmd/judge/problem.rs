@@ -6,10 +6,15 @@ use std::time::Duration;
 use sandkeeper_client::v1;
 
 use super::expectation::Expectation;
+use super::grading::Grading;
 use super::source::Source;
 
 /// The most cases of a job.
 pub const MAX_TESTS: usize = 1000;
+/// The most languages with included files.
+pub const MAX_LANGUAGES: usize = 64;
+/// Keeps sums of points finite.
+pub const MAX_POINTS: f64 = 1e15;
 
 #[derive(Default)]
 pub struct Problem {
@@ -19,6 +24,15 @@ pub struct Problem {
     pub limits: Limits,
     pub checker: Option<Jury>,
     pub interactor: Option<Jury>,
+    /// Replaces the job's own verdict and scores.
+    pub grading: Option<Grading>,
+    pub grader: Option<Jury>,
+    /// Tests with the same contents are one test. Otherwise only links are.
+    pub merges_copies: bool,
+    /// Its judge runs Python with PyPy.
+    pub prefers_pypy: bool,
+    /// The languages of solutions. Without any, all are permitted.
+    pub languages: Vec<String>,
     /// The package's own.
     pub solutions: Vec<Solution>,
     /// Files that are compiled with each solution. Those without a language serve the languages that have none.
@@ -33,6 +47,12 @@ pub struct Test {
     pub case: v1::JobCase,
 }
 
+impl Test {
+    pub fn files(&self) -> impl Iterator<Item = &PathBuf> {
+        [&self.input].into_iter().chain(&self.answer)
+    }
+}
+
 /// Sizes are in bytes.
 #[derive(Default)]
 pub struct Limits {
@@ -42,6 +62,8 @@ pub struct Limits {
     pub memory: Option<u64>,
     pub compile_time: Option<Duration>,
     pub compile_memory: Option<u64>,
+    /// The size of a solution.
+    pub code: Option<u64>,
 }
 
 /// How a time limit follows from the slowest correct solution.
@@ -58,7 +80,7 @@ impl DerivedTime {
     }
 }
 
-/// A checker or an interactor.
+/// A checker, an interactor or a grader.
 pub struct Jury {
     pub source: Source,
     /// Its style and limits.

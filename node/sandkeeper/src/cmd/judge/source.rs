@@ -15,6 +15,8 @@ use crate::output::warning;
 const MAX_FILES: usize = 1024;
 const MAX_HEADERS: usize = 63;
 pub const HEADER_EXTENSIONS: [&str; 4] = ["h", "hh", "hpp", "hxx"];
+pub const PYTHON: &str = "python";
+pub const PYPY: &str = "pypy";
 
 #[derive(Clone, Default)]
 pub struct Source {
@@ -26,6 +28,8 @@ pub struct Source {
     /// `None`: the extensions decide.
     pub language: Option<String>,
     pub main_file: Option<String>,
+    /// If it is in Python, its judge runs it with PyPy.
+    pub prefers_pypy: bool,
 }
 
 impl Source {
@@ -119,7 +123,8 @@ impl Source {
 
     /// Adds files, which replace those with the same names.
     pub fn include(&mut self, other: &Self) {
-        self.files.retain(|file| !other.has(&file.path));
+        let replaced: BTreeSet<_> = other.files.iter().map(|file| &file.path).collect();
+        self.files.retain(|file| !replaced.contains(&file.path));
         self.files.extend(other.files.iter().cloned());
         self.main_file = other.main_file.clone().or(self.main_file.take());
     }
@@ -149,13 +154,25 @@ impl Source {
                 |path: &&str| path.rsplit_once('.').is_some_and(|(own, _)| own.eq_ignore_ascii_case(stem));
             sources.iter().position(|path| *path == stem || is_named(path))
         };
-        let main = match self.main_file.as_deref() {
+        let is_main = |path: &str| {
+            is_source(path)
+                && base_name(path).split('.').next().is_some_and(|stem| stem.eq_ignore_ascii_case("main"))
+        };
+        // An included main file is a driver, which calls the solution.
+        let drivers =
+            included.iter().filter(|other| other.main_file.is_none()).flat_map(|other| &other.files);
+        let driver =
+            drivers.map(|file| file.path.as_str()).filter(|path| is_main(path)).min_by_key(|path| path.len());
+        let main = match driver.or(self.main_file.as_deref()) {
             // Java's entry point is a class, whose package need not be a directory.
             Some(main) if language.compiles_all => named(main).or_else(|| named(extension(main))),
             Some(main) => {
                 Some(named(main).with_context(|| format!("{} has no main file {main}", self.name))?)
             }
-            None => ["__main__", "main", "src/main", &language.source_file].into_iter().find_map(named),
+            None => ["__main__", "main", "src/main", &language.source_file]
+                .into_iter()
+                .find_map(named)
+                .or_else(|| sources.iter().position(|path| is_main(path))),
         };
         ensure!(!sources.is_empty(), "{} has no file in {}", self.name, language.name);
         if main.is_none() && self.is_directory && sources.len() > 1 && !language.compiles_all {

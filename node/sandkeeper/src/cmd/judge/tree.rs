@@ -13,22 +13,35 @@ use crate::{human, text_file};
 
 /// The most directory entries that are examined. Links can lead to one directory many times.
 pub const MAX_ENTRIES: usize = 100_000;
-const MAX_DEPTH: usize = 16;
-/// The size limits of a file with settings, of a source file, and of all that are read.
-const MAX_SETTINGS_BYTES: u64 = 4 << 20;
+pub const MAX_DEPTH: usize = 16;
+/// How often a path with a link is resolved, which is slow. A linked test needs about five.
+const MAX_FOLLOWED: usize = 10_000;
+/// The size limits of a file with settings, and of all settings with what their constants and aliases add.
+pub const MAX_SETTINGS_BYTES: u64 = 1 << 20;
+const MAX_ALL_SETTINGS_BYTES: usize = 8 << 20;
+/// The size limits of a source file, and of all sources and names. A source counts as one block at least.
 pub const MAX_SOURCE_BYTES: u64 = 4 << 20;
-const MAX_LOADED_BYTES: u64 = 256 << 20;
+const MAX_LOADED_BYTES: u64 = 128 << 20;
+const BLOCK_BYTES: u64 = 4096;
 
 /// Names are relative to its root, and have `/` between their parts.
 pub struct Tree {
     root: PathBuf,
     listed: Cell<usize>,
+    followed: Cell<usize>,
     loaded: Cell<u64>,
+    settings_left: Cell<usize>,
 }
 
 impl Tree {
     pub fn open(root: &Path) -> Result<Self> {
-        Ok(Self { root: root.canonicalize()?, listed: Cell::default(), loaded: Cell::default() })
+        Ok(Self {
+            root: root.canonicalize()?,
+            listed: Cell::default(),
+            followed: Cell::default(),
+            loaded: Cell::default(),
+            settings_left: Cell::new(MAX_ALL_SETTINGS_BYTES),
+        })
     }
 
     pub fn has(&self, name: &str) -> bool {
@@ -46,6 +59,11 @@ impl Tree {
         ensure!(self.has(name), "{name} is missing");
         let path =
             self.root.join(name).canonicalize().with_context(|| format!("cannot follow the link {name}"))?;
+        self.followed.update(|count| count + usize::from(path != self.root.join(name)));
+        ensure!(
+            self.followed.get() <= MAX_FOLLOWED,
+            "{name} exceeds the limit of {MAX_FOLLOWED} uses of links"
+        );
         ensure!(path.starts_with(&self.root), "{name} is a link to the outside; replace it by a copy");
         ensure!(path.is_file() || path.is_dir(), "{name} is not a regular file");
         Ok(path)
@@ -70,6 +88,7 @@ impl Tree {
             let name =
                 name.map_err(|name| anyhow!("the name {directory}/{} is not UTF-8", name.display()))?;
             if !name.starts_with('.') && !["__MACOSX", "__pycache__"].contains(&name.as_str()) {
+                self.charge(directory, (directory.len() + name.len()) as u64)?;
                 names.push(if directory.is_empty() { name } else { format!("{directory}/{name}") });
             }
         }
@@ -91,22 +110,36 @@ impl Tree {
         if !self.has(name) {
             return Ok(String::new());
         }
-        let file = File::open(self.admit(name)?).with_context(|| format!("cannot read {name}"))?;
-        text_file::read_from(file, name, MAX_SETTINGS_BYTES)
+        let file = File::open(self.resolve(name)?).with_context(|| format!("cannot read {name}"))?;
+        let text = text_file::read_from(file, name, MAX_SETTINGS_BYTES)?;
+        self.charge_settings(name, text.len()).map(|()| text)
+    }
+
+    pub fn settings_left(&self) -> usize {
+        self.settings_left.get()
+    }
+
+    /// Counts bytes of settings, or of what they expand to.
+    pub fn charge_settings(&self, name: &str, bytes: usize) -> Result<()> {
+        let left = self.settings_left().checked_sub(bytes).with_context(|| {
+            let limit = human::bytes(MAX_ALL_SETTINGS_BYTES as u64);
+            format!(
+                "{name} exceeds the limit of {limit} for all settings, with constants and aliases expanded"
+            )
+        })?;
+        self.settings_left.set(left);
+        Ok(())
     }
 
     /// A source file, which a job gets as `target`.
     pub fn load(&self, name: &str, target: &str) -> Result<v1::JobFile> {
-        load(&self.admit(name)?, target)
-    }
-
-    fn admit(&self, name: &str) -> Result<PathBuf> {
         let path = self.resolve(name)?;
-        self.charge(name, path.metadata()?.len()).map(|()| path)
+        self.charge(name, path.metadata()?.len().max(BLOCK_BYTES))?;
+        load(&path, target)
     }
 
     /// Counts bytes that are read into memory for `name`.
-    pub fn charge(&self, name: &str, bytes: u64) -> Result<()> {
+    fn charge(&self, name: &str, bytes: u64) -> Result<()> {
         self.loaded.update(|before| before.saturating_add(bytes));
         let limit = human::bytes(MAX_LOADED_BYTES);
         ensure!(self.loaded.get() <= MAX_LOADED_BYTES, "{name} exceeds the limit of {limit} for all sources");

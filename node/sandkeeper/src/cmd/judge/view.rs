@@ -18,7 +18,7 @@ struct Report<'a> {
     job: Shown,
 }
 
-/// Prints the verdicts, and fails unless all tests are accepted.
+/// Prints the verdicts, and fails unless the solution is accepted.
 pub fn report(job: &v1::Job, tests: &[String], output: Output) -> Result<(), CliError> {
     let result = job.result.clone().unwrap_or_default();
     let verdict = verdict(job);

@@ -1,12 +1,13 @@
 //! Reads a problem package. Nothing of it is executed here. Everything blocks.
 //!
-//! A feature that is not supported is an error if verdicts depend on it, and otherwise a warning.
+//! A feature that is not supported is an error if verdicts or scores depend on it, and otherwise a warning.
 
 mod icpc;
 mod polygon;
 #[cfg(test)]
 mod tests;
 mod unzip;
+mod warnings;
 mod xml;
 
 use std::path::Path;
@@ -19,8 +20,8 @@ use super::tree::Tree;
 /// Reads a directory or a zip archive. An archive is unpacked into the empty directory `scratch`.
 pub fn read(path: &Path, scratch: &Path) -> Result<Problem> {
     let read = || {
-        let root = if path.is_dir() { path } else { unzip::unpack(path, scratch).map(|()| scratch)? };
-        let mut tree = Tree::open(root)?;
+        let limit = if path.is_dir() { None } else { Some(unzip::unpack(path, scratch)?) };
+        let mut tree = Tree::open(if limit.is_some() { scratch } else { path })?;
         // An archive often has the package in a directory.
         if let [only] = &tree.children("")?[..]
             && only != "data"
@@ -37,6 +38,19 @@ pub fn read(path: &Path, scratch: &Path) -> Result<Problem> {
         };
         let count = problem.tests.len();
         ensure!((1..=MAX_TESTS).contains(&count), "it has {count} tests, and must have 1 to {MAX_TESTS}");
+        if let Some(limit) = limit {
+            // A link counts as a copy of its file.
+            let mut size = 0;
+            for test in &problem.tests {
+                for file in test.files() {
+                    size += file.metadata()?.len();
+                }
+                ensure!(
+                    size <= limit,
+                    unzip::too_large(&format!("with links, the test {}", test.name), limit)
+                );
+            }
+        }
         Ok(problem)
     };
     read().with_context(|| format!("cannot use the package {}", path.display()))

@@ -5,19 +5,17 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use sandkeeper_client::v1::{self, GroupScoring};
 
+use super::warnings::warning;
 use super::xml::Element;
 use crate::cmd::judge::expectation::{
     ACCEPTED, COMPILE, Expectation, MEMORY, OUTPUT, PARTIAL, PASSED, Rule, TIME, WRONG,
 };
-use crate::cmd::judge::problem::{Jury, MAX_TESTS, Problem, Solution, Test};
+use crate::cmd::judge::problem::{Jury, MAX_LANGUAGES, MAX_POINTS, MAX_TESTS, Problem, Solution, Test};
 use crate::cmd::judge::source::{HEADER_EXTENSIONS, Source};
 use crate::cmd::judge::tree::{Tree, base_name, extension};
-use crate::output::{note, warning};
+use crate::output::note;
 
 pub const DESCRIPTOR: &str = "problem.xml";
-const MAX_GRADER_LANGUAGES: usize = 64;
-/// Keeps sums of points finite.
-const MAX_POINTS: f64 = 1e15;
 
 pub fn read(tree: &Tree) -> Result<Problem> {
     let text = tree.text(DESCRIPTOR)?;
@@ -27,6 +25,7 @@ pub fn read(tree: &Tree) -> Result<Problem> {
 fn interpret(tree: &Tree, root: &Element) -> Result<Problem> {
     let (judging, mut problem) = (root.one("judging")?, Problem::default());
     ensure!(matches!(judging.get("run-count"), "" | "1"), "a run-count above 1 is not supported");
+    ensure!(root.all("assets/scorer").is_empty(), "<scorer> is not supported");
     let sets = judging.all("testset");
     let set = sets
         .iter()
@@ -164,7 +163,12 @@ fn groups(set: &Element, tests: &mut [Test]) -> Result<Vec<v1::CaseGroup>> {
 
 fn program(tree: &Tree, asset: &Element) -> Result<Source> {
     let source = asset.one("source")?;
-    Ok(Source { language: language(source.get("type")), ..Source::read_in(tree, source.get("path"))? })
+    let kind = source.get("type");
+    Ok(Source {
+        language: language(kind),
+        prefers_pypy: kind.starts_with("python.pypy"),
+        ..Source::read_in(tree, source.get("path"))?
+    })
 }
 
 /// Translates a type such as `cpp.g++17` or `java8`. For others, the extension decides.
@@ -192,8 +196,8 @@ fn graders(tree: &Tree, root: &Element) -> Result<Vec<Source>> {
             language(types).or_else(|| (!["", "*"].contains(&types)).then(|| extension(path).to_owned()));
         if sources.iter().all(|source| source.language != language) {
             ensure!(
-                sources.len() <= MAX_GRADER_LANGUAGES,
-                "{path} exceeds the limit of {MAX_GRADER_LANGUAGES} languages for graders"
+                sources.len() <= MAX_LANGUAGES,
+                "{path} exceeds the limit of {MAX_LANGUAGES} languages for graders"
             );
             sources.push(Source { language: language.clone(), ..sources[0].clone() });
         }

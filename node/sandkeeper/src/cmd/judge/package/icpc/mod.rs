@@ -3,8 +3,10 @@
 mod contents;
 mod data;
 mod groups;
+mod legacy;
 mod settings;
 mod submissions;
+mod tolerance;
 
 use std::time::Duration;
 
@@ -12,12 +14,14 @@ use anyhow::{Result, anyhow, bail, ensure};
 use sandkeeper_client::v1;
 
 use self::contents::{Contents, language};
-use self::groups::Scoring;
-use self::settings::{Settings, number};
-use crate::cmd::judge::problem::{DerivedTime, Jury, Limits, Problem};
+use self::legacy::Changes;
+use self::settings::{Settings, number, one_of};
+use super::warnings::warning;
+use crate::cmd::judge::grading::{Rules, Scale};
+use crate::cmd::judge::problem::{DerivedTime, Jury, Limits, MAX_LANGUAGES, Problem};
 use crate::cmd::judge::source::{HEADER_EXTENSIONS, Source};
 use crate::cmd::judge::tree::{Tree, base_name, extension};
-use crate::output::{note, warning};
+use crate::output::note;
 use crate::parse;
 
 pub const DESCRIPTOR: &str = "problem.yaml";
@@ -30,7 +34,7 @@ const OUTPUT: u64 = 8 << 20;
 const MAX_OUTPUT: u64 = 1 << 30;
 
 pub fn read(tree: &Tree) -> Result<Problem> {
-    let mut settings = Settings::parse(DESCRIPTOR, &tree.text(DESCRIPTOR)?)?;
+    let mut settings = Settings::parse(tree, DESCRIPTOR, &tree.text(DESCRIPTOR)?)?;
     let versions = one_of("legacy legacy-icpc draft 2023-07-draft 2023-07 2025-09-draft 2025-09");
     let version = settings.value("problem_format_version", versions)?.unwrap_or_else(|| "legacy".to_owned());
     let is_legacy = version.starts_with("legacy");
@@ -42,10 +46,19 @@ pub fn read(tree: &Tree) -> Result<Problem> {
             .unwrap_or_default(),
     );
     let is = |kind: &str| kinds.iter().any(|own| own == kind);
-    let (contents, mut limits) =
-        (Contents::new(tree, settings.mapping("constants")?)?, settings.mapping("limits")?);
+    let is_scored = is("scoring") || is("score");
+    ensure!(!tree.has("static_validator"), "static_validator is not supported");
+    let contents = Contents::new(tree, settings.mapping("constants")?)?;
+    let mut limits = settings.mapping("limits")?;
 
-    let mut problem = Problem { limits: read_limits(&mut limits, is_legacy)?, ..Problem::default() };
+    let languages = settings.words("languages")?.unwrap_or_default();
+    let mut problem = Problem {
+        limits: read_limits(&mut limits, is_legacy)?,
+        merges_copies: true,
+        prefers_pypy: true,
+        languages: languages.iter().filter(|code| *code != "all").map(|code| language(code)).collect(),
+        ..Problem::default()
+    };
     let passes = limits.value("validation_passes", parse::number)?.unwrap_or(2);
     let program = v1::JobProgram {
         style: v1::CheckerStyle::Icpc.into(),
@@ -62,44 +75,118 @@ pub fn read(tree: &Tree) -> Result<Problem> {
         Some(source) => problem.checker = Some(Jury { source, program }),
         None => problem.task.set_comparison(v1::Comparison::Icpc),
     }
+    let scale = Scale { is_scored, has_custom_scores: is("score"), minimizes: false };
+    read_tests(&contents, &mut settings, scale, is_legacy, &mut problem)?;
+    add_validator_flags(&mut settings, &mut problem)?;
 
-    let flags = settings.words("validator_flags")?.unwrap_or_default();
-    let scoring =
-        (is("scoring") || is("score")).then_some(Scoring { is_legacy, has_custom_scores: is("score") });
-    (problem.tests, problem.task.groups) = data::read(&contents, &flags, scoring)?;
     let answers = problem.tests.iter().filter_map(|test| Some(test.answer.as_ref()?.metadata().ok()?.len()));
     let enough = answers.max().unwrap_or(0).saturating_mul(2).clamp(OUTPUT, MAX_OUTPUT);
     problem.task.max_output = limits.value("output", mebibytes)?.unwrap_or(enough);
     problem.solutions = submissions::read(&contents, !version.starts_with("2025"))?;
-    for name in tree.children("include")? {
-        let language = Some(base_name(&name)).filter(|code| *code != "default").map(language);
-        problem.included.push(Source { language, ..contents.program(&name)? });
-    }
+    problem.included = read_included(&contents, is_legacy)?;
 
     limits.finish("time_safety_margin validation_output");
-    for key in ["grading", "scoring"] {
-        let mut grading = settings.mapping(key)?;
-        if grading.text("objective")?.is_some_and(|objective| objective != "max") {
-            warning(&format!("{DESCRIPTOR}: the objective min is not supported, so a failed test scores 0"));
-        }
-        grading.finish("show_test_data_groups");
-    }
     settings.finish(
         "name uuid version author credits source source_url license rights_owner embargo_until keywords \
          allow_file_writing",
     );
-    if is("score") {
-        warning(
-            "with custom scores, range is not checked, and a test without score.txt scores 1, not its accept_score",
-        );
-    }
-    if tree.has("static_validator") {
-        warning("static_validator is not supported, and is not run");
-    }
     if tree.has("input_validators") || tree.has("input_format_validators") {
         note("The package's input validators are not run.");
     }
     Ok(problem)
+}
+
+/// Reads the tests, and how they are scored.
+fn read_tests(
+    contents: &Contents<'_>,
+    settings: &mut Settings,
+    mut scale: Scale,
+    is_legacy: bool,
+    problem: &mut Problem,
+) -> Result<()> {
+    let mut grading = settings.mapping(if settings.has("grading") { "grading" } else { "scoring" })?;
+    scale.minimizes = grading.value("objective", one_of("max min"))?.is_some_and(|word| word == "min");
+    let has_overrides = legacy::KEYS.into_iter().any(|key| grading.has(key));
+    let overrides = Changes::of_problem(&mut grading)?;
+    grading.finish("show_test_data_groups");
+    let data = data::read(contents, &overrides, is_legacy && scale.is_scored)?;
+    problem.tests = data.tests;
+
+    let has_rules = data.legacy.values().any(|rules| *rules != Rules::default());
+    if !(is_legacy || has_overrides || data.has_legacy_keys) && scale.is_scored {
+        ensure!(!scale.minimizes, "{DESCRIPTOR}: the objective min is supported only in the legacy format");
+        problem.task.groups = groups::assign(&data.current, &mut problem.tests)?;
+    } else if scale.is_scored || has_rules {
+        if let Some((name, _)) = data.current.iter().find(|(_, scoring)| scale.is_scored && scoring.is_set())
+        {
+            bail!(
+                "data/{name} is scored as in the format 2025-09, but the package is graded as a legacy one; set \
+                 problem_format_version, and remove the keys {}",
+                legacy::KEYS.join(", ")
+            );
+        }
+        if data.legacy.values().any(|rules| rules.has_custom_grader) {
+            problem.grader = Some(read_grader(contents)?);
+        }
+        let validator = problem.checker.as_mut().or(problem.interactor.as_mut());
+        if let Some(Jury { program, .. }) = validator.filter(|_| scale.is_scored) {
+            // The drafts let every validator score a test. A job gives a test 1 if it does not.
+            let scores_one =
+                data.legacy.values().all(|rules| (rules.accept_score - 1.0).abs() < f64::EPSILON);
+            let may_score = !is_legacy && scores_one;
+            program.writes_score = (!may_score).then_some(scale.has_custom_scores);
+            scale.has_custom_scores |= may_score;
+        }
+        let grading = legacy::grading(scale, &data.legacy, &problem.tests);
+        if scale.is_scored {
+            problem.task.groups = legacy::job_groups(&grading, &mut problem.tests);
+        }
+        problem.grading = Some(grading);
+    }
+    Ok(())
+}
+
+fn read_grader(contents: &Contents<'_>) -> Result<Jury> {
+    match &contents.tree.children("graders")?[..] {
+        [only] => Ok(Jury { source: contents.program(only)?, program: v1::JobProgram::default() }),
+        [] => bail!("a directory has `grading: custom`, but graders is missing or empty"),
+        several => bail!("several graders are not supported: {:.200}", several.join(", ")),
+    }
+}
+
+/// Every test gets the problem's flags before its own.
+fn add_validator_flags(settings: &mut Settings, problem: &mut Problem) -> Result<()> {
+    let mut flags = settings.words("validator_flags")?.unwrap_or_default();
+    // The format has this key only for directories, but Google's archive has it here.
+    let misplaced = settings.words("output_validator_flags")?.unwrap_or_default();
+    let is_tolerance = problem.task.comparison() == v1::Comparison::Icpc
+        && matches!(&misplaced[..], [flag, _] if flag == "float_tolerance");
+    if !is_tolerance || tolerance::is_needed(&problem.tests)? {
+        flags.extend(misplaced);
+    } else {
+        note("No answer has a fraction, so the package's output_validator_flags do not apply.");
+    }
+    for test in &mut problem.tests {
+        test.case.checker_args.splice(..0, flags.iter().cloned());
+    }
+    Ok(())
+}
+
+/// In a legacy package, every language gets the default files too.
+fn read_included(contents: &Contents<'_>, is_legacy: bool) -> Result<Vec<Source>> {
+    const DEFAULT: &str = "include/default";
+    let directories = contents.tree.children("include")?;
+    ensure!(directories.len() <= MAX_LANGUAGES, "include exceeds the limit of {MAX_LANGUAGES} languages");
+    let default = contents.tree.has(DEFAULT).then(|| contents.program(DEFAULT)).transpose()?;
+    let mut included = Vec::new();
+    for name in directories.iter().filter(|name| *name != DEFAULT) {
+        let mut source = default.clone().filter(|_| is_legacy).unwrap_or_default();
+        contents.tree.charge_settings(name, source.files.iter().map(|file| file.path.len()).sum())?;
+        source.include(&contents.program(name)?);
+        included.push(Source { language: Some(language(base_name(name))), ..source });
+    }
+    included.extend(default.map(|source| Source { language: None, ..source }));
+    Ok(included)
 }
 
 fn read_limits(limits: &mut Settings, is_legacy: bool) -> Result<Limits> {
@@ -115,6 +202,7 @@ fn read_limits(limits: &mut Settings, is_legacy: bool) -> Result<Limits> {
         memory: limits.value("memory", mebibytes)?.or(Some(MEMORY)),
         compile_time: limits.value("compilation_time", seconds)?,
         compile_memory: limits.value("compilation_memory", mebibytes)?,
+        code: limits.value("code", number)?.map(|kibibytes| (kibibytes * 1024.0) as u64),
     })
 }
 
@@ -175,13 +263,6 @@ fn read_domjudge(tree: &Tree, has_validator: bool) -> Result<Option<Duration>> {
     match tree.text(".timelimit")?.trim() {
         "" => Ok(limit),
         text => seconds(text).map(Some).map_err(|error| anyhow!(".timelimit: {error}")),
-    }
-}
-
-fn one_of(known: &'static str) -> impl Fn(&str) -> Result<String, String> {
-    move |word| {
-        let found = known.split(' ').find(|own| *own == word).map(str::to_owned);
-        found.ok_or_else(|| format!("`{word}` is not supported; use one of {}", known.replace(' ', ", ")))
     }
 }
 

@@ -1,5 +1,7 @@
 //! Reads the solutions in `submissions`, and what is expected of each.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, Result, ensure};
 use regex::bytes::Regex;
 
@@ -8,10 +10,10 @@ use super::settings::{Settings, number};
 use crate::cmd::judge::expectation::{
     COMPILE, CRASH, Expectation, MEMORY, OUTPUT, PASSED, Rule, TIME, Verdicts, WRONG,
 };
+use crate::cmd::judge::package::warnings::warning;
 use crate::cmd::judge::problem::Solution;
 use crate::cmd::judge::source::Source;
 use crate::cmd::judge::tree::{MAX_SOURCE_BYTES, base_name, parent};
-use crate::output::warning;
 
 const RULES: &str = "submissions/submissions.yaml";
 /// DOMjudge's list of the verdicts that a solution may get.
@@ -22,6 +24,9 @@ const ANY: Verdicts = !COMPILE;
 const MAX_SOLUTIONS: usize = 1000;
 /// The most rules of one solution.
 const MAX_RULES: usize = 1000;
+/// Each pattern becomes a regular expression.
+const MAX_PATTERNS: usize = 2500;
+const MAX_PATTERN_BYTES: usize = 128 << 10;
 /// Scores in the rules are rounded.
 const TOLERANCE: f64 = 1e-6;
 
@@ -43,14 +48,28 @@ pub fn read(contents: &Contents<'_>, is_lazy: bool) -> Result<Vec<Solution>> {
             let source = Source {
                 name: path["submissions/".len()..].to_owned(),
                 main_file: exported.mapping(&format!("{path}/"))?.text("entry_point")?,
+                prefers_pypy: true,
                 ..contents.program(&path)?
             };
             solutions.push(Solution { expected: expectation(&source, is_lazy), source });
         }
     }
     let mut patterns = contents.settings(RULES)?;
+    let mut entries = Vec::new();
+    let mut lengths = Vec::new();
     for pattern in patterns.keys() {
-        apply(&pattern, patterns.mapping(&pattern)?, &mut solutions)?;
+        let entry = patterns.mapping(&pattern)?;
+        lengths.push(pattern.len());
+        lengths.extend(entry.keys().iter().filter(|key| is_scope(&entry, key)).map(|key| key.len()));
+        entries.push((pattern, entry));
+    }
+    ensure!(
+        lengths.len() <= MAX_PATTERNS && lengths.iter().sum::<usize>() <= MAX_PATTERN_BYTES,
+        "{RULES} exceeds the limit of {MAX_PATTERNS} patterns with {} KiB in all",
+        MAX_PATTERN_BYTES >> 10
+    );
+    for (pattern, entry) in entries {
+        apply(&pattern, entry, &mut solutions)?;
     }
     Ok(solutions)
 }
@@ -108,16 +127,21 @@ fn of_domjudge(list: &str) -> Expectation {
     }
 }
 
+/// Whether a key of an entry is a pattern of tests.
+fn is_scope(entry: &Settings, key: &str) -> bool {
+    entry.is_mapping(key) && key != "authors"
+}
+
 /// Applies one entry of `submissions.yaml` to the solutions that it matches.
 fn apply(pattern: &str, mut entry: Settings, solutions: &mut [Solution]) -> Result<()> {
     let (code, main_file) = (entry.text("language")?, entry.text("entrypoint")?);
     let sets_time = entry.text("use_for_time_limit")?;
     let (own, mut scoped) = (Demands::read(&mut entry)?, Vec::new());
     for key in entry.keys() {
-        if entry.is_mapping(&key) && key != "authors" {
+        if is_scope(&entry, &key) {
             let mut part = entry.mapping(&key)?;
             scoped.push(Rule {
-                scope: Some(glob(&key)?),
+                scope: Some(Arc::new(glob(&key)?)),
                 ..Demands::read(&mut part)?.over(Rule::new(ANY, ANY))
             });
             part.finish("");

@@ -7,6 +7,9 @@ use zip::write::SimpleFileOptions;
 
 use super::*;
 
+mod bounds;
+mod legacy;
+
 const TEST: [(&str, &str); 2] = [("data/secret/1.in", ""), ("data/secret/1.ans", "")];
 const POLYGON: &str = r#"<?xml version="1.0"?><problem><judging input-file="a.in" output-file="stdout">
     <testset name="tests"><time-limit>1500</time-limit><memory-limit>1048576</memory-limit><test-count>2</test-count>
@@ -61,6 +64,26 @@ fn a_bad_package_is_refused_with_the_name_of_the_file() {
         (&[("problem.yaml", "limits:\n  memory: much")], "problem.yaml: line 2: memory: expected"),
         (&[("problem.yaml", "type: submit-answer")], "`submit-answer` is not supported"),
         (&[("problem.yaml", "validation: custom")], "output_validators is missing"),
+        (&[("static_validator/a.py", "")], "static_validator is not supported"),
+        (&[("data/secret/2.in.part00", ""), ("data/secret/2.ans", "")], "2.in is split into parts"),
+        (&[("data/testdata.yaml", "grading: custom")], "graders is missing or empty"),
+        (&[("data/testdata.yaml", "on_reject: stop")], "`stop` is not supported; use one of break, continue"),
+        (&[("data/testdata.yaml", "range: 9 0")], "data/testdata.yaml: range must be"),
+        (
+            &[("problem.yaml", "type: scoring"), ("data/secret/testdata.yaml", "max_score: 5")],
+            "data/secret is scored as in the format 2025-09",
+        ),
+        (
+            &[
+                ("problem.yaml", "problem_format_version: 2025-09\ntype: scoring"),
+                ("data/secret/test_group.yaml", "require_pass: secret/later"),
+            ],
+            "require_pass must name earlier groups",
+        ),
+        (
+            &[("problem.xml", &POLYGON.replace("</problem>", "<assets><scorer/></assets></problem>"))],
+            "<scorer> is not supported",
+        ),
         (&[("domjudge-problem.ini", "special_compare='float'")], "special_compare names a program"),
         (&[("problem.xml", POLYGON)], "01 is missing; download the full package"),
         (&[("problem.xml", &POLYGON.replace("%02d<", "../%d<"))], "../1 must be a relative path"),
@@ -137,30 +160,28 @@ fn settings_are_inherited_and_constants_replaced() {
 }
 
 #[test]
-fn each_format_gives_flat_groups() {
+fn a_tolerance_in_problem_yaml_applies_to_answers_with_fractions() {
+    let flags = |answer: &str| {
+        let files = [
+            ("problem.yaml", "output_validator_flags: float_tolerance 1e-6"),
+            ("data/sample/1.in", ""),
+            ("data/sample/1.ans", answer),
+        ];
+        load(&[&TEST, &files]).unwrap().tests[1].case.checker_args.join(" ")
+    };
+    assert_eq!(flags("Case #1: 0.5"), "float_tolerance 1e-6");
+    assert_eq!(flags(&format!("{}1e-7", " ".repeat((1 << 20) - 2))), "float_tolerance 1e-6");
+    assert_eq!(flags("Case #1: 1000000006\n..#."), "");
+}
+
+#[test]
+fn the_newer_formats_give_flat_groups() {
     let tests = [
         ("data/sample/1.in", ""),
         ("data/sample/1.ans", ""),
         ("data/secret/a/more", "->../../sample"),
         ("data/secret/b/more", "->../../sample"),
     ];
-    let legacy = |root| {
-        let own = ("data/secret/a/testdata.yaml", "grader_flags: min\naccept_score: 30");
-        scoring(
-            &load(&[&tests, &[("problem.yaml", "type: scoring"), ("data/testdata.yaml", root), own]])
-                .unwrap(),
-        )
-    };
-    assert_eq!(
-        legacy(""),
-        ["sample sum 1 []", "secret/a min 30 [sample]", "secret/b/more sum 1 [sample secret/a]"]
-    );
-    assert_eq!(
-        legacy("on_reject: continue\ngrader_flags: ignore_sample"),
-        ["sample min 0 []", "secret/a min 30 []", "secret/b/more sum 1 []"]
-    );
-    assert_eq!(legacy("grader_flags: min"), ["data min 1 []", "data min 30 []", "data min 1 []"]);
-    assert!(legacy("grading: custom").is_empty());
     let current = [
         ("problem.yaml", "problem_format_version: 2025-09\ntype: [scoring]"),
         ("data/secret/a/test_group.yaml", "max_score: 30"),
@@ -251,7 +272,9 @@ fn fuzz_package_groups() {
         let mut earlier: Vec<&String> = Vec::new();
         for group in &problem.task.groups {
             assert!(!earlier.contains(&&group.name) && group.points.is_none_or(is_valid), "{text:?}");
-            assert!(group.depends_on.iter().all(|name| earlier.contains(&name)), "{text:?}");
+            let is_other =
+                |name: &String| *name != group.name && problem.task.groups.iter().any(|it| it.name == *name);
+            assert!(group.depends_on.iter().all(is_other), "{text:?}");
             earlier.push(&group.name);
         }
         for test in &problem.tests {
