@@ -1,8 +1,9 @@
-"""Builds images on the cluster. Each function returns NAME@DIGEST."""
+"""Builds images on the cluster, and reads their configuration. An image is named by NAME@DIGEST."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 import signal
 from pathlib import Path
 from typing import Any
@@ -43,8 +44,17 @@ async def build(cache: Cache, name: str, section: dict[str, Any]) -> str:
 
 
 async def fetch(cache: Cache, image: str) -> str:
-    """Store an image in the cluster, so that it can be exported."""
+    """Store an image in the cluster, so that it can be mounted and exported."""
     return await _build(cache, image, ("-",), f"FROM {image}\n", {})
+
+
+async def config(cache: Cache, image: str) -> dict[str, Any]:
+    """The OCI configuration of a cluster image."""
+
+    async def read() -> str:
+        return (await cli.run("image", "get", "--config", cli.DEADLINE, image)).check(f"read {image}")
+
+    return dict(json.loads(await cache.get(("config", image), read)))
 
 
 async def _build(
