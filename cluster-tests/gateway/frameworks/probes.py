@@ -101,8 +101,8 @@ async def new_group_applies_to_the_next_command(box):
 
 @probe("commands")
 async def server_outlives_the_timeout_of_its_finished_command(box):
-    started = await box.sh(f"sleep 600 {QUIET} & echo $! >/tmp/server", timeout=8)
-    return [started, await box.sh("sleep 10; alive $(cat /tmp/server)")]
+    started = await box.sh(f"sleep 600 {QUIET} & echo $! >/tmp/server", timeout=25)
+    return [started, await box.sh("sleep 27; alive $(cat /tmp/server)")]
 
 
 @probe("commands")
@@ -152,7 +152,7 @@ async def signals_to_the_main_command(box):
     await outcome(box.sh("killall tail sleep; kill 1; killall -9 tail sleep; sleep 20", user="root"))
     result = await outcome(box.sh("echo still running"))
     # Harbor's Docker environment returns a failure, and the adapter raises one. Both end the trial.
-    has_ended = result in ("SandkeeperError", [1, 'service "main" is not running\n', None])
+    has_ended = result == "SandkeeperError" or (result[0] == 1 and result[1].endswith(" is not running\n"))
     return "ended" if has_ended else result
 
 

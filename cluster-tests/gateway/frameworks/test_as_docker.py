@@ -167,6 +167,9 @@ def test_a_task_observes_the_same(framework, observed, name):
         side: json.loads((home / name / "results.json").read_text()) for side, home in observed.items()
     }
     expected = results.pop("reference")
+    if (framework, name) == ("harbor", "disabled-check"):
+        # A bug of Compose 2.26 fails the reference: `up --wait` reports "has no healthcheck configured".
+        expected = {"started": True}
     assert expected["started"] == STARTS.get((framework, name), True)
     if name == "everything":
         # A broken probe would raise the same error on all sides.

@@ -204,15 +204,17 @@ async fn a_create_that_requires_a_fit_waits_only_if_an_agent_could_run_it() {
     let options = ClusterOptions { nodes: 1, agents: 1, slots: 1, ..ClusterOptions::default() };
     let cluster = Cluster::start_with(options).await;
     let create = |words: &str| format!("create --wait-for-capacity --require-fit {words} -- sleep 600");
+    for words in ["large --cpu 999", "nesting --image a --nesting"] {
+        cluster.try_cli(&create(words)).await.failed_saying(&["NO_CAPACITY"]);
+    }
+    // This fills the agent.
     cluster.cli(&create("first")).await;
     // The second run finds that the first has used the request ID to wait.
     for _ in 0..2 {
         assert!(cluster.cli(&create("second --request-id r")).await.contains("PENDING"));
     }
     assert!(cluster.cli(&create("no-agents --pool empty")).await.contains("PENDING"));
-    for words in ["large --cpu 999", "nesting --image a --nesting"] {
-        cluster.try_cli(&create(words)).await.failed_saying(&["NO_CAPACITY"]);
-    }
+    cluster.try_cli(&create("large --memory 9GiB")).await.failed_saying(&["even when empty", "NO_CAPACITY"]);
 
     let file = cluster.folder().join("batch.yaml");
     let batch = format!("create --require-fit --batch {}", file.display());

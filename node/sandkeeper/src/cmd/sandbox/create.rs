@@ -118,7 +118,9 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     let named =
         v1::SandboxRef { namespace: context.namespace(), name: request.name.clone(), ..Default::default() };
     let at_once = require_fit.then(|| fit::without_wait(&request));
-    let create = Box::pin(fit::send(at_once, request, |request| create_when_released(&client, request)));
+    let create = Box::pin(fit::send(&client, request.resources, at_once, request, |request| {
+        create_when_released(&client, request)
+    }));
     let answer = transfers::of_sandbox(&doing, &context.client, &named, create).await?;
     if answer.duplicate {
         note("This request ID was already processed; showing the original response.");

@@ -46,7 +46,10 @@ pub async fn run(
         creates: request.creates.iter().map(fit::without_wait).collect(),
         ..request.clone()
     });
-    let create = Box::pin(fit::send(at_once, request, |request| context.client.batch_create(request)));
+    let size = if let [only] = &request.creates[..] { only.resources } else { None };
+    let create = Box::pin(fit::send(&context.client, size, at_once, request, |request| {
+        context.client.batch_create(request)
+    }));
     let answer = with_progress(&what, create).await?;
     if answer.duplicate {
         note("This request ID was already processed; showing the original response.");
