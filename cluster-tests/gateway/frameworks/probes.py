@@ -258,7 +258,8 @@ async def name_of_the_service(box):
 
 
 async def observe(box, groups):
-    results = {}
+    # Docker's containers do not inherit the sandbox's variables.
+    results = {"uses Docker": (await box.sh('[ -z "$SANDKEEPER_SANDBOX_ID" ]'))[0] == 0}
     for group in groups:
         for name, script in SCRIPTS.get(group, {}).items():
             script, options = (script, {}) if isinstance(script, str) else script

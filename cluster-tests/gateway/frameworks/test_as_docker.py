@@ -143,8 +143,7 @@ def observed(framework, reference, wheel, tmp_path_factory):
     """The directory of each side, after it has run all tasks."""
     sides = {
         "reference": ("docker", {}, reference),
-        # It fails if it asks for Docker.
-        "without-docker": ("sandkeeper", {}, {"SANDKEEPER_EVAL_DOCKER_TEMPLATE": "missing"}),
+        "without-docker": ("sandkeeper", {}, {}),
         "with-docker": ("sandkeeper", NEEDS_DOCKER, {}),
     }
     homes = {side: tmp_path_factory.mktemp(f"{framework}-{side}") for side in sides}
@@ -166,6 +165,8 @@ def test_a_task_observes_the_same(framework, observed, name):
     results = {
         side: json.loads((home / name / "results.json").read_text()) for side, home in observed.items()
     }
+    for side, found in results.items():
+        assert not found["started"] or found.pop("uses Docker") == (side != "without-docker"), side
     expected = results.pop("reference")
     if (framework, name) == ("harbor", "disabled-check"):
         # A bug of Compose 2.26 fails the reference: `up --wait` reports "has no healthcheck configured".
@@ -200,6 +201,8 @@ LINES = {
     "environment: ['A=${UNSET:-${EMPTY}}']": False,
     "environment: ['A=$IN_DOTENV']": False,
     "environment: [IN_DOTENV]": False,
+    "x-a: $\n    environment: {B: c}": True,
+    "init: true\n  x-server: {image: none}": False,
 }
 READ = """
 import json, pathlib, sys

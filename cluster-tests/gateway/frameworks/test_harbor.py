@@ -4,7 +4,7 @@ import signal
 import time
 
 import pytest
-from environments import eventually, harbor_rewards, sandboxes, write_files
+from environments import eventually, harbor_rewards, sandboxes, sandkeeper, write_files
 from harbor_tasks import COMPOSE, REDIS, SINGLE, task
 
 RUN = "harbor run -p tasks -a oracle -e sandkeeper.harbor:Environment -n 10 --yes --timeout-multiplier 3"
@@ -74,3 +74,17 @@ def test_sandboxes_live_as_long_as_harbor(harbor, ending):
     if ending == signal.SIGKILL:
         eventually(lambda: not sandboxes())
     assert sandboxes() == []
+
+
+def test_an_inherited_value_of_a_plain_service_is_a_secret(harbor, tmp_path):
+    plain = task(
+        '[ "$URL" = from-the-host ]; until [ -e /tmp/seen ]; do sleep 1; done',
+        settings='[environment.env]\nURL = "${HOST_VALUE}"',
+        compose="services: {main: {user: root}}",
+    )
+    process = harbor({"plain": plain})
+    (sandbox,) = eventually(lambda: [one for one in sandboxes() if one["phase"] == "PHASE_RUNNING"])
+    assert "from-the-host" not in str(sandbox) and not sandbox.get("options", {}).get("nesting")
+    sandkeeper("exec", sandbox["name"], "--", "touch", "/tmp/seen")
+    process.wait()
+    assert harbor_rewards(tmp_path) == [1], logs(tmp_path)

@@ -31,8 +31,8 @@ networks: {default: {internal: true}}
 def evaluate(start, tmp_path):
     write_files(tmp_path, FILES)
 
-    def run(solver, config, *arguments, samples=1):
-        assert start("python", TASKS, solver, config, str(samples), *arguments).wait() == 0
+    def run(solver, config, *arguments, samples=1, **variables):
+        assert start("python", TASKS, solver, config, str(samples), *arguments, **variables).wait() == 0
         assert sandboxes() == []
         return json.loads((tmp_path / "results.json").read_text())
 
@@ -95,3 +95,16 @@ def test_an_image_without_timeout_keeps_its_servers(evaluate, tmp_path):
     write_files(tmp_path, {"Dockerfile": "FROM task-base\nRUN rm /bin/timeout /usr/bin/timeout"})
     scripts = ["sleep 600 &>/dev/null & echo $! >/server", "sleep 600", "kill -0 $(</server) && echo alive"]
     assert evaluate("timed", "Dockerfile", *scripts) == [["", "timed out", "alive"]]
+
+
+@pytest.mark.parametrize(
+    ("keys", "variables"),
+    [
+        ({"environment": {f"V{number}": "" for number in range(300)}}, {}),
+        ({"user": "root"}, {"SANDKEEPER_EVAL_DOCKER_TEMPLATE": "docker"}),
+    ],
+    ids=["refused", "chosen-template"],
+)
+def test_a_plain_service_can_need_docker(docker, evaluate, keys, variables):
+    config = json.dumps({"services": {"default": {"image": "task-base", "command": "sleep 600", **keys}}})
+    assert evaluate("scripts", config, ":echo ${SANDKEEPER_SANDBOX_ID-docker}", **variables) == [["docker"]]

@@ -22,7 +22,7 @@ from harbor.environments.docker.compose_env import ComposeInfraEnvVars, legacy_l
 from harbor.environments.options import EnvironmentOptions
 from harbor.environments.tar_transfer import extract_dir
 from harbor.models.task.config import NetworkMode, NetworkPolicy
-from harbor.utils.env import is_sensitive_env_key
+from harbor.utils.env import is_env_template, is_sensitive_env_key
 
 from ._evals import cli, compose, container, launch, plain
 from ._evals.cache import Cache
@@ -124,7 +124,7 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
                 project = self._project(image)
                 mounts = _main_service(volumes=[f"{path}:{path}" for path in self._mount_targets()])
                 self._containers = await launch.up(
-                    self._sandbox, spec, project, name, cache, is_sensitive_env_key, only_with_docker=[mounts]
+                    self._sandbox, spec, project, name, cache, self._is_secret, only_with_docker=[mounts]
                 )
             else:
                 self._containers = {
@@ -141,6 +141,11 @@ class Environment(ComposeServiceOpsMixin, BaseEnvironment):
             await self._exec("main", f"mkdir -p {shlex.quote(workdir)}", "/", None, None, 0)
         await self._upload_environment_dir_after_start()
         await self.ensure_dirs(self._mount_targets(writable_only=True))
+
+    def _is_secret(self, key: str) -> bool:
+        """Whether a variable of a Compose task may have a credential, or comes from outside the task."""
+        is_inherited = is_env_template(self.task_env_config.env.get(key, ""))
+        return bool(is_inherited or is_sensitive_env_key(key) or key in self._persistent_env)
 
     def _service(self, image: str | None) -> plain.Service:
         """What Harbor's own Compose files describe."""

@@ -94,7 +94,15 @@ class Environment(SandboxEnvironment):
         sandbox = Sandbox("inspect", task_name)
         try:
             # Inspect's Docker provider also begins a sample whose services are unhealthy.
-            containers = await launch.up(sandbox, {}, project, task_name, _cache, accept_unhealthy=True)
+            containers = await launch.up(
+                sandbox,
+                {},
+                project,
+                task_name,
+                _cache,
+                accept_unhealthy=True,
+                is_basic=inspect_config.is_basic(project),
+            )
             if isinstance(only := next(iter(containers.values()), None), Container):
                 containers = {default: only}
             if default not in containers:

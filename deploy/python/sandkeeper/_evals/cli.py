@@ -40,13 +40,12 @@ class Unplaceable(Refused):
     """No agent could run the sandbox, even when empty."""
 
 
-class NoSecretsKey(Refused):
-    """The cluster cannot store secret variables."""
+class NotStarted(SandkeeperError):
+    """The sandbox exists, but has not come to run."""
 
 
 # The program ends a refusal with its status code, and with its reason code if it has one.
 _CODES = re.compile(r"\((?:[A-Z_]+, )?([A-Z_]+)\)$", re.MULTILINE)
-_REFUSALS = {"NO_CAPACITY": Unplaceable, "NO_SECRETS_KEY": NoSecretsKey}
 
 
 @dataclass(frozen=True)
@@ -64,11 +63,11 @@ class Result:
     def errors(self) -> str:
         return self.stderr.decode(errors="replace")
 
-    def check(self, action: str) -> str:
+    def check(self, action: str, error: type[SandkeeperError] = SandkeeperError) -> str:
         """Return the output, or raise an error that names the action."""
         if self.code != 0:
             reason = "timed out" if self.timed_out else f"exit code {self.code}"
-            raise SandkeeperError(f"cannot {action} ({reason}): {self.errors[-8192:].strip()}")
+            raise error(f"cannot {action} ({reason}): {self.errors[-8192:].strip()}")
         return self.output
 
     def check_create(self, action: str) -> None:
@@ -77,7 +76,7 @@ class Result:
             self.check(action)
         except SandkeeperError as error:
             if codes := _CODES.search(self.errors):
-                raise _REFUSALS.get(codes[1], Refused)(str(error)) from None
+                raise (Unplaceable if codes[1] == "NO_CAPACITY" else Refused)(str(error)) from None
             raise
 
 

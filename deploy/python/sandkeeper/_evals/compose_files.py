@@ -20,13 +20,14 @@ from .sandbox import Sandbox
 
 # In a sandbox, the local file /a/b is ROOT/a/b. Paths that were relative therefore start with ROOT.
 ROOT = "/var/lib/eval"
+TEMPLATE_VARIABLE = "SANDKEEPER_EVAL_DOCKER_TEMPLATE"
 _YAML = (".yaml", ".yml", ".json")
 _KEYS_WITH_FILES = {"env_file", "extends", "include", "label_file"}
 
 
 def template() -> str:
     """The template that has Docker."""
-    return os.environ.get("SANDKEEPER_EVAL_DOCKER_TEMPLATE", "docker")
+    return os.environ.get(TEMPLATE_VARIABLE, "docker")
 
 
 @dataclass(frozen=True)

@@ -10,6 +10,11 @@ from inspect_ai.util import ComposeConfig, is_dockerfile
 
 from .compose_files import Project
 
+_BASIC_KEYS = {
+    *("image", "build", "command", "entrypoint", "working_dir", "environment"),
+    *("cpus", "mem_limit", "deploy", "network_mode", "init", "stop_grace_period"),
+}
+
 
 def project(config: object, metadata: dict[str, str]) -> Project:
     """Express any kind of configuration as one Compose file."""
@@ -40,3 +45,23 @@ def default_service(project: Project) -> str:
     except (AttributeError, KeyError, TypeError):
         raise ValueError(f"the Compose file in {project.directory} has no valid `services`") from None
     return str(marked[0]) if marked else "default"
+
+
+def is_basic(project: Project) -> bool:
+    """Whether the project is one service that runs without Docker even if a template is chosen."""
+    (text,) = project.documents
+    try:
+        document = yaml.safe_load(text)
+        document.pop("version", None)
+        config = ComposeConfig.model_validate(document).model_dump(by_alias=True, exclude_none=True)
+        (service,) = config["services"].values()
+    except (ValueError, yaml.YAMLError):
+        return False
+    env = service.get("environment", [])
+    return (
+        all(key in _BASIC_KEYS or key.startswith("x-") for key in service)
+        and "networks" not in config
+        and "reservations" not in service.get("deploy", {}).get("resources", {})
+        and "$" not in json.dumps(service, default=str)
+        and (None not in env.values() if isinstance(env, dict) else all("=" in entry for entry in env))
+    )

@@ -64,8 +64,10 @@ class Reader:
         self._dotenv = dotenv.read_text(errors="replace") if dotenv.is_file() else ""
 
     def document(self, text: str) -> dict[str, Any]:
-        """A Compose file without its extensions."""
-        document = self._interpolate(yaml.load(text, _Loader))
+        """A Compose file without its own extensions and those of its services."""
+        loaded = _without_extensions(yaml.load(text, _Loader))
+        loaded["services"] = {name: _without_extensions(keys) for name, keys in loaded["services"].items()}
+        document = self._interpolate(loaded)
         if not isinstance(document, dict):
             raise NeedsDocker("a Compose file is not a mapping")
         return document
@@ -97,8 +99,7 @@ class Reader:
 
     def _interpolate(self, node: object) -> object:
         if isinstance(node, dict):
-            kept = {key: value for key, value in node.items() if not str(key).startswith("x-")}
-            return {key: self._interpolate(value) for key, value in kept.items()}
+            return {key: self._interpolate(value) for key, value in node.items()}
         if isinstance(node, list):
             return [self._interpolate(value) for value in node]
         if not isinstance(node, str) or "$" not in node:
@@ -132,6 +133,10 @@ class Reader:
         if name not in self._values and (name in self._dotenv or name.startswith("COMPOSE_")):
             raise NeedsDocker(f"{name} may be set by .env or by Compose")
         return self._values.get(name)
+
+
+def _without_extensions(section: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in section.items() if not key.startswith("x-")}
 
 
 def words(command: str | list[str]) -> list[str]:

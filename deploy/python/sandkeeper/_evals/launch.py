@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from . import cli, compose, container, plain
+from . import cli, compose, container, images, plain
 from .cache import Cache
-from .compose_files import Project
+from .compose_files import TEMPLATE_VARIABLE, Project
 from .interpolation import NeedsDocker
 from .sandbox import Sandbox, Spec
 from .service import Service
@@ -25,19 +26,45 @@ async def up(
     is_secret: Callable[[str], bool] = lambda _: False,
     *,
     accept_unhealthy: bool = False,
+    is_basic: bool = False,
     only_with_docker: Sequence[str] = (),
 ) -> dict[str, container.Container | Service]:
     """Return the services that keep running. `only_with_docker` has further Compose files."""
+    refusal = None
     try:
+        # A chosen template may confine its sandboxes.
+        if TEMPLATE_VARIABLE in os.environ and not is_basic:
+            raise NeedsDocker(f"{TEMPLATE_VARIABLE} is set")
         service = plain.read(project, is_secret)
-        return {service.name: await container.up(sandbox, spec, service, name, cache, accept_unhealthy)}
+        return {service.name: await _up_plain(sandbox, spec, service, name, cache, accept_unhealthy)}
     except NeedsDocker as error:
         reason = f"{name} needs Docker, because {error}"
-    except cli.NoSecretsKey:
-        reason = f"{name} needs Docker, because the cluster has no key for its secret variables"
+    except cli.Refused as error:
+        # The limits of the API, such as those of variables, do not apply to Docker's containers.
+        reason, refusal = str(error), error
     _logger.debug(reason)
     project = replace(project, documents=[*project.documents, *only_with_docker])
     try:
         return {**await compose.up(sandbox, spec, project, cache, accept_unhealthy=accept_unhealthy)}
     except cli.SandkeeperError as error:
+        if refusal:
+            raise type(refusal)(f"{refusal}\nIt does not run with Docker either: {error}") from None
         raise type(error)(f"{error}\n{reason}") from None
+
+
+async def _up_plain(
+    sandbox: Sandbox, spec: Spec, service: plain.Service, name: str, cache: Cache, accept_unhealthy: bool
+) -> container.Container:
+    try:
+        return await container.up(sandbox, spec, service, name, cache, accept_unhealthy)
+    except cli.NotStarted as failure:
+        if service.build:
+            raise
+        # The agent may lack a login for the registry. A build gets the user's.
+        try:
+            await sandbox.discard()
+            image = await images.fetch(cache, service.spec["image"])
+        except cli.SandkeeperError as error:
+            raise cli.NotStarted(f"{failure}\n{error}") from None
+    service = replace(service, spec={**service.spec, "image": image, "always-pull": False})
+    return await container.up(sandbox, spec, service, name, cache, accept_unhealthy)

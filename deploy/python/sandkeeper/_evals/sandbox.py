@@ -83,7 +83,7 @@ class Sandbox:
             file = json.dumps({"allow-setuid": True, "start-timeout": "1h", **spec, "name": self.name})
             created = await cli.run("create", "--batch=-", "--require-fit", cli.DEADLINE, stdin=file.encode())
             created.check_create(action)
-            (await cli.run("wait", self.name, _START_DEADLINE)).check(f"start {self.name}")
+            (await cli.run("wait", self.name, _START_DEADLINE)).check(f"start {self.name}", cli.NotStarted)
 
     def _renew(self, ttl: int) -> None:
         while not self._released.wait(ttl / 10):
@@ -142,7 +142,8 @@ class Sandbox:
     ) -> Result:
         """Run a command. A failure of the cluster raises an error, and is never taken for the command's.
 
-        A timeout or a cancellation kills all of its descendants. `merge_output` puts all output in stdout.
+        The timeout kills all of its descendants, and a cancellation may miss those in other sessions.
+        `merge_output` puts all output in stdout.
         """
         if sum(len(os.fsencode(word)) for word in command) > _LARGE_COMMAND:
             command = await self._as_script(command, user)
@@ -190,8 +191,8 @@ class Sandbox:
             # An election must not use up the command's time.
             began = time.monotonic()
             await cli.run("process", "list", self.name, cli.DEADLINE)
-            if time.monotonic() - began > _STALL:
-                await asyncio.wait([command], timeout=timeout)
+            if (stall := time.monotonic() - began) > _STALL:
+                await asyncio.wait([command], timeout=min(timeout, stall))
         if command.cancelled():
             raise SandkeeperError(f"the sandbox {self.name} was released while a command ran")
         return command.result() if command.done() else None

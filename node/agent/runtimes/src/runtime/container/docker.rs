@@ -76,6 +76,8 @@ pub(super) fn hosts(sandbox: &SandboxSpec) -> String {
 /// [`images::environment`], with the container's host name and [`REPORT`].
 pub(super) fn environment(sandbox: &SandboxSpec, image: &ImageConfiguration, user_home: &str) -> Vec<String> {
     let mut variables = images::environment(sandbox, image, Some(user_home));
+    // The supervisor takes this variable as the switch, so an image must not set it.
+    variables.retain(|variable| variable.split('=').next() != Some(REPORT));
     if Settings::of(sandbox).is_none() {
         return variables;
     }
@@ -92,7 +94,6 @@ pub(super) fn environment(sandbox: &SandboxSpec, image: &ImageConfiguration, use
         "Healthcheck": fields["Healthcheck"],
         "Shell": fields["Shell"],
     });
-    variables.retain(|variable| variable.split('=').next() != Some(REPORT));
     variables.push(format!("{REPORT}={report}"));
     variables
 }
@@ -113,7 +114,7 @@ mod tests {
         let check = json!({ "Test": ["CMD", "true"], "Retries": 7 });
         let document = json!({
             "architecture": "amd64", "os": "linux", "rootfs": { "type": "layers", "diff_ids": [] },
-            "config": { "User": "app", "Healthcheck": check },
+            "config": { "Env": [format!("{REPORT}=1")], "User": "app", "Healthcheck": check },
         });
         let image = parse_configuration(document.to_string().as_bytes(), 0).unwrap();
         let adapted = sandbox(&json!({ "user": "7", "hostname": "db", "hosts": ["10.0.0.1\tpeer"] }));
@@ -125,7 +126,7 @@ mod tests {
         assert!(hosts(&adapted).ends_with("\tdb\n10.0.0.1\tpeer\n"));
 
         let plain = SandboxSpec::default();
-        assert_eq!(environment(&plain, &image, "/"), images::environment(&plain, &image, Some("/")));
+        assert!(!environment(&plain, &image, "/").iter().any(|variable| variable.starts_with(REPORT)));
         assert_eq!(user_name(&plain, &image), "app");
     }
 
