@@ -144,6 +144,7 @@ const TEST_ARROWS: [(&str, &[&str]); 10] = [
             "statemachine",
             "store",
             "transport",
+            "volumes",
         ],
     ),
     ("test-containerd", &[]),

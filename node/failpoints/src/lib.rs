@@ -2,9 +2,15 @@
 //!
 //! Product code calls [`planted`] at the site of each bug. Without the feature `planted` it is a constant `false`, and
 //! the compiler removes the site. With the feature, the binary reads [`VARIABLE`] and passes the bug to `plant`.
+//!
+//! Product code also calls [`mark`] on rare paths, which the simulator counts.
 
 #[cfg(all(feature = "planted", not(debug_assertions)))]
 compile_error!("failpoints are not allowed in a release build; use the profile `planted` or `dev`");
+
+mod marks;
+
+pub use marks::{Mark, mark};
 
 /// The environment variable that names the bug to enable.
 pub const VARIABLE: &str = "SANDKEEPER_PLANTED_BUG";

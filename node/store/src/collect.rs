@@ -17,7 +17,7 @@ use std::pin::pin;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use tracing::warn;
 use uuid::Uuid;
 
@@ -161,6 +161,7 @@ impl Store {
             match self.read_manifest(&checkpoint).await {
                 Err(error) if error.is_damage() && writer != cluster => Ok::<_, Error>(None),
                 Err(error) if error.is_damage() => {
+                    mark(Mark::ManifestLost);
                     warn!(%error, "cannot read a manifest; keeping the objects that it may refer to");
                     Ok(Some((id, None)))
                 }
@@ -228,6 +229,7 @@ impl Store {
         let mut garbage: Objects =
             marked.iter().filter_map(|object| unreferenced.remove_entry(object)).collect();
         if expired {
+            mark(Mark::GarbageDeleted);
             self.spare(cluster, lost, &mut garbage).await?;
             // Manifests go first, so that a checkpoint does not appear to exist without its packs.
             let (manifests, packs): (Vec<ObjectId>, _) = garbage.keys().partition(|id| id.pack.is_none());

@@ -2,7 +2,7 @@
 
 use std::error::Error as StdError;
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
@@ -30,8 +30,18 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 type Client = Result<Arc<dyn ObjectStore>, Box<dyn StdError>>;
 
+static SIMULATED: OnceLock<Arc<dyn ObjectStore>> = OnceLock::new();
+
+/// From now on, every store that this process opens has these objects. For the simulator. Only the first call has an effect.
+pub fn connect_through(objects: Arc<dyn ObjectStore>) {
+    SIMULATED.get_or_init(|| objects);
+}
+
 /// Builds the client without contacting the store. Blocks while it reads certificates and credential files.
 pub(crate) fn client(location: &Location, environment: &[(String, String)]) -> Client {
+    if let Some(objects) = SIMULATED.get() {
+        return Ok(Arc::clone(objects));
+    }
     match location {
         Location::Directory(path) => {
             let files = LocalFileSystem::new().with_fsync(true).with_automatic_cleanup(true);

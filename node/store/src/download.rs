@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use sandkeeper_async::Backoff;
+use sandkeeper_failpoints::{Mark, mark};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -119,6 +120,7 @@ impl Store {
                 result => return result,
             };
             let failed_at = failed_at.get_or_insert_with(|| {
+                mark(Mark::DownloadResumed);
                 warn!(%error, "a download is interrupted; retrying");
                 Instant::now()
             });

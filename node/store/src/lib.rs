@@ -50,6 +50,8 @@ pub use blobs::{BlobPart, BlobRef};
 pub use buffers::BLOB_PART_BYTES;
 pub use checkpoint::{Checkpoint, CheckpointRef, Target};
 pub use collect::{Collection, Roots};
+#[doc(hidden)]
+pub use connect::connect_through;
 pub use error::Error;
 pub use label::Label;
 pub use manifest::MAX_IMAGE_BYTES;

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::{TryStreamExt, stream};
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use tracing::warn;
 
 use crate::checkpoint::{Checkpoint, CheckpointRef, Target};
@@ -224,6 +224,7 @@ impl Store {
             Err(error) => return Err(error),
         };
         if let Some(error) = damage {
+            mark(Mark::DamagedParentUploaded);
             warn!(%error, "the parent checkpoint is damaged; uploading its data again");
             upload.parent_damage = Some(error.to_string());
         }

@@ -29,6 +29,7 @@ use sandkeeper_agent_runtimes::job::Jobs;
 use sandkeeper_agent_runtimes::readiness::Marks;
 use sandkeeper_agent_runtimes::runtime::{Runtime, RuntimeFault};
 use sandkeeper_async::{Backoff, blocking};
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1;
 use sandkeeper_transport::shares::Pool;
 use tokio::sync::{mpsc, watch};
@@ -347,6 +348,7 @@ impl<R: Runtime> Executor<R> {
                 self.unreported.insert((sandbox_id, generation));
             }
             Action::Refuse(refusal) => {
+                mark(Mark::CommandRefused);
                 tracing::info!(
                     sandbox_id = refusal.sandbox_id, generation = refusal.generation,
                     kind = ?refusal.kind, reason = refusal.reason, "command refused"

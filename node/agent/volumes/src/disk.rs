@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use sandkeeper_async::try_blocking;
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_proto::v1::Checkpoint;
 use sandkeeper_store::{Checked, CheckpointRef, Label, Target, Verifier};
 
@@ -188,6 +188,7 @@ async fn repair(
         uploaded_bytes: stored.uploaded_bytes,
         ..checkpoint.clone()
     });
+    mark(Mark::CheckpointRepaired);
     tracing::info!(
         volume = order.name,
         namespace = order.namespace,

@@ -32,6 +32,8 @@ mod transfer;
 
 pub use config::{Config, Reserve};
 pub use error::{MountError, Unsupported};
+#[doc(hidden)]
+pub use host::Kernel;
 pub use host::{Overflow, clean_up, default_capacity, supported};
 pub use manager::Volumes;
 pub use plan::Inventory;

@@ -15,7 +15,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use crate::config::Config;
 use crate::error::MountError;
 use crate::host::Overflow;
-use crate::host::{self, Host};
+use crate::host::{self, Host, Kernel};
 use crate::plan::{Access, Inventory, Scope, State};
 use crate::reconcile::Shared;
 use crate::simulated;
@@ -65,6 +65,17 @@ impl Volumes {
             Ok::<_, io::Error>((capacity, Arc::new(Host::new(&dir)?.with_reserve(reserve))))
         };
         let (capacity, host) = try_blocking(prepare).await??;
+        Ok(Self::recover(host, capacity, store_url).await)
+    }
+
+    /// Like [`Self::open`], on a simulator's kernel.
+    #[doc(hidden)]
+    pub async fn modelled(dir: PathBuf, kernel: Arc<dyn Kernel>) -> Self {
+        let capacity = kernel.space().total / 4;
+        Self::recover(Arc::new(Host::on(dir, Some(kernel))), capacity, None).await
+    }
+
+    async fn recover(host: Arc<Host>, capacity: u64, store_url: Option<String>) -> Self {
         let (state, pending) = match startup::recover(&host, capacity).await {
             Ok(state) => (state, None),
             Err(reason) => {
@@ -73,7 +84,7 @@ impl Volumes {
                 (empty, Some(Pending { reason, ..Pending::default() }))
             }
         };
-        Ok(Self::start(Shared::new(state, Some(host), Stores::new(store_url)), capacity, pending))
+        Self::start(Shared::new(state, Some(host), Stores::new(store_url)), capacity, pending)
     }
 
     /// Starts a manager that needs neither root nor a disk. Its checkpoints are real, and repeat the data of their

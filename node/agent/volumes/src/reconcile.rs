@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::VolumeStatus;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -128,6 +129,7 @@ impl Shared {
         };
         let step = running.step.key();
         if let Some(error) = self.update(|state| state.finish(running, result, Instant::now())) {
+            mark(Mark::VolumeStepFailed);
             tracing::warn!(?step, error, "a volume operation failed");
         }
     }

@@ -25,8 +25,8 @@ impl Drop for TempFile {
         // If this fails, the file is deleted when the image directory is next opened or closed.
         let remove = move || drop(std::fs::remove_file(path));
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(remove)),
-            Err(_) => remove(),
+            Ok(runtime) if !sandkeeper_async::runs_inline() => drop(runtime.spawn_blocking(remove)),
+            _ => remove(),
         }
     }
 }

@@ -142,6 +142,25 @@ impl SandboxVolumes {
         Self { manager: Ok(manager), held: Arc::default() }
     }
 
+    /// For a simulator's runtime.
+    #[doc(hidden)]
+    pub fn of(manager: Volumes) -> Self {
+        Self { manager: Ok(manager), held: Arc::default() }
+    }
+
+    /// For a simulator's runtime: mounts a sandbox's volumes, and returns their paths. Dropping the future releases them.
+    #[doc(hidden)]
+    pub async fn attach(&self, spec: &SandboxSpec) -> Result<Vec<PathBuf>, CreateError> {
+        let mounted = self.mount_all(spec, &Waiting::default()).await?;
+        Ok(mounted.into_iter().map(|volume| volume.source).collect())
+    }
+
+    /// For a simulator's runtime: records that a recovered sandbox uses its volumes.
+    #[doc(hidden)]
+    pub fn keep_for(&self, spec: &SandboxSpec) {
+        self.hold(spec).keep();
+    }
+
     /// Logs why this agent has no volumes.
     pub fn unavailable(reason: String) -> Self {
         tracing::warn!(reason, "volumes are unavailable; this agent runs only sandboxes without volumes");
@@ -223,7 +242,8 @@ impl SandboxVolumes {
     }
 
     /// Tells the manager that a sandbox no longer uses its volumes. Idempotent.
-    pub(super) fn release(&self, sandbox_id: &str) {
+    #[doc(hidden)]
+    pub fn release(&self, sandbox_id: &str) {
         let mut held = self.held.lock();
         if let (Some(volumes), Some(manager)) = (held.remove(sandbox_id), self.manager()) {
             for volume in volumes {

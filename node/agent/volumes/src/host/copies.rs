@@ -29,6 +29,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 impl Host {
     /// Executes a step that does not involve the store.
     pub(crate) fn execute(&self, step: &Step) -> Result<Outcome> {
+        if let Some(result) = self.kernel.as_deref().and_then(|kernel| self.execute_modelled(kernel, step)) {
+            return result;
+        }
         match step {
             Step::Open => return self.open().map(Outcome::Opened),
             Step::Measure(mounted) => return self.measure(mounted),
@@ -39,7 +42,7 @@ impl Host {
             Step::Capture(capture) => return self.capture(capture),
             Step::Prepare(id) => {
                 let clone = self.temp_file();
-                reflink(&self.checkpoint_image(id), clone.path())?;
+                self.reflink(&self.checkpoint_image(id), clone.path())?;
                 sync(clone.path())?;
                 return Ok(Outcome::Prepared(clone));
             }
@@ -105,7 +108,7 @@ impl Host {
             Source::Clone(clone) => clone.path().to_owned(),
             Source::Image(id) => {
                 self.ensure_space(0)?;
-                reflink(&self.checkpoint_image(id), temp.path())?;
+                self.reflink(&self.checkpoint_image(id), temp.path())?;
                 temp.path().to_owned()
             }
             Source::Empty => {
@@ -115,8 +118,10 @@ impl Host {
             }
         };
         let is_blank = ext4::is_blank(&image)?;
-        if is_blank {
-            ext4::format(&self.tools, &image, record.size_bytes)?;
+        match &self.kernel {
+            _ if !is_blank => {}
+            Some(kernel) => kernel.format(&image)?,
+            None => ext4::format(&self.tools, &image, record.size_bytes)?,
         }
         commit(&image, &self.image(record.copy_id))?;
         Ok(if is_blank { Outcome::Formatted } else { Outcome::Done })

@@ -14,12 +14,14 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use anyhow::{Context, Result};
 use parking_lot::Mutex;
 use rustix::fs::{Mode, OFlags};
 use uuid::Uuid;
 
+use super::kernel::Kernel;
 use super::ledger::Ledger;
 use super::tools::Tools;
 use crate::config::Reserve;
@@ -33,12 +35,17 @@ pub(crate) struct Host {
     pub(super) tools: Tools,
     pub(super) ledger: Mutex<Ledger>,
     pub(super) reserve: Reserve,
+    /// Set only in a simulation.
+    pub(super) kernel: Option<Arc<dyn Kernel>>,
 }
 
 impl Host {
     pub(crate) fn new(dir: &Path) -> io::Result<Self> {
-        let dir = std::path::absolute(dir)?;
-        Ok(Self { dir, tools: Tools::default(), ledger: Mutex::default(), reserve: Reserve::default() })
+        Ok(Self::on(std::path::absolute(dir)?, None))
+    }
+
+    pub(crate) fn on(dir: PathBuf, kernel: Option<Arc<dyn Kernel>>) -> Self {
+        Self { dir, tools: Tools::default(), ledger: Mutex::default(), reserve: Reserve::default(), kernel }
     }
 
     pub(crate) fn with_reserve(self, reserve: Reserve) -> Self {
@@ -112,6 +119,12 @@ impl Host {
     /// Turns a complete image into the checkpoint image with this id.
     pub(crate) fn keep(&self, image: &Path, id: &str) -> Result<()> {
         commit(image, &self.checkpoint_image(id))
+    }
+
+    /// Like [`reflink`], also in a simulation.
+    pub(super) fn reflink(&self, from: &Path, to: &Path) -> Result<()> {
+        let Some(kernel) = &self.kernel else { return reflink(from, to) };
+        kernel.reflink(from, to).with_context(|| format!("cannot reflink {}", from.display()))
     }
 }
 

@@ -28,6 +28,15 @@ pub(crate) struct Recovered {
 impl Host {
     /// Can be repeated after a failure.
     pub(crate) fn recover(&self) -> Result<Recovered> {
+        if let Some(kernel) = self.kernel.as_deref() {
+            let with_mount = |record: Record| {
+                let is_mounted = kernel.writes(&self.image(record.copy_id)).is_some();
+                (record, is_mounted)
+            };
+            let copies = self.read_records()?.into_iter().map(with_mount).collect();
+            let images = self.images().try_exists()?.then(|| self.open_modelled()).transpose()?;
+            return Ok(Recovered { copies, images });
+        }
         // The directory can be hidden only from sandboxes that start after it exists.
         let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.dir);
         created.with_context(|| format!("cannot create {}", self.dir.display()))?;

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 
-use super::layout::{Host, reflink};
+use super::layout::Host;
 use crate::image_id::{image_id, image_of};
 use crate::record::Record;
 use crate::step::Repair;
@@ -31,7 +31,7 @@ impl Host {
         let mut sources = Sources::default();
         for (image, origin) in images.chain(copies) {
             let clone = self.temp_file();
-            match reflink(&image, clone.path()) {
+            match self.reflink(&image, clone.path()) {
                 // It was evicted after the repair was planned.
                 Err(_) if !image.try_exists()? => continue,
                 cloned => cloned?,

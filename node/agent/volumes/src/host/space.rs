@@ -37,6 +37,9 @@ pub fn default_capacity(dir: &Path) -> io::Result<u64> {
 impl Host {
     /// Measures the disk, after a trim if one is due. The configured reserve does not count as free.
     pub(super) fn space(&self) -> io::Result<Space> {
+        if let Some(kernel) = &self.kernel {
+            return Ok(kernel.space());
+        }
         let measure = || Space::of(&self.dir).map(|space| space.outside(self.reserve));
         let space = measure()?;
         let interval = match (self.ledger.lock().has_removed, space.lacking(Level::CachedVolumes, 0) > 0) {

@@ -71,7 +71,7 @@ impl Host {
 
     /// Deletes temporary files, and images that never got a record or have lost it. Returns the ids of the
     /// checkpoint images. No step may be running.
-    fn sweep(&self) -> Result<Vec<String>> {
+    pub(super) fn sweep(&self) -> Result<Vec<String>> {
         let mut ids = Vec::new();
         for path in list(&self.images())? {
             match split_name(&path) {

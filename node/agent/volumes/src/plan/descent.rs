@@ -1,6 +1,6 @@
 //! Finds the copies that do not descend from their volume's head, because the agent's disk has gone back in time.
 
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_proto::v1::VolumeAssignment;
 
 use super::state::{LocalCopy, State};
@@ -25,6 +25,7 @@ impl State {
             if descends(copy, assignment, &plan.cluster_id) || has_image || planted(Bug::StaleCopyTrusted) {
                 (copy.record.lineage, copy.unsaved) = (Some(Lineage::at(assignment)), true);
             } else if self.is_open {
+                mark(Mark::StaleCopyFound);
                 // Until the image directory is open, its images are unknown, and no step uses the copy.
                 (copy.record.is_stale, copy.unsaved) = (true, true);
             }

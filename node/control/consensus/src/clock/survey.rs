@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use sandkeeper_control_log::raft_types::{NodeId, StoredMembership, name_of};
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::ClockRequest;
 use sandkeeper_statemachine::Timestamp;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -61,6 +62,7 @@ async fn survey_periodically(raft: &RaftNode, clocks: &Clocks, metrics: &Metrics
             let off = reading.ahead.saturating_sub(ahead);
             if off.unsigned_abs() > u64::try_from(nanos(NOTICEABLE)).unwrap_or(u64::MAX) {
                 let node = name_of(&membership, reading.node);
+                mark(Mark::ClockSkewNoticed);
                 warn!(
                     node,
                     ahead_seconds = seconds(off),

@@ -1,5 +1,6 @@
 //! Why this node must stop. The first reason counts.
 
+use sandkeeper_failpoints::{Mark, mark};
 use tokio::sync::watch;
 
 /// Collects the faults that stop a node. Clones share the reason.
@@ -12,6 +13,7 @@ impl FatalFault {
         self.0.send_if_modified(|known| {
             let first = known.is_none();
             if first {
+                mark(Mark::NodeMustStop);
                 tracing::error!(%reason, "this node must stop");
                 *known = Some(reason);
             }

@@ -12,6 +12,7 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
 use sandkeeper_control_ingress::ingress::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
 use sandkeeper_control_log::raft_types::TypeConfig;
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::change_membership_request::Change;
 use sandkeeper_proto::internal::page_service_server::PageServiceServer;
 use sandkeeper_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
@@ -360,6 +361,7 @@ impl PeerService for PeerApi {
         self.node.admit_raft_message().await?;
         let received = transfer::receive(&self.node.inner.store, request.into_inner()).await;
         let (vote, snapshot) = received.map_err(|error| self.not_received(error))?;
+        mark(Mark::SnapshotReceived);
         tracing::info!(from, bytes = snapshot.snapshot.length(), "a snapshot was received");
         // Loading it takes as long as it takes; the sender has a deadline.
         let installed = self.node.inner.raft.install_full_snapshot(vote, snapshot).await;

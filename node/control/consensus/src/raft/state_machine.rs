@@ -20,6 +20,7 @@ use sandkeeper_control_log::raft_types::{
 };
 use sandkeeper_control_log::storage::log::LogReader;
 use sandkeeper_control_log::storage::snapshot::{SnapshotFile, SnapshotStore};
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::State;
 use tokio::task::yield_now;
 
@@ -208,6 +209,7 @@ impl StateMachine {
         self.publisher.publish(View { state, applied: Some(last), membership: header.meta.last_membership });
         self.folding.snapshots.set_newest(meta.clone(), snapshot);
         self.folding.snapshots.restart_count();
+        mark(Mark::SnapshotLoaded);
         tracing::info!(
             revision = header.revision,
             log_index = last.index(),

@@ -8,6 +8,7 @@ use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_control_consensus::wall_clock::wall;
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::{Actor, AgentId, AgentStatus, Command, Request, State, Timestamp};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -83,6 +84,7 @@ pub async fn run(
             Command::LoseAgent { agent, incarnation }
         });
         let due = recovery.due(&state, &heard, now).into_iter().map(|(sandbox_id, generation)| {
+            mark(Mark::SandboxRescheduled);
             info!(%sandbox_id, generation, "rescheduling the sandbox");
             Command::RecoverSandbox { sandbox_id, generation }
         });

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::AgentId;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -31,6 +32,7 @@ impl Pause {
         let due = self.logged.is_none_or(|logged| now.saturating_duration_since(logged) >= AGAIN);
         if !agents.is_empty() && due {
             self.logged = Some(now);
+            mark(Mark::RecoveryPaused);
             warn!(
                 agents = names(&agents),
                 sandboxes,

@@ -48,7 +48,7 @@ use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
 use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_log::raft_types::{Applied, EntryData};
 use sandkeeper_control_log::storage::space::{DiskSpace, LowDisks};
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_statemachine::{
     AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, State, Term,
 };
@@ -142,6 +142,7 @@ pub async fn run(
     context: DeciderContext,
     stop: CancellationToken,
 ) {
+    mark(Mark::LeaderElected);
     info!(term, revision = state.revision(), "this node is the leader; starting the decider");
     let clock = context.clocks.of(term, state.last_time());
     let mut decider = Decider {
@@ -171,7 +172,10 @@ pub async fn run(
     }
     match ended {
         Ok(()) => info!(term, "decider stopped"),
-        Err(why) => warn!(term, %why, "decider stopped; discarding its working copy"),
+        Err(why) => {
+            mark(Mark::WorkingCopyDiscarded);
+            warn!(term, %why, "decider stopped; discarding its working copy");
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use futures::future::{BoxFuture, FutureExt};
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::raft::node::RaftNode;
 use sandkeeper_control_log::raft_types::EntryData;
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_statemachine::Term;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -84,6 +84,7 @@ async fn decide_in_each_term(
             state = barrier => state,
         };
         let Some(state) = state else {
+            mark(Mark::LeaderWithoutQuorum);
             warn!(term, "elected, but no quorum has confirmed the leadership or agreed on the time");
             sleep(PAUSE).await;
             continue;

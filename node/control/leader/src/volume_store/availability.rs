@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future::select_ok;
 use sandkeeper_control_consensus::replica::WaitError;
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::State;
 use sandkeeper_store::{Store, StoreUrl};
 use tokio::time::{Instant, sleep, timeout};
@@ -52,6 +53,7 @@ impl StoreTasks {
             while replica.look(|view| needed(&view.state)) == current {
                 let result = find_marker(&stores, *cluster, url).await;
                 if was_available && let Err(error) = &result {
+                    mark(Mark::DrainWaitedForStore);
                     warn!(error, "drains move no sandbox with volumes until the volume store is available");
                 }
                 was_available = result.is_ok();

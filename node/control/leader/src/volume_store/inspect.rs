@@ -5,6 +5,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use sandkeeper_control_consensus::raft::RaftNode;
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_statemachine::{
     Actor, BlobAction, BlobDigest, BlobState, CatalogAction, CatalogCommand, Command, Label, Request, State,
     StoredBlob, VolumeCommand,
@@ -130,6 +131,7 @@ impl Inspector {
                 (Err(error), damage) if error.is_damage() => {
                     let reason = error.to_string();
                     if damage.is_none() && self.recorder.is_some() {
+                        mark(Mark::DamageFound);
                         error!(volume, checkpoint = checkpoint.name, reason, "a checkpoint is damaged");
                         let (checkpoint, reason) = (checkpoint.name.clone(), reason.clone());
                         self.record(VolumeCommand::ReportDamage { checkpoint, reason }).await?;

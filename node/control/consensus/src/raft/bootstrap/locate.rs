@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use sandkeeper_control_log::raft_types::{Member, NodeId};
+use sandkeeper_failpoints::{Mark, mark};
 use tokio::time::sleep;
 
 use super::{BootstrapError, Progress, ROUND_PAUSE};
@@ -101,6 +102,7 @@ async fn find(node: &RaftNode, id: NodeId, member: &Member, claims: &Claims) -> 
     };
     expect_node(id, node.describe_peer(address).await)
         .map_err(|why| format!("it now advertises {address}: {why}"))?;
+    mark(Mark::MemberFoundElsewhere);
     tracing::info!(node = %member, address, "found a member at a new address");
     node.peers().reconnect(id, recorded, address);
     Ok(())

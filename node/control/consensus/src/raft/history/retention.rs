@@ -14,6 +14,7 @@ use sandkeeper_control_log::raft_types::{NodeId, TypeConfig};
 use sandkeeper_control_log::storage::StorageError;
 use sandkeeper_control_log::storage::log::LogStore;
 use sandkeeper_control_log::storage::space::DiskSpace;
+use sandkeeper_failpoints::{Mark, mark};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -153,6 +154,7 @@ impl RetentionTask {
                         self.recorder.extend_back(&positions.to_vec());
                         peers.unsaved = true;
                         self.progress.set_missing(0);
+                        mark(Mark::HistoryFetched);
                         tracing::info!(oldest_revision = from, "verified and stored the history from peers");
                     }
                     Some(late) => discard(late).await,
@@ -167,6 +169,7 @@ impl RetentionTask {
                 }
             }
             Err(Failure::DiskFull) => {
+                mark(Mark::HistoryPostponed);
                 tracing::warn!(
                     "not enough disk space for the history that peers have; it will be fetched when there is more \
                      space"

@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use sandkeeper_failpoints::{Mark, mark};
 use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
@@ -57,6 +58,7 @@ pub(super) async fn watch(node: RaftNode) {
         // Only once per term: afterwards this node is silent or no longer leads.
         if node.leads() && handed_over_in != Some(term) {
             handed_over_in = Some(term);
+            mark(Mark::LeaderDiskStalled);
             warn!(term, "the leader's disk is stalled; transferring leadership");
             if let Err(why) = node.hand_over(Instant::now() + HAND_OVER).await {
                 warn!(why, "leadership transfer failed");

@@ -9,6 +9,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::raft::ClientWriteResponse;
 use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::ChangeMembershipRequest;
 use sandkeeper_proto::internal::change_membership_request::Change;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -280,6 +281,7 @@ impl RaftNode {
         let (id, member) = self.admissible(address, described)?;
         let known = self.members().get(&id).cloned();
         if known.as_ref().is_some_and(|known| *known != member) {
+            mark(Mark::MemberAddressRecorded);
             tracing::info!(node = %member, "updated the addresses of a member");
             let set = ChangeMembers::SetNodes(BTreeMap::from([(id, member.clone())]));
             self.inner.peers.note_address(id, &member.peer_address);
@@ -299,12 +301,14 @@ impl RaftNode {
         drop(one_at_a_time);
         self.wait_caught_up(id, deadline).await?;
         if non_voter && !self.voters().contains(&id) {
+            mark(Mark::NonVoterJoined);
             tracing::info!(node = %member, "the non-voter has caught up");
             return Ok(());
         }
         let _one_at_a_time = self.inner.membership.lock().await;
         let promote = ChangeMembers::AddVoterIds(BTreeSet::from([id]));
         outcome(self.inner.raft.change_membership(promote, true).await)?;
+        mark(Mark::LearnerPromoted);
         tracing::info!(node = %member, "promoted the node to voter");
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use openraft::Raft;
 use sandkeeper_control_log::raft_types::TypeConfig;
 use sandkeeper_control_log::storage::space::DiskSpace;
+use sandkeeper_failpoints::{Mark, mark};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -65,6 +66,7 @@ pub(super) async fn run(
         if due && wait.is_zero() {
             if let Err(why) = snapshots.check_disk_space(&space) {
                 if !postponed {
+                    mark(Mark::SnapshotPostponed);
                     tracing::warn!(%why, "postponing a snapshot until there is enough disk space");
                 }
                 (postponed, not_before) = (true, Instant::now() + SPACE_INTERVAL);

@@ -7,6 +7,7 @@ use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
@@ -237,6 +238,7 @@ impl Worker {
                 if let Some(state) = checked_in
                     && let Err(error) = Box::pin(volume_checks::check(&stores, &state, &command)).await
                 {
+                    mark(Mark::VolumeReportRejected);
                     warn!(?actor, %id, %error, "cannot accept an agent's report about a volume");
                     return Finished::Proposed(id, !matches!(error, Error::Unavailable { .. }));
                 }

@@ -1,15 +1,17 @@
 //! A model of the log's disk in memory, for simulations.
 //!
 //! A write reaches the page cache at once, and so survives the process. It survives a power cut for certain only after a sync.
+//! A sync that fails loses writes as a power cut does.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::EntryPayload;
 use parking_lot::Mutex;
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
@@ -37,6 +39,15 @@ pub(super) enum Scope {
     /// Only entries, because the journal is a file of its own.
     Journal,
     All,
+}
+
+/// A use of the disk that may fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskAccess {
+    /// A write to the page cache.
+    Write,
+    /// A sync.
+    Sync,
 }
 
 #[derive(Clone, Default)]
@@ -92,9 +103,15 @@ struct State {
 pub struct MemoryDisk {
     state: Arc<Mutex<State>>,
     sync_time: watch::Sender<Duration>,
+    faults: Option<fn(DiskAccess) -> io::Result<()>>,
 }
 
 impl MemoryDisk {
+    /// A handle whose writes and syncs fail when `faults` does.
+    pub fn with_faults(self, faults: fn(DiskAccess) -> io::Result<()>) -> Self {
+        Self { faults: Some(faults), ..self }
+    }
+
     /// Sets how long a sync takes, including one in progress. The default is zero.
     pub fn set_sync_time(&self, time: Duration) {
         self.sync_time.send_replace(time);
@@ -111,14 +128,20 @@ impl MemoryDisk {
         lost.len()
     }
 
-    pub(super) fn write(&self, write: Write) {
+    fn access(&self, access: DiskAccess) -> io::Result<()> {
+        self.faults.map_or(Ok(()), |faults| faults(access)).inspect_err(|_| mark(Mark::LogWriteFailed))
+    }
+
+    pub(super) fn write(&self, write: Write) -> io::Result<()> {
+        self.access(DiskAccess::Write)?;
         let mut state = self.state.lock();
         state.cached.apply(&write);
         state.unsynced.push(write);
+        Ok(())
     }
 
     /// Makes writes durable after the sync time. Returns how long that took.
-    pub(super) async fn sync(&self, scope: Scope) -> Duration {
+    pub(super) async fn sync(&self, scope: Scope) -> io::Result<Duration> {
         let (began, mut sync_time) = (Instant::now(), self.sync_time.subscribe());
         while !planted(Bug::SyncTakenOut) {
             let left = sync_time.borrow_and_update().saturating_sub(began.elapsed());
@@ -126,8 +149,9 @@ impl MemoryDisk {
                 break;
             }
         }
+        self.access(DiskAccess::Sync).inspect_err(|_| _ = self.cut_power())?;
         self.sync_now(scope);
-        began.elapsed()
+        Ok(began.elapsed())
     }
 
     pub(super) fn sync_now(&self, scope: Scope) {

@@ -7,12 +7,14 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 
 use super::block::BlockBuilder;
+use super::fetched::FetchedLog;
 use super::memory_disk::{MemoryDisk, Scope, Write};
 use super::meta::HistoryStart;
 use super::shared::{Backend, Shared};
 use super::tail::{Purge, Reads, Tail};
 use super::writer::{Append, Operation, QUEUE};
-use crate::storage::describe;
+use crate::raft_types::{LogId, Vote};
+use crate::storage::{StorageError, describe};
 
 /// Small, so that short simulations also read from the disk.
 const TAIL_CACHE_BYTES: usize = 16 << 10;
@@ -58,99 +60,124 @@ impl MemoryWriter {
 
     /// Performs an operation and notifies its caller, who may be gone. An append only joins `group`.
     async fn perform(&self, operation: Operation, group: &mut Vec<Append>) {
-        let (tail, disk) = (&self.shared.tail, &self.disk);
-        let (begins, history) = (tail.indexes(Reads::History).start, disk.history_start());
-        let done = match operation {
+        let (done, result) = match operation {
             Operation::Append(append) => return group.push(append),
-            Operation::SaveVote { vote, done } => {
-                disk.write(Write::Vote(vote));
-                // Marking a vote as committed adds no promise, and is not synced.
-                if tail.vote().is_none_or(|before| before.leader_id != vote.leader_id) {
-                    self.sync(Scope::All).await;
-                }
-                disk.write(Write::Committed(tail.committed()));
-                tail.set_vote(vote);
-                done
-            }
-            Operation::Truncate { from, done, .. } => {
-                disk.write(Write::Committed(tail.committed()));
-                self.save(Write::Truncate(from)).await;
-                done
-            }
-            Operation::Purge { upto, purge, done } => {
-                let start = match purge {
-                    Purge::Kept => history.unwrap_or(HistoryStart::of_log(begins)),
-                    Purge::Cut => {
-                        self.save(Write::Committed(tail.committed())).await;
-                        HistoryStart::of_log(upto.index + 1)
-                    }
-                };
-                disk.write(Write::History(start, Vec::new()));
-                self.save(Write::Purged(upto)).await;
-                done
-            }
-            Operation::Trim { start, done } => {
-                if history.is_none_or(|now| now.index <= start.index) {
-                    self.save(Write::History(start, Vec::new())).await;
-                }
-                done
-            }
-            Operation::Adopt { mut fetched, adopted } => {
-                let fits =
-                    fetched.end() == begins && disk.bounds().oldest.is_none_or(|oldest| oldest == begins);
-                if fits {
-                    self.save(Write::History(fetched.start(), fetched.take_entries())).await;
-                    tail.adopt(fetched.start().index, fetched.end());
-                }
-                let _ = adopted.send(Ok((!fits).then_some(*fetched)));
+            Operation::SaveVote { vote, done } => (done, self.save_vote(vote).await),
+            Operation::Truncate { from, done, .. } => (done, self.truncate(from).await),
+            Operation::Purge { upto, purge, done } => (done, self.purge(upto, purge).await),
+            Operation::Trim { start, done } => (done, self.trim(start).await),
+            Operation::Adopt { fetched, adopted } => {
+                let _ = adopted.send(self.stop_unless(self.adopt(*fetched).await));
                 return;
             }
             Operation::Shutdown { done } => {
-                self.save(Write::Committed(tail.committed())).await;
+                let saved = self.stop_unless(self.save(Write::Committed(self.shared.tail.committed())).await);
                 self.shared.stop("it was shut down");
-                done
+                let _ = done.send(saved);
+                return;
             }
         };
-        let _ = done.send(Ok(()));
+        let _ = done.send(self.stop_unless(result));
+    }
+
+    /// A failure stops all reads and writes before any caller is notified.
+    fn stop_unless<T>(&self, result: io::Result<T>) -> Result<T, StorageError> {
+        result.map_err(|error| {
+            let cause = format!("cannot write {}: {error}", self.shared.root.display());
+            self.shared.stop(&cause);
+            StorageError::Stopped { cause }
+        })
+    }
+
+    async fn save_vote(&self, vote: Vote) -> io::Result<()> {
+        let tail = &self.shared.tail;
+        self.disk.write(Write::Vote(vote))?;
+        // Marking a vote as committed adds no promise, and is not synced.
+        if tail.vote().is_none_or(|before| before.leader_id != vote.leader_id) {
+            self.sync(Scope::All).await?;
+        }
+        self.disk.write(Write::Committed(tail.committed()))?;
+        tail.set_vote(vote);
+        Ok(())
+    }
+
+    async fn truncate(&self, from: u64) -> io::Result<()> {
+        self.disk.write(Write::Committed(self.shared.tail.committed()))?;
+        self.save(Write::Truncate(from)).await
+    }
+
+    async fn purge(&self, upto: LogId, purge: Purge) -> io::Result<()> {
+        let tail = &self.shared.tail;
+        let start = match purge {
+            Purge::Kept => {
+                self.disk.history_start().unwrap_or(HistoryStart::of_log(tail.indexes(Reads::History).start))
+            }
+            Purge::Cut => {
+                self.save(Write::Committed(tail.committed())).await?;
+                HistoryStart::of_log(upto.index + 1)
+            }
+        };
+        self.disk.write(Write::History(start, Vec::new()))?;
+        self.save(Write::Purged(upto)).await
+    }
+
+    async fn trim(&self, start: HistoryStart) -> io::Result<()> {
+        if self.disk.history_start().is_none_or(|now| now.index <= start.index) {
+            self.save(Write::History(start, Vec::new())).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the entries if they do not end where the history starts.
+    async fn adopt(&self, mut fetched: FetchedLog) -> io::Result<Option<FetchedLog>> {
+        let begins = self.shared.tail.indexes(Reads::History).start;
+        if fetched.end() != begins || self.disk.bounds().oldest.is_some_and(|oldest| oldest != begins) {
+            return Ok(Some(fetched));
+        }
+        self.save(Write::History(fetched.start(), fetched.take_entries())).await?;
+        self.shared.tail.adopt(fetched.start().index, fetched.end());
+        Ok(None)
     }
 
     /// Makes a group of appends durable with one sync, and acknowledges them.
     async fn commit(&self, group: Vec<Append>) {
         let Some(last) = group.last().map(|append| append.number) else { return };
-        let written = self.write_entries(&group);
-        match &written {
-            Ok((entries, bytes)) => {
-                if *entries > 0 {
-                    self.sync(Scope::Journal).await;
-                }
-                self.shared.counters.appended(*entries, *bytes);
-                self.shared.tail.kept(last);
-            }
-            Err(cause) => self.shared.stop(cause),
+        let written = self.stop_unless(self.write_entries(&group).await).map_err(|error| describe(&error));
+        if written.is_ok() {
+            self.shared.tail.kept(last);
         }
         for append in group {
-            append.callback.io_completed(written.clone().map(drop).map_err(io::Error::other));
+            append.callback.io_completed(written.clone().map_err(io::Error::other));
         }
     }
 
-    /// Returns the number of entries, and the bytes that they would take in the journal. Fails if one is too large.
-    fn write_entries(&self, group: &[Append]) -> Result<(u64, u64), String> {
+    /// Also fails if an entry is too large for the journal.
+    async fn write_entries(&self, group: &[Append]) -> io::Result<()> {
         let entries = || group.iter().flat_map(|append| &append.entries);
         let committed = self.shared.tail.committed();
-        let blocks = BlockBuilder::blocks_of(entries(), committed).map_err(|error| describe(&error))?;
+        let blocks = BlockBuilder::blocks_of(entries(), committed);
+        let blocks = blocks.map_err(|error| io::Error::other(describe(&error)))?;
+        let bytes = blocks.iter().map(|block| block.value.len() as u64).sum();
+        let count = entries().count() as u64;
         for entry in entries() {
-            self.disk.write(Write::Entry(entry.clone(), committed));
+            self.disk.write(Write::Entry(entry.clone(), committed))?;
         }
-        Ok((entries().count() as u64, blocks.iter().map(|block| block.value.len() as u64).sum()))
+        if count > 0 {
+            self.sync(Scope::Journal).await?;
+        }
+        self.shared.counters.appended(count, bytes);
+        Ok(())
     }
 
-    async fn save(&self, write: Write) {
-        self.disk.write(write);
-        self.sync(Scope::All).await;
+    async fn save(&self, write: Write) -> io::Result<()> {
+        self.disk.write(write)?;
+        self.sync(Scope::All).await?;
         self.shared.set_history_start(self.disk.history_start());
+        Ok(())
     }
 
-    async fn sync(&self, scope: Scope) {
-        self.shared.counters.synced(self.disk.sync(scope).await);
+    async fn sync(&self, scope: Scope) -> io::Result<()> {
+        self.shared.counters.synced(self.disk.sync(scope).await?);
+        Ok(())
     }
 }

@@ -51,7 +51,7 @@ mod tail;
 mod writer;
 
 pub use fetched::FetchedLog;
-pub use memory_disk::MemoryDisk;
+pub use memory_disk::{DiskAccess, MemoryDisk};
 pub use meta::HistoryStart;
 pub use options::LogOptions;
 pub use reader::{HistoryError, LogReader};

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 
 use super::*;
+use crate::storage::log::DiskAccess;
 
 /// Runs `work` on a store, and then drops its runtime, as a killed process would.
 fn run_and_kill<T>(disk: &MemoryDisk, work: impl AsyncFnOnce(LogStore) -> T) -> T {
@@ -49,6 +50,22 @@ fn a_power_cut_loses_any_suffix_of_the_unsynced_entries() {
         losses.insert(lost);
     }
     assert_eq!(losses, BTreeSet::from([0, 1, 2]));
+}
+
+#[test]
+fn a_failed_sync_stops_the_store_and_may_lose_only_what_it_did_not_acknowledge() {
+    let fails = |access| if access == DiskAccess::Sync { Err(std::io::Error::other("EIO")) } else { Ok(()) };
+    let mut found = BTreeSet::new();
+    for _ in 0..100 {
+        let disk = MemoryDisk::default();
+        run_and_kill(&disk, async |mut store| append(&mut store, [blank(1, 0)]).await);
+        run_and_kill(&disk.clone().with_faults(fails), async |mut store| {
+            assert!(start_append(&mut store, [blank(1, 1)]).await.await.is_err());
+            assert!(store.read_committed().await.unwrap_err().to_string().contains("EIO"));
+        });
+        found.insert(stored(&disk));
+    }
+    assert_eq!(found, BTreeSet::from([vec![0], vec![0, 1]]));
 }
 
 #[test]
