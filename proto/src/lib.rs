@@ -10,6 +10,7 @@ pub mod legacy_reasons;
 pub mod multiplex;
 pub mod redaction;
 pub mod rpc;
+pub mod summary;
 pub mod text;
 mod unary;
 

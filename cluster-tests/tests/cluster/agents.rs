@@ -199,7 +199,7 @@ async fn thousands_of_queued_sandboxes_start_on_one_agent() {
 }
 
 /// The hello of an agent that declares no capabilities, like one of the first release.
-fn hello(agent_id: &str) -> v1::Hello {
+pub(crate) fn hello(agent_id: &str) -> v1::Hello {
     v1::Hello {
         agent_id: agent_id.into(),
         incarnation: Some(v1::Incarnation { ledger_id: uuid::Uuid::new_v4().to_string(), start: 1 }),
@@ -211,7 +211,7 @@ fn hello(agent_id: &str) -> v1::Hello {
     }
 }
 
-fn heartbeat(number: u64) -> Up {
+pub(crate) fn heartbeat(number: u64) -> Up {
     Up::Heartbeat(v1::Heartbeat { number, ..v1::Heartbeat::default() })
 }
 

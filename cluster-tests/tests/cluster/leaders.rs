@@ -232,7 +232,7 @@ async fn a_stopping_leader_transfers_leadership_and_exits_cleanly() {
     assert_eq!(stopped.await.unwrap(), Some(0));
 }
 
-/// A new leader learns from inventories what agents already know. A command for every running sandbox would overload it
+/// A new leader learns from summaries what agents already know. A command for every running sandbox would overload it
 /// just when it must keep its leadership.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_leader_sends_agents_no_redundant_commands() {
@@ -243,7 +243,14 @@ async fn a_new_leader_sends_agents_no_redundant_commands() {
     let creates = (0..COUNT).map(|index| client.create(shell(&format!("s{index}"), "true")));
     join_all(creates).await.into_iter().collect::<Result<Vec<_>, _>>().unwrap();
     let ttl = Expiry::Ttl(prost_types::Duration { seconds: 3600, nanos: 0 });
-    client.create(v1::CreateSandboxRequest { expiry: Some(ttl), ..shell("ends", "true") }).await.unwrap();
+    let with_terms = v1::CreateSandboxRequest {
+        expiry: Some(ttl),
+        exposed_ports: vec![8080],
+        resources: Some(v1::Resources { cpu_millis: Some(100), memory_bytes: Some(64 << 20) }),
+        failure_policy: v1::FailurePolicy::AutoRecreate.into(),
+        ..shell("terms", "true")
+    };
+    client.create(with_terms).await.unwrap();
     let running = |client: Client| async move {
         let phases = vec![v1::Phase::Running.into()];
         let request = v1::ListSandboxesRequest { phases, ..v1::ListSandboxesRequest::default() };
@@ -261,12 +268,8 @@ async fn a_new_leader_sends_agents_no_redundant_commands() {
         agents.insert(cluster.wait_phase(&late.sandbox_id, v1::Phase::Running).await.agent_id);
     }
     assert_eq!(agents.len(), 2, "both agents have got some: {agents:?}");
-    // This waits until the new leader's clock agrees with another node's, which may happen late.
-    let told = eventually("the one that has an end is told how much of its time is left", || async {
-        let metrics = scrape(&cluster.nodes[leader].http).await?;
-        let told = metrics.get("sandkeeper_applier_calls_total{call=\"update\"}");
-        told.copied().ok_or_else(|| "nobody was told anything".to_owned())
-    })
-    .await;
-    assert_eq!(told as u64, 1, "nothing else is told once more");
+    let metrics = scrape(&cluster.nodes[leader].http).await.unwrap();
+    let calls = ["summary", "inventory", "update"]
+        .map(|call| metrics.get(&format!("sandkeeper_applier_calls_total{{call=\"{call}\"}}")).copied());
+    assert_eq!(calls, [Some(2.0), None, None]);
 }

@@ -26,6 +26,7 @@ mod history;
 mod identity;
 mod images;
 mod interleavings;
+mod inventories;
 mod kubernetes;
 mod leaders;
 mod life;

@@ -336,6 +336,11 @@ impl Table {
         sorted.into_iter()
     }
 
+    /// All of them, in no particular order.
+    pub fn unordered(&self) -> impl Iterator<Item = &Sandbox> {
+        self.sandboxes.values()
+    }
+
     /// How many there are.
     #[allow(clippy::len_without_is_empty, reason = "nothing would call it")]
     pub fn len(&self) -> usize {

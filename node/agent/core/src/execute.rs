@@ -3,7 +3,7 @@
 //! Only ledger writes are awaited, because later actions depend on them. Runtime calls become tasks whose results return
 //! through the mailbox. A failed one is retried until it succeeds: only then does the sandbox match the table, and one
 //! workload must not be able to stop the agent. Sending to a control node never waits: a session whose queue is full is
-//! closed, and the next session begins with a full inventory.
+//! closed, and the next session begins with an inventory.
 
 mod create;
 mod evict;
@@ -360,8 +360,12 @@ impl<R: Runtime> Executor<R> {
                 self.send(refusal.session, vec![wire::refusal(&refusal)]);
             }
             Action::Inventory { session } => {
-                let processed = self.state.fence.sessions.get(&session).map_or(0, |fence| fence.processed);
-                let parts = wire::inventory(&self.state, processed, &self.host);
+                let parts = wire::inventory(&self.state, self.state.fence.processed(session), &self.host);
+                self.send(session, parts);
+            }
+            Action::Summary { session, named } => {
+                let parts =
+                    wire::summary(&self.state, self.state.fence.processed(session), &named, &self.host);
                 self.send(session, parts);
             }
             Action::ApplyVolumePlan { source, plan } => self.apply_volume_plan(source, plan),

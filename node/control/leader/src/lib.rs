@@ -35,7 +35,8 @@
 //! compares what the state assigns to an agent with what that agent has, and sends the difference. Events only wake it.
 //!
 //! 1. Agents keep a session with every node ([`sessions`]), so a new leader has its connections already.
-//! 2. The leader asks each agent for an inventory. The agent stores the new term, and from then on refuses older leaders.
+//! 2. The leader asks each agent for an inventory, which is mostly one digest if the agent has what the state expects. The
+//!    agent stores the new term, and from then on refuses older leaders.
 //! 3. The leader sends creates and terminates. A create carries the recorded id, generation and create timestamp, so
 //!    repeating it starts nothing twice.
 //! 4. The agent reports what happened, and each report is decided like any other command.

@@ -95,6 +95,7 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
         Body::Update(terms) => update(state, command, terms),
         Body::Adopt { sandbox_id, generation } => adopt(state, command, sandbox_id, *generation),
         Body::Inventory => vec![Action::Inventory { session: command.session }],
+        Body::Summary { named } => vec![Action::Summary { session: command.session, named: named.clone() }],
         Body::VolumePlan(plan) => {
             let Command { session, term, sequence, .. } = *command;
             vec![Action::ApplyVolumePlan {

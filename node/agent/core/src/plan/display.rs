@@ -69,6 +69,7 @@ impl fmt::Display for Action {
                 refusal.reason
             ),
             Self::Inventory { session } => write!(f, "send the inventory to session {session}"),
+            Self::Summary { session, .. } => write!(f, "send a summary to session {session}"),
             Self::ApplyVolumePlan { source: PlanSource { session, term, sequence }, .. } => {
                 write!(f, "volumes: apply plan {sequence} of session {session} in term {term}")
             }

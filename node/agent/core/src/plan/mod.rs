@@ -13,6 +13,7 @@ mod runtime;
 mod state;
 mod suspend;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sandkeeper_agent_base::boottime::BootTime;
@@ -212,6 +213,11 @@ pub enum Body {
     },
     /// Report all sandboxes.
     Inventory,
+    /// Summarize all sandboxes.
+    Summary {
+        /// The sandboxes to report in full.
+        named: BTreeSet<String>,
+    },
     /// Follow this plan for volumes. Only the volume manager interprets it.
     VolumePlan(VolumePlan),
 }
@@ -253,7 +259,7 @@ pub struct PlanSource {
 }
 
 impl Body {
-    /// The command's sandbox and generation. An inventory and a volume plan have none.
+    /// The command's sandbox and generation. An inventory, a summary and a volume plan have none.
     pub fn subject(&self) -> (&str, u64) {
         match self {
             Self::Create(order) => (&order.spec.sandbox_id, order.spec.generation),
@@ -261,7 +267,7 @@ impl Body {
             | Self::Terminate { sandbox_id, generation, .. }
             | Self::Update(Update { sandbox_id, generation, .. })
             | Self::Adopt { sandbox_id, generation } => (sandbox_id, *generation),
-            Self::Inventory | Self::VolumePlan(_) => ("", 0),
+            Self::Inventory | Self::Summary { .. } | Self::VolumePlan(_) => ("", 0),
         }
     }
 
@@ -364,6 +370,8 @@ pub enum Action {
     Refuse(Refusal),
     /// Report all sandboxes.
     Inventory { session: u64 },
+    /// Summarize all sandboxes, and report the named ones in full.
+    Summary { session: u64, named: BTreeSet<String> },
     /// Pass the plan to the volume manager, and send the volume inventory to its source from now on.
     ApplyVolumePlan { source: PlanSource, plan: VolumePlan },
     /// Close the session: the peer violates the protocol, or belongs to another cluster.

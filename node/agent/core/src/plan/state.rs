@@ -63,6 +63,11 @@ impl Fence {
         self.sessions.get(&self.obeyed).map(|session| (self.obeyed, session.processed))
     }
 
+    /// The sequence of the last command that was processed in a session; 0 if it is closed.
+    pub fn processed(&self, session: u64) -> u64 {
+        self.sessions.get(&session).map_or(0, |fence| fence.processed)
+    }
+
     /// The origin of a sandbox with this label.
     pub fn origin(&self, label: &str) -> Origin {
         if label.is_empty() {
@@ -124,7 +129,8 @@ impl State {
             | Action::Report { .. }
             | Action::Refuse(_)
             | Action::ApplyVolumePlan { .. }
-            | Action::Inventory { .. } => {}
+            | Action::Inventory { .. }
+            | Action::Summary { .. } => {}
         }
     }
 }

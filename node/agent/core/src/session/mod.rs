@@ -128,6 +128,7 @@ impl Sessions {
             capabilities: Some(capabilities),
             host_dirs: wire::host_dirs(&config.runtime),
             process_id: uuid::Uuid::new_v4().to_string(),
+            summarizes: true,
             ..v1::Hello::default()
         };
         Self {

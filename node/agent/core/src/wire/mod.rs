@@ -19,10 +19,12 @@ use crate::plan::{Body, Command, Update};
 
 mod capabilities;
 mod reports;
+mod summary;
 mod volumes;
 
 pub(crate) use capabilities::{capabilities, host_dirs, with_suspension};
 pub(crate) use reports::{inventory, message, pong, refusal, report, reports};
+pub(crate) use summary::summary;
 pub(crate) use volumes::volume_inventory;
 
 /// The default period and timeout of a probe.
@@ -77,6 +79,7 @@ pub(crate) fn command(
             }),
         }),
         Wire::InventoryRequest(v1::InventoryRequest {}) => Body::Inventory,
+        Wire::SummaryRequest(request) => Body::Summary { named: request.sandbox_ids.into_iter().collect() },
         Wire::VolumePlan(plan) => Body::VolumePlan(plan),
         Wire::Welcome(_)
         | Wire::HeartbeatAck(_)

@@ -42,11 +42,11 @@ pub(crate) fn report(state: &State, sandbox_id: &str, generation: u64, host: &st
     }
 }
 
-fn millis(duration: Duration) -> u64 {
+pub(super) fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-fn lease(terms: LeaseTerms) -> v1::Lease {
+pub(super) fn lease(terms: LeaseTerms) -> v1::Lease {
     v1::Lease { length_millis: millis(terms.length), revision: terms.revision }
 }
 
@@ -92,10 +92,6 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         }
         _ => None,
     };
-    let endpoints = match sandbox.phase {
-        Phase::Running => spec.published().map(|(_, port)| join_host_port(host, port)).collect(),
-        _ => Vec::new(),
-    };
     v1::SandboxReport {
         sandbox_id: spec.sandbox_id.clone(),
         generation: sandbox.generation,
@@ -105,7 +101,7 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         lease_over: sandbox.lease_over,
         exit_code,
         reason: short(&reason),
-        endpoints,
+        endpoints: endpoints(sandbox, host),
         expired: sandbox.expired,
         namespace: spec.namespace.clone(),
         name: spec.name.clone(),
@@ -122,6 +118,15 @@ fn describe(fence: &Fence, sandbox: &Sandbox, host: &str) -> v1::SandboxReport {
         egress_digest: sandbox.egress.enforced,
         resources: limits(sandbox.order.spec.needs()),
         cause: cause(sandbox).into(),
+    }
+}
+
+pub(super) fn endpoints(sandbox: &Sandbox, host: &str) -> Vec<String> {
+    match sandbox.phase {
+        Phase::Running => {
+            sandbox.order.spec.published().map(|(_, port)| join_host_port(host, port)).collect()
+        }
+        _ => Vec::new(),
     }
 }
 
@@ -177,12 +182,19 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
     }
 }
 
+/// The reports of a sandbox, and of the generation that waits for it.
+pub(super) fn generations(
+    fence: &Fence,
+    sandbox: &Sandbox,
+    host: &str,
+) -> impl Iterator<Item = v1::SandboxReport> {
+    let next = sandbox.next().map(|next| describe(fence, &Sandbox::creating(next.clone()), host));
+    std::iter::once(describe(fence, sandbox, host)).chain(next)
+}
+
 /// The current table, split into messages.
 pub(crate) fn inventory(state: &State, processed_sequence: u64, host: &str) -> Vec<v1::AgentMessage> {
-    let all = state.table.iter().flat_map(|(_, sandbox)| {
-        let next = sandbox.next().map(|next| describe(&state.fence, &Sandbox::creating(next.clone()), host));
-        std::iter::once(describe(&state.fence, sandbox, host)).chain(next)
-    });
+    let all = state.table.iter().flat_map(|(_, sandbox)| generations(&state.fence, sandbox, host));
     let mut parts = in_parts(all);
     if parts.is_empty() {
         parts.push(Vec::new());
@@ -215,7 +227,7 @@ pub(crate) fn reports(
 }
 
 /// Splits reports into groups that each fit in a message.
-fn in_parts(reports: impl Iterator<Item = v1::SandboxReport>) -> Vec<Vec<v1::SandboxReport>> {
+pub(super) fn in_parts(reports: impl Iterator<Item = v1::SandboxReport>) -> Vec<Vec<v1::SandboxReport>> {
     let mut parts: Vec<Vec<_>> = Vec::new();
     let mut bytes = 0;
     for report in reports {

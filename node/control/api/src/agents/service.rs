@@ -154,6 +154,7 @@ impl AgentService for AgentGate {
             certified,
             outbox,
             process_id: hello.process_id,
+            summarizes: hello.summarizes,
             pings: Pings::default(),
             dirty: Arc::default(),
             ended: CancellationToken::new(),

@@ -30,13 +30,11 @@ const ERROR_BYTES: usize = 512;
 
 /// Runs a session until its agent disconnects, a newer session replaces it, or the node stops.
 pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentMessage>, gate: AgentGate) {
-    let mut leads = gate.leads.clone();
-    let mut sequence = 0;
-    let mut worker = None;
+    let mut leading = Leading { leads: gate.leads.clone(), sequence: 0, worker: None };
+    leading.leads.mark_changed();
     // The digest of the image list that the agent last reported in this session.
     let mut reported_images = String::new();
     gate.knowledge.connect(&session.spec.agent_id, reporter(&session));
-    lead(&mut worker, &mut sequence, &mut leads, &session, &gate);
     let mut members = gate.members.clone();
     members.mark_changed();
     let (mut template_images, mut prefetched) = (gate.template_images.clone(), Vec::new());
@@ -48,6 +46,11 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     // Create these once, because each wait registers in a list that all sessions share.
     let (mut stopped, mut ended) = (pin!(gate.stop.cancelled()), pin!(session.ended.cancelled()));
     let farewell = loop {
+        if leading.leads.has_changed().is_err() {
+            break None;
+        }
+        let waits_for_outbox =
+            leading.worker(&session, &gate).is_some_and(|worker| worker.waits_for_outbox());
         // Check on each heartbeat, and on a timer only without one: wakeups are most of an idle session's cost.
         let mut look_is_due = false;
         tokio::select! {
@@ -59,8 +62,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                 Ok(Some(message)) => {
                     session.hear();
                     look_is_due = matches!(message.body, Some(agent_message::Body::Heartbeat(_)));
-                    let worker = worker.as_mut().filter(|worker| worker.leads(&leads));
-                    hear(message, &session, worker, &gate, &mut reported_images);
+                    hear(message, &session, leading.worker(&session, &gate), &gate, &mut reported_images);
                 }
                 Ok(None) => break None,
                 Err(status) => {
@@ -68,12 +70,6 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
                     break None;
                 }
             },
-            changed = leads.changed() => {
-                if changed.is_err() {
-                    break None;
-                }
-                lead(&mut worker, &mut sequence, &mut leads, &session, &gate);
-            }
             changed = members.changed() => {
                 if changed.is_err() {
                     break None;
@@ -83,21 +79,21 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             Ok(()) = template_images.changed() => {
                 prefetch::send(&session, &template_images.borrow_and_update(), &mut prefetched);
             }
-            marked = session.dirty.take(), if worker.is_some() => {
-                if let Some(worker) = worker.as_mut().filter(|worker| worker.leads(&leads)) {
+            marked = session.dirty.take() => {
+                if let Some(worker) = leading.worker(&session, &gate) {
                     worker.look_at(marked, &gate.replica);
                 }
             }
-            permit = session.outbox.reserve(), if worker.as_ref().is_some_and(Worker::waits_for_outbox) => {
+            permit = session.outbox.reserve(), if waits_for_outbox => {
                 if permit.is_err() {
                     break None;
                 }
                 drop(permit);
-                if let Some(worker) = &mut worker {
+                if let Some(worker) = leading.worker(&session, &gate) {
                     worker.go_on(&gate.replica);
                 }
             }
-            verdict = next_finished(&mut worker, &gate) => {
+            verdict = leading.next_finished(&gate) => {
                 if let Verdict::Refused(reason) = verdict {
                     warn!(agent = %session.spec.agent_id, %reason, "disconnecting the agent");
                     break Some(rejection(&reason, &session, &gate));
@@ -113,7 +109,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             }
         }
         if look_is_due {
-            if let Some(worker) = worker.as_mut().filter(|worker| worker.leads(&leads)) {
+            if let Some(worker) = leading.worker(&session, &gate) {
                 worker.look_after(&gate.replica);
             }
             let agents = gate.sessions.count();
@@ -169,39 +165,50 @@ pub(super) fn send_members(session: &Session, servers: Vec<String>, pace: Durati
     let _ = session.outbox.try_send(Ok(v1::ServerMessage { body, ..v1::ServerMessage::default() }));
 }
 
-/// A worker for the term in which this node leads; none while it does not.
-fn lead(
-    worker: &mut Option<Worker>,
-    sequence: &mut u64,
-    leads: &mut watch::Receiver<Option<LeaderTerm>>,
-    session: &Arc<Session>,
-    gate: &AgentGate,
-) {
-    if let Some(worker) = worker.take() {
-        *sequence = worker.sequence();
+/// A session's worker. It follows the leadership when it is next needed, so that an election does not wake every session.
+struct Leading {
+    leads: watch::Receiver<Option<LeaderTerm>>,
+    /// The sequence number of the last command of earlier workers.
+    sequence: u64,
+    worker: Option<Worker>,
+}
+
+impl Leading {
+    /// The worker for the term in which this node leads; none while it does not.
+    fn worker(&mut self, session: &Arc<Session>, gate: &AgentGate) -> Option<&mut Worker> {
+        if self.leads.has_changed().unwrap_or(true) {
+            self.replace_worker(session, gate);
+        }
+        self.worker.as_mut()
     }
-    let mut term = *leads.borrow_and_update();
-    if planted(Bug::ApplierOnFollower) {
-        let applied = gate.replica.look(|view| view.applied);
-        term = term.or_else(|| applied.map(|id| LeaderTerm { term: id.committed_leader_id().term }));
+
+    fn replace_worker(&mut self, session: &Arc<Session>, gate: &AgentGate) {
+        if let Some(worker) = self.worker.take() {
+            self.sequence = worker.sequence();
+        }
+        let mut term = *self.leads.borrow_and_update();
+        if planted(Bug::ApplierOnFollower) {
+            let applied = gate.replica.look(|view| view.applied);
+            term = term.or_else(|| applied.map(|id| LeaderTerm { term: id.committed_leader_id().term }));
+        }
+        self.worker = term.map(|LeaderTerm { term }| {
+            let mut worker = Worker::new(term, Arc::clone(session), gate.worker_context(term), self.sequence);
+            worker.look_after(&gate.replica);
+            worker
+        });
     }
-    *worker = term.map(|LeaderTerm { term }| {
-        let mut worker = Worker::new(term, Arc::clone(session), gate.worker_context(term), *sequence);
-        worker.look_after(&gate.replica);
-        worker
-    });
+
+    async fn next_finished(&mut self, gate: &AgentGate) -> Verdict {
+        match &mut self.worker {
+            Some(worker) => worker.next_finished(&gate.replica, &self.leads).await,
+            None => std::future::pending().await,
+        }
+    }
 }
 
 /// The id under which this session reports the agent's images.
 fn reporter(session: &Session) -> ReporterId {
     (session.spec.incarnation.start, session.number)
-}
-
-async fn next_finished(worker: &mut Option<Worker>, gate: &AgentGate) -> Verdict {
-    match worker {
-        Some(worker) => worker.next_finished(&gate.replica).await,
-        None => std::future::pending().await,
-    }
 }
 
 fn hear(

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::pacing::{LARGE_ENTRY, Pacing};
+use super::unfinished::Unfinished;
 use crate::sessions::{DirtyVolumes, Sessions};
 use crate::waiters::Waiters;
 
@@ -26,6 +27,10 @@ const READ_BYTES: usize = 1024 * 1024;
 
 /// Only bounds the wait. Nothing happens when it expires.
 const IDLE: Duration = Duration::from_secs(60);
+
+/// How many sessions are woken when this node gains or loses leadership. The others notice it with their next heartbeat, or
+/// when they get work. Waking thousands at once would delay the new leader's first commands.
+const WOKEN_AT_ONCE: usize = 64;
 
 /// The tasks to wake.
 pub struct Wakes {
@@ -46,6 +51,8 @@ pub struct Wakes {
 pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: CancellationToken) {
     let mut at = replica.revision();
     let mut pacing = Pacing::default();
+    let mut unfinished = Unfinished::default();
+    let mut leadership = wakes.leads.clone();
     loop {
         for (agent, id) in pacing.take_due(Instant::now()) {
             if let Some(session) = wakes.sessions.get(&agent) {
@@ -56,6 +63,10 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
         tokio::select! {
             () = stop.cancelled() => return,
             Some(()) = OptionFuture::from(pacing.due().map(sleep_until)) => continue,
+            Ok(()) = leadership.changed() => {
+                wake_for_leadership(&mut unfinished, &wakes.sessions);
+                continue;
+            }
             result = newer => match result {
                 Ok(()) => {}
                 Err(WaitError::Timeout { .. }) => continue,
@@ -74,6 +85,8 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                         let urgent =
                             events.iter().filter(|event| events.len() < LARGE_ENTRY || !pacing.defers(event));
                         urgent.for_each(|event| wake(event, &replica, &wakes.sessions));
+                    } else {
+                        events.iter().for_each(|event| unfinished.note(event));
                     }
                     for (id, _) in events.iter().filter_map(|event| event.header.subject.sandbox.as_ref()) {
                         wakes.waiters.wake(id);
@@ -95,6 +108,7 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
             Err(error) => {
                 debug!(%error, "the applier's event feed was interrupted; reconciling all sandboxes");
                 let revision = replica.revision();
+                unfinished = Unfinished::default();
                 wake_all(&wakes.sessions);
                 wakes.waiters.wake_all();
                 wakes.volume_waiters.wake_all();
@@ -116,6 +130,17 @@ fn end_of(event: &Event) -> Option<&'static str> {
 
 fn wake_all(sessions: &Sessions) {
     for session in sessions.all() {
+        session.dirty.mark_all();
+    }
+}
+
+fn wake_for_leadership(unfinished: &mut Unfinished, sessions: &Sessions) {
+    for (id, agent) in unfinished.take() {
+        if let Some(session) = sessions.get(&agent) {
+            session.dirty.mark(&id);
+        }
+    }
+    for session in sessions.first(WOKEN_AT_ONCE) {
         session.dirty.mark_all();
     }
 }

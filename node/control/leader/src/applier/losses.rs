@@ -9,7 +9,7 @@ use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_failpoints::{Mark, mark};
-use sandkeeper_statemachine::{Actor, AgentId, AgentStatus, Command, Request, State, Timestamp};
+use sandkeeper_statemachine::{Actor, AgentId, AgentStatus, Command, Incarnation, Request, State, Timestamp};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -31,6 +31,12 @@ const DEAF: Duration = Duration::from_secs(2);
 const FORGOTTEN_AFTER: Duration = Duration::from_hours(24);
 /// The most agents forgotten per check. Each takes one command.
 const FORGOTTEN_AT_ONCE: usize = 64;
+
+/// A check marks about this many sandboxes as lost, because clients' commands wait for them. The next check follows at once.
+const LOST_AT_ONCE: u64 = 512;
+/// A check marks at least one in this many, so that the losses of any partition count as simultaneous
+/// ([`State::recovery_paused`]).
+const LEAST_SHARE: u64 = 64;
 
 /// The deadline for the decider. The next check repeats the command.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -54,12 +60,10 @@ pub async fn run(
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            changed = leads.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-            }
             _ = ticks.tick() => {}
+        }
+        if leads.has_changed().is_err() {
+            return;
         }
         let leadership = *leads.borrow_and_update();
         // Read the clock last, so that silence never counts from before the election, wherever this task stalls.
@@ -79,11 +83,15 @@ pub async fn run(
         };
         let state = replica.state();
         heard.update(&state, &sessions, now);
-        let lost = heard.lost(&state, now, lost_after).into_iter().map(|(agent, incarnation)| {
+        let mut lost = heard.lost(&state, now, lost_after);
+        let has_more = keep_first_losses(&state, &mut lost);
+        let lost = lost.into_iter().map(|(agent, incarnation)| {
             warn!(%agent, "no heartbeat for {lost_after:?}; marking the agent as lost");
             Command::LoseAgent { agent, incarnation }
         });
-        let due = recovery.due(&state, &heard, now).into_iter().map(|(sandbox_id, generation)| {
+        // Whether recovery is paused is known only once all silent agents are marked.
+        let due = if has_more { Vec::new() } else { recovery.due(&state, &heard, now) };
+        let due = due.into_iter().map(|(sandbox_id, generation)| {
             mark(Mark::SandboxRescheduled);
             info!(%sandbox_id, generation, "rescheduling the sandbox");
             Command::RecoverSandbox { sandbox_id, generation }
@@ -91,18 +99,38 @@ pub async fn run(
         let gone = forgotten(&state, wall()).into_iter().take(FORGOTTEN_AT_ONCE);
         let gone = gone.map(|agent| Command::RemoveAgent { agent: agent.clone(), fenced: false });
         metrics.recovery_paused.set(i64::try_from(recovery.paused_agents()).unwrap_or(i64::MAX));
-        join_all(lost.chain(due).chain(gone).map(|command| {
+        let decided = join_all(lost.chain(due).chain(gone).map(|command| {
             let commands = &commands;
             async move {
                 let request = Request { actor: Actor::Leader, id: None, command: command.clone() };
-                if let Err(error) = commands.submit_in_term(term, request, Instant::now() + DEADLINE).await {
+                let decided = commands.submit_in_term(term, request, Instant::now() + DEADLINE).await;
+                if let Err(error) = &decided {
                     warn!(?command, %error, "command not decided; retrying on the next check");
                 }
+                decided.is_ok()
             }
-        }))
-        .await;
+        }));
+        // A held state would make every entry copy what it changes.
+        drop(state);
+        if !decided.await.contains(&false) && has_more {
+            ticks.reset_immediately();
+        }
         last_look = Instant::now();
     }
+}
+
+/// Keeps the silent agents that one check marks as lost, and returns whether there were more.
+fn keep_first_losses(state: &State, silent: &mut Vec<(AgentId, Incarnation)>) -> bool {
+    let events =
+        |(id, _): &(AgentId, Incarnation)| 1 + state.agent(id).map_or(0, |agent| agent.allocated.slots);
+    let mut left = LOST_AT_ONCE.max(silent.iter().map(events).sum::<u64>() / LEAST_SHARE);
+    let all = silent.len();
+    silent.retain(|agent| {
+        let is_kept = left > 0;
+        left = left.saturating_sub(events(agent));
+        is_kept
+    });
+    silent.len() < all
 }
 
 /// The agents to forget at `now`. Excludes cordoned agents and those that were lost together: forgetting these could
@@ -128,6 +156,19 @@ mod tests {
     use test_lives::world::{World, agent, incarnation};
 
     use super::*;
+
+    #[test]
+    fn a_check_marks_a_bounded_share_of_the_silent_agents() {
+        let mut world = World::with_agent();
+        for index in 0..99 {
+            world.create_strong(&format!("s{index}"));
+        }
+        for (agents, kept) in [(1, 1), (6, 6), (7, 6), (6_400, 100)] {
+            let mut silent = vec![(agent(), incarnation()); agents];
+            assert_eq!(keep_first_losses(&world.state, &mut silent), kept < agents);
+            assert_eq!(silent.len(), kept);
+        }
+    }
 
     #[test]
     fn an_agent_that_is_long_lost_and_holds_nothing_is_forgotten() {

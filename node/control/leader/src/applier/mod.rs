@@ -17,6 +17,7 @@ mod recovery;
 mod silence;
 #[cfg(test)]
 mod tests;
+mod unfinished;
 mod volumes;
 mod wire;
 mod worker;

@@ -1,6 +1,7 @@
 //! The worker for one agent, session and leader term: its view of the agent, and its pending operations.
 
 mod activity;
+mod backlog;
 mod create;
 mod egress;
 mod heartbeat;
@@ -9,6 +10,8 @@ mod pressure;
 mod progress;
 mod receiving;
 mod sending;
+mod steady;
+mod summary;
 mod turn;
 mod unknown;
 mod volume_checks;
@@ -24,11 +27,11 @@ use sandkeeper_control_consensus::clock::LeaderClock;
 use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
-    Actor, AgentSpec, AgentStatus, Capabilities, Command, Pressure, ReportedState, Request, Sandbox,
+    Actor, AgentSpec, AgentStatus, Capabilities, Command, Phase, Pressure, ReportedState, Request, Sandbox,
     SandboxId, State, Term,
 };
 use tokio::sync::watch;
@@ -36,10 +39,13 @@ use tokio::time::Instant;
 use tracing::warn;
 
 use self::activity::Activity;
+use self::backlog::Backlog;
 use self::create::has_volumes;
 use self::pending::Finished;
 use self::progress::Progress;
 use self::sending::{REPORT_DEADLINE, SentSettings};
+use self::steady::SteadySet;
+use self::summary::Expectation;
 use self::turn::Turn;
 use self::unknown::Unknown;
 pub use self::volume_checks::VolumeStores;
@@ -50,7 +56,7 @@ use super::wire;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
 use crate::secrets::Secrets;
-use crate::sessions::{CopyIndex, DirtyVolumes, Marked, Session, Turns};
+use crate::sessions::{CopyIndex, Marked, Session, Turns};
 
 /// The most sandboxes for which the state is read in place, which blocks the state machine.
 const FEW: usize = 64;
@@ -106,8 +112,13 @@ pub struct Worker {
     asked: Option<u64>,
     /// The parts of an incomplete inventory.
     parts: Vec<v1::SandboxReport>,
+    /// Set while a summary is awaited.
+    expectation: Option<Box<Expectation>>,
     /// `None` until a complete inventory has arrived.
     view: Option<AgentView>,
+    /// The agent's sandboxes that need nothing. They are not in `view`, `settings` or `activity`.
+    steady: SteadySet,
+    backlog: Backlog,
     sent_at: BTreeMap<SandboxId, (Instant, Duration)>,
     settings: HashMap<SandboxId, SentSettings>,
     orphans: BTreeMap<SandboxId, Instant>,
@@ -142,6 +153,8 @@ pub struct Worker {
     confirming: bool,
     turns: Turns,
     turn: Turn,
+    /// The agent has no view yet, and a caller waits for it or it has restarted.
+    is_urgent: bool,
     /// Pending tasks. They are polled by [`Self::next_finished`].
     pending: FuturesUnordered<BoxFuture<'static, Finished>>,
 }
@@ -170,7 +183,10 @@ impl Worker {
             sequence,
             asked: None,
             parts: Vec::new(),
+            expectation: None,
             view: None,
+            steady: SteadySet::default(),
+            backlog: Backlog::default(),
             sent_at: BTreeMap::new(),
             settings: HashMap::new(),
             orphans: BTreeMap::new(),
@@ -193,6 +209,7 @@ impl Worker {
             confirming: false,
             turns,
             turn: Turn::None,
+            is_urgent: false,
             pending: FuturesUnordered::new(),
         }
     }
@@ -241,7 +258,8 @@ impl Worker {
     pub fn look_after(&mut self, replica: &Replica) {
         let may_be_late =
             self.sent_at.len() + self.orphans.len() + self.undecided.len() + self.unconfirmed.len();
-        self.with_state(replica, may_be_late, Self::look_after_in);
+        let may_ask = self.asked.is_none() && matches!(self.turn, Turn::Has { .. });
+        self.with_state(replica, if may_ask { usize::MAX } else { may_be_late }, Self::look_after_in);
         if self.volumes.as_ref().is_some_and(|volumes| volumes.is_review_due()) {
             self.sync_volumes_now(replica);
         }
@@ -252,12 +270,20 @@ impl Worker {
         if !self.is_registered(state) {
             // Reports from before the agent was lost are stale.
             self.asked = None;
+            self.expectation = None;
             if self.view.take().is_some() {
+                self.steady = SteadySet::default();
+                self.settings = HashMap::new();
+                self.backlog.clear();
                 self.forget_unknown();
                 self.volumes.iter_mut().for_each(|volumes| volumes.reset());
             }
+            // A restarted agent would be lost if it waited long, because its heartbeats count only once it is registered.
+            self.is_urgent |= state.agent(&self.session.spec.agent_id).is_some_and(|agent| {
+                agent.status == AgentStatus::Ready && agent.spec.incarnation != self.session.spec.incarnation
+            });
             // A hello does not prove that the agent receives responses. Its first heartbeat does.
-            if self.heartbeat > 0 && self.lives() && !self.registering && self.has_turn() {
+            if self.heartbeat > 0 && self.lives() && !self.registering && self.has_turn(state) {
                 self.registering = true;
                 let actor = Actor::Agent(self.session.spec.agent_id.clone());
                 let command = Command::RegisterAgent(Box::new(self.session.spec.clone()));
@@ -275,8 +301,8 @@ impl Worker {
         self.acknowledge(state);
         self.report_pressure(state);
         self.reseal_authority(state);
-        if self.asked.is_none() && self.lives() && self.has_turn() {
-            self.asked = self.send(Body::InventoryRequest(v1::InventoryRequest {}));
+        if self.asked.is_none() && self.lives() && self.has_turn(state) {
+            self.ask(state);
         }
         self.retry(state);
     }
@@ -297,6 +323,9 @@ impl Worker {
 
     /// Reconciles the marked items.
     pub fn look_at(&mut self, marked: Marked, replica: &Replica) {
+        if self.view.is_none() {
+            return self.look_at_later(marked, replica);
+        }
         if marked.all {
             let state = replica.state();
             self.look_after_in(&state);
@@ -313,9 +342,26 @@ impl Worker {
         }
     }
 
+    /// Handles marks that come before the inventory.
+    fn look_at_later(&mut self, marked: Marked, replica: &Replica) {
+        let ids = &marked.sandboxes;
+        if !self.is_urgent && !ids.is_empty() {
+            self.with_state(replica, ids.len(), |worker, state| {
+                let is_awaited =
+                    |id| state.sandbox(id).is_some_and(|found| found.status.phase != Phase::Lost);
+                worker.is_urgent = ids.iter().any(is_awaited);
+            });
+            if self.is_urgent && self.asked.is_none() {
+                mark(Mark::AgentWentFirst);
+            }
+        }
+        if let Some(expectation) = &mut self.expectation {
+            expectation.mark(marked);
+        }
+        self.look_after(replica);
+    }
+
     fn reconcile_all(&mut self, state: &State) {
-        self.mark_volumes(DirtyVolumes::All);
-        self.sync_volumes(state);
         let Some(view) = &self.view else { return };
         let agent = &self.session.spec.agent_id;
         let mut ids: BTreeSet<_> = state.held_by(agent).map(|(sandbox, _)| sandbox.id.clone()).collect();
@@ -323,7 +369,8 @@ impl Worker {
         ids.extend(view.strangers.keys().cloned());
         ids.extend(view.sent.keys().cloned());
         ids.extend(self.settings.keys().cloned());
-        self.reconcile(state, ids);
+        ids.extend(self.steady.ids().cloned());
+        self.reconcile_in_bulk(state, ids);
     }
 
     fn reconcile(&mut self, state: &State, ids: impl IntoIterator<Item = SandboxId>) {
@@ -332,6 +379,10 @@ impl Worker {
             return; // no command before the registration of this incarnation has committed
         }
         for id in ids {
+            if self.is_still_steady(state, &id) {
+                continue;
+            }
+            self.expand(&id);
             let Some(view) = &self.view else { return };
             let steps = reconcile(state, &self.session.spec.agent_id, view, &id);
             if steps.is_empty() {
@@ -422,6 +473,7 @@ impl Worker {
                         self.report(id, generation, ReportedState::Idle);
                     }
                 }
+                self.compact(state, sandbox);
             }
             (Some(sandbox), Some((generation, Actual::Stopping))) if !state.is_held_back(sandbox) => {
                 let generation = *generation;

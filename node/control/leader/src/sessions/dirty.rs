@@ -64,9 +64,8 @@ impl Dirty {
             marked.all = true;
             marked.sandboxes.clear();
         }
-        if !marked.all {
-            marked.sandboxes.insert(id.clone());
-        }
+        // Even with `all`, because it shows a worker without an inventory that somebody waits.
+        marked.sandboxes.insert(id.clone());
         self.wake.notify_one();
     }
 

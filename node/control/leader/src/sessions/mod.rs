@@ -27,8 +27,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tunnels::Tunnels;
 pub use tunnels::{FromAgent, MAX_TUNNELS, NotOpened, Relayed, Tunnel};
-pub(crate) use turns::LONGEST_TURN;
 pub use turns::Turns;
+pub(crate) use turns::{LONGEST_TURN, REPORTS_PER_TURN};
 use uuid::Uuid;
 pub use volumes::{VolumeActivities, VolumeActivity};
 
@@ -48,6 +48,8 @@ pub struct Session {
     pub certified: bool,
     /// The random id of the agent's process. Empty for an agent that does not respond to pings.
     pub process_id: String,
+    /// Whether the agent can summarize its inventory.
+    pub summarizes: bool,
     pub pings: Pings,
     pub outbox: mpsc::Sender<Result<v1::ServerMessage, tonic::Status>>,
     pub dirty: Arc<Dirty>,
@@ -160,6 +162,11 @@ impl Sessions {
     /// All sessions.
     pub fn all(&self) -> Vec<Arc<Session>> {
         self.by_agent.lock().values().cloned().collect()
+    }
+
+    /// The first `count` sessions, by agent.
+    pub(crate) fn first(&self, count: usize) -> Vec<Arc<Session>> {
+        self.by_agent.lock().values().take(count).cloned().collect()
     }
 
     /// The incarnation of each session and the time of its last message, ordered by agent.

@@ -42,6 +42,7 @@ pub(super) fn needs_probing(sandbox: &Sandbox) -> bool {
 #[derive(Default)]
 pub(super) struct Activity(HashMap<SandboxId, Reported>);
 
+#[derive(PartialEq, Eq)]
 struct Reported {
     terms: SuspensionTerms,
     idle: bool,
@@ -52,7 +53,41 @@ struct Reported {
     not_ready: Option<String>,
 }
 
+impl Reported {
+    fn plain(terms: SuspensionTerms, egress_digest: u64) -> Option<Self> {
+        let is_notable = terms != SuspensionTerms::default() || egress_digest != 0;
+        is_notable.then_some(Self { terms, idle: false, egress_digest, save_error: None, not_ready: None })
+    }
+}
+
+/// Removes a sandbox from a map, which would otherwise keep the capacity for a whole inventory.
+pub(super) fn remove_and_shrink<V>(map: &mut HashMap<SandboxId, V>, id: &SandboxId) {
+    map.remove(id);
+    if map.capacity() > 4 * map.len() + 16 {
+        map.shrink_to(2 * map.len());
+    }
+}
+
 impl Activity {
+    /// Records that a running sandbox has these terms and this egress plan, and nothing else to report.
+    pub(super) fn set_plain(&mut self, id: &SandboxId, terms: SuspensionTerms, egress_digest: u64) {
+        self.0.extend(Reported::plain(terms, egress_digest).map(|plain| (id.clone(), plain)));
+    }
+
+    /// Forgets a sandbox if [`Self::set_plain`] would restore its report, and returns whether that is so.
+    pub(super) fn forget_if_plain(
+        &mut self,
+        id: &SandboxId,
+        terms: SuspensionTerms,
+        egress_digest: u64,
+    ) -> bool {
+        let is_plain = self.0.get(id) == Reported::plain(terms, egress_digest).as_ref();
+        if is_plain {
+            remove_and_shrink(&mut self.0, id);
+        }
+        is_plain
+    }
+
     pub(super) fn hear(&mut self, id: &SandboxId, report: &v1::SandboxReport) {
         let terms = SuspensionTerms::reported(report);
         let not_ready = (!report.not_ready.is_empty()).then(|| report.not_ready.clone());

@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use futures::{FutureExt as _, StreamExt as _};
+use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_statemachine::SandboxId;
-use tokio::sync::OwnedSemaphorePermit;
+use tokio::sync::{OwnedSemaphorePermit, watch};
 use tracing::debug;
 use uuid::Uuid;
 
@@ -26,6 +27,8 @@ pub(super) enum Finished {
     /// Whether a quorum has confirmed this leader after the heartbeat of this number.
     Confirmed(u64, bool),
     Turn(OwnedSemaphorePermit),
+    /// A turn for the backlog.
+    ReportTurn(OwnedSemaphorePermit),
     /// Whether the command about this volume or copy was decided.
     Proposed(Uuid, bool),
     /// The attempt to store the authority with a new key has ended.
@@ -40,10 +43,17 @@ impl Worker {
     }
 
     /// Waits for a task to finish, and handles it with any others that have. Stays pending while there is no task. Cancel safe.
-    pub async fn next_finished(&mut self, replica: &Replica) -> Verdict {
+    pub async fn next_finished(
+        &mut self,
+        replica: &Replica,
+        leads: &watch::Receiver<Option<LeaderTerm>>,
+    ) -> Verdict {
         let Some(all) = self.pending.by_ref().ready_chunks(AT_ONCE).next().await else {
             return std::future::pending().await;
         };
+        if !self.leads(leads) {
+            return Verdict::Fine;
+        }
         let (mut ids, mut proposed) = (BTreeSet::new(), false);
         for finished in all {
             match finished {
@@ -68,6 +78,7 @@ impl Worker {
                     }
                 }
                 Finished::Turn(permit) => self.begin_turn(permit, replica),
+                Finished::ReportTurn(permit) => self.begin_report_turn(permit, replica),
                 Finished::Confirmed(number, by_quorum) => self.confirmed(number, by_quorum, replica),
                 Finished::Proposed(id, decided) => {
                     self.proposed(id, decided);

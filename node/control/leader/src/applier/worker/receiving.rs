@@ -3,13 +3,13 @@
 use sandkeeper_control_consensus::replica::Replica;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentId, ReportedState, SandboxId};
+use sandkeeper_statemachine::{ReportedState, SandboxId};
 use tracing::{debug, info, warn};
 
 use super::Worker;
 use super::activity::{Activity, SuspensionTerms};
-use super::progress::Progress;
 use super::sending::SentSettings;
+use super::steady::SteadySet;
 use super::turn::Turn;
 use super::unknown::Unknown;
 use crate::applier::reconcile::AgentView;
@@ -23,17 +23,14 @@ impl Worker {
             Message::Inventory(inventory) if inventory.term == self.term => {
                 self.hear_inventory(inventory, replica);
             }
+            Message::InventorySummary(summary) if summary.term == self.term => {
+                self.hear_summary(&summary, replica)
+            }
             Message::Reports(reports) if reports.term == self.term => {
                 let Some(view) = &mut self.view else { return };
                 view.processed = view.processed.max(reports.processed_sequence);
-                let agent = &self.session.spec.agent_id;
-                let ids: Vec<_> = reports
-                    .reports
-                    .iter()
-                    .filter_map(|report| {
-                        note(view, &mut self.progress, &mut self.activity, agent, report, replica)
-                    })
-                    .collect();
+                let ids: Vec<_> =
+                    reports.reports.iter().filter_map(|report| self.note(report, replica)).collect();
                 self.with_state(replica, ids.len(), |worker, state| worker.reconcile(state, ids));
             }
             Message::VolumeInventory(inventory) if inventory.term == self.term => {
@@ -48,13 +45,15 @@ impl Worker {
         }
     }
 
+    /// Whether an inventory or a summary responds to an earlier request, or is older than the view.
+    pub(super) fn is_stale(&self, processed: u64) -> bool {
+        let is_stale = self.asked.is_none_or(|asked| processed < asked)
+            || self.view.as_ref().is_some_and(|view| view.is_newer_than(processed));
+        is_stale && !planted(Bug::OldInventoryAsProof)
+    }
+
     fn hear_inventory(&mut self, inventory: v1::Inventory, replica: &Replica) {
-        let older = self.asked.is_none_or(|asked| inventory.processed_sequence < asked);
-        if older && !planted(Bug::OldInventoryAsProof) {
-            return; // It responds to an earlier request.
-        }
-        let newer = self.view.as_ref().is_some_and(|view| view.is_newer_than(inventory.processed_sequence));
-        if newer && !planted(Bug::OldInventoryAsProof) {
+        if self.is_stale(inventory.processed_sequence) {
             debug!(agent = %self.session.spec.agent_id, "ignoring a stale inventory");
             return;
         }
@@ -65,27 +64,34 @@ impl Worker {
         if !inventory.last {
             return;
         }
-        let mut view = AgentView { processed: inventory.processed_sequence, ..AgentView::default() };
-        if let Some(known) = self.view.take() {
-            view.sent = known.sent;
-        }
+        let reports = std::mem::take(&mut self.parts);
+        debug!(agent = %self.session.spec.agent_id, sandboxes = reports.len(), "inventory");
+        self.begin_view(inventory.processed_sequence, &reports, SteadySet::default(), replica);
+        self.reconcile_all(&replica.state());
+    }
+
+    /// Replaces the view. The agent has the sandboxes in `reports` and in `steady`, and no others.
+    pub(super) fn begin_view(
+        &mut self,
+        processed: u64,
+        reports: &[v1::SandboxReport],
+        steady: SteadySet,
+        replica: &Replica,
+    ) {
+        let sent = self.view.take().map(|known| known.sent).unwrap_or_default();
+        self.view = Some(AgentView { processed, sent, ..AgentView::default() });
+        self.steady = steady;
         self.activity = Activity::default();
-        for report in std::mem::take(&mut self.parts) {
+        for report in reports {
             // The settings of a sandbox without an expiry are known exactly. All others are sent again.
-            if let Some(id) = note(
-                &mut view,
-                &mut self.progress,
-                &mut self.activity,
-                &self.session.spec.agent_id,
-                &report,
-                replica,
-            ) && !report.expires
+            if let Some(id) = self.note(report, replica)
+                && !report.expires
             {
                 let settings = SentSettings {
                     generation: report.generation,
                     expire_time: None,
                     lease: report.lease,
-                    suspension: SuspensionTerms::reported(&report),
+                    suspension: SuspensionTerms::reported(report),
                     keep_probing: report.keeps_probing,
                     egress_digest: report.egress_digest,
                     resources: report.resources.filter(|_| self.can_resize()),
@@ -93,11 +99,10 @@ impl Worker {
                 self.settings.entry(id).or_insert(settings);
             }
         }
-        debug!(agent = %self.session.spec.agent_id, sandboxes = view.actual.len(), "inventory");
-        self.view = Some(view);
+        self.expectation = None;
         self.unknown = Unknown::of_new_inventory();
         self.turn = Turn::None;
-        self.reconcile_all(&replica.state());
+        self.is_urgent = false;
     }
 
     fn hear_refusal(&mut self, refusal: &v1::Refusal, replica: &Replica) {
@@ -114,29 +119,18 @@ impl Worker {
             self.with_state(replica, 1, |worker, state| worker.reconcile(state, [id]));
         }
     }
-}
 
-/// Records a report in the view. Returns the sandbox's id, unless the report is invalid.
-fn note(
-    view: &mut AgentView,
-    progress: &mut Progress,
-    activity: &mut Activity,
-    agent: &AgentId,
-    report: &v1::SandboxReport,
-    replica: &Replica,
-) -> Option<SandboxId> {
-    match wire::heard(report) {
-        Ok((id, heard)) => {
-            progress.hear(agent, &id, report, replica);
-            view.note(&id, report.generation, heard);
-            if view.actual.get(&id).is_none_or(|(generation, _)| *generation == report.generation) {
-                activity.hear(&id, report);
-            }
-            Some(id)
+    /// Records a report in the view. Returns the sandbox's id, unless the report is invalid.
+    fn note(&mut self, report: &v1::SandboxReport, replica: &Replica) -> Option<SandboxId> {
+        let (id, heard) =
+            wire::heard(report).inspect_err(|error| warn!(%error, "invalid report from an agent")).ok()?;
+        self.expand(&id);
+        self.progress.hear(&self.session.spec.agent_id, &id, report, replica);
+        let view = self.view.as_mut()?;
+        view.note(&id, report.generation, heard);
+        if view.actual.get(&id).is_none_or(|(generation, _)| *generation == report.generation) {
+            self.activity.hear(&id, report);
         }
-        Err(error) => {
-            warn!(%error, "invalid report from an agent");
-            None
-        }
+        Some(id)
     }
 }

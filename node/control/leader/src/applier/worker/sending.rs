@@ -122,8 +122,10 @@ impl Worker {
         }
         let (commands, term, id) = (self.commands.clone(), self.term, id.clone());
         let deadline = Instant::now() + REPORT_DEADLINE;
+        let turn = self.backlog.turn();
         self.begin_task(async move {
             let decided = commands.submit_in_term(term, request, deadline).await;
+            drop(turn);
             if let Err(error) = &decided {
                 debug!(%id, %error, "report not decided; retrying on the next reconciliation");
             }
@@ -161,6 +163,7 @@ impl Worker {
             Body::Terminate(_) => "terminate",
             Body::Update(_) => "update",
             Body::VolumePlan(_) => "volume_plan",
+            Body::SummaryRequest(_) => "summary",
             _ => "inventory",
         };
         let message = v1::ServerMessage {

@@ -1,6 +1,7 @@
 //! Registering an agent and reading its inventory, when it is its turn ([`Turns`](crate::sessions::Turns)).
 
 use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_statemachine::State;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
@@ -13,28 +14,36 @@ pub(super) enum Turn {
     /// Neither holding nor waiting for a turn.
     None,
     /// Waiting for a turn.
-    Waiting,
+    Waiting { is_urgent: bool },
     /// Holding a turn.
     Has { _permit: OwnedSemaphorePermit, since: Instant },
 }
 
 impl Worker {
     /// Whether it is this agent's turn. If not, queues it, and the worker resumes when the turn comes.
-    pub(super) fn has_turn(&mut self) -> bool {
+    pub(super) fn has_turn(&mut self, state: &State) -> bool {
         match self.turn {
-            Turn::Has { .. } => true,
-            Turn::Waiting => false,
-            Turn::None => {
-                self.turn = Turn::Waiting;
-                let turns = self.turns.clone();
-                self.begin_task(async move { Finished::Turn(turns.take().await) });
-                false
-            }
+            Turn::Has { .. } => return true,
+            Turn::Waiting { is_urgent } if is_urgent == self.is_urgent => return false,
+            Turn::Waiting { .. } | Turn::None => {}
         }
+        self.turn = Turn::Waiting { is_urgent: self.is_urgent };
+        let turns = self.turns.clone();
+        if self.is_urgent {
+            self.begin_task(async move { Finished::Turn(turns.take_urgent().await) });
+        } else {
+            let sandboxes = state.agent(&self.session.spec.agent_id).map_or(0, |agent| agent.allocated.slots);
+            self.begin_task(async move { Finished::Turn(turns.take(sandboxes).await) });
+        }
+        false
     }
 
     /// Starts this agent's turn.
     pub(super) fn begin_turn(&mut self, permit: OwnedSemaphorePermit, replica: &Replica) {
+        // An agent that became urgent is in both queues, and uses the turn that comes first.
+        if !matches!(self.turn, Turn::Waiting { .. }) {
+            return;
+        }
         self.turn = Turn::Has { _permit: permit, since: Instant::now() };
         self.look_after(replica);
         if self.asked.is_none() && !self.registering {
