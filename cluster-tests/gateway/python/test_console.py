@@ -272,9 +272,13 @@ def test_rare_problems_and_long_lists(page, admin):
         cluster["problems"].append({"kind": "diverged", "node": "", "message": MARKUP})
         cluster["members"][0]["lag"] = 5000
 
+    def lose_agent(capacity):
+        capacity["agents"][0]["status"] = "lost"
+        capacity["lost_agent_count"] = 1
+
     waiting = {"id": "1", "name": "big", "phase": "pending", "reason": "", "generation": 0}
     edit(page, "cluster$", diverge)
-    edit(page, "agents$", lambda body: body["agents"][0].update(status="lost"))
+    edit(page, "capacity", lose_agent)
     edit(
         page,
         "sandboxes.*pending",
@@ -288,7 +292,7 @@ def test_rare_problems_and_long_lists(page, admin):
     def multiply(body):
         body["sandboxes"] = [{**body["sandboxes"][0], "id": f"{n}", "name": f"s{n:02}"} for n in range(27)]
 
-    edit(page, "sandboxes.*page_size", multiply)
+    edit(page, "sandboxes.*page_size=1000", multiply)
     click(page, "Sandboxes", "link")
     expect(sandboxes(page)).to_have_count(25)
     click(page, "Next")

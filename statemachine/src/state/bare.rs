@@ -5,6 +5,7 @@ use imbl::OrdMap;
 
 use super::State;
 use super::digest::{KeptSum, RecordSum};
+use super::listing::ListIndex;
 use crate::ids::{Label, NameKey, SandboxId};
 
 /// The records are inconsistent, and therefore corrupt.
@@ -12,8 +13,11 @@ use crate::ids::{Label, NameKey, SandboxId};
 #[error("{0}")]
 pub struct Impossible(pub(super) String);
 
-/// Live sandboxes by their names: see [`State::index_names`].
-pub struct NameIndex(pub(super) OrdMap<Label, OrdMap<NameKey, SandboxId>>);
+/// Live sandboxes by their names, and the index for lists: see [`State::index_names`].
+pub struct NameIndex {
+    pub(super) names: OrdMap<Label, OrdMap<NameKey, SandboxId>>,
+    pub(super) list_index: ListIndex,
+}
 
 impl State {
     /// Drops the digest and everything derived from agent and sandbox records: the indexes and agents' allocated
@@ -53,8 +57,9 @@ impl State {
         let aside = begin(self.clone());
         let mut state = self.stripped();
         state.index_rest()?;
-        let (sum, names) = aside();
-        Ok(Self { sum: KeptSum::of(sum), names: names?.0, ..state })
+        let (sum, indexes) = aside();
+        let NameIndex { names, list_index } = indexes?;
+        Ok(Self { sum: KeptSum::of(sum), names, list_index, ..state })
     }
 
     /// Keeps only the records, and the bookkeeping for requests and streams.

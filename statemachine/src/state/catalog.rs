@@ -1,12 +1,14 @@
 //! The catalogs of blobs, cluster images and builds.
 
+use std::cmp::Reverse;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::merge::merged;
 use super::{Sandbox, State};
 use crate::agent_spec::AgentSpec;
 use crate::encoding::digest_of;
@@ -34,6 +36,7 @@ impl CatalogRecord {
 #[cfg_attr(test, derive(PartialEq))]
 struct Catalog {
     records: OrdMap<ItemKey, CatalogRecord>,
+    builds_by_age: OrdSet<(Timestamp, Uuid)>,
     charged_bytes: u64,
     released_bytes: u64,
     memory_bytes: u64,
@@ -237,6 +240,24 @@ impl State {
         records.map_while(|record| if let Item::Build(build) = &record.item { Some(build) } else { None })
     }
 
+    /// The builds of some namespaces that were started before a time, the newest first.
+    pub fn builds_before<'a>(
+        &'a self,
+        namespaces: impl Iterator<Item = &'a Label>,
+        time: Timestamp,
+    ) -> impl Iterator<Item = (&'a Label, &'a Arc<Build>)> {
+        let streams = namespaces.filter_map(move |namespace| {
+            let earlier = self.catalogs.namespaces.get(namespace)?.builds_by_age.range(..(time, Uuid::nil()));
+            Some(earlier.rev().map(move |age| Reverse((age, namespace))))
+        });
+        merged(streams).filter_map(|Reverse(((_, id), namespace))| {
+            match &self.catalog_record(namespace, &ItemKey::Build(*id))?.item {
+                Item::Build(build) => Some((namespace, build)),
+                _ => None,
+            }
+        })
+    }
+
     /// The unfinished build of a sandbox, with its namespace.
     pub fn build_in(&self, sandbox: &SandboxId) -> Option<&(Label, Arc<Build>)> {
         self.catalogs.unfinished.get(sandbox)
@@ -285,6 +306,9 @@ impl State {
         // A damaged snapshot may have any sizes, so these sums wrap.
         catalog.charged_bytes = catalog.charged_bytes.wrapping_add(record.item.charged_bytes());
         catalog.released_bytes = catalog.released_bytes.wrapping_add(record.item.released_bytes());
+        if let Item::Build(build) = &record.item {
+            catalog.builds_by_age.insert((build.created, build.id));
+        }
         catalog.records.insert(key, record);
         old
     }
@@ -299,6 +323,9 @@ impl State {
         catalog.released_bytes = catalog.released_bytes.wrapping_sub(record.item.released_bytes());
         catalog.memory_bytes -= memory;
         all.memory_bytes -= memory;
+        if let Item::Build(build) = &record.item {
+            catalog.builds_by_age.remove(&(build.created, build.id));
+        }
         if catalog.records.is_empty() {
             all.namespaces.remove(namespace);
         }

@@ -12,6 +12,7 @@ use crate::spec::SandboxSpec;
 use crate::wait::Need;
 
 use super::bare::{Impossible, NameIndex, packed};
+use super::listing::{ListIndex, Terms};
 use super::usage::Counted;
 use super::warm::{WarmMark, warm_mark};
 use super::{Agent, Held, Phase, Sandbox, State};
@@ -22,11 +23,13 @@ struct Traces {
     marks: Marks,
     held: SmallVec<[Held; 1]>,
     live_on: Option<AgentId>,
+    terms: Terms,
 }
 
 impl Traces {
-    fn of(sandbox: &Sandbox) -> Self {
+    fn of(sandbox: &Sandbox, list_index: &ListIndex) -> Self {
         Self {
+            terms: list_index.terms(sandbox),
             marks: Marks::of(sandbox),
             held: sandbox.status.held.clone(),
             live_on: sandbox.live_on().cloned(),
@@ -88,14 +91,14 @@ impl State {
         let old = self.sandboxes.insert(id.clone(), sandbox);
         assert!(old.is_none(), "sandbox {id} is created twice");
         if let Some(sandbox) = traced {
-            self.retrace(&id, &sandbox.spec, &Traces::default(), &Traces::of(&sandbox));
+            self.retrace(&id, &sandbox.spec, &Traces::default(), &Traces::of(&sandbox, &self.list_index));
         }
     }
 
     /// Changes a sandbox's record in place, copying it only if it is shared. Returns false if there is none.
     pub(crate) fn change_sandbox(&mut self, id: &SandboxId, change: impl FnOnce(&mut Sandbox)) -> bool {
         let Some(record) = self.sandboxes.get_mut(id) else { return false };
-        let before = (!self.is_bare).then(|| Traces::of(record));
+        let before = (!self.is_bare).then(|| Traces::of(record, &self.list_index));
         self.sum.remove(|| record.digest());
         let held = record.status.held.len();
         change(record);
@@ -103,7 +106,7 @@ impl State {
         let after = record.clone();
         self.meter_allocations(&after.spec, held, after.status.held.len());
         if let Some(before) = before {
-            self.retrace(id, &after.spec, &before, &Traces::of(&after));
+            self.retrace(id, &after.spec, &before, &Traces::of(&after, &self.list_index));
         }
         true
     }
@@ -114,12 +117,12 @@ impl State {
         self.sum.remove(|| old.digest());
         self.meter_allocations(&old.spec, old.status.held.len(), 0);
         if !self.is_bare {
-            self.retrace(id, &old.spec, &Traces::of(&old), &Traces::default());
+            self.retrace(id, &old.spec, &Traces::of(&old, &self.list_index), &Traces::default());
         }
         Some(old)
     }
 
-    /// Builds all agent and sandbox indexes except [the name index](Self::index_names), and agents' allocated capacity.
+    /// Builds all agent and sandbox indexes except those of [`Self::index_names`], and agents' allocated capacity.
     ///
     /// # Errors
     /// If the sandbox records are inconsistent.
@@ -161,7 +164,7 @@ impl State {
         Ok(())
     }
 
-    /// Builds the name index.
+    /// Builds the name index and the list index.
     ///
     /// # Errors
     /// If two sandboxes have the same name.
@@ -171,7 +174,7 @@ impl State {
             let name = &sandbox.spec.name;
             namespaces.entry(&name.namespace).or_default().push((name.key(), sandbox.id.clone()));
         }
-        let mut index = NameIndex(OrdMap::new());
+        let mut index = OrdMap::new();
         for (namespace, mut names) in namespaces {
             // Sort, so that adjacent entries are inserted together.
             names.sort_unstable();
@@ -179,14 +182,15 @@ impl State {
                 let name = &self.indexed_sandbox(&twice[0].1).spec.name;
                 return Err(Impossible(format!("two sandboxes have the name {name}")));
             }
-            index.0.insert(namespace.clone(), packed(names).collect());
+            index.insert(namespace.clone(), packed(names).collect());
         }
-        Ok(index)
+        Ok(NameIndex { names: index, list_index: ListIndex::of(self) })
     }
 
     /// Updates the indexes from a sandbox's old entries to its new ones.
     fn retrace(&mut self, id: &SandboxId, spec: &SandboxSpec, before: &Traces, after: &Traces) {
         self.mark(id, spec, before.marks, after.marks);
+        self.list_index.update(id, &before.terms, &after.terms);
         if before.marks.named != after.marks.named {
             let namespace = &spec.name.namespace;
             let names = match self.names.get_mut(namespace) {

@@ -1,12 +1,15 @@
 //! The table of jobs.
 
+use std::cmp::Reverse;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 use super::counts::Counts;
+use super::merge::merged;
 use super::{Sandbox, State, due};
 use crate::capabilities::Capabilities;
 use crate::encoding::{digest_of, tags};
@@ -66,13 +69,24 @@ pub struct JobQueue {
     pub available_slots: u64,
 }
 
+/// A set of jobs that can be listed and counted without reading the others.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum JobGroup {
+    /// Every job.
+    All,
+    /// The jobs that have no result yet.
+    Unfinished,
+    /// The jobs with this tag, which is not empty.
+    Tagged(SmolStr),
+}
+
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
 pub(super) struct JobTable {
     records: OrdMap<SandboxId, Job>,
-    counts: Counts<Label>,
-    unfinished: Counts<Label>,
-    by_age: OrdSet<(Label, Timestamp, SandboxId)>,
+    counts: Counts<(Label, JobGroup)>,
+    by_age: OrdSet<(Label, JobGroup, Timestamp, SandboxId)>,
     /// When each finished job is deleted.
     ends: OrdSet<(Timestamp, SandboxId)>,
     /// The jobs that have a [due callback](Job::due_callback).
@@ -125,6 +139,13 @@ impl Job {
         own.iter().chain(self.note.iter().flat_map(|note| &note.attachment.blobs))
     }
 
+    fn groups(&self) -> impl Iterator<Item = JobGroup> {
+        let tag = self.note.as_ref().map(|note| note.tag.as_str()).filter(|tag| !tag.is_empty());
+        let others =
+            [self.input().map(|_| JobGroup::Unfinished), tag.map(|tag| JobGroup::Tagged(tag.into()))];
+        others.into_iter().flatten().chain([JobGroup::All])
+    }
+
     pub(crate) fn digest(&self) -> Digest {
         digest_of(&("job", self))
     }
@@ -143,8 +164,34 @@ impl State {
 
     /// The jobs of a namespace, the newest first.
     pub fn jobs_in<'a>(&'a self, namespace: &'a Label) -> impl Iterator<Item = &'a Job> {
-        let at = |time| (namespace.clone(), Timestamp(time), SandboxId::MIN);
-        self.jobs.by_age.range(at(i64::MIN)..at(i64::MAX)).rev().filter_map(|(.., id)| self.job(id))
+        self.newest_jobs(Some(namespace), &JobGroup::All).filter_map(|id| self.job(id))
+    }
+
+    /// The ids of a group's jobs in one namespace or in all, the newest first.
+    pub fn newest_jobs<'a>(
+        &'a self,
+        namespace: Option<&Label>,
+        group: &JobGroup,
+    ) -> impl Iterator<Item = &'a SandboxId> + use<'a> {
+        let of_namespace = |namespace: &Label| {
+            let at = |time| (namespace.clone(), group.clone(), Timestamp(time), SandboxId::MIN);
+            let jobs = self.jobs.by_age.range(at(i64::MIN)..at(i64::MAX));
+            jobs.rev().map(|(.., created, id)| Reverse((*created, id)))
+        };
+        let streams: Vec<_> = self.job_namespaces(namespace).map(of_namespace).collect();
+        merged(streams).map(|Reverse((_, id))| id)
+    }
+
+    /// How many jobs a group has in one namespace or in all.
+    pub fn count_jobs(&self, namespace: Option<&Label>, group: &JobGroup) -> u64 {
+        let count = |namespace: &Label| self.jobs.counts.get(&(namespace.clone(), group.clone()));
+        self.job_namespaces(namespace).map(count).sum()
+    }
+
+    /// The given namespace, or else all that have jobs.
+    fn job_namespaces<'a>(&'a self, only: Option<&'a Label>) -> impl Iterator<Item = &'a Label> {
+        let all = only.is_none().then(|| self.jobs.namespace_bytes.keys());
+        only.into_iter().chain(all.into_iter().flatten())
     }
 
     /// The due callbacks of the jobs whose id is greater than `after`, by id.
@@ -156,7 +203,7 @@ impl State {
 
     /// How many jobs a namespace has.
     pub fn job_count(&self, namespace: &Label) -> u64 {
-        self.jobs.counts.get(namespace)
+        self.count_jobs(Some(namespace), &JobGroup::All)
     }
 
     /// Whether any job has no result yet.
@@ -188,8 +235,7 @@ impl State {
 
     /// Counts the unfinished jobs of one namespace or of all, and the slots of one pool.
     pub fn job_queue(&self, namespace: Option<&Label>, pool: &Label) -> JobQueue {
-        let all = (self.jobs.records.len() - self.jobs.ends.len()) as u64;
-        let unfinished = namespace.map_or(all, |namespace| self.jobs.unfinished.get(namespace));
+        let unfinished = self.count_jobs(namespace, &JobGroup::Unfinished);
         let running = self.placed_job_sandboxes(namespace).count() as u64;
         let mut queue = JobQueue { waiting: unfinished - running, running, ..JobQueue::default() };
         for agent in self.agents().filter(|agent| agent.spec.pool == *pool && agent.schedulable()) {
@@ -210,7 +256,8 @@ impl State {
     pub(crate) fn charged_job_bytes(&self, namespace: &Label) -> (u64, u64) {
         let (all, own) = self.job_bytes(namespace);
         let record = if self.cluster_version() < JOB_COUNT_SINCE { 0 } else { FINISHED_BYTES as u64 };
-        let own_finished = self.job_count(namespace) - self.jobs.unfinished.get(namespace);
+        let own_finished =
+            self.job_count(namespace) - self.count_jobs(Some(namespace), &JobGroup::Unfinished);
         (all - record * self.jobs.ends.len() as u64, own - record * own_finished)
     }
 
@@ -227,20 +274,23 @@ impl State {
         let (namespace, bytes) = (&job.name.namespace, change * job.bytes().cast_signed());
         self.jobs.bytes = self.jobs.bytes.wrapping_add_signed(bytes);
         self.jobs.namespace_bytes.add(namespace, bytes);
-        self.jobs.counts.add(namespace, change);
+        for group in job.groups() {
+            self.jobs.counts.add(&(namespace.clone(), group.clone()), change);
+            let entry = (namespace.clone(), group, job.created, job.id.clone());
+            if change > 0 {
+                self.jobs.by_age.insert(entry);
+            } else {
+                self.jobs.by_age.remove(&entry);
+            }
+        }
         self.uses.count_blobs(namespace, job.blobs().copied(), change);
     }
 
     /// Inserts a job whose id is not in the table.
     pub(crate) fn put_job(&mut self, job: Job) {
         self.sum.add(|| job.digest());
-        let (table, namespace) = (&mut self.jobs, &job.name.namespace);
-        match job.expires() {
-            Some(end) => drop(table.ends.insert((end, job.id.clone()))),
-            None => table.unfinished.add(namespace, 1),
-        }
-        table.callbacks.extend(job.due_callback().map(|_| job.id.clone()));
-        table.by_age.insert((namespace.clone(), job.created, job.id.clone()));
+        self.jobs.ends.extend(job.expires().map(|end| (end, job.id.clone())));
+        self.jobs.callbacks.extend(job.due_callback().map(|_| job.id.clone()));
         self.count_job(&job, 1);
         self.jobs.records.insert(job.id.clone(), job);
     }
@@ -249,13 +299,10 @@ impl State {
     pub(crate) fn take_job(&mut self, id: &SandboxId) -> Option<Job> {
         let job = self.jobs.records.remove(id)?;
         self.sum.remove(|| job.digest());
-        let (table, namespace) = (&mut self.jobs, &job.name.namespace);
-        match job.expires() {
-            Some(end) => drop(table.ends.remove(&(end, id.clone()))),
-            None => table.unfinished.add(namespace, -1),
+        if let Some(end) = job.expires() {
+            self.jobs.ends.remove(&(end, id.clone()));
         }
-        table.callbacks.remove(id);
-        table.by_age.remove(&(namespace.clone(), job.created, id.clone()));
+        self.jobs.callbacks.remove(id);
         self.count_job(&job, -1);
         Some(job)
     }

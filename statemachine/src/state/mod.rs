@@ -28,9 +28,11 @@ mod hashed;
 mod index;
 mod interner;
 mod jobs;
+mod listing;
 mod lost_work;
 mod machines;
 mod mass_loss;
+mod merge;
 mod meters;
 mod pool_demand;
 mod queues;
@@ -67,7 +69,8 @@ pub(crate) use egress::{EgressRecord, EgressTable};
 pub use hashed::Hashed;
 use imbl::{OrdMap, OrdSet};
 pub(crate) use interner::Interner;
-pub use jobs::{Job, JobProgress, JobQueue};
+pub use jobs::{Job, JobGroup, JobProgress, JobQueue};
+pub use listing::{Facet, Listing, Search, StartOrder, StartPosition};
 pub use mass_loss::TOGETHER_NANOS;
 pub(crate) use meters::MeterRecord;
 pub use meters::{Consumption, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS};
@@ -100,6 +103,7 @@ use counts::Counts;
 use digest::{KeptSum, RecordSum};
 use garbage::Uses;
 use jobs::JobTable;
+use listing::ListIndex;
 use meters::Meters;
 use queues::{Queue, QueueKey};
 use quota_queues::QuotaQueue;
@@ -132,6 +136,7 @@ pub struct State {
     pub(crate) meters: Meters,
     // Indexes, kept by index.rs.
     names: OrdMap<Label, OrdMap<NameKey, SandboxId>>,
+    list_index: ListIndex,
     leaving: OrdSet<(SandboxName, SandboxId)>,
     held: OrdMap<AgentId, OrdSet<(SandboxId, Generation)>>,
     expiries: OrdSet<(Timestamp, SandboxId)>,
@@ -210,10 +215,10 @@ impl State {
         self.record_sum().digest()
     }
 
-    /// Stops maintaining the digest. Hashing is half the cost of applying.
+    /// Stops maintaining the digest and the list index, which no decision reads. Hashing is half the cost of applying.
     #[must_use]
     pub(crate) fn without_digest(self) -> Self {
-        Self { sum: KeptSum::NONE, ..self }
+        Self { sum: KeptSum::NONE, list_index: ListIndex::NONE, ..self }
     }
 
     /// The sum of all record digests. Scans all records if the state does not maintain it.

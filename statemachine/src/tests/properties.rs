@@ -2,6 +2,7 @@
 //! after every command and every entry.
 
 mod checks;
+mod listing;
 mod steps;
 mod streams;
 
@@ -10,6 +11,7 @@ use proptest::prelude::*;
 use super::world::*;
 use crate::*;
 use checks::{Excused, Model, check_records, check_step};
+use listing::check_listing;
 use steps::{Step, step};
 
 /// One test case: batches of commands. Each batch becomes one entry, as in the decider.
@@ -211,6 +213,7 @@ impl Run {
             assert!(matches!(state.apply(&decoded, TERM), Applied::Done { .. }));
             quick.apply(&decoded, TERM);
             restored.apply(&decoded, TERM);
+            check_listing(&state);
         }
         assert!(state == quick.whole().unwrap(), "a state that was bare is another");
         assert!(state == restored.whole().unwrap(), "a state that was bare and kept its digest is another");

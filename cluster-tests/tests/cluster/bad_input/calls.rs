@@ -257,7 +257,7 @@ async fn fleet(node: &Raw, first: &v1::Sandbox) {
     answer.names(&["request_id", "agent_id", "reason"]);
     let agents = v1::ListAgentsRequest { read: BAD_READ, ..Default::default() };
     refused("list agents", node.fleet().list_agents(agents).await).names(&["read.consistency"]);
-    let capacity = v1::GetCapacityRequest { read: BAD_READ };
+    let capacity = v1::GetCapacityRequest { read: BAD_READ, max_agents: None };
     refused("capacity", node.fleet().get_capacity(capacity).await).names(&["read.consistency"]);
     let remove = v1::RemoveAgentRequest { agent_id: first.agent_id.clone(), ..Default::default() };
     let answer = refused("remove agent", node.fleet().remove_agent(remove).await);

@@ -169,7 +169,7 @@ async fn reads_that_need_no_leader(node: &Raw, first: &v1::Sandbox, revision: u6
     assert_eq!(node.fleet().list_agents(request).await.unwrap().into_inner().agents.len(), 1);
     let request = v1::ListAgentsRequest { read, ..Default::default() };
     assert_eq!(node.fleet().list_agents(request).await.unwrap().into_inner().agents.len(), 2);
-    let request = v1::GetCapacityRequest { read };
+    let request = v1::GetCapacityRequest { read, max_agents: None };
     let view = node.fleet().get_capacity(request).await.unwrap().into_inner();
     assert_eq!((view.total.unwrap().slots, view.allocated.unwrap().slots), (4, 1));
     let request = v1::ListMembersRequest { read };

@@ -18,6 +18,14 @@ impl Client {
         .await
     }
 
+    /// Returns one page of agents.
+    pub async fn list_agents_page(
+        &self,
+        request: v1::ListAgentsRequest,
+    ) -> Result<v1::ListAgentsResponse, ClientError> {
+        self.unary(Kind::SHORT, &request).await
+    }
+
     /// Returns one agent.
     pub async fn get_agent(
         &self,
@@ -30,7 +38,18 @@ impl Client {
 
     /// Returns the total, allocated and free capacity of all agents.
     pub async fn capacity(&self, read: v1::ReadOptions) -> Result<v1::GetCapacityResponse, ClientError> {
-        let request = v1::GetCapacityRequest { read: Some(read) };
+        let request = v1::GetCapacityRequest { read: Some(read), max_agents: None };
+        self.unary(Kind::SHORT, &request).await
+    }
+
+    /// Like [`Self::capacity`], but with at most `max_agents` agents, the most urgent first. A node of release 0.3.0 or
+    /// earlier returns as many as fit, and no `lost_agents`.
+    pub async fn capacity_summary(
+        &self,
+        max_agents: u32,
+        read: v1::ReadOptions,
+    ) -> Result<v1::GetCapacityResponse, ClientError> {
+        let request = v1::GetCapacityRequest { read: Some(read), max_agents: Some(max_agents) };
         self.unary(Kind::SHORT, &request).await
     }
 

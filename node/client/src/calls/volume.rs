@@ -26,6 +26,14 @@ impl Client {
         self.unary(Kind::SHORT, &request).await
     }
 
+    /// Returns one page of volumes.
+    pub async fn list_volumes_page(
+        &self,
+        request: v1::ListVolumesRequest,
+    ) -> Result<v1::ListVolumesResponse, ClientError> {
+        self.unary(Kind::SHORT, &request).await
+    }
+
     /// Lists volumes, reading every page. The header is the first page's. The deadline applies to each page.
     pub async fn list_volumes(
         &self,
@@ -81,6 +89,14 @@ impl Client {
     ) -> Result<v1::CreateVolumeSnapshotResponse, ClientError> {
         let (client, kind) = self.for_upload(!request.from_last_checkpoint);
         client.unary(kind, &request).await
+    }
+
+    /// Returns one page of volume snapshots.
+    pub async fn list_volume_snapshots_page(
+        &self,
+        request: v1::ListVolumeSnapshotsRequest,
+    ) -> Result<v1::ListVolumeSnapshotsResponse, ClientError> {
+        self.unary(Kind::SHORT, &request).await
     }
 
     /// Lists volume snapshots, reading every page. The header is the first page's. The deadline applies to each page.

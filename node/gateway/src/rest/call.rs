@@ -25,6 +25,24 @@ pub(super) struct Namespace {
 #[serde(deny_unknown_fields)]
 pub(super) struct NoQuery {}
 
+/// The query of a list that is returned whole unless the caller asks for a page.
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+pub(super) struct PageQuery {
+    /// Without it and `page_token`, the response has the whole list.
+    pub page_size: u32,
+    /// The `next_page_token` of the previous page.
+    pub page_token: String,
+}
+
+impl PageQuery {
+    pub(super) fn is_whole_list(&self) -> bool {
+        self.page_size == 0 && self.page_token.is_empty()
+    }
+}
+
 /// An authenticated request about objects of a namespace.
 pub(super) struct Call<Q = NoQuery> {
     pub caller: Caller,

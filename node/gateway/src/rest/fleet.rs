@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use sandkeeper_client::v1;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
-use super::call::NoQuery;
+use super::call::{NoQuery, PageQuery};
 use super::operation::{Operation, operations};
 use super::values::{Time, all, enumeration};
 use crate::auth::Caller;
@@ -112,12 +112,21 @@ impl From<v1::Agent> for Agent {
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct AgentList {
     agents: Vec<Agent>,
+    /// Empty on the last page.
+    next_page_token: String,
 }
 
 /// List agents
-#[cfg_attr(test, utoipa::path(get, path = "/v1/agents", tag = "cluster", responses((status = 200, body = AgentList))))]
-async fn list_agents(caller: Caller, _query: Query<NoQuery>) -> Result<Json<AgentList>, ApiError> {
-    Ok(Json(AgentList { agents: all(caller.client.list_agents(v1::ReadOptions::default()).await?.agents) }))
+#[cfg_attr(test, utoipa::path(get, path = "/v1/agents", tag = "cluster", params(PageQuery),
+    responses((status = 200, body = AgentList))))]
+async fn list_agents(caller: Caller, Query(query): Query<PageQuery>) -> Result<Json<AgentList>, ApiError> {
+    let page = if query.is_whole_list() {
+        caller.client.list_agents(v1::ReadOptions::default()).await?
+    } else {
+        let PageQuery { page_size, page_token } = query;
+        caller.client.list_agents_page(v1::ListAgentsRequest { page_size, page_token, read: None }).await?
+    };
+    Ok(Json(AgentList { agents: all(page.agents), next_page_token: page.next_page_token }))
 }
 
 /// Get an agent
@@ -142,13 +151,46 @@ struct ClusterCapacity {
     /// The sandboxes that wait for capacity.
     pending: u64,
     revision: u64,
+    agent_count: u64,
+    lost_agent_count: u64,
+    /// Up to `max_agents` of them: first the lost ones, then the others that get no new sandboxes, then the rest.
+    agents: Vec<Agent>,
+}
+
+#[derive(Default, Deserialize)]
+#[cfg_attr(test, derive(utoipa::IntoParams))]
+#[serde(default, deny_unknown_fields)]
+#[cfg_attr(test, into_params(parameter_in = Query))]
+struct CapacityQuery {
+    /// How many agents the response describes. Defaults to none.
+    max_agents: u32,
 }
 
 /// Get the capacity of all agents
-#[cfg_attr(test, utoipa::path(get, path = "/v1/capacity", tag = "cluster", responses((status = 200, body = ClusterCapacity))))]
-async fn get_capacity(caller: Caller, _query: Query<NoQuery>) -> Result<Json<ClusterCapacity>, ApiError> {
-    let v1::GetCapacityResponse { total, allocated, free, sandboxes, pending, revision, .. } =
-        caller.client.capacity(v1::ReadOptions::default()).await?;
-    let (total, allocated, free) = (total.into(), allocated.into(), free.into());
-    Ok(Json(ClusterCapacity { total, allocated, free, sandboxes, pending, revision }))
+#[cfg_attr(test, utoipa::path(get, path = "/v1/capacity", tag = "cluster", params(CapacityQuery),
+    responses((status = 200, body = ClusterCapacity))))]
+async fn get_capacity(
+    caller: Caller,
+    Query(CapacityQuery { max_agents }): Query<CapacityQuery>,
+) -> Result<Json<ClusterCapacity>, ApiError> {
+    let found = caller.client.capacity_summary(max_agents, v1::ReadOptions::default()).await?;
+    let mut agents = found.agents;
+    let agent_count = agents.len() as u64 + found.more_agents;
+    // An older node returns all agents by id, and does not count the lost ones.
+    let is_lost = |agent: &v1::Agent| agent.status() == v1::AgentStatus::Lost;
+    let lost_agent_count =
+        found.lost_agents.unwrap_or_else(|| agents.iter().filter(|agent| is_lost(agent)).count() as u64);
+    agents.sort_by_key(|agent| (!is_lost(agent), !agent.cordoned && agent.pressure.is_empty()));
+    agents.truncate(max_agents as usize);
+    Ok(Json(ClusterCapacity {
+        total: found.total.into(),
+        allocated: found.allocated.into(),
+        free: found.free.into(),
+        sandboxes: found.sandboxes,
+        pending: found.pending,
+        revision: found.revision,
+        agent_count,
+        lost_agent_count,
+        agents: all(agents),
+    }))
 }

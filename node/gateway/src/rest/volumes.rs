@@ -4,9 +4,9 @@ use axum::http::StatusCode;
 use sandkeeper_client::v1;
 use serde::{Deserialize, Serialize};
 
-use super::call::Call;
 #[cfg(test)]
 use super::call::Namespace;
+use super::call::{Call, PageQuery};
 use super::operation::{Operation, operations};
 use super::values::{Time, all, enumeration};
 use crate::error::ApiError;
@@ -119,14 +119,26 @@ async fn create_volume(
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct VolumeList {
     volumes: Vec<Volume>,
+    /// Empty on the last page.
+    next_page_token: String,
 }
 
 /// List volumes, including homes and disks
-#[cfg_attr(test, utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(Namespace),
+#[cfg_attr(test, utoipa::path(get, path = "/v1/volumes", tag = "volumes", params(Namespace, PageQuery),
     responses((status = 200, body = VolumeList))))]
-async fn list_volumes(call: Call) -> Result<Json<VolumeList>, ApiError> {
-    let request = v1::ListVolumesRequest { namespace: call.namespace_filter(), ..Default::default() };
-    Ok(Json(VolumeList { volumes: all(call.client().list_volumes(request).await?.volumes) }))
+async fn list_volumes(call: Call<PageQuery>) -> Result<Json<VolumeList>, ApiError> {
+    let request = v1::ListVolumesRequest {
+        namespace: call.namespace_filter(),
+        page_size: call.query.page_size,
+        page_token: call.query.page_token.clone(),
+        ..Default::default()
+    };
+    let page = if call.query.is_whole_list() {
+        call.client().list_volumes(request).await?
+    } else {
+        call.client().list_volumes_page(request).await?
+    };
+    Ok(Json(VolumeList { volumes: all(page.volumes), next_page_token: page.next_page_token }))
 }
 
 /// Get a volume
@@ -240,14 +252,26 @@ async fn create_snapshot(
 #[cfg_attr(test, derive(utoipa::ToSchema))]
 struct SnapshotList {
     snapshots: Vec<Snapshot>,
+    /// Empty on the last page.
+    next_page_token: String,
 }
 
 /// List volume snapshots
-#[cfg_attr(test, utoipa::path(get, path = "/v1/snapshots", tag = "volumes", params(Namespace),
+#[cfg_attr(test, utoipa::path(get, path = "/v1/snapshots", tag = "volumes", params(Namespace, PageQuery),
     responses((status = 200, body = SnapshotList))))]
-async fn list_snapshots(call: Call) -> Result<Json<SnapshotList>, ApiError> {
-    let request = v1::ListVolumeSnapshotsRequest { namespace: call.namespace_filter(), ..Default::default() };
-    Ok(Json(SnapshotList { snapshots: all(call.client().list_volume_snapshots(request).await?.snapshots) }))
+async fn list_snapshots(call: Call<PageQuery>) -> Result<Json<SnapshotList>, ApiError> {
+    let request = v1::ListVolumeSnapshotsRequest {
+        namespace: call.namespace_filter(),
+        page_size: call.query.page_size,
+        page_token: call.query.page_token.clone(),
+        ..Default::default()
+    };
+    let page = if call.query.is_whole_list() {
+        call.client().list_volume_snapshots(request).await?
+    } else {
+        call.client().list_volume_snapshots_page(request).await?
+    };
+    Ok(Json(SnapshotList { snapshots: all(page.snapshots), next_page_token: page.next_page_token }))
 }
 
 /// Get a volume snapshot

@@ -141,6 +141,8 @@ async fn jobs_are_listed_and_small_ones_need_no_volume_store() {
         ("offset=1&limit=1", 3, &["a"]),
         ("tag=a", 1, &["a"]),
         ("unfinished=true&namespace=*", 1, &["b"]),
+        ("unfinished=true&tag=a", 0, &[]),
+        ("unfinished=true&tag=b", 1, &["b"]),
     ] {
         let list = http.get(&format!("/sandbox/jobs?{query}")).await.json(200);
         let jobs = list["jobs"].as_array().unwrap();

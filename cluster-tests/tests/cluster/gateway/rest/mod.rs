@@ -6,6 +6,7 @@ mod events;
 mod images;
 mod objects;
 mod openapi;
+mod pages;
 mod untrusted_text;
 
 use std::collections::BTreeMap;

@@ -1,6 +1,5 @@
 //! `JobService`.
 
-use std::cmp::Reverse;
 use std::time::Duration;
 
 use sandkeeper_async::try_blocking;
@@ -8,7 +7,9 @@ use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_consensus::wall_clock::wall;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::job_service_server::JobService;
-use sandkeeper_statemachine::{Command, Job, JobCommand, Label, Outcome, Rejection, SandboxId, State};
+use sandkeeper_statemachine::{
+    Command, Job, JobCommand, JobGroup, Label, Outcome, Rejection, SandboxId, State,
+};
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE};
@@ -104,22 +105,23 @@ impl JobService for Api {
         let (header, state) = (Some(self.header(&read)), read.state);
         let list = try_blocking(move || {
             let limit = if wire.limit == 0 { DEFAULT_LISTED } else { wire.limit };
-            // Without a filter, the total is known, and the jobs after the page are not needed.
-            let unfiltered = namespace.as_ref().filter(|_| !wire.unfinished && wire.tag.is_empty());
-            let total = unfiltered.map(|namespace| state.job_count(namespace));
-            let needed = total.map_or(usize::MAX, |_| wire.offset.saturating_add(limit.into()) as usize);
-            let mut found: Vec<&Job> = match &namespace {
-                Some(namespace) => state.jobs_in(namespace).take(needed).collect(),
-                None => state.jobs().collect(),
+            let namespace = namespace.as_ref();
+            let group = match wire.tag.as_str() {
+                _ if wire.unfinished => JobGroup::Unfinished,
+                "" => JobGroup::All,
+                tag => JobGroup::Tagged(tag.into()),
             };
-            found.retain(|job| !wire.unfinished || job.input().is_some());
-            found.retain(|job| {
-                wire.tag.is_empty() || job.note.as_ref().is_some_and(|note| note.tag == wire.tag)
-            });
-            found.sort_unstable_by_key(|job| Reverse(job.created));
-            let page = found.iter().skip(wire.offset as usize).take(limit as usize);
+            // No group has the unfinished jobs of a tag, so all unfinished jobs are read.
+            let checks_tag = wire.unfinished && !wire.tag.is_empty();
+            let has_tag = |job: &Job| job.note.as_ref().is_some_and(|note| note.tag == wire.tag);
+            let ids = || {
+                let all = state.newest_jobs(namespace, &group);
+                all.filter(|id| !checks_tag || state.job(id).is_some_and(has_tag))
+            };
+            let total = if checks_tag { ids().count() as u64 } else { state.count_jobs(namespace, &group) };
+            let page = ids().skip(wire.offset as usize).take(limit as usize).filter_map(|id| state.job(id));
             let jobs = page.map(|job| convert::listed(job, &state)).collect();
-            v1::ListJobsResponse { header, jobs, total: total.unwrap_or(found.len() as u64) }
+            v1::ListJobsResponse { header, jobs, total }
         });
         list.await.map(Response::new).map_err(|_| fault("cannot list jobs"))
     }

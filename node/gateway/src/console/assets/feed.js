@@ -65,7 +65,7 @@ export class Feed {
     /** @param {AbortSignal} signal */
     async #backlogStart(signal) {
         /** @type {SandboxPage} */
-        const page = await this.#api.call("sandboxes", { query: { phase: "lost" }, signal });
+        const page = await this.#api.call("sandboxes", { query: { page_size: 1 }, signal });
         return Math.max(1, page.revision - BACKLOG);
     }
 

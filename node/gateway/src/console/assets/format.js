@@ -59,12 +59,9 @@ export const words = (name) => sentence(name.replace(/[_-]/g, " "));
 /** @param {string} text */
 export const sentence = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 
-/**
- * The first few names, and how many more there are.
- * @param {string[]} names
- */
-export const some = (names) =>
-    names.slice(0, 3).join(", ") + (names.length > 3 ? ` and ${number(names.length - 3)} more` : "");
+/** The first three names, and how many more there are. @param {string[]} names @param {number} total */
+export const some = (names, total = names.length) =>
+    names.slice(0, 3).join(", ") + (total > 3 ? ` and ${number(total - 3)} more` : "");
 
 /** @param {unknown} error */
 export const message = (error) => sentence(error instanceof Error ? error.message : String(error));

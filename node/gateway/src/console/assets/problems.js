@@ -90,21 +90,20 @@ function reported({ kind, node, message: text }, cluster) {
 }
 
 /** @param {Status} status @returns {Problem[]} */
-function agents({ agents: all }) {
-    if (!all) return [];
-    if (all.length === 0)
+function agents({ capacity }) {
+    if (!capacity) return [];
+    const { agents: shown, agent_count: total, lost_agent_count: lost } = capacity;
+    if (total === 0)
         return [
             {
                 title: "There are no agents",
                 detail: "Sandboxes cannot run until an agent joins the cluster.",
             },
         ];
-    const lost = all.filter((agent) => agent.status === "lost").map((agent) => agent.id);
-    if (lost.length === 0) return [];
-    const title = lost.length === 1 ? `Agent ${lost[0]} is lost` : `${lost.length} agents are lost`;
-    return [
-        { critical: lost.length === all.length, title, detail: `No heartbeats arrive from ${some(lost)}.` },
-    ];
+    if (lost === 0) return [];
+    const names = shown.filter((agent) => agent.status === "lost").map((agent) => agent.id);
+    const title = lost === 1 ? `Agent ${names[0]} is lost` : `${count(lost, "agent")} are lost`;
+    return [{ critical: lost === total, title, detail: `No heartbeats arrive from ${some(names, lost)}.` }];
 }
 
 /** @param {Status} status @returns {Problem[]} */

@@ -1,7 +1,7 @@
 // Polls the state of the cluster. Each part keeps its last value while it cannot be read.
 
 /** @import { Api, Query } from "./api.js" */
-/** @import { Agent, Capacity, Cluster, Sandbox, SandboxPage, Template } from "./types.js" */
+/** @import { Capacity, Cluster, Sandbox, SandboxPage, Template } from "./types.js" */
 import { Changes, Repeater, listPause } from "./tasks.js";
 
 const POLL_PAUSE = 2000;
@@ -9,14 +9,14 @@ const POLL_PAUSE = 2000;
 const PENDING_LIMIT = 60_000;
 /** A member lags if it is this many revisions behind, or if it is behind and makes no progress. */
 const LAG_LIMIT = 1000;
+/** Of a larger fleet, the cluster returns the agents with a problem first. */
+const SHOWN_AGENTS = 100;
 
 export class Status {
     /** @type {Cluster | undefined} */
     cluster;
     /** The names of the members that lag. @type {string[]} */
     lagging = [];
-    /** @type {Agent[] | undefined} */
-    agents;
     /** @type {Capacity | undefined} */
     capacity;
     /** @type {Template[] | undefined} */
@@ -68,8 +68,8 @@ export class Status {
             () => listPause(this.templates?.length ?? 0),
         );
         if (seesFleet) {
-            poll("agents", {}, (/** @type {{ agents: Agent[] }} */ list) => (this.agents = list.agents));
-            poll("capacity", {}, (/** @type {Capacity} */ capacity) => (this.capacity = capacity));
+            const query = { max_agents: SHOWN_AGENTS };
+            poll("capacity", query, (/** @type {Capacity} */ capacity) => (this.capacity = capacity));
         }
     }
 

@@ -72,6 +72,10 @@ export interface Capacity {
     total: Amount;
     free: Amount;
     sandboxes: number;
+    agent_count: number;
+    lost_agent_count: number;
+    /** The most urgent ones. */
+    agents: Agent[];
 }
 
 export interface Template {

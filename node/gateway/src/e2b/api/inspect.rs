@@ -1,6 +1,6 @@
 //! Describes and lists sandboxes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::extract;
 use axum::response::Response;
@@ -110,6 +110,16 @@ pub(super) async fn list(
     caller: Caller,
     Query(filter): Query<Filter>,
 ) -> Result<Response, ApiError> {
+    let paging = Paging::new(filter.order, filter.limit, filter.next_token.as_deref())?;
+    read_page(&gateway, &caller, &filter, &paging).await
+}
+
+async fn read_page(
+    gateway: &Gateway,
+    caller: &Caller,
+    filter: &Filter,
+    paging: &Paging,
+) -> Result<Response, ApiError> {
     let state = |name: &str| match name {
         "running" => Ok(State::Running),
         "paused" => Ok(State::Paused),
@@ -117,7 +127,14 @@ pub(super) async fn list(
     };
     let names = filter.state.as_deref().filter(|names| !names.is_empty()).unwrap_or("running,paused");
     let states = names.split(',').map(state).collect::<Result<Vec<_>, _>>()?;
+    let phases = states.iter().flat_map(|state| state.phases()).map(|phase| i32::from(*phase));
     let request = v1::ListSandboxesRequest {
+        phases: phases.collect::<BTreeSet<_>>().into_iter().collect(),
+        by_start: Some(v1::StartOrder {
+            template: filter.template.clone().unwrap_or_default(),
+            since_micros: filter.started_after.map_or(0, Timestamp::as_microsecond),
+            ..Default::default()
+        }),
         namespace: caller.namespace().to_owned(),
         label_selector: metadata_filter(filter.metadata.as_deref().unwrap_or_default())?,
         ..Default::default()
@@ -127,8 +144,7 @@ pub(super) async fn list(
             && filter.template.as_ref().is_none_or(|template| *template == sandbox::template(sandbox))
             && filter.started_after.is_none_or(|time| sandbox::started_at(sandbox) >= time)
     };
-    let paging = Paging::new(filter.order, filter.limit, filter.next_token.as_deref())?;
-    Ok(paging.read(&caller.client, request, keep).await?.respond(|sandbox| Info::of(&gateway, sandbox)))
+    Ok(paging.read(&caller.client, request, keep).await?.respond(|sandbox| Info::of(gateway, sandbox)))
 }
 
 /// The list route for older SDKs, which support neither paused sandboxes nor paging.
@@ -137,9 +153,9 @@ pub(super) async fn list_running(
     caller: Caller,
     Query(filter): Query<Filter>,
 ) -> Result<Response, ApiError> {
-    let filter =
-        Filter { state: Some("running".to_owned()), limit: filter.limit.or(Some(MAX_LIMIT)), ..filter };
-    list(gateway, caller, Query(filter)).await
+    let limit = filter.limit.or(Some(MAX_LIMIT));
+    let paging = Paging::new(filter.order, limit, filter.next_token.as_deref())?.never_short();
+    read_page(&gateway, &caller, &Filter { state: Some("running".to_owned()), ..filter }, &paging).await
 }
 
 /// The SDKs percent-encode each key and value, and then encode the pairs as a query of their own.

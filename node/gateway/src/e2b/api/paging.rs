@@ -1,7 +1,9 @@
 //! Lists sandboxes in the order of their start, one page at a time.
 //!
-//! The cluster orders sandboxes by id, so every page reads all that match, and keeps only its own. A page token is the
-//! position of the last one, which any gateway can continue from.
+//! A page token is a position in that order, which any gateway can continue from. Many programs read only the first page,
+//! so a page is filled from several of the cluster's.
+
+use std::cmp::Ordering;
 
 use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
@@ -14,8 +16,10 @@ use crate::extract::Json;
 
 const DEFAULT_LIMIT: usize = 100;
 pub(super) const MAX_LIMIT: usize = 1000;
+/// A page ends after this many of the cluster's pages, even if it is short.
+const MAX_READS: usize = 16;
 
-#[derive(Clone, Copy, Default, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Order {
     Asc,
@@ -23,14 +27,25 @@ pub(super) enum Order {
     Desc,
 }
 
-/// The start time, negated for the descending order, and the id.
-type Position = (i64, String);
+impl Order {
+    /// Tokens have the start time negated for the descending order.
+    fn signed(self, micros: i64) -> i64 {
+        if self == Self::Desc { micros.saturating_neg() } else { micros }
+    }
+
+    /// The order of the cluster's lists.
+    fn compare(self, a: &v1::StartPosition, b: &v1::StartPosition) -> Ordering {
+        let newest_first = b.start_micros.cmp(&a.start_micros).then_with(|| a.sandbox_id.cmp(&b.sandbox_id));
+        if self == Self::Desc { newest_first } else { newest_first.reverse() }
+    }
+}
 
 /// Which page to read.
 pub(super) struct Paging {
     order: Order,
     limit: usize,
-    after: Option<Position>,
+    after: Option<v1::StartPosition>,
+    max_reads: usize,
 }
 
 pub(super) struct Page {
@@ -38,47 +53,104 @@ pub(super) struct Page {
     next_token: Option<String>,
 }
 
+/// A sandbox that the page may have.
+struct Found {
+    position: v1::StartPosition,
+    sandbox: v1::Sandbox,
+}
+
+impl Found {
+    fn new(sandbox: v1::Sandbox, start_micros: i64) -> Self {
+        Self { position: v1::StartPosition { start_micros, sandbox_id: sandbox.sandbox_id.clone() }, sandbox }
+    }
+}
+
 impl Paging {
     pub(super) fn new(order: Order, limit: Option<usize>, token: Option<&str>) -> Result<Self, ApiError> {
         let limit = self::limit(limit)?;
         let parse = |token: &str| {
-            let position =
-                token.split_once('_').and_then(|(time, id)| Some((time.parse().ok()?, id.to_owned())));
+            let position = token.split_once('_').and_then(|(time, id)| {
+                let start_micros = order.signed(time.parse().ok()?);
+                Some(v1::StartPosition { start_micros, sandbox_id: id.to_owned() })
+            });
             position
                 .ok_or_else(|| ApiError::invalid("nextToken", "is not the X-Next-Token of an earlier page"))
         };
-        Ok(Self { order, limit, after: token.filter(|token| !token.is_empty()).map(parse).transpose()? })
+        let after = token.filter(|token| !token.is_empty()).map(parse).transpose()?;
+        Ok(Self { order, limit, after, max_reads: MAX_READS })
     }
 
-    fn position(&self, sandbox: &v1::Sandbox) -> Position {
-        let time = sandbox::started_at(sandbox).as_microsecond();
-        (if matches!(self.order, Order::Asc) { time } else { -time }, sandbox.sandbox_id.clone())
+    /// For a caller that cannot ask for another page. Its page is short only at the end of the list.
+    pub(super) fn never_short(self) -> Self {
+        Self { max_reads: usize::MAX, ..self }
     }
 
-    /// Reads this page of the sandboxes that match both `request` and `keep`.
+    /// Reads this page of the sandboxes that match both `request` and `keep`. Older nodes ignore the filters in
+    /// `request.by_start`, so `keep` must repeat them.
     pub(super) async fn read(
         &self,
         client: &Client,
         mut request: v1::ListSandboxesRequest,
         keep: impl Fn(&v1::Sandbox) -> bool,
     ) -> Result<Page, ApiError> {
-        let (mut sandboxes, mut more) = (Vec::new(), false);
-        let is_later =
-            |sandbox: &v1::Sandbox| self.after.as_ref().is_none_or(|after| self.position(sandbox) > *after);
+        let mut order = request.by_start.take().unwrap_or_default();
+        order.newest_first = self.order == Order::Desc;
+        order.after.clone_from(&self.after);
+        request.page_size = self.limit as u32 + 1;
+        let mut found = Vec::new();
+        for _ in 0..self.max_reads {
+            let ordered = v1::ListSandboxesRequest { by_start: Some(order.clone()), ..request.clone() };
+            let part = client.list(ordered).await?;
+            let Some(positions) = part.by_start else { return self.read_by_id(client, request, keep).await };
+            let timed = part.sandboxes.into_iter().zip(positions.start_micros);
+            found.extend(timed.filter(|(it, _)| keep(it)).map(|(it, micros)| Found::new(it, micros)));
+            order.after = positions.next;
+            if found.len() > self.limit || order.after.is_none() {
+                break;
+            }
+            request.page_size = (2 * request.page_size).min(MAX_LIMIT as u32);
+        }
+        Ok(self.cut(found, order.after))
+    }
+
+    /// Nodes of release 0.3.0 and earlier list only by id, so this reads every sandbox that matches `request`.
+    async fn read_by_id(
+        &self,
+        client: &Client,
+        mut request: v1::ListSandboxesRequest,
+        keep: impl Fn(&v1::Sandbox) -> bool,
+    ) -> Result<Page, ApiError> {
+        let is_later = |found: &Found| {
+            self.after.as_ref().is_none_or(|after| self.order.compare(&found.position, after).is_gt())
+        };
+        let timed = |sandbox: v1::Sandbox| {
+            let start_micros = sandbox::started_at(&sandbox).as_microsecond();
+            Found::new(sandbox, start_micros)
+        };
         request.page_size = 5000;
+        let mut found = Vec::new();
         loop {
             let part = client.list(request.clone()).await?;
-            sandboxes.extend(part.sandboxes.into_iter().filter(|sandbox| keep(sandbox) && is_later(sandbox)));
-            sandboxes.sort_by_cached_key(|sandbox| self.position(sandbox));
-            more |= sandboxes.len() > self.limit;
-            sandboxes.truncate(self.limit);
+            found.extend(part.sandboxes.into_iter().filter(&keep).map(timed).filter(is_later));
+            found.sort_by(|a, b| self.order.compare(&a.position, &b.position));
+            found.truncate(self.limit + 1);
             if part.next_page_token.is_empty() {
-                break;
+                return Ok(self.cut(found, None));
             }
             request.page_token = part.next_page_token;
         }
-        let last = sandboxes.last().filter(|_| more).map(|last| self.position(last));
-        Ok(Page { sandboxes, next_token: last.map(|(time, id)| format!("{time}_{id}")) })
+    }
+
+    /// `unread` is the position after which the list has not been read.
+    fn cut(&self, mut found: Vec<Found>, unread: Option<v1::StartPosition>) -> Page {
+        let next =
+            if found.len() > self.limit { Some(found[self.limit - 1].position.clone()) } else { unread };
+        found.truncate(self.limit);
+        Page {
+            sandboxes: found.into_iter().map(|found| found.sandbox).collect(),
+            next_token: next
+                .map(|next| format!("{}_{}", self.order.signed(next.start_micros), next.sandbox_id)),
+        }
     }
 }
 

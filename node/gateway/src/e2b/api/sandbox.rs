@@ -57,11 +57,14 @@ pub(super) enum State {
 impl State {
     /// None: for the SDKs, the sandbox does not exist.
     pub(super) fn of(sandbox: &v1::Sandbox) -> Option<Self> {
-        match sandbox.phase() {
-            _ if is_internal(sandbox) => None,
-            Phase::Pending | Phase::Allocated | Phase::Running | Phase::Lost => Some(Self::Running),
-            Phase::Suspended | Phase::Stopping | Phase::Stopped => Some(Self::Paused),
-            _ => None,
+        let has_phase = |state: &Self| state.phases().contains(&sandbox.phase());
+        [Self::Running, Self::Paused].into_iter().find(has_phase).filter(|_| !is_internal(sandbox))
+    }
+
+    pub(super) fn phases(self) -> &'static [Phase] {
+        match self {
+            Self::Running => &[Phase::Pending, Phase::Allocated, Phase::Running, Phase::Lost],
+            Self::Paused => &[Phase::Suspended, Phase::Stopping, Phase::Stopped],
         }
     }
 }

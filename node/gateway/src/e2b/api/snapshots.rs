@@ -161,7 +161,7 @@ pub(super) async fn named(caller: &Caller, id: &str) -> Result<Vec<v1::Sandbox>,
     if id.len() > MAX_NAME_BYTES {
         return Ok(Vec::new());
     }
-    let paging = Paging::new(Order::Asc, Some(MAX_LIMIT), None)?;
+    let paging = Paging::new(Order::Asc, Some(MAX_LIMIT), None)?.never_short();
     Ok(paging.read(&caller.client, matching(caller, Some(id), None), is_snapshot).await?.sandboxes)
 }
 

@@ -1,6 +1,5 @@
 //! Builds: decoding their requests, encoding them, and pages of them.
 
-use std::cmp::Reverse;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -8,7 +7,7 @@ use prost::Message;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     BlobDigest, Build, BuildFailure, BuildInput, BuildProgress, BuilderNeeds, CreateSandbox, Label, Labels,
-    NewBuild, Phase, Rejection, RequestId, State, WarmRange,
+    NewBuild, Phase, Rejection, RequestId, State, Timestamp, WarmRange,
 };
 use uuid::Uuid;
 
@@ -243,15 +242,9 @@ impl BuildQuery {
     pub(crate) fn page(&self, state: &State) -> (Vec<v1::Build>, String) {
         let Self(paging, labels) = self;
         let namespaces = state.catalog_namespaces().filter(|namespace| paging.includes(namespace));
-        let all =
-            namespaces.flat_map(|namespace| state.builds(namespace).map(move |build| (namespace, build)));
-        let mut found: Vec<_> = all
-            .filter(|(_, build)| {
-                paging.after.is_none_or(|after| build.created.0 < after) && build.labels.includes(labels)
-            })
-            .collect();
-        found.sort_unstable_by_key(|(_, build)| Reverse(build.created));
-        paging.cut(found.into_iter().map(|(namespace, found)| build(state, namespace, found)), |last| {
+        let earlier = state.builds_before(namespaces, Timestamp(paging.after.unwrap_or(i64::MAX)));
+        let found = earlier.filter(|(_, build)| build.labels.includes(labels));
+        paging.cut(found.map(|(namespace, found)| build(state, namespace, found)), |last| {
             last.create_time.to_string()
         })
     }

@@ -4,16 +4,23 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentId, Label, Rejection, Sandbox};
+use sandkeeper_statemachine::{
+    AgentId, Facet, Label, Phase, Rejection, Sandbox, Search, StartOrder, StartPosition,
+};
 
 use super::Fields;
-use super::sandbox::{agent_of, phase, phases};
-use crate::selector::Selector;
+use super::sandbox::{phase, phases};
+use crate::selector::{Selector, Term, Test};
 
 /// The default number of sandboxes per page.
 pub const DEFAULT_PAGE_SIZE: u32 = 500;
 /// The maximum number of sandboxes per page.
 pub const MAX_PAGE_SIZE: u32 = 5_000;
+/// The most conditions on labels that are looked up in the index. The others are only checked.
+const MAX_CONDITIONS: usize = 8;
+/// The most values of an `in` term that is looked up in the index.
+const MAX_VALUES: usize = 64;
+
 /// The effective page size of a request.
 pub(crate) fn page_size(wire: &v1::ListSandboxesRequest) -> usize {
     if wire.page_size == 0 { DEFAULT_PAGE_SIZE as usize } else { wire.page_size as usize }
@@ -22,12 +29,13 @@ pub(crate) fn page_size(wire: &v1::ListSandboxesRequest) -> usize {
 /// Selects the sandboxes that match every field that is set.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Filter {
-    pub(crate) namespace: Option<Label>,
+    namespace: Option<Label>,
     labels: BTreeMap<String, String>,
     selector: Selector,
     phases: Vec<v1::Phase>,
     agent: Option<AgentId>,
     include_warm: bool,
+    template: Option<String>,
 }
 
 impl Filter {
@@ -54,7 +62,9 @@ impl Filter {
             format!("must be at most {MAX_PAGE_SIZE}, is {size}"),
         );
         fields.done()?;
+        let template = wire.by_start.as_ref().map(|order| &order.template).filter(|name| !name.is_empty());
         Ok(Self {
+            template: template.cloned(),
             namespace,
             labels: wire.label_selector.clone(),
             selector,
@@ -64,16 +74,85 @@ impl Filter {
         })
     }
 
+    /// Whether the list covers a sandbox's namespace.
+    pub(crate) fn includes_namespace(&self, sandbox: &Sandbox) -> bool {
+        self.namespace.as_ref().is_none_or(|namespace| *namespace == sandbox.spec.name.namespace)
+    }
+
     /// Whether the filter selects a sandbox.
     pub(crate) fn matches(&self, sandbox: &Sandbox) -> bool {
         let status = &sandbox.status;
-        self.namespace.as_ref().is_none_or(|namespace| *namespace == sandbox.spec.name.namespace)
+        self.includes_namespace(sandbox)
             && (self.phases.is_empty() || self.phases.contains(&phase(sandbox)))
             && (self.include_warm || !sandbox.spec.template.is_warm())
-            && self.agent.as_ref().is_none_or(|agent| agent_of(sandbox) == Some(agent))
+            && self.agent.as_ref().is_none_or(|agent| sandbox.current_agent() == Some(agent))
             && self.labels.iter().all(|(key, value)| status.labels.get(key) == Some(value))
             && self.selector.matches(|key| status.labels.get(key))
+            && self.template.as_deref().is_none_or(|name| sandbox.template_alias().as_deref() == Some(name))
     }
+
+    /// What the index can look up. Labels come first, because they are usually the rarest.
+    pub(crate) fn search(&self) -> Search {
+        let labels = self.labels.iter().filter_map(|(key, value)| Some(vec![Facet::label(key, value)?]));
+        let terms = self.selector.0.iter().filter_map(facets_of_term);
+        let template = self.template.as_deref().map(|name| vec![Facet::template(name)]);
+        let phases = (!self.phases.is_empty()).then(|| facets_of_phases(&self.phases));
+        let mut search = Search::default();
+        search.namespace.clone_from(&self.namespace);
+        search.agent.clone_from(&self.agent);
+        search.conditions = labels.chain(terms).take(MAX_CONDITIONS).chain(template).chain(phases).collect();
+        search
+    }
+}
+
+/// The facets of which a sandbox must have one to meet a term. `None` if the index does not help.
+fn facets_of_term(Term { key, test }: &Term) -> Option<Vec<Facet>> {
+    match test {
+        Test::Equals(value) => Some(vec![Facet::label(key, value)?]),
+        Test::In(values) if values.len() <= MAX_VALUES => {
+            values.iter().map(|value| Facet::label(key, value)).collect()
+        }
+        Test::Exists => Some(vec![Facet::label_key(key)?]),
+        _ => None,
+    }
+}
+
+fn facets_of_phases(phases: &[v1::Phase]) -> Vec<Facet> {
+    let all = [
+        (v1::Phase::Pending, Facet::phase(Phase::Pending)),
+        (v1::Phase::Allocated, Facet::phase(Phase::Allocated)),
+        (v1::Phase::Running, Facet::phase(Phase::Running)),
+        (v1::Phase::Terminating, Facet::phase(Phase::Terminating)),
+        (v1::Phase::Failed, Facet::phase(Phase::Failed)),
+        (v1::Phase::Lost, Facet::phase(Phase::Lost)),
+        (v1::Phase::Stopping, Facet::phase(Phase::Stopping)),
+        (v1::Phase::Stopped, Facet::phase(Phase::Stopped)),
+        (v1::Phase::Suspended, Facet::SUSPENDED),
+    ];
+    all.into_iter().filter(|(phase, _)| phases.contains(phase)).map(|(_, facet)| facet).collect()
+}
+
+/// Decodes the order of a list by start time.
+///
+/// # Errors
+/// Every violation.
+pub(crate) fn start_order(wire: &v1::ListSandboxesRequest) -> Result<Option<StartOrder>, Rejection> {
+    let Some(by_start) = &wire.by_start else { return Ok(None) };
+    let mut fields = Fields::default();
+    fields.require(!wire.namespace.is_empty(), "namespace", "is required with by_start");
+    fields.require(
+        wire.page_token.is_empty(),
+        "page_token",
+        "must be empty with by_start; use by_start.after",
+    );
+    let mut order = StartOrder::default();
+    order.newest_first = by_start.newest_first;
+    order.since_micros = by_start.since_micros;
+    order.after = by_start.after.as_ref().and_then(|after| {
+        let id = fields.parsed("by_start.after.sandbox_id", &after.sandbox_id)?;
+        Some(StartPosition { start_micros: after.start_micros, id })
+    });
+    fields.done().map(|()| Some(order))
 }
 
 /// A checksum of a list's filter, which all of its pages must share. It omits `selector`, so that nodes of release

@@ -23,7 +23,7 @@ impl PageSizes {
 
 /// The part of a list request that volumes, snapshots and templates have in common. `Key` is a position in the list.
 pub(super) struct Paging<Key> {
-    namespace: Option<Label>,
+    pub(super) namespace: Option<Label>,
     pub(super) after: Option<Key>,
     pub(super) size: usize,
 }

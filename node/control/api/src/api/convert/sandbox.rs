@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use sandkeeper_control_leader::wire::{allocated, duration, egress, resources, wire_options, wire_probe};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    AgentId, CauseKind, FailurePolicy, Mode, Phase, Sandbox, SandboxCreated, SandboxId, SandboxName,
-    SandboxOptions, SandboxRef, SandboxSpec, SandboxUpdate, SaveState, State, TextMap, Timestamp,
+    CauseKind, FailurePolicy, Mode, Phase, Sandbox, SandboxCreated, SandboxId, SandboxName, SandboxOptions,
+    SandboxRef, SandboxSpec, SandboxUpdate, SaveState, State, TextMap, Timestamp,
 };
 use sandkeeper_transport::address::join_host_port;
 
@@ -86,12 +86,6 @@ pub(super) fn wire_failure_policy(policy: FailurePolicy) -> v1::FailurePolicy {
     }
 }
 
-/// The agent of the current generation, if any. A failed generation keeps its agent, which has the log.
-pub(crate) fn agent_of(sandbox: &Sandbox) -> Option<&AgentId> {
-    let status = &sandbox.status;
-    status.agent.as_ref().filter(|_| !matches!(status.phase, Phase::Pending | Phase::Stopped))
-}
-
 /// Encodes a sandbox. `agents` provides its agent's address.
 pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
     let status = &sandbox.status;
@@ -106,7 +100,7 @@ pub fn sandbox(sandbox: &Sandbox, agents: &State) -> v1::Sandbox {
             .saved_memory(sandbox)
             .map(|memory| memory.machine_name().to_owned())
             .unwrap_or_default(),
-        agent_id: agent_of(sandbox).map(ToString::to_string).unwrap_or_default(),
+        agent_id: sandbox.current_agent().map(ToString::to_string).unwrap_or_default(),
         generation: status.generation,
         endpoints: endpoints(sandbox, agents),
         labels: (&status.labels).into(),

@@ -12,11 +12,14 @@ use super::paging::{PageSizes, Paging};
 
 /// An item takes less than 2 KiB.
 const PAGE_SIZES: PageSizes = PageSizes { default: DEFAULT_PAGE_SIZE, max: 1_000 };
+/// The most volumes that are examined for one page.
+const MAX_EXAMINED: usize = 16_384;
 
 /// A decoded `ListVolumesRequest`.
 pub(crate) struct VolumeQuery {
     paging: Paging<VolumeKey>,
     agent: Option<AgentId>,
+    named_only: bool,
 }
 
 impl VolumeQuery {
@@ -29,7 +32,7 @@ impl VolumeQuery {
             Some((VolumeName::parse(namespace.parse().ok()?, name).ok()?, Timestamp(created.parse().ok()?)))
         });
         let agent = fields.optional("agent_id", &wire.agent_id);
-        fields.done().map(|()| Self { paging, agent })
+        fields.done().map(|()| Self { paging, agent, named_only: wire.named_only })
     }
 
     /// The page, and the token of the next one.
@@ -37,16 +40,22 @@ impl VolumeQuery {
         let paging = &self.paging;
         let token = |last: &&Volume| format!("{}/{}", last.name, last.created.0);
         let in_namespace = |volume: &&Volume| paging.includes(&volume.name.namespace);
+        let is_wanted = |volume: &&Volume| !self.named_only || volume.name.kind == VolumeKind::Named;
         let Some(agent) = &self.agent else {
             let start = paging.start(|namespace, base| {
                 (VolumeName { namespace, base, kind: VolumeKind::Named }, Timestamp(i64::MIN))
             });
-            return paging.cut(state.volumes_from(start).take_while(in_namespace), token);
+            let mut all = state.volumes_from(start).take_while(in_namespace);
+            let mut last = None;
+            let examined = all.by_ref().take(MAX_EXAMINED).inspect(|volume| last = Some(*volume));
+            let (page, next) = paging.cut(examined.filter(is_wanted), token);
+            let stopped_at = last.filter(|_| next.is_empty() && all.next().is_some());
+            return (page, stopped_at.as_ref().map_or(next, token));
         };
         let key = |volume: &&Volume| (volume.name.clone(), volume.created);
         let is_next = |volume: &&Volume| paging.after.as_ref().is_none_or(|after| *after < key(volume));
         let mut pinned: Vec<_> =
-            state.volumes_pinned_to(agent).filter(in_namespace).filter(is_next).collect();
+            state.volumes_pinned_to(agent).filter(in_namespace).filter(is_wanted).filter(is_next).collect();
         pinned.sort_by_cached_key(key);
         paging.cut(pinned.into_iter(), token)
     }
@@ -72,12 +81,19 @@ impl SnapshotQuery {
 
     /// The page, and the token of the next one.
     pub(crate) fn page<'a>(&self, state: &'a State) -> (Vec<&'a VolumeSnapshot>, String) {
+        if let Some(name) = self.exact_name().filter(|_| self.paging.after.is_none()) {
+            return (state.volume_snapshot_named(&name).into_iter().collect(), String::new());
+        }
         let start = self.paging.start(|namespace, name| SnapshotName { namespace, name });
         let snapshots = state
             .volume_snapshots_from(start)
             .take_while(|snapshot| self.paging.includes(&snapshot.name.namespace))
             .filter(|snapshot| self.name.as_ref().is_none_or(|name| *name == snapshot.name.name));
         self.paging.cut(snapshots, |last| last.name.to_string())
+    }
+
+    fn exact_name(&self) -> Option<SnapshotName> {
+        Some(SnapshotName { namespace: self.paging.namespace.clone()?, name: self.name.clone()? })
     }
 }
 
@@ -124,12 +140,35 @@ mod tests {
     }
 
     #[test]
+    fn named_only_omits_the_volumes_of_sandboxes() {
+        let world = world();
+        let names = all_pages(|page_token| {
+            let wire = v1::ListVolumesRequest {
+                namespace: "default".into(),
+                named_only: true,
+                page_size: 1,
+                page_token,
+                ..Default::default()
+            };
+            let (page, token) = VolumeQuery::decode(&wire).unwrap().page(&world.state);
+            (page.iter().map(|volume| volume.name.short()).collect(), token)
+        });
+        assert_eq!(names, ["0", "z"]);
+    }
+
+    #[test]
     fn pages_of_volumes_cover_their_filter_once_and_in_order() {
         let world = world();
         let list = |namespace: &str, agent: &str, page_size| {
             all_pages(|page_token| {
                 let (namespace, agent_id) = (namespace.into(), agent.into());
-                let wire = v1::ListVolumesRequest { namespace, agent_id, page_size, page_token, read: None };
+                let wire = v1::ListVolumesRequest {
+                    namespace,
+                    agent_id,
+                    page_size,
+                    page_token,
+                    ..Default::default()
+                };
                 let (page, token) = VolumeQuery::decode(&wire).unwrap().page(&world.state);
                 (page.iter().map(|volume| volume.name.short()).collect(), token)
             })
@@ -161,7 +200,13 @@ mod tests {
     #[test]
     fn every_invalid_field_is_named() {
         let (namespace, agent_id, page_token) = ("NO".into(), "NO".into(), "default/data".into());
-        let wire = v1::ListVolumesRequest { namespace, agent_id, page_size: 1_001, page_token, read: None };
+        let wire = v1::ListVolumesRequest {
+            namespace,
+            agent_id,
+            page_size: 1_001,
+            page_token,
+            ..Default::default()
+        };
         let Err(Rejection::Invalid(violations)) = VolumeQuery::decode(&wire) else {
             panic!("it is accepted")
         };

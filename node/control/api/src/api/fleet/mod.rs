@@ -6,7 +6,7 @@ use prost::Message as _;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::fleet_service_server::FleetService;
 use sandkeeper_statemachine::{
-    Actor, Agent, AgentId, Command, Departure, Outcome, Rejection, Request as CoreRequest, State,
+    Actor, Agent, AgentId, AgentStatus, Command, Departure, Outcome, Rejection, Request as CoreRequest, State,
 };
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -15,7 +15,7 @@ use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
 use super::catalog::speaks_for;
 use super::convert::{fleet as convert, invalid};
-use super::sandbox::list::MAX_PAGE_BYTES;
+use super::sandbox::scan::MAX_PAGE_BYTES;
 use super::status::{self, Answer, fault, rejected};
 use crate::access::Caller;
 
@@ -73,6 +73,16 @@ fn page(agents: impl Iterator<Item = v1::Agent>, size: usize) -> (Vec<v1::Agent>
     (page, String::new())
 }
 
+/// The first agents in this order: LOST, unschedulable, and the rest, each by id.
+fn most_urgent(state: &State, count: u32) -> Vec<&Agent> {
+    let mut ranks: [Vec<&Agent>; 3] = Default::default();
+    for agent in state.agents() {
+        let rank = usize::from(agent.status == AgentStatus::Ready) + usize::from(agent.schedulable());
+        ranks[rank].push(agent);
+    }
+    ranks.into_iter().flatten().take(count as usize).collect()
+}
+
 #[sandkeeper_macros::service]
 impl FleetService for Api {
     async fn list_agents(&self, request: Request<v1::ListAgentsRequest>) -> Answer<v1::ListAgentsResponse> {
@@ -107,11 +117,16 @@ impl FleetService for Api {
         request: Request<v1::GetCapacityRequest>,
     ) -> Answer<v1::GetCapacityResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let read = self.read(request.into_inner().read, call.deadline).await?;
-        let (agents, _) = page(self.describe_agents(&read.state, read.state.agents()), usize::MAX);
+        let v1::GetCapacityRequest { read, max_agents } = request.into_inner();
+        let read = self.read(read, call.deadline).await?;
+        let state = &read.state;
+        let shown = max_agents.map_or_else(|| state.agents().collect(), |count| most_urgent(state, count));
+        let (agents, _) = page(self.describe_agents(state, shown), usize::MAX);
+        let lost = state.agents().filter(|agent| agent.status == AgentStatus::Lost);
         Ok(Response::new(v1::GetCapacityResponse {
             header: Some(self.header(&read)),
             more_agents: (read.state.agent_count() - agents.len()) as u64,
+            lost_agents: max_agents.map(|_| lost.count() as u64),
             agents,
             ..convert::fleet(&read.state)
         }))

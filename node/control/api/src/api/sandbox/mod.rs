@@ -10,6 +10,7 @@ mod kept_files;
 pub(super) mod list;
 pub(super) mod pages;
 mod resize;
+pub(super) mod scan;
 pub(super) mod wait;
 
 use std::sync::Arc;

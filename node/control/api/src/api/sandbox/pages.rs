@@ -7,6 +7,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use sandkeeper_async::discard;
 use sandkeeper_statemachine::{Rejection, Revision, SandboxId, State};
 use tokio::time::Instant;
 
@@ -104,7 +105,8 @@ impl Pages {
     pub(crate) fn keep(&self, state: &State, namespace: &str, now: Instant) {
         let mut states = self.states.lock();
         let is_same = |kept: &Kept| kept.state.revision() == state.revision() && kept.namespace == namespace;
-        states.retain(|kept| kept.until > now && !is_same(kept));
+        states.retain(|kept| !is_same(kept));
+        drop_expired(&mut states, now);
         if states.len() >= MAX_STATES {
             let mut counts: HashMap<&str, usize> = HashMap::new();
             for kept in states.iter() {
@@ -112,7 +114,7 @@ impl Pages {
             }
             let most = counts.values().max();
             let oldest = states.iter().position(|kept| counts.get(kept.namespace.as_str()) == most);
-            states.remove(oldest.unwrap_or(0));
+            discard(states.remove(oldest.unwrap_or(0)));
         }
         states.push_back(Kept {
             state: state.without_requests(),
@@ -130,7 +132,16 @@ impl Pages {
 
     /// Drops the expired states.
     pub(crate) fn sweep(&self, now: Instant) {
-        self.states.lock().retain(|kept| kept.until > now);
+        drop_expired(&mut self.states.lock(), now);
+    }
+}
+
+/// A state may be the last owner of every record that has changed since, so it is freed off the async runtime.
+fn drop_expired(states: &mut VecDeque<Kept>, now: Instant) {
+    if states.iter().any(|kept| kept.until <= now) {
+        let (live, expired): (VecDeque<_>, _) = states.drain(..).partition(|kept| kept.until > now);
+        *states = live;
+        discard(expired);
     }
 }
 

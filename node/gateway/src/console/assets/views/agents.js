@@ -1,34 +1,28 @@
 // The agents, with their allocated capacity as bars.
 
 /** @import { Status } from "../status.js" */
-/** @import { Agent, Amount } from "../types.js" */
+/** @import { Agent, Amount, Capacity } from "../types.js" */
 import { h, update } from "../dom.js";
 import { age, bytes, cpus, number } from "../format.js";
 import { listLink } from "../links.js";
 import { badge, card, empty, muted, table } from "../widgets.js";
 
-/** Of a larger fleet, the agents that are not ready come first. */
-const SHOWN_AGENTS = 100;
-
 /** @param {Status} status @param {AbortSignal} signal */
 export function agentsCard(status, signal) {
     const body = h("div", { class: "agents" });
-    const draw = () => update(body, agentTable(status.agents));
+    const draw = () => update(body, agentTable(status.capacity));
     status.changes.listen(draw, signal);
     draw();
     return card("Agents", body, muted("Allocated of total"));
 }
 
-/** @param {Agent[] | undefined} agents */
-function agentTable(agents) {
-    if (!agents) return empty("Loading…");
+/** @param {Capacity | undefined} capacity */
+function agentTable(capacity) {
+    if (!capacity) return empty("Loading…");
+    const { agents, agent_count } = capacity;
     if (agents.length === 0) return empty("No agents.");
-    /** @param {Agent} agent */
-    const urgency = ({ status, draining, cordoned, pressure }) =>
-        status === "lost" ? 2 : Number(draining || cordoned || pressure.length > 0);
-    const sorted = agents.toSorted((a, b) => urgency(b) - urgency(a));
     return [
-        table(sorted.slice(0, SHOWN_AGENTS), ({ id }) => id, [
+        table(agents, ({ id }) => id, [
             ["Name", ({ id }) => h("a", { href: listLink({ agent_id: id }) }, h("strong", {}, id))],
             ["Status", statusBadge],
             ["Pool", ({ pool }) => pool, "optional"],
@@ -49,9 +43,9 @@ function agentTable(agents) {
                 (agent) => bar(agent, "disk_bytes", "Disk", bytes),
             ],
         ]),
-        sorted.length > SHOWN_AGENTS &&
+        agent_count > agents.length &&
             empty(
-                `${number(sorted.length - SHOWN_AGENTS)} more are listed by `,
+                `${number(agent_count - agents.length)} more are listed by `,
                 h("code", {}, "sandkeeper agents"),
                 ".",
             ),

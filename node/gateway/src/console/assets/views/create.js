@@ -64,8 +64,9 @@ export function firstCommandCard(session, signal) {
     /** @param {AbortSignal} run */
     const check = async (run) => {
         if (!session.mayAct || session.status.cluster?.has_quorum === false) return;
+        const query = { namespace: "*", page_size: 1 };
         /** @type {SandboxPage} */
-        const page = await session.api.call("sandboxes", { query: { namespace: "*" }, signal: run });
+        const page = await session.api.call("sandboxes", { query, signal: run });
         element.hidden = page.sandboxes.length > 0 || page.next_page_token !== "";
         if (element.hidden) found.abort();
     };
@@ -88,6 +89,6 @@ function firstCommand({ identity, status }) {
     const start = `sandkeeper create hello${namespace === "default" ? "" : ` -n ${namespace}`}`;
     const template = status.templates?.find((template) => template.namespace === namespace);
     if (template) return `${start} --template ${template.name}`;
-    const runsProcesses = status.agents?.some(({ runtime }) => runtime === "process");
+    const runsProcesses = status.capacity?.agents.some(({ runtime }) => runtime === "process");
     return `${start}${runsProcesses ? "" : " --image alpine"} -- sleep 3600`;
 }

@@ -63,7 +63,7 @@ export function listPage(session, query, signal) {
         page = Math.min(page, lastPage());
         const rows = found.slice(page * PAGE_SIZE, (page + 1) * PAGE_SIZE);
         const none = Object.values(filters()).some(Boolean)
-            ? "No sandboxes match these filters."
+            ? `No sandboxes ${batch.next_page_token ? "of this batch " : ""}match these filters.`
             : "No sandboxes.";
         const { name } = filters();
         const lookUp =

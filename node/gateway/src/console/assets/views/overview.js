@@ -44,7 +44,7 @@ export function overviewPage(session, signal) {
 }
 
 /** @param {Status} status */
-function totalsOf({ cluster, agents, capacity, templates }) {
+function totalsOf({ cluster, capacity, templates }) {
     const warm = templates?.reduce((sum, { pool }) => sum + pool.ready + pool.starting, 0);
     return [
         total(
@@ -54,8 +54,8 @@ function totalsOf({ cluster, agents, capacity, templates }) {
         ),
         total(
             "Agents",
-            agents?.filter((agent) => agent.status === "ready").length,
-            agents && `of ${number(agents.length)} ready`,
+            capacity && capacity.agent_count - capacity.lost_agent_count,
+            capacity && `of ${number(capacity.agent_count)} ready`,
         ),
         total("Sandboxes", capacity?.sandboxes, warm ? `including ${number(warm)} warm` : ""),
         total("Free slots", capacity?.free.slots, capacity && `of ${number(capacity.total.slots)}`),

@@ -30,6 +30,7 @@ export const volumesPage = ({ api, seesFleet }, signal) =>
     collectionPage(api, signal, {
         title: "Volumes",
         command: "volume create",
+        batchSize: 500,
         key: (/** @type {Volume} */ { id }) => id,
         searched: ({ namespace, name, holder, agent_id }) => [namespace, name, holder, agent_id],
         columns: [

@@ -67,8 +67,13 @@ pub(super) async fn list(
     State(gateway): State<Gateway>,
     caller: Caller,
 ) -> Result<Json<Vec<Volume>>, ApiError> {
-    let request = v1::ListVolumesRequest { namespace: caller.namespace().to_owned(), ..Default::default() };
+    let request = v1::ListVolumesRequest {
+        namespace: caller.namespace().to_owned(),
+        named_only: true,
+        ..Default::default()
+    };
     let volumes = caller.client.list_volumes(request).await?.volumes;
+    // An older node also returns the others.
     let named = volumes.iter().filter(|volume| volume.kind() == v1::VolumeKind::Named);
     Ok(Json(named.map(|volume| Volume::of(&gateway, volume)).collect()))
 }
