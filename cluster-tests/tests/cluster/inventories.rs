@@ -151,6 +151,12 @@ async fn an_agent_with_a_waiting_create_overtakes_the_queue_for_inventories() {
             std::future::pending::<()>().await;
         });
     }
+    eventually("registrations do not wait for inventories", || async {
+        let agents = cluster.client().list_agents(v1::ReadOptions::default()).await;
+        let count = agents.map_err(|error| error.to_string())?.agents.len();
+        if count == MUTE + 1 { Ok(()) } else { Err(format!("{count} are registered")) }
+    })
+    .await;
     let mut busy = Mock::connect(&cluster, v1::Hello { session: 2, ..hello_of_busy }).await;
     let id = create(&cluster, "web").await;
     busy.report_nothing().await;

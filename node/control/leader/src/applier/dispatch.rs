@@ -10,7 +10,8 @@ use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::{Replica, WaitError};
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{
-    AccessEvent, AgentId, EgressEvent, Event, EventKind, SandboxId, SnapshotEvent, VolumeEvent, VolumeId,
+    AccessEvent, AgentId, EgressEvent, Event, EventKind, Sandbox, SandboxId, SnapshotEvent, VolumeEvent,
+    VolumeId,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::pacing::{LARGE_ENTRY, Pacing};
-use super::unfinished::Unfinished;
+use super::unfinished::{RecentChanges, Unfinished};
 use crate::sessions::{DirtyVolumes, Sessions};
 use crate::waiters::Waiters;
 
@@ -52,6 +53,7 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
     let mut at = replica.revision();
     let mut pacing = Pacing::default();
     let mut unfinished = Unfinished::default();
+    let mut recent = RecentChanges::default();
     let mut leadership = wakes.leads.clone();
     loop {
         for (agent, id) in pacing.take_due(Instant::now()) {
@@ -61,9 +63,14 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
         }
         let newer = history.wait_newer(at, Instant::now() + IDLE);
         tokio::select! {
+            biased;
             () = stop.cancelled() => return,
             Some(()) = OptionFuture::from(pacing.due().map(sleep_until)) => continue,
             Ok(()) = leadership.changed() => {
+                let leads = leadership.borrow_and_update().is_some();
+                if leads {
+                    recent.iter().for_each(|event| wake(event, &replica, &wakes.sessions));
+                }
                 wake_for_leadership(&mut unfinished, &wakes.sessions);
                 continue;
             }
@@ -92,6 +99,7 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                         wakes.waiters.wake(id);
                     }
                     for event in events {
+                        recent.note(event, applied.entry.time);
                         wakes.metrics.templates.count(&event.kind);
                         wakes.metrics.volumes.count(&event.kind);
                         if let (Some(volume), EventKind::Volume(_)) =
@@ -168,14 +176,18 @@ fn wake_for_volumes(event: &Event, sessions: &Sessions) {
 
 /// Wakes the workers of the sandboxes that depend on a secret or a policy.
 fn wake_for_egress(event: &EgressEvent, replica: &Replica, sessions: &Sessions) {
-    if matches!(event, EgressEvent::DefaultPolicySet { .. } | EgressEvent::DefaultPolicyDeleted) {
-        return wake_all(sessions);
-    }
-    let Some(namespace) = event.namespace() else { return };
-    for sandbox in replica.state().egress_dependents(namespace, event.secret_name()) {
+    let state = replica.state();
+    let mark = |sandbox: &Sandbox| {
         for session in sandbox.status.held.iter().filter_map(|held| sessions.get(&held.agent)) {
             session.dirty.mark(&sandbox.id);
         }
+    };
+    if matches!(event, EgressEvent::DefaultPolicySet { .. } | EgressEvent::DefaultPolicyDeleted) {
+        // Only a named sandbox lets its agent go first after an election.
+        state.default_policy_dependents().for_each(mark);
+        wake_all(sessions);
+    } else if let Some(namespace) = event.namespace() {
+        state.egress_dependents(namespace, event.secret_name()).for_each(mark);
     }
 }
 

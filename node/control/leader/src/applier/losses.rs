@@ -57,6 +57,7 @@ pub async fn run(
     let (mut heard, mut recovery) = (LastHeard::default(), Recovery::default());
     let mut last_look = Instant::now();
     let mut looked_in = None;
+    let mut share = 0;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -84,13 +85,13 @@ pub async fn run(
         let state = replica.state();
         heard.update(&state, &sessions, now);
         let mut lost = heard.lost(&state, now, lost_after);
-        let has_more = keep_first_losses(&state, &mut lost);
+        let has_more = keep_first_losses(&state, &mut lost, &mut share);
         let lost = lost.into_iter().map(|(agent, incarnation)| {
             warn!(%agent, "no heartbeat for {lost_after:?}; marking the agent as lost");
             Command::LoseAgent { agent, incarnation }
         });
-        // Whether recovery is paused is known only once all silent agents are marked.
-        let due = if has_more { Vec::new() } else { recovery.due(&state, &heard, now) };
+        let may_be_paused = heard.may_be_mass_loss(&state, now, lost_after);
+        let due = if may_be_paused { Vec::new() } else { recovery.due(&state, &heard, now) };
         let due = due.into_iter().map(|(sandbox_id, generation)| {
             mark(Mark::SandboxRescheduled);
             info!(%sandbox_id, generation, "rescheduling the sandbox");
@@ -119,18 +120,24 @@ pub async fn run(
     }
 }
 
-/// Keeps the silent agents that one check marks as lost, and returns whether there were more.
-fn keep_first_losses(state: &State, silent: &mut Vec<(AgentId, Incarnation)>) -> bool {
+/// Keeps the silent agents that one check marks as lost, and returns whether there were more. `share` is the events of
+/// a check, which do not shrink until all are marked.
+fn keep_first_losses(state: &State, silent: &mut Vec<(AgentId, Incarnation)>, share: &mut u64) -> bool {
     let events =
         |(id, _): &(AgentId, Incarnation)| 1 + state.agent(id).map_or(0, |agent| agent.allocated.slots);
-    let mut left = LOST_AT_ONCE.max(silent.iter().map(events).sum::<u64>() / LEAST_SHARE);
+    *share = LOST_AT_ONCE.max(*share).max(silent.iter().map(events).sum::<u64>() / LEAST_SHARE);
+    let mut left = *share;
     let all = silent.len();
     silent.retain(|agent| {
         let is_kept = left > 0;
         left = left.saturating_sub(events(agent));
         is_kept
     });
-    silent.len() < all
+    let has_more = silent.len() < all;
+    if !has_more {
+        *share = 0;
+    }
+    has_more
 }
 
 /// The agents to forget at `now`. Excludes cordoned agents and those that were lost together: forgetting these could
@@ -163,9 +170,10 @@ mod tests {
         for index in 0..99 {
             world.create_strong(&format!("s{index}"));
         }
-        for (agents, kept) in [(1, 1), (6, 6), (7, 6), (6_400, 100)] {
+        let mut share = 0;
+        for (agents, kept) in [(1, 1), (6, 6), (7, 6), (6_400, 100), (200, 100), (100, 100), (7, 6)] {
             let mut silent = vec![(agent(), incarnation()); agents];
-            assert_eq!(keep_first_losses(&world.state, &mut silent), kept < agents);
+            assert_eq!(keep_first_losses(&world.state, &mut silent, &mut share), kept < agents);
             assert_eq!(silent.len(), kept);
         }
     }

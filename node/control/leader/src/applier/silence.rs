@@ -9,6 +9,9 @@ use tokio::time::Instant;
 
 use crate::sessions::Sessions;
 
+/// An agent that is silent for this long has missed a heartbeat at any pace. No lease is as short.
+const SUSPECT_AFTER: Duration = Duration::from_secs(4);
+
 /// When each agent was last heard from, or when this node became leader if that is later. Lease expiry depends on this,
 /// so it is never earlier than the true time.
 #[derive(Debug, Default)]
@@ -53,6 +56,14 @@ impl LastHeard {
         let ready =
             silent.filter_map(|(id, _)| state.agent(id)).filter(|agent| agent.status == AgentStatus::Ready);
         ready.map(|agent| (agent.spec.agent_id.clone(), agent.spec.incarnation)).collect()
+    }
+
+    /// Whether the silent READY agents would make the lost ones a majority. Recovery must wait until they are heard or marked,
+    /// because only then can [`State::recovery_paused`] tell. A leader may also have failed while it marked them.
+    pub(super) fn may_be_mass_loss(&self, state: &State, now: Instant, lost_after: Duration) -> bool {
+        let suspects = self.lost(state, now, SUSPECT_AFTER.min(lost_after)).len();
+        let ready = || state.agents().filter(|agent| agent.status == AgentStatus::Ready).count();
+        suspects > 0 && 2 * (ready() - suspects) < state.agent_count()
     }
 
     #[cfg(test)]

@@ -31,8 +31,7 @@ use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
 use sandkeeper_statemachine::{
-    Actor, AgentSpec, AgentStatus, Capabilities, Command, Phase, Pressure, ReportedState, Request, Sandbox,
-    SandboxId, State, Term,
+    AgentSpec, AgentStatus, Capabilities, Pressure, ReportedState, Sandbox, SandboxId, State, Term,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -43,7 +42,7 @@ use self::backlog::Backlog;
 use self::create::has_volumes;
 use self::pending::Finished;
 use self::progress::Progress;
-use self::sending::{REPORT_DEADLINE, SentSettings};
+use self::sending::SentSettings;
 use self::steady::SteadySet;
 use self::summary::Expectation;
 use self::turn::Turn;
@@ -56,7 +55,7 @@ use super::wire;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
 use crate::secrets::Secrets;
-use crate::sessions::{CopyIndex, Marked, Session, Turns};
+use crate::sessions::{CopyIndex, DirtyVolumes, Marked, Session, Turns};
 
 /// The most sandboxes for which the state is read in place, which blocks the state machine.
 const FEW: usize = 64;
@@ -278,21 +277,13 @@ impl Worker {
                 self.forget_unknown();
                 self.volumes.iter_mut().for_each(|volumes| volumes.reset());
             }
-            // A restarted agent would be lost if it waited long, because its heartbeats count only once it is registered.
+            // A restarted agent has forgotten some terms of its sandboxes, such as their secrets.
             self.is_urgent |= state.agent(&self.session.spec.agent_id).is_some_and(|agent| {
                 agent.status == AgentStatus::Ready && agent.spec.incarnation != self.session.spec.incarnation
             });
             // A hello does not prove that the agent receives responses. Its first heartbeat does.
-            if self.heartbeat > 0 && self.lives() && !self.registering && self.has_turn(state) {
-                self.registering = true;
-                let actor = Actor::Agent(self.session.spec.agent_id.clone());
-                let command = Command::RegisterAgent(Box::new(self.session.spec.clone()));
-                let (commands, term, deadline) =
-                    (self.commands.clone(), self.term, Instant::now() + REPORT_DEADLINE);
-                self.begin_task(async move {
-                    let request = Request { actor, id: None, command };
-                    Finished::Registered(commands.submit_in_term(term, request, deadline).await.map(|_| ()))
-                });
+            if self.heartbeat > 0 && self.lives() && !self.registering {
+                self.register();
             }
             return;
         }
@@ -344,16 +335,16 @@ impl Worker {
 
     /// Handles marks that come before the inventory.
     fn look_at_later(&mut self, marked: Marked, replica: &Replica) {
-        let ids = &marked.sandboxes;
-        if !self.is_urgent && !ids.is_empty() {
-            self.with_state(replica, ids.len(), |worker, state| {
-                let is_awaited =
-                    |id| state.sandbox(id).is_some_and(|found| found.status.phase != Phase::Lost);
-                worker.is_urgent = ids.iter().any(is_awaited);
-            });
-            if self.is_urgent && self.asked.is_none() {
-                mark(Mark::AgentWentFirst);
-            }
+        let names_work = !marked.sandboxes.is_empty()
+            || matches!(&marked.volumes, DirtyVolumes::Only(ids) if !ids.is_empty());
+        // The marks of a lost agent are those of its own loss.
+        let is_ready = |state: &State| {
+            state.agent(&self.session.spec.agent_id).is_some_and(|agent| agent.status == AgentStatus::Ready)
+        };
+        if names_work && !self.is_urgent && self.asked.is_none() && replica.look(|view| is_ready(&view.state))
+        {
+            mark(Mark::AgentWentFirst);
+            self.is_urgent = true;
         }
         if let Some(expectation) = &mut self.expectation {
             expectation.mark(marked);
@@ -384,7 +375,10 @@ impl Worker {
             }
             self.expand(&id);
             let Some(view) = &self.view else { return };
-            let steps = reconcile(state, &self.session.spec.agent_id, view, &id);
+            let mut steps = reconcile(state, &self.session.spec.agent_id, view, &id);
+            if self.backlog.holds_back(state, &id, &steps) {
+                steps.clear();
+            }
             if steps.is_empty() {
                 self.settle(state, &id);
             }

@@ -21,7 +21,7 @@ pub(crate) use dirty::{DirtyVolumes, Marked};
 use parking_lot::Mutex;
 pub use pings::Pings;
 use sandkeeper_proto::v1;
-use sandkeeper_statemachine::{AgentId, AgentSpec, Capabilities, Incarnation};
+use sandkeeper_statemachine::{AgentId, AgentSpec, Capabilities, Incarnation, SandboxId};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -95,6 +95,11 @@ impl Session {
     /// Like [`Self::ping`], for a ping that may ask for more. Its id is set here.
     pub async fn exchange(&self, ping: v1::Ping, deadline: Instant) -> Option<v1::EgressPong> {
         self.ended.run_until_cancelled(self.pings.send(&self.outbox, ping, deadline)).await.flatten()
+    }
+
+    /// Notes that a caller waits for the agent to enforce a sandbox's terms. On a new leader, the agent then goes first.
+    pub fn hurry(&self, id: &SandboxId) {
+        self.dirty.mark(id);
     }
 
     pub fn hear(&self) {

@@ -3,7 +3,8 @@
 //!
 //! | queue | a turn covers | limit |
 //! | --- | --- | --- |
-//! | ordinary | a registration and an inventory | [`TURNS`] at once, and a rate that leaves most of the thread free |
+//! | registrations | one command | [`TURNS`] at once |
+//! | ordinary | an inventory | [`TURNS`] at once, and a rate that leaves most of the thread free |
 //! | urgent | the same, for an agent that somebody waits for | [`TURNS`] at once |
 //! | reports | reports that follow from an inventory | [`REPORTS`] in flight to the decider |
 
@@ -39,6 +40,7 @@ const COME_BACK: std::ops::RangeInclusive<u32> = 1_000..=10_000;
 /// The queues of turns. Each is FIFO, and a turn ends when its permit is dropped. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Turns {
+    registrations: Arc<Semaphore>,
     ordinary: Arc<Semaphore>,
     urgent: Arc<Semaphore>,
     reports: Arc<Semaphore>,
@@ -50,6 +52,7 @@ pub struct Turns {
 impl Default for Turns {
     fn default() -> Self {
         Self {
+            registrations: Arc::new(Semaphore::new(TURNS)),
             ordinary: Arc::new(Semaphore::new(TURNS)),
             urgent: Arc::new(Semaphore::new(TURNS)),
             reports: Arc::new(Semaphore::new(REPORTS)),
@@ -69,10 +72,20 @@ impl Drop for Waiting {
 }
 
 impl Turns {
+    /// Waits for a turn to register.
+    pub(crate) async fn take_for_registration(self) -> OwnedSemaphorePermit {
+        let _waiting = self.count_waiting();
+        acquire(&self.registrations, 1).await
+    }
+
+    fn count_waiting(&self) -> Waiting {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        Waiting(Arc::clone(&self.waiting))
+    }
+
     /// Waits for the ordinary turn of an agent that holds this many sandboxes.
     pub(crate) async fn take(self, sandboxes: u64) -> OwnedSemaphorePermit {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = Waiting(Arc::clone(&self.waiting));
+        let _waiting = self.count_waiting();
         // The permit comes first, so that agents that leave the queue have reserved no time.
         let permit = acquire(&self.ordinary, 1).await;
         let delay =
@@ -132,6 +145,7 @@ mod tests {
         assert!(futures::poll!(&mut first).is_pending() && futures::poll!(&mut second).is_pending());
         assert_eq!(turns.waiting(), 2);
         assert!(futures::poll!(Box::pin(turns.clone().take_urgent())).is_ready(), "an urgent turn overtakes");
+        assert!(futures::poll!(Box::pin(turns.clone().take_for_registration())).is_ready());
         sleep(BURST).await;
         taken.pop();
         assert!(futures::poll!(&mut second).is_pending(), "the first one is before it");

@@ -140,7 +140,7 @@ impl Api {
         let expected = self.parts().raft.replica().look(|view| expectations(&view.state, &id));
         for Expectation { agent, digest, may_start } in expected {
             let session = self.parts().sessions.get(&agent).filter(|_| Instant::now() < deadline);
-            let pong = match session {
+            let pong = match &session {
                 Some(session) => {
                     session.ping(id.to_string(), deadline.min(Instant::now() + PING_TIMEOUT)).await
                 }
@@ -148,6 +148,9 @@ impl Api {
             };
             if !pong.is_some_and(|pong| pong.terms.map_or(!may_start, |terms| terms.egress_digest == digest))
             {
+                if let Some(session) = session {
+                    session.hurry(&id);
+                }
                 return Some((id, agent));
             }
         }

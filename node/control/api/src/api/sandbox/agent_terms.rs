@@ -50,6 +50,9 @@ impl Api {
                     sandbox.spec.name.name
                 ));
             }
+            if let Some(session) = session {
+                session.hurry(id);
+            }
             sleep(backoff.advance()).await;
         }
     }

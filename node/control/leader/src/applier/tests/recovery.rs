@@ -154,3 +154,25 @@ fn recovery_pauses_when_most_agents_are_lost_together() {
     assert_eq!(resumed.due(1_059.0), [0u64; 0], "its lease is waited for all the same");
     assert_eq!(resumed.due(1_060.0), [1]);
 }
+
+/// The old leader marked only "a". The lease of its sandbox may end before the new leader marks "b".
+#[test]
+fn recovery_waits_while_silent_agents_may_complete_a_mass_loss() {
+    let mut watch = Watch::new(FailurePolicy::AutoRecreate);
+    watch.lose("a");
+    let now = watch.start + 5 * SECOND;
+    let waits = |watch: &Watch, silent: &[&str]| {
+        let heard = ["a", "b", "c"].into_iter().fold(LastHeard::default(), |heard, name| {
+            heard.heard(
+                &name.parse().unwrap(),
+                life(),
+                if silent.contains(&name) { watch.start } else { now },
+            )
+        });
+        heard.may_be_mass_loss(&watch.world.state, now, 10 * SECOND)
+    };
+    assert!(waits(&watch, &["a", "b"]));
+    assert!(!waits(&watch, &["a"]), "the others are alive");
+    watch.lose("b");
+    assert!(!waits(&watch, &["a", "b"]), "now the state tells");
+}

@@ -1,7 +1,7 @@
 //! Submits the reports that follow from an inventory in turns ([`Turns`](crate::sessions::Turns)).
 //!
 //! When many agents return from a partition or a reboot, each of their sandboxes needs a report. Together those would fill the
-//! decider's queue. A sandbox in the backlog is still reconciled at once if an event or a report concerns it.
+//! decider's queue. Only the report waits: a sandbox in the backlog gets its changed settings, or a terminate, at once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,9 +29,22 @@ impl Backlog {
         self.ids.clear();
     }
 
+    /// Whether these steps are a report that waits for its turn.
+    pub(super) fn holds_back(&self, state: &State, id: &SandboxId, steps: &[Step]) -> bool {
+        self.ids.contains(id) && is_unawaited_report(state, id, steps)
+    }
+
     pub(super) fn turn(&self) -> Option<Arc<OwnedSemaphorePermit>> {
         self.turn.clone()
     }
+}
+
+fn is_unawaited_report(state: &State, id: &SandboxId, steps: &[Step]) -> bool {
+    matches!(steps, [Step::Report(..)])
+        && state.sandbox(id).is_some_and(|sandbox| {
+            matches!(sandbox.status.phase, Phase::Running | Phase::Lost)
+                && !sandbox.status.is_lost_while_starting()
+        })
 }
 
 impl Worker {
@@ -39,27 +52,16 @@ impl Worker {
     pub(super) fn reconcile_in_bulk(&mut self, state: &State, mut ids: BTreeSet<SandboxId>) {
         self.mark_volumes(DirtyVolumes::All);
         self.sync_volumes(state);
-        ids.retain(|id| {
-            if self.is_still_steady(state, id) {
-                return false;
-            }
+        ids.retain(|id| !self.is_still_steady(state, id));
+        for id in &ids {
             self.expand(id);
-            let can_wait = self.has_unawaited_report(state, id);
-            if can_wait {
-                self.note_unknown(state, id);
+            let Some(view) = &self.view else { return };
+            if is_unawaited_report(state, id, &reconcile(state, &self.session.spec.agent_id, view, id)) {
                 self.backlog.ids.insert(id.clone());
             }
-            !can_wait
-        });
+        }
         self.reconcile(state, ids);
         self.queue_backlog();
-    }
-
-    fn has_unawaited_report(&self, state: &State, id: &SandboxId) -> bool {
-        let (Some(sandbox), Some(view)) = (state.sandbox(id), &self.view) else { return false };
-        let steps = || reconcile(state, &self.session.spec.agent_id, view, id);
-        matches!(sandbox.status.phase, Phase::Running | Phase::Lost)
-            && matches!(steps()[..], [Step::Report(..)])
     }
 
     fn queue_backlog(&mut self) {
@@ -80,5 +82,32 @@ impl Worker {
         self.backlog.turn = None;
         self.backlog.is_queued = false;
         self.queue_backlog();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::{Actor, Command, ReportedState};
+    use test_lives::world::{World, agent, incarnation};
+
+    use super::*;
+
+    #[test]
+    fn only_a_report_that_no_caller_waits_for_is_held_back() {
+        let runs = ReportedState::Running { endpoints: Vec::new(), lease_revision: 0 };
+        let mut world = World::with_agent();
+        let ids = ["lost", "starting", "terminating"].map(|name| world.create_strong(name).0);
+        let [lost, _, terminating] = &ids;
+        world.report(lost, runs.clone());
+        world.terminate(terminating);
+        world.run(Command::LoseAgent { agent: agent(), incarnation: incarnation() }, Actor::Leader);
+        let backlog = Backlog { ids: ids.clone().into(), ..Backlog::default() };
+        let report = [Step::Report(1, runs)];
+        assert_eq!(
+            ids.each_ref().map(|id| backlog.holds_back(&world.state, id, &report)),
+            [true, false, false]
+        );
+        assert!(!backlog.holds_back(&world.state, lost, &[Step::Terminate(1)]));
+        assert!(!Backlog::default().holds_back(&world.state, lost, &report), "its turn has come");
     }
 }

@@ -1,14 +1,18 @@
 //! Registering an agent and reading its inventory, when it is its turn ([`Turns`](crate::sessions::Turns)).
 
+use std::sync::Arc;
+
 use sandkeeper_control_consensus::replica::Replica;
-use sandkeeper_statemachine::State;
+use sandkeeper_statemachine::{Actor, Command, Request, State};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
+use super::sending::REPORT_DEADLINE;
 use super::{Finished, Worker};
+use crate::commands::SubmitError;
 use crate::sessions::LONGEST_TURN;
 
-/// Whether it is this agent's turn.
+/// Whether it is this agent's turn for an inventory.
 #[derive(Debug)]
 pub(super) enum Turn {
     /// Neither holding nor waiting for a turn.
@@ -20,6 +24,27 @@ pub(super) enum Turn {
 }
 
 impl Worker {
+    /// Registers the agent. That is not paced, because its heartbeats renew no lease until then.
+    pub(super) fn register(&mut self) {
+        self.registering = true;
+        let turns = self.turns.clone();
+        let session = Arc::clone(&self.session);
+        let commands = self.commands.clone();
+        let Self { term, alive, .. } = *self;
+        self.begin_task(async move {
+            let _turn = turns.take_for_registration().await;
+            if !session.is_alive(alive) {
+                let why = "the agent went silent while it waited for its turn";
+                return Finished::Registered(Err(SubmitError::Unavailable(why.into())));
+            }
+            let actor = Actor::Agent(session.spec.agent_id.clone());
+            let command = Command::RegisterAgent(Box::new(session.spec.clone()));
+            let request = Request { actor, id: None, command };
+            let decided = commands.submit_in_term(term, request, Instant::now() + REPORT_DEADLINE).await;
+            Finished::Registered(decided.map(drop))
+        });
+    }
+
     /// Whether it is this agent's turn. If not, queues it, and the worker resumes when the turn comes.
     pub(super) fn has_turn(&mut self, state: &State) -> bool {
         match self.turn {
@@ -46,8 +71,8 @@ impl Worker {
         }
         self.turn = Turn::Has { _permit: permit, since: Instant::now() };
         self.look_after(replica);
-        if self.asked.is_none() && !self.registering {
-            // The agent went silent while waiting, so release the turn.
+        if self.asked.is_none() {
+            // The agent went silent or was lost while waiting, so release the turn.
             self.turn = Turn::None;
         }
     }

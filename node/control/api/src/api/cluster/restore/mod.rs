@@ -130,7 +130,13 @@ impl Api {
             };
             let have_joined =
                 are_registered && unheard == 0 && self.parts().sessions.count() >= state.agent_count();
-            if have_joined || !is_rehomed || Instant::now() >= until {
+            // A new leader asks connected agents in turns.
+            let connected = state.agents().filter(|agent| {
+                agent.status == AgentStatus::Ready
+                    && self.parts().sessions.get(&agent.spec.agent_id).is_some()
+            });
+            let have_reported = connected.count() + unheard <= state.agent_count();
+            if have_joined || (!is_rehomed && have_reported) || Instant::now() >= until {
                 let ours = sandboxes.into_iter().filter(|unknown| unknown.origin == Origin::Ours);
                 all.extend(ours.map(|unknown| (unknown.id, unknown.agent)));
                 break;
