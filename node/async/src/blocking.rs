@@ -38,6 +38,19 @@ pub async fn try_blocking<T: Send + 'static>(
     spawn(Box::new(move || Box::new(work()))).await.map(restore)
 }
 
+/// Drops a value on the blocking thread pool, because freeing a million records takes up to a second.
+pub fn discard(value: impl Send + 'static) {
+    discard_erased(Box::new(value));
+}
+
+fn discard_erased(value: Erased) {
+    if let Ok(runtime) = tokio::runtime::Handle::try_current()
+        && !runs_inline()
+    {
+        runtime.spawn_blocking(move || drop(value));
+    }
+}
+
 /// Not generic, because tokio compiles its whole task machinery for every type of closure.
 #[inline(never)]
 fn spawn(work: Box<dyn FnOnce() -> Erased + Send>) -> JoinHandle<Erased> {
@@ -69,5 +82,18 @@ mod tests {
         let fail = || -> u8 { panic!("planted by the test") };
         assert!(try_blocking(fail).await.unwrap_err().is_panic());
         assert!(tokio::spawn(blocking(fail)).await.unwrap_err().is_panic());
+    }
+
+    #[tokio::test]
+    async fn a_discarded_value_is_dropped_on_another_thread() {
+        struct Reports(std::sync::mpsc::Sender<std::thread::ThreadId>);
+        impl Drop for Reports {
+            fn drop(&mut self) {
+                self.0.send(std::thread::current().id()).unwrap();
+            }
+        }
+        let (sender, dropped_on) = std::sync::mpsc::channel();
+        discard(Reports(sender));
+        assert_ne!(dropped_on.recv().unwrap(), std::thread::current().id());
     }
 }

@@ -6,4 +6,4 @@ mod backoff;
 mod blocking;
 
 pub use backoff::Backoff;
-pub use blocking::{blocking, run_inline, runs_inline, try_blocking};
+pub use blocking::{blocking, discard, run_inline, runs_inline, try_blocking};

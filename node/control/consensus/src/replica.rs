@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use sandkeeper_async::discard;
 use sandkeeper_control_log::raft_types::{LogId, StoredMembership};
 use sandkeeper_statemachine::{Revision, State};
 use tokio::sync::watch;
@@ -195,8 +196,8 @@ impl Publisher {
 
     /// Replaces the newest view and notifies subscribers.
     pub fn publish(&self, view: View) {
-        // The old view may be large, so it is dropped outside the readers' lock.
-        drop(self.views.send_replace(Arc::new(view)));
+        // The old view may be large, so it is dropped neither under the readers' lock nor on Raft's thread.
+        discard(self.views.send_replace(Arc::new(view)));
         self.publish_membership();
     }
 }

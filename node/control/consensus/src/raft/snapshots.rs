@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use openraft::RaftSnapshotBuilder;
 use openraft::alias::SnapshotOf;
 use parking_lot::Mutex;
-use sandkeeper_async::{runs_inline, try_blocking};
+use sandkeeper_async::{discard, runs_inline, try_blocking};
 use sandkeeper_control_log::raft_types::{SnapshotMeta, TypeConfig};
 use sandkeeper_control_log::storage::describe;
 use sandkeeper_control_log::storage::snapshot::{MAX_HEADER_BYTES, SnapshotFile, SnapshotStore};
@@ -379,6 +379,8 @@ impl SnapshotBuilder {
 
 impl Drop for SnapshotBuilder {
     fn drop(&mut self) {
+        // By now it may be the only owner of many records.
+        discard(std::mem::take(&mut self.view.state));
         self.state.inner.building.store(false, Ordering::Release);
     }
 }

@@ -19,6 +19,7 @@ mod gathering;
 mod images;
 mod knowledge;
 mod queue;
+mod renewal;
 mod reporter;
 mod shares;
 mod spans;
@@ -44,13 +45,14 @@ pub use queue::{
 };
 pub(crate) use queue::{QUIET_BACKLOG, QUIET_RESERVE};
 pub use reporter::ReporterId;
+use sandkeeper_async::discard;
 use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
 use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_log::raft_types::{Applied, EntryData};
 use sandkeeper_control_log::storage::space::{DiskSpace, LowDisks};
 use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_statemachine::{
-    AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, State, Term,
+    AccessCommand, Actor, Command, Draft, Outcome, Rejection, Request, Revision, State, Term,
 };
 pub(crate) use shares::{Share, Shares};
 pub use store_health::StoreReport;
@@ -114,6 +116,11 @@ pub trait Consensus: Send + Sync + 'static {
 
     /// Succeeds if a quorum, contacted after this call, confirms this node as the leader of `term`.
     fn confirm(&self, term: Term) -> BoxFuture<'static, Result<(), Undecided>>;
+
+    /// The state that this node has applied, if it is available. The decider shares its memory.
+    fn applied(&self) -> Option<State> {
+        None
+    }
 }
 
 /// What a decider needs besides the state and consensus.
@@ -147,6 +154,7 @@ pub async fn run(
     let clock = context.clocks.of(term, state.last_time());
     let mut decider = Decider {
         term,
+        shared_at: state.revision(),
         working: state,
         consensus,
         knowledge: context.knowledge,
@@ -170,6 +178,7 @@ pub async fn run(
         () = decider.drain(ended.is_ok()) => {}
         () = queue.refuse_all(ENDING) => {}
     }
+    discard(decider.working);
     match ended {
         Ok(()) => info!(term, "decider stopped"),
         Err(why) => {
@@ -182,6 +191,8 @@ pub async fn run(
 struct Decider {
     term: Term,
     working: State,
+    /// The revision at which the working copy was a clone of the applied state.
+    shared_at: Revision,
     consensus: Arc<dyn Consensus>,
     knowledge: LeaderKnowledge,
     metrics: Arc<Metrics>,
@@ -205,7 +216,12 @@ impl Decider {
             self.decide_own([create].into_iter().chain(self.secured.then_some(secure))).await?;
         }
         loop {
-            let may_propose = self.in_flight.len() < MAX_IN_FLIGHT;
+            let must_renew = renewal::is_due(&self.working, self.shared_at);
+            if must_renew && self.in_flight.is_empty() {
+                self.renew();
+                continue;
+            }
+            let may_propose = self.in_flight.len() < MAX_IN_FLIGHT && !must_renew;
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
@@ -255,6 +271,15 @@ impl Decider {
                 )
             };
             batch.answer(if sound { fate } else { Err(void()) });
+        }
+    }
+
+    /// Replaces the working copy with the applied state, which is equal while no entry is in flight. See [`renewal`].
+    fn renew(&mut self) {
+        self.shared_at = self.working.revision();
+        let is_equal = |applied: &State| applied.history_digest() == self.working.history_digest();
+        if let Some(applied) = self.consensus.applied().filter(is_equal) {
+            discard(std::mem::replace(&mut self.working, applied));
         }
     }
 

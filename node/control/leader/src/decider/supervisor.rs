@@ -8,7 +8,7 @@ use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::raft::node::RaftNode;
 use sandkeeper_control_log::raft_types::EntryData;
 use sandkeeper_failpoints::{Bug, Mark, mark, planted};
-use sandkeeper_statemachine::Term;
+use sandkeeper_statemachine::{State, Term};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -131,5 +131,9 @@ impl Consensus for RaftNode {
         let raft = self.clone();
         async move { raft.confirm_leadership(term).await.map_err(|error| Undecided(error.to_string())) }
             .boxed()
+    }
+
+    fn applied(&self) -> Option<State> {
+        Some(self.replica().state())
     }
 }

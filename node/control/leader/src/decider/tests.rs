@@ -30,6 +30,7 @@ type Proposal = (Arc<Entry>, oneshot::Sender<Result<Applied, Undecided>>);
 struct Scripted {
     proposals: Mutex<VecDeque<Proposal>>,
     confirmations: Mutex<VecDeque<Confirmation>>,
+    applied: Mutex<Option<State>>,
 }
 
 impl Consensus for Scripted {
@@ -46,6 +47,10 @@ impl Consensus for Scripted {
         let (answer, confirmed) = oneshot::channel();
         self.confirmations.lock().push_back(answer);
         async move { confirmed.await.unwrap_or_else(|_| Err(Undecided("gone".into()))) }.boxed()
+    }
+
+    fn applied(&self) -> Option<State> {
+        self.applied.lock().clone()
     }
 }
 
@@ -427,4 +432,42 @@ async fn housekeeping_that_makes_the_decider_panic_ends_it_and_not_the_node() {
     assert!(matches!(refused.await.unwrap(), Ok(Err(Refusal::Rejected(_)))));
     let ended = timeout(Duration::from_secs(10), bench.decider).await.unwrap();
     assert!(ended.is_ok() && bench.consensus.proposals.lock().is_empty());
+}
+
+#[tokio::test]
+async fn the_working_copy_comes_to_share_its_records_with_the_applied_state() {
+    let mut draft = Draft::new(fleet(4_096), Timestamp(2));
+    let mut context = LeaderKnowledge::default().decision_context();
+    for name in ["b", "c", "d", "e"] {
+        let capacity = Capacity { slots: 4_096, cpu_millis: 1_000, memory_bytes: 1 << 30 };
+        let incarnation = Incarnation { ledger: Uuid::new_v4(), start: 1 };
+        let command =
+            Command::RegisterAgent(Box::new(AgentSpec::new(name.parse().unwrap(), incarnation, capacity)));
+        draft.decide(&Request { actor: Actor::Leader, id: None, command }, &mut context).unwrap();
+    }
+    let mut applied = draft.seal(1).1;
+    let bench = Bench::on(applied.clone(), 0);
+    let is_shared = async |applied: &State| {
+        let repeated = bench.push(create("s0", "s0"));
+        bench.confirmation().await.send(Ok(())).unwrap();
+        let Ok(Ok(Outcome::Sandbox { sandbox, .. })) = repeated.await.unwrap() else {
+            panic!("no duplicate")
+        };
+        std::ptr::eq(&raw const **sandbox, &raw const **applied.sandbox(&sandbox.id).unwrap())
+    };
+    while applied.revision() < renewal::FEWEST_EVENTS + 100 {
+        let first = applied.sandbox_count();
+        if first == 1_024 {
+            assert!(!is_shared(&applied).await);
+        }
+        let names = (first..first + 256).map(|number| format!("s{number}"));
+        let _answers: Vec<_> = names.map(|name| bench.push(create(&name, &name))).collect();
+        while applied.sandbox_count() < first + 256 {
+            let (entry, fate) = bench.proposal().await;
+            applied.apply(&entry, TERM);
+            *bench.consensus.applied.lock() = Some(applied.clone());
+            fate.send(Ok(done(&entry))).unwrap();
+        }
+    }
+    assert!(is_shared(&applied).await);
 }
