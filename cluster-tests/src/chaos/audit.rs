@@ -1,14 +1,13 @@
 //! Restores every recorded checkpoint, verifies it again while it must be kept, and compares it with the write logs.
 
 use std::collections::{BTreeSet, HashMap};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_client::Client;
-use sandkeeper_store::{CheckpointRef, Progress, Store, StoreUrl};
+use sandkeeper_store::{CheckpointRef, Progress, Store};
 use tokio::sync::Mutex;
-use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use super::invariants::checkpoints::{self, Loss};
@@ -18,9 +17,9 @@ use super::report::Activity;
 use super::violation::{Breach, Invariant};
 use super::volumes::evidence::Evidence;
 use super::volumes::model::Counts;
+use super::volumes::objects;
 use super::volumes::settings::RETENTION;
 use super::volumes::write_log::{Position, Runs};
-use super::volumes::{image, objects};
 
 /// The time between two rounds.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -29,6 +28,14 @@ const VERIFY_EVERY: Duration = Duration::from_secs(4);
 /// How long a round waits for a linearizable read and the history up to it. The last round has no successor.
 const DEADLINE: Duration = Duration::from_secs(1);
 const LAST_DEADLINE: Duration = Duration::from_secs(30);
+
+/// Checks an image, and returns its last intact record and the length of a torn one after it.
+pub type Inspect = fn(&Path) -> anyhow::Result<(Position, usize)>;
+
+/// The simulator has only one thread.
+fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    if sandkeeper_async::runs_inline() { work() } else { tokio::task::block_in_place(work) }
+}
 
 /// A checkpoint that the store may still have to keep.
 struct Watched {
@@ -47,7 +54,7 @@ pub struct Audit {
     oracle: Arc<Oracle>,
     client: Client,
     store: Store,
-    store_dir: PathBuf,
+    inspect: Inspect,
     write_logs: PathBuf,
     /// The file that checkpoints are restored to.
     scratch: PathBuf,
@@ -70,22 +77,20 @@ pub struct Audit {
 }
 
 impl Audit {
-    /// Prepares the audit of a directory store.
-    ///
-    /// # Errors
-    /// If the store cannot be opened.
-    pub async fn new(
+    /// Prepares the audit of a store. `inspect` checks each restored image.
+    pub fn new(
         oracle: Arc<Oracle>,
         client: Client,
-        store_dir: PathBuf,
+        store: Store,
         write_logs: PathBuf,
-    ) -> anyhow::Result<Self> {
-        Ok(Self {
+        inspect: Inspect,
+    ) -> Self {
+        Self {
             oracle,
             client,
-            store: Store::open_existing(&StoreUrl::directory(&store_dir)?).await?,
-            scratch: store_dir.with_file_name("restored.img"),
-            store_dir,
+            scratch: store.url().as_directory().unwrap_or(&write_logs).with_file_name("restored.img"),
+            store,
+            inspect,
             write_logs,
             watched: Vec::new(),
             known: 0,
@@ -97,7 +102,7 @@ impl Audit {
             reported: HashMap::new(),
             objects: BTreeSet::new(),
             activity: Activity::default(),
-        })
+        }
     }
 
     /// Runs rounds until the future is dropped.
@@ -185,7 +190,7 @@ impl Audit {
         let content = if is_blank {
             Ok((Position::default(), 0))
         } else {
-            block_in_place(|| image::inspect(&self.scratch))
+            block_in_place(|| (self.inspect)(&self.scratch))
         };
         self.activity.restores += 1;
         let result = match content {
@@ -232,7 +237,7 @@ impl Audit {
     }
 
     fn count_collected(&mut self) {
-        self.objects.extend(objects::objects(&self.store_dir));
+        self.objects.extend(self.store.url().as_directory().into_iter().flat_map(objects::objects));
         let before = self.objects.len();
         // During an outage, the lookup fails.
         self.objects.retain(|object| !matches!(object.try_exists(), Ok(false)));

@@ -123,7 +123,8 @@ pub async fn run(options: &Options) -> anyhow::Result<Report> {
     let mut audit = None;
     if let Some(write_logs) = target.write_logs.filter(|_| !options.soak) {
         let (oracle, client) = (Arc::clone(&rig.oracle), rig.ask_all(options.within));
-        let new = Audit::new(oracle, client, rig.cluster.store_dir(), write_logs).await?;
+        let new =
+            Audit::new(oracle, client, store_checks::open(&rig).await?, write_logs, volumes::image::inspect);
         workload.observe(Audit::run(Arc::clone(audit.insert(Arc::new(Mutex::new(new))))));
     }
     let progress = Progress::start(&rig.oracle, options.duration, options.quiet);

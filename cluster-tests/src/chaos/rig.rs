@@ -32,7 +32,7 @@ const DISK_BYTES: u64 = 2 << 30;
 /// The size of a process agent's disk, which is a sparse file too.
 const AGENT_DISK_BYTES: u64 = 1 << 30;
 /// How long [`Rig::catch_up`] waits.
-const CATCH_UP: Duration = Duration::from_secs(30);
+pub(super) const CATCH_UP: Duration = Duration::from_secs(30);
 /// The polling interval.
 const LOOK: Duration = Duration::from_millis(30);
 /// The deadline of a call to one node.

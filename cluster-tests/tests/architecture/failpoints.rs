@@ -1,6 +1,6 @@
 //! Failpoints have unique names, and are off in an ordinary build.
 
-use sandkeeper_failpoints::{Bug, planted};
+use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 
 #[test]
 fn every_bug_has_a_unique_name() {
@@ -14,4 +14,12 @@ fn every_bug_has_a_unique_name() {
 #[test]
 fn nothing_is_planted_without_the_feature() {
     assert!(Bug::ALL.iter().all(|bug| !planted(*bug)));
+}
+
+#[test]
+fn every_mark_has_a_unique_name_and_a_count_of_its_own() {
+    let names: std::collections::BTreeSet<_> = Mark::ALL.iter().map(|path| path.name()).collect();
+    assert_eq!(names.len(), Mark::ALL.len());
+    mark(Mark::SnapshotLoaded);
+    assert!(Mark::ALL.iter().all(|path| path.count() == u64::from(*path == Mark::SnapshotLoaded)));
 }

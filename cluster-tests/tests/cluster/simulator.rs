@@ -21,15 +21,35 @@ fn a_few_seeds_keep_all_invariants() {
         let counters = &serde_json::from_str::<serde_json::Value>(report).unwrap()["counters"];
         assert!(counters["operations"]["written"].as_u64() > Some(0), "{report}");
         assert!(counters["faults"].as_object().unwrap().values().any(|count| count != 0), "{report}");
-        assert!(counters["rare paths"]["leader elected"].as_u64() > Some(0), "{report}");
+        assert!(counters["marks"]["leader elected"].as_u64() > Some(0), "{report}");
     }
+}
+
+/// The counters of one light seed with three nodes.
+fn counters(arguments: &str) -> serde_json::Value {
+    let report = passes(&format!("--load light --nodes 3 --json {arguments}"));
+    serde_json::from_str::<serde_json::Value>(&report).unwrap()["counters"].take()
+}
+
+#[test]
+fn volumes_keep_their_data_through_faults_of_the_store_and_of_agents() {
+    let counters = counters("--duration 8s --faults store-outage,agent-rollback,move-agent");
+    assert!(counters["events"]["volume_checkpointed"].as_u64() > Some(0), "{counters}");
+}
+
+#[test]
+fn a_run_of_many_seeds_ends_at_enough_operations() {
+    let output =
+        passes("--operations 1 --duration 1s --load light --nodes 3 --faults slow-links --volumes false");
+    assert!(output.contains("passed so far: ") && output.contains("1 seeds passed, 0 failed"), "{output}");
 }
 
 #[test]
 fn the_trace_depends_on_the_seed_and_not_on_the_log() {
     let trace = |arguments: &str| {
-        let output =
-            passes(&format!("--duration 1s --load light --nodes 3 --faults power-cut,loss {arguments}"));
+        let output = passes(&format!(
+            "--duration 1s --load light --nodes 3 --volumes true --faults power-cut,loss,full-disk {arguments}"
+        ));
         output.lines().find_map(|line| line.strip_prefix("trace ")).unwrap().to_owned()
     };
     let logs = tempfile::tempdir().unwrap();
@@ -44,6 +64,7 @@ fn bad_options_are_explained() {
     for (arguments, remedy) in [
         ("--faults flood", "power-cut"),
         ("--duration 2h", "1h"),
+        ("--faults slow-store --volumes false", "needs volumes"),
         ("--bug no-fence", "--features planted-bugs"),
     ] {
         let output = run(arguments);
@@ -70,4 +91,14 @@ fn sandboxes_are_running_again_when_their_lost_agent_returns() {
 #[test]
 fn a_partitioned_agents_sandbox_is_killed_before_it_runs_elsewhere() {
     passes("--scenario partitioned-agent");
+}
+
+#[test]
+fn nodes_reject_creates_on_low_disks_stop_on_full_ones_and_return_whole() {
+    passes("--scenario full-disks");
+}
+
+#[test]
+fn a_cluster_whose_nodes_have_all_moved_keeps_its_sandboxes() {
+    passes("--scenario moved-cluster");
 }

@@ -49,6 +49,7 @@ marks! {
     InventoryUnchanged "inventory proven unchanged"
     InventoryDigestDiffered "inventory's digest differed"
     AgentWentFirst "agent went first for a waiting create"
+    ReportsWaitedForTurn "reports waited for their turn"
     CommandRefused "command refused by an agent"
     SandboxRescheduled "sandbox rescheduled"
     RecoveryPaused "recovery paused"

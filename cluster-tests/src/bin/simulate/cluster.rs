@@ -1,16 +1,19 @@
 //! The simulated machines, and the settings that a seed draws for them.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use cluster_tests::Api;
+use cluster_tests::chaos::volumes::settings::{CHECKPOINT_INTERVAL, GC_INTERVAL, RETENTION, SCRUB_PERIOD};
 use cluster_tests::chaos::workload::{QUIET, REAL, ROOMY, TIGHT};
 use cluster_tests::liveness_log::Life;
 use futures::FutureExt as _;
 use rand::random_range;
+use sandkeeper_agent_runtimes::config::StoreAccess;
 use sandkeeper_client::Client;
 use sandkeeper_control::config::{Config, DEFAULT_API_PORT, DEFAULT_PEER_PORT};
 use tokio::time::{sleep, timeout};
@@ -20,7 +23,8 @@ use crate::agent::{self, Host};
 use crate::network::Network;
 use crate::node::Node;
 use crate::process::Main;
-use crate::world::{self, Machine, Software};
+use crate::store::{self, Objects};
+use crate::world::{self, CLIENTS, Machine, Place, Software};
 
 const NODES: [&str; 8] = ["n0", "n1", "n2", "n3", "n4", "n5", "n6", "n7"];
 /// Each agent's name, pool, slots, start time in milliseconds, and share of failing starts. Faults spare the last.
@@ -32,6 +36,10 @@ const AGENTS: [(&str, &str, u32, u64, f64); 6] = [
     ("tight", TIGHT, 8, 40, 0.05),
     ("quiet", QUIET, 100, 0, 0.0),
 ];
+/// The number of addresses that machines can move to.
+const VACANT: usize = 4;
+/// A node's disk is low below this.
+pub const LOW_WATER: u64 = 64 << 20;
 /// The time limit of [`until`]. It exceeds the longest fault.
 const WAIT: Duration = Duration::from_mins(2);
 
@@ -56,12 +64,18 @@ pub struct Agent {
 }
 
 impl Software for Agent {
+    const STOPS_AT_DISK_ERROR: bool = false;
+
     fn main(&self, stop: CancellationToken) -> Main {
-        self.host.clone().agent(stop).boxed_local()
+        self.host.clone().agent(self.machine.ip(), stop).boxed_local()
     }
 
     fn companion(&self) -> Option<Main> {
         Some(self.host.clone().shims().map(Ok).boxed_local())
+    }
+
+    fn excuses(&self, error: &anyhow::Error) -> bool {
+        self.host.excuses(error)
     }
 
     fn cut_power(&self) {
@@ -78,13 +92,19 @@ pub struct Cluster {
     /// The machine of the clients, the oracle and the faults. Its clocks are true.
     pub clients: Machine,
     pub network: RefCell<Network>,
+    /// The addresses that no machine has, longest vacant first.
+    pub vacant: RefCell<VecDeque<Place>>,
+    /// Held while nodes move.
+    pub moving: tokio::sync::Mutex<()>,
+    pub has_volumes: bool,
+    pub objects: Objects,
     /// The shortest time that a message or a timer takes.
     tick: Duration,
 }
 
 impl Cluster {
     /// Low limits make snapshots, purges and lost agents frequent. Election timers keep their defaults.
-    pub fn draw(size: usize) -> Self {
+    pub fn draw(size: usize, has_volumes: bool, is_dense: bool) -> Self {
         let ip = |subnet: u8, index: usize| IpAddr::from([10, 0, subnet, index as u8 + 10]);
         let addresses = |port: u16| (0..size).map(|index| format!("{}:{port}", ip(0, index))).collect();
         let settings = Config {
@@ -94,11 +114,17 @@ impl Cluster {
             snapshot_log_bytes: one_of(&[4 << 10, 16 << 10, 64 << 10, 1 << 20]),
             history_retain_entries: one_of(&[20, 20, 400, 1_000_000]),
             catch_up_entries: one_of(&[1, 20, 5_000]),
-            disk_low_water: Some(0),
+            disk_low_water: Some(LOW_WATER),
+            volume_store: has_volumes.then(store::url),
+            checkpoint_interval: CHECKPOINT_INTERVAL,
+            volume_retention: RETENTION,
+            volume_gc_interval: GC_INTERVAL,
+            volume_scrub_period: SCRUB_PERIOD,
             ..Config::local("", "", DEFAULT_API_PORT)
         };
         let mut net = Network::prepare();
-        let clients = Machine::new(&mut net, "clients", ip(2, 0), Duration::ZERO);
+        let clients = Machine::new(&mut net, CLIENTS, ip(2, 0), Duration::ZERO);
+        let vacant = RefCell::new((0..VACANT).map(|index| Place::new(&mut net, ip(3, index))).collect());
         let mut machine =
             |name, ip| Machine::new(&mut net, name, ip, Duration::from_secs(random_range(10..1_000_000)));
         let mut node = |index: usize| {
@@ -114,6 +140,7 @@ impl Cluster {
         spare.machine.killed.set(1);
         let agents =
             AGENTS.into_iter().enumerate().map(|(index, (name, pool, slots, start, failure_rate))| {
+                let slots = if is_dense && pool != REAL { 4 * slots } else { slots };
                 let host = Host::new(agent::Options {
                     name: name.to_owned(),
                     pool: pool.to_owned(),
@@ -122,21 +149,39 @@ impl Cluster {
                     servers: addresses(DEFAULT_API_PORT),
                     start_time: Duration::from_millis(start),
                     failure_rate,
+                    volumes: (has_volumes && pool == REAL)
+                        .then(|| one_of(&[StoreAccess::Direct, StoreAccess::Direct, StoreAccess::Relay])),
                 });
                 Agent { machine: machine(name, ip(1, index)), pool, host }
             });
         let agents = agents.collect();
         let [tick, latency] =
             [one_of(&[2, 5, 5, 10, 10, 10]), one_of(&[0, 0, 5, 15])].map(Duration::from_millis);
-        Self { nodes, spare, agents, clients, network: Network::start(net, latency).into(), tick }
+        let (network, objects) = (Network::start(net, latency).into(), Objects::default());
+        sandkeeper_store::connect_through(Arc::new(objects.clone()));
+        let moving = tokio::sync::Mutex::default();
+        Self { nodes, spare, agents, clients, network, vacant, moving, has_volumes, objects, tick }
+    }
+
+    /// The members, and the spare node.
+    pub fn all_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().chain([&self.spare])
+    }
+
+    /// The current addresses of the members.
+    pub fn peer_addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.peer_address().to_string()).collect()
+    }
+
+    pub fn api_addresses(&self) -> Vec<String> {
+        self.nodes.iter().map(|node| node.api_address().to_string()).collect()
     }
 
     /// Advances the time by one tick, runs the nodes and agents, and enters the clients' machine.
     pub fn step(&self) -> anyhow::Result<()> {
         self.network.borrow_mut().step();
         world::advance(self.tick);
-        let nodes =
-            self.nodes.iter().chain([&self.spare]).try_for_each(|node| node.machine.step(node, self.tick));
+        let nodes = self.all_nodes().try_for_each(|node| node.machine.step(node, self.tick));
         let agents = self.agents.iter().try_for_each(|agent| agent.machine.step(agent, self.tick));
         self.clients.enter(self.tick);
         nodes.and(agents)

@@ -1,5 +1,9 @@
 //! The faults. Each is one future that injects it, waits, and heals it. Faults of different kinds overlap.
 
+mod addresses;
+mod disks;
+mod volumes;
+
 use std::cell::Cell;
 use std::ops::Range;
 use std::time::Duration;
@@ -7,6 +11,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 use cluster_tests::Api;
 use cluster_tests::chaos::oracle::Oracle;
+use cluster_tests::chaos::workload::REAL;
 use futures::future::join_all;
 use rand::seq::SliceRandom as _;
 use rand::{random, random_bool, random_range};
@@ -14,7 +19,7 @@ use sandkeeper_client::v1;
 use tokio::join;
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, one_of, until};
+use crate::cluster::{Cluster, LOW_WATER, one_of, until};
 use crate::network::Effect;
 use crate::node::Node;
 use crate::world::Machine;
@@ -31,11 +36,15 @@ pub enum Fault {
     PauseNode,
     SlowDisk,
     HungDisk,
+    FailingDisk,
+    FullDisk,
+    LowDisk,
     Partition,
     PartitionOneWay,
     PartitionPartial,
     Delay,
     Loss,
+    SlowLinks,
     ResetConnections,
     LateClients,
     ClockJump,
@@ -43,6 +52,8 @@ pub enum Fault {
     Snapshot,
     Membership,
     EmptyDisk,
+    MoveNode,
+    MoveNodes,
     Transfer,
     LateLeader,
     KillAgent,
@@ -52,6 +63,32 @@ pub enum Fault {
     CutAgent,
     LateAgent,
     AgentClockJump,
+    AgentDiskErrors,
+    MoveAgent,
+    AgentLowDisk,
+    AgentRollback,
+    StoreOutage,
+    SlowStore,
+    StoreLosesObject,
+    StoreCorruptsObject,
+}
+
+impl Fault {
+    pub fn needs_volumes(self) -> bool {
+        matches!(
+            self,
+            Self::AgentLowDisk
+                | Self::AgentRollback
+                | Self::StoreOutage
+                | Self::SlowStore
+                | Self::StoreLosesObject
+                | Self::StoreCorruptsObject
+        )
+    }
+}
+
+fn names(machines: &[&Machine]) -> String {
+    machines.iter().map(|machine| machine.name).collect::<Vec<_>>().join(", ")
 }
 
 pub fn millis(range: Range<u64>) -> Duration {
@@ -62,7 +99,7 @@ type Links<'a> = Vec<(&'a Machine, &'a Machine)>;
 
 pub fn one_way<'a>(from: &[&'a Machine], to: &[&'a Machine]) -> Links<'a> {
     let pairs = from.iter().flat_map(|from| to.iter().map(move |to| (*from, *to)));
-    pairs.filter(|(from, to)| from.ip != to.ip).collect()
+    pairs.filter(|(from, to)| from.name != to.name).collect()
 }
 
 pub fn both_ways<'a>(one: &[&'a Machine], other: &[&'a Machine]) -> Links<'a> {
@@ -78,11 +115,15 @@ async fn after<T>(pause: Duration, then: impl Future<Output = T>) -> T {
     then.await
 }
 
-/// Raises a machine's count of kills or pauses while `during` runs.
-async fn raise<T>(count: &Cell<u32>, during: impl Future<Output = T>) -> T {
-    count.set(count.get() + 1);
+/// Raises machines' counts of kills or pauses while `during` runs.
+async fn raise<T>(counts: &[&Cell<u32>], during: impl Future<Output = T>) -> T {
+    for count in counts {
+        count.update(|count| count + 1);
+    }
     let result = during.await;
-    count.set(count.get() - 1);
+    for count in counts {
+        count.update(|count| count - 1);
+    }
     result
 }
 
@@ -102,13 +143,19 @@ impl Injector<'_> {
         let transfers = matches!(fault, Fault::Transfer | Fault::LateLeader);
         let leader = if transfers { cluster.leader().await } else { leader.filter(|_| random()) };
         if let Some(leader) = leader {
-            shuffled.sort_by_key(|node| node.machine.ip != leader.machine.ip);
+            shuffled.sort_by_key(|node| node.machine.name != leader.machine.name);
         }
         let node = shuffled[0];
         let nodes: Vec<_> = shuffled.iter().chain([&&cluster.spare]).map(|node| &node.machine).collect();
         let (minority, majority) = nodes.split_at(random_range(1..=shuffled.len() / 2));
         let agents: Vec<_> = cluster.agents.iter().rev().skip(1).map(|agent| &agent.machine).collect();
-        let agent = one_of(&agents);
+        let with_volumes: Vec<_> = cluster.agents.iter().filter(|agent| agent.pool == REAL).collect();
+        let with_volumes = one_of(&with_volumes);
+        let agent = if cluster.has_volumes && random() { &with_volumes.machine } else { one_of(&agents) };
+        // The disks of a cluster often fill together.
+        let disks = one_of(&[&nodes[..1], &nodes[..1], minority, &nodes]);
+        let store_users = [&nodes[..], &agents].concat();
+        let store_users = one_of(&[&store_users[..], &store_users, &nodes, &agents, &[agent]]).to_vec();
         // Below an election timeout, above it, or above a lease.
         let lasts = millis(20..one_of(&[300, 1_500, 1_500, 3_000, 3_000, 9_000]));
 
@@ -132,6 +179,32 @@ impl Injector<'_> {
             Fault::PauseAgent => self.pause(agent, lasts).await,
             Fault::SlowDisk => self.slow_disk(node, millis(20..400), lasts).await,
             Fault::HungDisk => self.slow_disk(node, Duration::from_hours(1), lasts).await,
+            Fault::FailingDisk => self.fail_disks(disks, "fails", |disk| &disk.failing, lasts).await,
+            Fault::FullDisk => self.fail_disks(disks, "is full", |disk| &disk.full, lasts).await,
+            // A snapshot needs half the mark.
+            Fault::LowDisk => self.lower_disks(disks, LOW_WATER / 4 * one_of(&[1, 3]), lasts * 2).await,
+            Fault::AgentDiskErrors => self.fail_agent_disk(agent, lasts).await,
+            // The agent evicts its caches, or also creates no volume.
+            Fault::AgentLowDisk => {
+                self.lower_disks(&[&with_volumes.machine], one_of(&[1 << 30, 1 << 20]), lasts * 2).await
+            }
+            Fault::AgentRollback => self.roll_back(with_volumes, lasts).await?,
+            Fault::StoreOutage => {
+                self.impair_store(&store_users, one_of(&[0.1, 0.5, 1.0]), Duration::ZERO, lasts * 2).await
+            }
+            Fault::SlowStore => self.impair_store(&store_users, 0.0, millis(50..3_000), lasts * 2).await,
+            Fault::StoreLosesObject => self.damage_object(true).await?,
+            Fault::StoreCorruptsObject => self.damage_object(false).await?,
+            Fault::MoveNode => self.move_nodes(&[node], lasts).await?,
+            Fault::MoveNodes => self.move_nodes(&shuffled[..random_range(2..=shuffled.len())], lasts).await?,
+            Fault::MoveAgent => self.move_agent(agent, lasts).await?,
+            Fault::SlowLinks => {
+                let others = one_of(&[majority, majority, &agents, &[&cluster.clients]]).to_vec();
+                let links =
+                    if random() { both_ways(minority, &others) } else { either_way(minority, &others) };
+                self.impair(links, Effect::Bandwidth(one_of(&[2_000, 10_000, 50_000, 250_000])), lasts * 2)
+                    .await
+            }
             Fault::Partition => self.impair(both_ways(minority, majority), Effect::Cut, lasts).await,
             Fault::PartitionOneWay => self.impair(either_way(minority, majority), Effect::Cut, lasts).await,
             Fault::PartitionPartial => {
@@ -179,6 +252,7 @@ impl Injector<'_> {
                 for machine in nodes.iter().chain(&agents) {
                     machine.clock_rate.set(1.0 + MAX_DRIFT * one_of(&[-1.0, 0.0, 1.0]));
                 }
+                self.note_clocks();
                 true
             }
             Fault::Snapshot => {
@@ -190,8 +264,8 @@ impl Injector<'_> {
             Fault::Membership => self.add_and_remove(lasts).await.map(|()| true)?,
             Fault::EmptyDisk => {
                 self.note(&format!("{} is killed, to be replaced", node.machine.name));
-                raise(&node.machine.killed, self.remove(node)).await?;
-                node.wipe()?;
+                raise(&[&node.machine.killed], self.remove(node)).await?;
+                node.wipe(self.cluster.peer_addresses())?;
                 self.until_member(node).await.map(|()| true)?
             }
         })
@@ -205,7 +279,7 @@ impl Injector<'_> {
     async fn kill(&self, machine: &Machine, lasts: Duration) -> bool {
         self.note(&format!("{} is killed for {lasts:?}", machine.name));
         let was_up = machine.is_up();
-        raise(&machine.killed, sleep(lasts)).await;
+        raise(&[&machine.killed], sleep(lasts)).await;
         was_up
     }
 
@@ -213,14 +287,14 @@ impl Injector<'_> {
     async fn cut_power(&self, machine: &Machine, silence: Effect, lasts: Duration) -> bool {
         self.note(&format!("{} loses power for {lasts:?}", machine.name));
         let Cluster { nodes, spare, agents, clients, network, .. } = self.cluster;
-        let others = nodes.iter().chain([spare]).map(|node| node.machine.ip);
-        let others = others.chain(agents.iter().map(|agent| agent.machine.ip)).chain([clients.ip]);
-        let (outgoing, incoming) = others.map(|other| ((machine.ip, other), (other, machine.ip))).unzip();
+        let others = nodes.iter().chain([spare]).map(|node| node.machine.ip());
+        let others = others.chain(agents.iter().map(|agent| agent.machine.ip())).chain([clients.ip()]);
+        let (outgoing, incoming) = others.map(|other| ((machine.ip(), other), (other, machine.ip()))).unzip();
         let _silent = network.borrow_mut().impair(outgoing, silence);
         let _deaf = network.borrow_mut().impair(incoming, Effect::Cut);
         let was_up = machine.is_up();
         machine.loses_power.set(true);
-        raise(&machine.killed, sleep(lasts)).await;
+        raise(&[&machine.killed], sleep(lasts)).await;
         was_up
     }
 
@@ -237,7 +311,7 @@ impl Injector<'_> {
 
     pub async fn pause(&self, machine: &Machine, lasts: Duration) -> bool {
         self.note(&format!("{} is paused for {lasts:?}", machine.name));
-        raise(&machine.paused, sleep(lasts)).await;
+        raise(&[&machine.paused], sleep(lasts)).await;
         machine.is_up()
     }
 
@@ -252,7 +326,7 @@ impl Injector<'_> {
     pub async fn impair(&self, links: Links<'_>, effect: Effect, lasts: Duration) -> bool {
         let names: Vec<_> = links.iter().map(|(from, to)| format!("{}>{}", from.name, to.name)).collect();
         self.note(&format!("{effect:.2?} for {lasts:?} on {}", names.join(" ")));
-        let links = links.iter().map(|(from, to)| (from.ip, to.ip)).collect();
+        let links = links.iter().map(|(from, to)| (from.ip(), to.ip())).collect();
         let fault = self.cluster.network.borrow_mut().impair(links, effect);
         sleep(lasts).await;
         fault.hit.get()
@@ -262,9 +336,21 @@ impl Injector<'_> {
         let seconds = one_of(&[-1, 1]) * random_range(1..one_of(&[10, 7_200]));
         self.note(&format!("the wall clock of {} is off by {seconds} s for {lasts:?}", machine.name));
         machine.shift_seconds.set(seconds);
+        self.note_clocks();
         sleep(lasts).await;
         machine.shift_seconds.set(0);
+        self.note_clocks();
         machine.is_up()
+    }
+
+    /// Tells the audit until when a node's wall clock was wrong, which can shorten the retention of objects.
+    fn note_clocks(&self) {
+        let until = &mut self.oracle.notes().clock_shifted_until;
+        *until = if self.cluster.all_nodes().any(|node| node.machine.has_wrong_time()) {
+            Duration::MAX
+        } else {
+            self.oracle.now().min(*until)
+        };
     }
 
     async fn transfer(&self, to: &Node) -> bool {
@@ -274,7 +360,7 @@ impl Injector<'_> {
 
     async fn add_and_remove(&self, lasts: Duration) -> anyhow::Result<()> {
         let spare = &self.cluster.spare;
-        spare.wipe()?;
+        spare.wipe(self.cluster.peer_addresses())?;
         spare.machine.may_fail.set(false);
         spare.set_non_voter(random());
         spare.machine.killed.set(0);
@@ -299,10 +385,14 @@ impl Injector<'_> {
         until("the removed node is down", async || !spare.machine.is_up()).await
     }
 
+    async fn members(&self) -> Option<Vec<v1::Member>> {
+        let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
+        Some(self.cluster.client().list_members(read).await.ok()?.members)
+    }
+
     /// The node's role according to a linearizable read: `Unspecified` if it is no member, and `None` if the read fails.
     async fn role(&self, node: &Node) -> Option<v1::MemberRole> {
-        let read = v1::ReadOptions { consistency: v1::Consistency::Linearizable.into(), min_revision: 0 };
-        let members = self.cluster.client().list_members(read).await.ok()?.members;
+        let members = self.members().await?;
         Some(
             members
                 .iter()

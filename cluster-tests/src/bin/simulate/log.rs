@@ -1,50 +1,20 @@
-//! One log for all simulated processes, and counters of the rare paths that its lines show.
+//! One log for all simulated processes.
 //!
 //! tracing's own registry creates hash tables, which would make the order of all later ones depend on the log level.
 
-use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::Write as _;
 
-use parking_lot::Mutex;
 use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Metadata, Subscriber};
 use tracing_subscriber::filter::Targets;
 
-use crate::world;
+use crate::{disk, world};
 
 pub const FILE: &str = "cluster.log";
-
-/// Each rare path, and a part of the line that it logs.
-const RARE_PATHS: &[(&str, &str)] = &[
-    ("unsynced writes lost", "a power cut lost"),
-    ("leader elected", "starting the decider"),
-    ("leader without a quorum", "no quorum has confirmed"),
-    ("working copy discarded", "discarding its working copy"),
-    ("snapshot received", "a snapshot was received"),
-    ("snapshot loaded", "loaded the state from a snapshot"),
-    ("history fetched", "stored the history from peers"),
-    ("leader's disk stalled", "the leader's disk is stalled"),
-    ("clock skew noticed", "clock is skewed"),
-    ("learner promoted", "promoted the node to voter"),
-    ("non-voter joined", "the non-voter has caught up"),
-    ("command refused by an agent", "command refused"),
-    ("sandbox rescheduled", "rescheduling the sandbox"),
-    ("recovery paused", "recovery is paused"),
-    ("expiry enforced by a shim", "ended an expired sandbox"),
-    ("job outlived its agent", "after its agent had stopped waiting"),
-    ("lease enforced by a shim", "whose lease ran out"),
-];
-
-static REACHED: Mutex<[u64; RARE_PATHS.len()]> = Mutex::new([0; RARE_PATHS.len()]);
-
-/// How often each rare path was reached.
-pub fn rare_paths() -> BTreeMap<String, u64> {
-    RARE_PATHS.iter().map(|(name, _)| (*name).to_owned()).zip(*REACHED.lock()).collect()
-}
 
 /// Starts the log in the current directory. `more` adds to the default filter.
 pub fn start(more: Targets) -> anyhow::Result<()> {
@@ -82,12 +52,9 @@ impl Subscriber for Log {
                 write!(line, " {field}={value:?}")
             };
         });
-        if let Some(path) = RARE_PATHS.iter().position(|(_, text)| line.contains(text)) {
-            REACHED.lock()[path] += 1;
-        }
         line.push('\n');
         // A full disk must not change the run.
-        let _ = (&self.file).write_all(line.as_bytes());
+        let _ = disk::unfailing(|| (&self.file).write_all(line.as_bytes()));
     }
 
     fn new_span(&self, _: &Attributes<'_>) -> Id {

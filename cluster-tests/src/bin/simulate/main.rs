@@ -1,12 +1,14 @@
 //! Runs control nodes, agents and clients on one thread in simulated time. See docs/develop/testing/simulator.md.
 //!
-//! `process`, `world`, `sockets` and `network` model machines. `node`, `agent` and `cluster` put the product on them. `rounds`
-//! injects `faults` under the campaign's workload and oracle. `one` runs a seed, and `many` runs a process for each of many seeds.
+//! `process`, `world`, `disk`, `sockets`, `network` and `store` model machines. `node`, `agent` and `cluster` put the product on
+//! them. `rounds` injects `faults` under the campaign's workload and oracle. `one` runs a seed, and `many` runs a process for each
+//! of many seeds.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "this is a command-line program")]
 
 mod agent;
 mod cluster;
+mod disk;
 mod faults;
 mod log;
 mod many;
@@ -19,6 +21,7 @@ mod report;
 mod rounds;
 mod scenarios;
 mod sockets;
+mod store;
 mod world;
 
 use std::process::ExitCode;
@@ -52,7 +55,7 @@ fn run(options: &Options) -> anyhow::Result<bool> {
     if options.planted_bugs {
         return runtime()?.block_on(many::find_planted_bugs(options));
     }
-    if options.seeds.is_some() || options.twice {
+    if options.seeds.is_some() || options.operations.is_some() || options.twice {
         return runtime()?.block_on(many::run_seeds(options));
     }
     let report = one::run(options)?;

@@ -1,29 +1,24 @@
 //! Runs many seeds, each in a child process.
 
 use std::num::NonZero;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::available_parallelism;
 
 use anyhow::ensure;
 use cluster_tests::planted::signs_of;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use sandkeeper_failpoints::Bug;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::flag;
 use tokio::process::Command;
 
 use crate::faults::Fault;
 use crate::options::{Load, Options, Run};
 use crate::report::{Report, Totals};
 
-/// The planted bugs in volumes and tasks, which the simulator does not run.
-const OUT_OF_REACH: [Bug; 8] = [
-    Bug::CheckpointWithoutFreeze,
-    Bug::UnpinnedBeforeUpload,
-    Bug::CollectSharedPacks,
-    Bug::AttachNotExclusive,
-    Bug::StaleCopyTrusted,
-    Bug::StoreNotChecked,
-    Bug::TaskStartedTwice,
-    Bug::TaskByteLost,
-];
+/// The planted bugs in code that the simulator does not run: the freeze of a real file system, and tasks.
+const OUT_OF_REACH: [Bug; 3] = [Bug::CheckpointWithoutFreeze, Bug::TaskStartedTwice, Bug::TaskByteLost];
 const SEEDS_FOR_A_BUG: u64 = 300;
 
 async fn in_child(run: &Run) -> anyhow::Result<Report> {
@@ -54,9 +49,15 @@ fn runs(options: &Options, default_count: u64) -> impl Iterator<Item = Run> {
     offsets.map(|offset| Run { seed: options.run.seed.wrapping_add(offset), ..options.run.clone() })
 }
 
-/// Returns whether all seeds passed.
+/// Returns whether all seeds passed. Only those count in the totals.
 pub async fn run_seeds(options: &Options) -> anyhow::Result<bool> {
-    let mut reports = in_parallel(options, runs(options, 1), async |run| {
+    let stopped = Arc::new(AtomicBool::new(false));
+    for signal in [SIGINT, SIGTERM] {
+        flag::register(signal, Arc::clone(&stopped))?;
+    }
+    let is_stopped = || stopped.load(Ordering::Relaxed);
+    let runs = runs(options, options.operations.map_or(1, |_| u64::MAX)).take_while(|_| !is_stopped());
+    let mut reports = in_parallel(options, runs, async |run| {
         let mut report = in_child(&run).await?;
         if options.twice && in_child(&run).await?.trace != report.trace {
             report.violation = Some("two runs of this seed have different traces".to_owned());
@@ -64,21 +65,32 @@ pub async fn run_seeds(options: &Options) -> anyhow::Result<bool> {
         anyhow::Ok((run, report))
     });
     let (mut totals, mut passed, mut failed) = (Totals::default(), 0, Vec::new());
-    while let Some((run, report)) = reports.try_next().await? {
-        if options.json {
-            println!("{}", serde_json::to_string(&report)?);
+    while let Some(result) = reports.next().await {
+        let (run, report) = match result {
+            // The signal has also reached the child.
+            Err(_) if is_stopped() => continue,
+            result => result?,
+        };
+        let line = if options.json {
+            serde_json::to_string(&report)?
         } else {
-            println!("seed {}: trace {}, {}", run.seed, report.trace, report.totals.summary());
-            if let Some(violation) = &report.violation {
-                println!("  VIOLATION: {violation}\n  replay: {}", run.replay_command());
-            }
-        }
-        if report.violation.is_some() {
-            failed.push(run.seed)
+            format!("seed {}: trace {}, {}", run.seed, report.trace, report.totals.summary())
+        };
+        println!("{line}");
+        let outcome = if let Some(violation) = report.violation {
+            failed.push(run.seed);
+            format!("VIOLATION: {violation}\n  replay: {}", run.replay_command())
         } else {
-            passed += 1
+            passed += 1;
+            totals.add(report.totals);
+            format!("passed so far: {} and {:.0} CPU seconds", totals.summary(), totals.cpu_seconds)
+        };
+        if !options.json {
+            println!("  {outcome}");
         }
-        totals.add(report.totals);
+        if options.operations.is_some_and(|enough| totals.sum("operations") >= enough) {
+            stopped.store(true, Ordering::Relaxed);
+        }
     }
     if !options.json {
         println!(
@@ -93,15 +105,22 @@ pub async fn run_seeds(options: &Options) -> anyhow::Result<bool> {
     Ok(failed.is_empty())
 }
 
-/// Four bugs need busy clients and a certain fault, which few seeds draw together. Explicit `--faults` take precedence.
+/// Some bugs need volumes, or busy clients and a certain fault, which few seeds draw together. Explicit `--faults` take precedence.
 fn focus(run: Run, bug: Bug) -> Run {
-    let fault = match bug {
+    let (fault, load) = match bug {
         _ if !run.faults.is_empty() => return run,
-        Bug::NoFence => Fault::LateLeader,
-        Bug::AckBeforeFlush | Bug::RejectionBeforeCommit | Bug::WatchSkipsAtCompaction => Fault::PowerCutAll,
+        Bug::NoFence => (Fault::LateLeader, Load::Medium),
+        Bug::AckBeforeFlush | Bug::RejectionBeforeCommit | Bug::WatchSkipsAtCompaction => {
+            (Fault::PowerCutAll, Load::Medium)
+        }
+        Bug::UnpinnedBeforeUpload | Bug::CollectSharedPacks | Bug::AttachNotExclusive => {
+            (Fault::SlowStore, Load::Light)
+        }
+        Bug::StaleCopyTrusted => (Fault::AgentRollback, Load::Light),
+        Bug::StoreNotChecked => (Fault::StoreLosesObject, Load::Light),
         _ => return run,
     };
-    Run { faults: vec![fault], load: run.load.or(Some(Load::Medium)), ..run }
+    Run { faults: vec![fault], load: run.load.or(Some(load)), ..run }
 }
 
 /// Returns whether every bug within reach was found.

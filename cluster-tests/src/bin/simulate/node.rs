@@ -9,9 +9,11 @@ use cluster_tests::Api;
 use sandkeeper_control::config::{Config, DEFAULT_API_PORT, DEFAULT_PEER_PORT};
 use sandkeeper_control::server;
 use sandkeeper_control_log::storage::log::MemoryDisk;
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_transport::tls::Dialer;
 use tokio_util::sync::CancellationToken;
 
+use crate::disk::log_fault;
 use crate::process::Main;
 use crate::sockets::listen;
 use crate::world::{Machine, Software};
@@ -25,16 +27,12 @@ pub struct Node {
 }
 
 impl Node {
-    /// `settings` gets the machine's name and addresses.
+    /// `settings` gets the machine's name, and at each start its addresses.
     pub fn new(machine: Machine, settings: Config, sync_time: Duration) -> Self {
-        let [api, peer] = [DEFAULT_API_PORT, DEFAULT_PEER_PORT].map(|port| SocketAddr::new(machine.ip, port));
+        let api = SocketAddr::new(machine.ip(), DEFAULT_API_PORT);
         let config = Config {
             name: machine.name.to_owned(),
             data_dir: format!("./{}", machine.name).into(),
-            listen_api: api,
-            listen_peer: peer,
-            advertise_api: api.to_string(),
-            advertise_peer: peer.to_string(),
             ..settings
         };
         let api = Api { address: api.to_string(), dialer: Dialer::default(), token: None };
@@ -47,6 +45,19 @@ impl Node {
         };
         node.change_sync_time(|time| time);
         node
+    }
+
+    pub fn api_address(&self) -> SocketAddr {
+        SocketAddr::new(self.machine.ip(), DEFAULT_API_PORT)
+    }
+
+    pub fn peer_address(&self) -> SocketAddr {
+        SocketAddr::new(self.machine.ip(), DEFAULT_PEER_PORT)
+    }
+
+    /// Sets `--join`, from its next start on.
+    pub fn set_join(&self, peers: Vec<String>) {
+        self.config.borrow_mut().join = peers;
     }
 
     pub fn change_sync_time(&self, change: impl FnOnce(Duration) -> Duration) {
@@ -63,8 +74,9 @@ impl Node {
         self.config.borrow().non_voter
     }
 
-    /// Empties the disk of a node that is down. It will join as a new member.
-    pub fn wipe(&self) -> io::Result<()> {
+    /// Empties the disk of a node that is down. It will join `peers` as a new member.
+    pub fn wipe(&self, peers: Vec<String>) -> io::Result<()> {
+        self.set_join(peers);
         self.disk.take();
         self.change_sync_time(|time| time);
         let mut config = self.config.borrow_mut();
@@ -74,8 +86,17 @@ impl Node {
 }
 
 impl Software for Node {
+    const STOPS_AT_DISK_ERROR: bool = true;
+
     fn main(&self, stop: CancellationToken) -> Main {
-        let (config, disk) = (self.config.borrow().clone(), self.disk.borrow().clone());
+        let config = Config {
+            listen_api: self.api_address(),
+            listen_peer: self.peer_address(),
+            advertise_api: self.api_address().to_string(),
+            advertise_peer: self.peer_address().to_string(),
+            ..self.config.borrow().clone()
+        };
+        let disk = self.disk.borrow().clone().with_faults(log_fault);
         Box::pin(async move {
             let listeners = [listen(config.listen_api).await?, listen(config.listen_peer).await?];
             Ok(server::simulate(config, listeners, disk, stop).await?)
@@ -85,6 +106,7 @@ impl Software for Node {
     fn cut_power(&self) {
         let writes = self.disk.borrow().cut_power();
         if writes > 0 {
+            mark(Mark::UnsyncedWritesLost);
             tracing::info!(writes, "a power cut lost unsynced writes");
         }
     }

@@ -17,12 +17,13 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::time::ClockId;
 use nix::unistd::alarm;
 use sandkeeper_client::v1;
+use sandkeeper_failpoints::Mark;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::flag;
 
 use crate::cluster::{Cluster, one_of, until};
 use crate::faults::{Injector, millis};
-use crate::options::{Options, Run};
+use crate::options::{Load, Options, Run};
 use crate::process::Process;
 use crate::report::{Report, Totals};
 use crate::{log, rounds, sockets, world};
@@ -52,7 +53,9 @@ pub fn run(options: &Options) -> anyhow::Result<Report> {
     env::set_current_dir(&directory)?;
     // Connection limits derive from this one.
     setrlimit(Resource::RLIMIT_NOFILE, 1_024, 1_024).context("cannot set the open file limit to 1024")?;
-    log::start(options.log.clone().unwrap_or_default())?;
+    if keep.is_some() {
+        log::start(options.log.clone().unwrap_or_default())?;
+    }
     // Messages, timers and crashes must also arrive during a write.
     sandkeeper_async::run_inline(|| rand::random_bool(0.1).then(|| millis(1..50)));
     sandkeeper_transport::dial_through(&sockets::Dialer);
@@ -82,8 +85,11 @@ fn simulate(run: Run, interrupted: &AtomicBool) -> anyhow::Result<Report> {
     let seed = run.seed;
     test_interpose::seed(seed);
     test_interpose::set_clocks(Duration::ZERO, Duration::ZERO);
+    let size = run.nodes.unwrap_or(one_of(&[3, 3, 5]));
+    let has_volumes = run.has_volumes()?.unwrap_or(rand::random());
+    let cluster = Cluster::draw(size, has_volumes, run.load == Some(Load::Dense));
     // Never dropped, because a socket must be closed on its own machine.
-    let cluster: &Cluster = Box::leak(Box::new(Cluster::draw(run.nodes.unwrap_or(one_of(&[3, 3, 5])))));
+    let cluster: &Cluster = Box::leak(Box::new(cluster));
     let oracle = Arc::new(Oracle::new(Timeline::new(Path::new("."))?));
     let faults = Rc::new(RefCell::default());
     let clients = Box::pin(test(run, cluster, Arc::clone(&oracle), Rc::clone(&faults)));
@@ -166,7 +172,7 @@ fn totals(oracle: &Oracle, faults: BTreeMap<String, u64>) -> Totals {
         ("faults", faults),
         ("events", oracle.event_counts()),
         ("rejections", oracle.refusal_counts()),
-        ("rare paths", log::rare_paths()),
+        ("marks", Mark::ALL.iter().map(|mark| (mark.name().to_owned(), mark.count())).collect()),
     ];
     let counters = counters.map(|(group, counts)| (group.to_owned(), counts)).into();
     Totals { simulated_seconds: world::now().as_secs_f64(), cpu_seconds: 0.0, counters }

@@ -18,10 +18,12 @@ const EXAMPLES: &str = "\
 Examples:
   simulate --seed 7                                   Run one seed, and print its trace
   simulate --seeds 200 --twice                        Run many, and check that each repeats exactly
+  simulate --operations 100000                        Run seeds until they have that many operations
   simulate --seed 7 --keep logs --log openraft=debug  Replay a seed, and keep a detailed log
   simulate --seeds 50 --faults power-cut,membership   Use only these faults
 
-The exit code is 1 after a violation, and 2 if the simulator cannot run.";
+The exit code is 1 after a violation, and 2 if the simulator cannot run.
+After SIGINT or SIGTERM, a run of many seeds starts no more, and prints its totals.";
 
 /// Run a whole cluster with faults in simulated time. The same build and seed always give the same run.
 #[derive(Parser)]
@@ -32,6 +34,9 @@ pub struct Options {
     /// Run this many consecutive seeds
     #[arg(long, value_name = "COUNT", conflicts_with_all = ["keep", "log"])]
     pub seeds: Option<NonZero<u64>>,
+    /// Run seeds until those that passed have this many operations
+    #[arg(long, value_name = "COUNT", conflicts_with_all = ["keep", "log", "planted_bugs"])]
+    pub operations: Option<u64>,
     /// Run each seed twice, and fail if the traces differ
     #[arg(long, conflicts_with_all = ["keep", "log"])]
     pub twice: bool,
@@ -67,25 +72,30 @@ pub struct Run {
     /// How busy the clients are [default: drawn from the seed]
     #[arg(long)]
     pub load: Option<Load>,
+    /// Whether sandboxes have volumes [default: true if a fault needs them, or drawn from the seed]
+    #[arg(long, value_name = "BOOL")]
+    pub volumes: Option<bool>,
     /// The faults to inject [default: drawn from the seed]
     #[arg(long, value_delimiter = ',')]
     pub faults: Vec<Fault>,
     /// Run a scripted test instead of random work and faults
-    #[arg(long, conflicts_with_all = ["faults", "duration", "load"])]
+    #[arg(long, conflicts_with_all = ["faults", "duration", "load", "volumes"])]
     pub scenario: Option<Scenario>,
     /// Enable this planted bug
     #[arg(long, value_name = "NAME")]
     pub bug: Option<Bug>,
 }
 
-#[derive(Clone, Copy, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Load {
     /// The most faults for each CPU second
     Light,
     /// Few clients that rarely pause
     Medium,
-    /// The most operations for each CPU second
+    /// Many clients that never pause
     Heavy,
+    /// The most operations for each CPU second; never drawn
+    Dense,
 }
 
 pub fn name_of(value: &impl ValueEnum) -> String {
@@ -99,6 +109,19 @@ fn duration(text: &str) -> anyhow::Result<Duration> {
 }
 
 impl Run {
+    /// Whether the run has volumes. `None` if its seed decides.
+    pub fn has_volumes(&self) -> anyhow::Result<Option<bool>> {
+        let Some(fault) = self.faults.iter().find(|fault| fault.needs_volumes()) else {
+            return Ok(self.volumes.or(self.scenario.map(|_| false)));
+        };
+        anyhow::ensure!(
+            self.volumes != Some(false),
+            "the fault {} needs volumes; leave out `--volumes false`",
+            name_of(fault)
+        );
+        Ok(Some(true))
+    }
+
     /// The arguments that repeat this run.
     pub fn arguments(&self) -> String {
         let duration = humantime::format_duration(self.duration).to_string().replace(' ', "");
@@ -109,6 +132,7 @@ impl Run {
             ("nodes", self.nodes.map(|nodes| nodes.to_string())),
             ("faults", (!faults.is_empty()).then(|| faults.join(","))),
             ("load", self.load.as_ref().map(name_of)),
+            ("volumes", self.volumes.map(|volumes| volumes.to_string())),
             ("scenario", self.scenario.as_ref().map(name_of)),
             ("bug", self.bug.map(|bug| bug.name().to_owned())),
         ];

@@ -36,12 +36,16 @@ impl Totals {
         }
     }
 
+    pub fn sum(&self, group: &str) -> u64 {
+        self.counters.get(group).map_or(0, |counts| counts.values().sum())
+    }
+
     pub fn summary(&self) -> String {
-        let sum = |group: &str| self.counters.get(group).map_or(0, |counts| counts.values().sum::<u64>());
         format!(
-            "{} operations and {} faults in {:.0} simulated seconds",
-            sum("operations"),
-            sum("faults"),
+            "{} operations, {} faults and {} marks in {:.0} simulated seconds",
+            self.sum("operations"),
+            self.sum("faults"),
+            self.sum("marks"),
             self.simulated_seconds
         )
     }

@@ -2,22 +2,29 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum as _;
+use cluster_tests::chaos::audit::Audit;
 use cluster_tests::chaos::oracle::Oracle;
+use cluster_tests::chaos::violation::{Breach, Invariant};
 use cluster_tests::chaos::workload::{Mix, REAL, Target, Workload};
-use cluster_tests::chaos::{checks, usage_checks};
+use cluster_tests::chaos::{checks, store_checks, usage_checks};
 use futures::future::try_join_all;
 use rand::seq::IndexedRandom as _;
 use rand::{random, random_bool, random_range};
+use sandkeeper_store::Store;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::{Cluster, one_of};
+use crate::agent::{WRITE_LOGS, inspect};
+use crate::cluster::{Cluster, one_of, until};
 use crate::faults::{Fault, Injector, millis};
 use crate::options::{Load, Run, name_of};
+use crate::store;
 
 /// The time limit for recovery after a round of faults.
 const WITHIN: Duration = Duration::from_secs(10);
@@ -36,15 +43,20 @@ pub async fn run(
         agent_apis: apis.clone(),
         command_logs: PathBuf::new(),
         liveness_logs: PathBuf::new(),
-        write_logs: None,
+        write_logs: cluster.has_volumes.then(|| WRITE_LOGS.into()),
         real_agents: real.map(|agent| agent.machine.name.to_owned()).collect(),
         seed: random(),
-        mix: draw_mix(options.load.unwrap_or(one_of(&[Load::Light, Load::Light, Load::Medium, Load::Heavy]))),
+        mix: draw_mix(
+            options.load.unwrap_or(one_of(&[Load::Light, Load::Light, Load::Medium, Load::Heavy])),
+            cluster.has_volumes,
+        ),
     };
     // Some bugs need many faults of a few kinds, and others a combination of many kinds.
     let mut faults = options.faults.clone();
     if faults.is_empty() {
-        faults.extend(Fault::value_variants().sample(&mut rand::rng(), one_of(&[4, 8, 16, usize::MAX])));
+        let mut possible = Fault::value_variants().to_vec();
+        possible.retain(|fault| cluster.has_volumes || !fault.needs_volumes());
+        faults.extend(possible.sample(&mut rand::rng(), one_of(&[4, 8, 16, usize::MAX])));
     }
     let most_at_once = one_of(&[3, 6, 10]);
     oracle.remark(&format!(
@@ -54,6 +66,13 @@ pub async fn run(
     ));
 
     let mut workload = Workload::start(&target, oracle);
+    let store = Store::open_existing(&store::url()).await?;
+    fs::create_dir(WRITE_LOGS)?;
+    let audit = Audit::new(Arc::clone(oracle), cluster.client(), store.clone(), WRITE_LOGS.into(), inspect);
+    let audit = Arc::new(Mutex::new(audit));
+    if cluster.has_volumes {
+        workload.observe(Audit::run(Arc::clone(&audit)));
+    }
     let (injector, end) = (Injector { cluster, oracle }, Instant::now() + options.duration);
     for round in (1..).take_while(|_| Instant::now() < end) {
         sleep(millis(100..1_000)).await;
@@ -84,6 +103,16 @@ pub async fn run(
     let hosts: Vec<_> = cluster.agents.iter().map(|agent| (agent.machine.name, &agent.host)).collect();
     let running = || hosts.iter().map(|(name, host)| ((*name).to_owned(), host.running())).collect();
     checks::all_is_well(oracle, &apis, WITHIN, &running).await;
+    if cluster.has_volumes {
+        let unmounted = async || hosts.iter().all(|(_, host)| host.mounted().is_empty());
+        let unmounted = until("no volume is mounted", unmounted).await;
+        oracle.checked(
+            Invariant::Leftovers,
+            unmounted.map_err(|error| Breach::of(Invariant::Leftovers, error.to_string())),
+        );
+        store_checks::is_handled(oracle, &cluster.client(), &store, WITHIN, &[]).await?;
+        audit.lock().await.round(true).await;
+    }
     let lives = cluster.lives();
     oracle.catch_up(&cluster.client(), WITHIN).await?;
     for (sandbox_id, lives) in &lives {
@@ -94,11 +123,12 @@ pub async fn run(
     workload.assert_sighted()
 }
 
-fn draw_mix(load: Load) -> Mix {
+fn draw_mix(load: Load, has_volumes: bool) -> Mix {
     let (workers, pause) = match load {
         Load::Light => (4, 300),
         Load::Medium => (8, 20),
         Load::Heavy => (32, 0),
+        Load::Dense => (128, 0),
     };
     Mix {
         workers,
@@ -109,7 +139,9 @@ fn draw_mix(load: Load) -> Mix {
         jobs: one_of(&[0, 2]),
         idlers: one_of(&[0, 1, 3]),
         commands: false,
-        drains: random_bool(0.3),
+        containers: false,
+        // Drains move volumes.
+        drains: random_bool(if has_volumes { 0.7 } else { 0.3 }),
         liar: random_bool(0.3),
         pause: Duration::from_millis(pause),
     }

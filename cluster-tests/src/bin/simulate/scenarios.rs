@@ -5,12 +5,12 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
 use cluster_tests::chaos::workload::REAL;
-use cluster_tests::{by_name, get, shell};
+use cluster_tests::{by_id, by_name, get, shell};
 use rand::seq::SliceRandom as _;
 use sandkeeper_client::v1::{self, Phase};
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Agent, Cluster, until};
+use crate::cluster::{Agent, Cluster, LOW_WATER, until};
 use crate::faults::{Injector, both_ways, one_way};
 use crate::network::Effect;
 
@@ -24,6 +24,10 @@ pub enum Scenario {
     ReturningAgent,
     /// A partitioned agent's sandbox is killed before it runs elsewhere
     PartitionedAgent,
+    /// Nodes reject creates on low disks, stop on full ones, and return with everything
+    FullDisks,
+    /// A cluster whose nodes have all moved keeps its sandboxes
+    MovedCluster,
 }
 
 impl Scenario {
@@ -33,6 +37,8 @@ impl Scenario {
             Self::NoLeader => Box::pin(no_leader(faults.cluster)).await,
             Self::ReturningAgent => Box::pin(returning_agent(faults.cluster)).await,
             Self::PartitionedAgent => Box::pin(partitioned_agent(faults)).await,
+            Self::FullDisks => Box::pin(full_disks(faults.cluster)).await,
+            Self::MovedCluster => Box::pin(moved_cluster(faults)).await,
         }
     }
 }
@@ -110,6 +116,48 @@ async fn partitioned_agent(faults: &Injector<'_>) -> anyhow::Result<()> {
             "{cut}: {runs:?}"
         );
     }
+    Ok(())
+}
+
+async fn full_disks(cluster: &Cluster) -> anyhow::Result<()> {
+    let (kept, _) = start(cluster, "kept", v1::FailurePolicy::Manual).await?;
+    let (ended, _) = start(cluster, "ended", v1::FailurePolicy::Manual).await?;
+    let (client, disks) = (cluster.client(), || cluster.nodes.iter().map(|node| &node.machine.disk));
+    let terminate = |sandbox: &v1::Sandbox| {
+        let r#ref = Some(by_id(&sandbox.sandbox_id));
+        client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() })
+    };
+    disks().for_each(|disk| disk.low.set(Some(LOW_WATER / 2)));
+    sleep(Duration::from_secs(2)).await;
+    let refused = client.create(shell("refused", "sleep 3600")).await.err();
+    let reason = refused.as_ref().and_then(|error| error.refusal()?.reason.as_deref());
+    ensure!(reason == Some("DISK_LOW"), "a create on low disks ended with {refused:?}");
+    terminate(&ended).await?;
+    until("the sandbox is gone", async || matches!(get(&client, &ended.sandbox_id).await, Ok(None))).await?;
+
+    disks().for_each(|disk| disk.full.set(1.0));
+    ensure!(terminate(&kept).await.is_err(), "a write was acknowledged on full disks");
+    until("all nodes have stopped", async || disks().all(|disk| disk.failures() > 0)).await?;
+    for disk in disks() {
+        disk.full.set(0.0);
+        disk.low.set(None);
+    }
+    reaches(cluster, &kept, Phase::Running, 1).await?;
+    until("a create succeeds", async || start(cluster, "new", v1::FailurePolicy::Manual).await.is_ok()).await
+}
+
+async fn moved_cluster(faults: &Injector<'_>) -> anyhow::Result<()> {
+    let cluster = faults.cluster;
+    let (first, _) = start(cluster, "before", v1::FailurePolicy::Manual).await?;
+    let nodes: Vec<_> = cluster.nodes.iter().collect();
+    for moving in [&nodes[..1], &nodes] {
+        faults.move_nodes(moving, Duration::from_millis(100)).await?;
+    }
+    reaches(cluster, &first, Phase::Running, 1).await?;
+    until("a create succeeds", async || start(cluster, "new", v1::FailurePolicy::Manual).await.is_ok())
+        .await?;
+    let runs = cluster.lives().remove(&first.sandbox_id).unwrap_or_default();
+    ensure!(runs.len() == 1, "the sandbox had these runs: {runs:?}");
     Ok(())
 }
 

@@ -16,6 +16,8 @@ use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint, Uri};
 use turmoil_net::shim::tokio::net::{TcpListener, TcpStream};
 
+use crate::world;
+
 /// turmoil cannot bind a port again while its old connections linger. So a port stays bound, and counts as open only while a process
 /// holds it too.
 static PORTS: Mutex<BTreeMap<SocketAddr, Arc<TcpListener>>> = Mutex::new(BTreeMap::new());
@@ -39,17 +41,22 @@ pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
     Ok(Listener::Simulated(connections.boxed()))
 }
 
+async fn connect(address: &str) -> io::Result<TcpStream> {
+    let address: SocketAddr = address.parse().map_err(io::Error::other)?;
+    TcpStream::connect(SocketAddr::new(world::resolve(address.ip()), address.port())).await
+}
+
 pub struct Dialer;
 
 impl Network for Dialer {
     fn channel(&self, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
         endpoint.connect_with_connector_lazy(tower::service_fn(move |uri: Uri| async move {
             let address = uri.authority().map_or("", |authority| authority.as_str());
-            timeout(connect_timeout, TcpStream::connect(address)).await?.map(TokioIo::new)
+            timeout(connect_timeout, connect(address)).await?.map(TokioIo::new)
         }))
     }
 
     fn probe<'a>(&self, address: &'a str) -> BoxFuture<'a, io::Result<()>> {
-        Box::pin(async move { TcpStream::connect(address).await.map(drop) })
+        Box::pin(async move { connect(address).await.map(drop) })
     }
 }

@@ -25,7 +25,14 @@ pub fn inspect(image: &Path) -> anyhow::Result<(Position, usize)> {
     // debugfs prints nothing and succeeds if the file does not exist.
     let mut read = Command::new("debugfs");
     read.args(["-R", &format!("cat /{DATA}/{RECORDS}")]).arg(image);
-    let records = read.output().context("cannot run debugfs")?.stdout;
+    last_record(&read.output().context("cannot run debugfs")?.stdout)
+}
+
+/// The last intact record, and the length of a torn one after it.
+///
+/// # Errors
+/// If a record is missing.
+pub fn last_record(records: &[u8]) -> anyhow::Result<(Position, usize)> {
     let mut last = Position::default();
     let mut lines: Vec<_> = records.split_inclusive(|byte| *byte == b'\n').collect();
     let torn = lines.pop_if(|line| line.contains(&0) || !line.ends_with(b"\n"));

@@ -21,6 +21,8 @@ pub struct Mix {
     pub idlers: usize,
     /// Whether clients run commands. That needs real processes.
     pub commands: bool,
+    /// Whether clients save containers and keep cluster images, if there are volumes.
+    pub containers: bool,
     /// Whether an operator drains the process agents.
     pub drains: bool,
     /// Whether a mock agent replays stale messages.
@@ -40,6 +42,7 @@ impl Mix {
         jobs: 0,
         idlers: 0,
         commands: true,
+        containers: true,
         drains: true,
         liar: true,
         pause: Duration::ZERO,

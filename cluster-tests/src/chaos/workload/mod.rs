@@ -141,10 +141,12 @@ impl Workload {
                 let caller = caller(format!("v{index}"), 400 + index as u64);
                 workers.spawn(writers::work(caller, REAL, write_logs.clone()));
             }
-            for (index, pool) in SLEEPERS.into_iter().enumerate() {
-                workers.spawn(sleepers::work(caller(format!("z{index}"), 450 + index as u64), pool));
+            if mix.containers {
+                for (index, pool) in SLEEPERS.into_iter().enumerate() {
+                    workers.spawn(sleepers::work(caller(format!("z{index}"), 450 + index as u64), pool));
+                }
+                workers.spawn(images::work(caller("images".to_owned(), 700), target.apis.clone()));
             }
-            workers.spawn(images::work(caller("images".to_owned(), 700), target.apis.clone()));
             observers.spawn(missing_copies::work(caller("unpinner".to_owned(), 501), target.apis.clone()));
         }
         for index in 0..mix.idlers {

@@ -1,6 +1,7 @@
 //! A host's kernel: it runs the processes that outlive the agent, and records when each workload ran.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use cluster_tests::chaos::oracle::Oracle;
@@ -13,10 +14,12 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+use super::kernel::Kernel;
 use crate::world;
 
 #[derive(Default)]
 pub(super) struct Machine {
+    pub(super) kernel: Arc<Kernel>,
     state: Mutex<State>,
     spawned: Notify,
 }
@@ -77,6 +80,7 @@ impl Machine {
     }
 
     pub(super) fn cut_power(&self) {
+        self.kernel.cut_power();
         let mut state = self.state.lock();
         state.boot += 1;
         std::mem::take(&mut state.power).cancel();

@@ -19,6 +19,7 @@ use sandkeeper_agent_runtimes::runtime::{
     CreateError, Exited, Guards, Recovered, Runtime, RuntimeFault, SandboxVolumes,
 };
 use sandkeeper_agent_shim::shim::{Instructions, SandboxDir, VERSION};
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::{JobResult, JobTask};
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -40,7 +41,9 @@ pub(super) struct ModelRuntime {
     machine: Arc<Machine>,
     records: Records,
     lease: Arc<LeaseFlusher>,
-    volumes: SandboxVolumes,
+    volumes: Arc<SandboxVolumes>,
+    /// Cancels the wait of each start for its volumes.
+    mounting: Mutex<BTreeMap<String, CancellationToken>>,
     handles: Arc<Mutex<BTreeMap<String, Arc<Handle>>>>,
     exits: mpsc::Sender<Exited>,
     released: CancellationToken,
@@ -60,13 +63,15 @@ impl ModelRuntime {
         starts: SimulatedConfig,
         machine: Arc<Machine>,
         records: Records,
+        volumes: SandboxVolumes,
         exits: mpsc::Sender<Exited>,
     ) -> Result<Self, FileFault> {
         Ok(Self {
             dir: config.data_dir.join("sandboxes"),
             grace: config.terminate_grace,
             lease: Arc::new(LeaseFlusher::open(&config.data_dir, &machine.boot_id())?),
-            volumes: SandboxVolumes::unavailable("the simulator has no model of volumes".to_owned()),
+            volumes: Arc::new(volumes),
+            mounting: Mutex::default(),
             starts,
             machine,
             records,
@@ -103,13 +108,46 @@ impl ModelRuntime {
             Arc::new(Handle { shim, wanted: Mutex::new(instructions), reported: CancellationToken::new() });
         self.handles.lock().insert(id.clone(), Arc::clone(&handle));
         let (handles, exits) = (Arc::clone(&self.handles), self.exits.clone());
+        let volumes = Arc::clone(&self.volumes);
         tokio::spawn(self.released.clone().run_until_cancelled_owned(async move {
             handle.shim.gone.cancelled().await;
+            volumes.release(&id);
             // The receiver is closed only when the agent shuts down.
             let _ = exits.send(Exited { sandbox_id: id.clone(), exit: handle.shim.ended() }).await;
             handles.lock().remove(&id);
             handle.reported.cancel();
         }));
+    }
+
+    /// Starts a sandbox whose volumes are mounted.
+    async fn start(&self, order: Order, images: Vec<PathBuf>) -> Result<(), CreateError> {
+        let Order { spec, expires_at, lease, heard, .. } = order;
+        let grace = spec.termination_grace.unwrap_or(self.grace);
+        let first =
+            Instructions { version: VERSION, expires_at, lease, leased_since: BootTime::now(), grace };
+        let too_late = || CreateError::Here("the lease expired before the sandbox started".to_owned());
+        if let Some(terms) = lease
+            && !self.lease.holds(terms, heard, LEASE_DEADLINE).await
+        {
+            return Err(too_late());
+        }
+        tokio::time::sleep(self.starts.start_time).await;
+        if rand::rng().random_bool(self.starts.failure_rate) {
+            return Err(CreateError::Start("the simulated start failed".to_owned()));
+        }
+        let shim = self.prepare(&spec, &first)?;
+        let (started, has_started) = oneshot::channel();
+        self.machine.spawn({
+            let (shim, machine) = (Arc::clone(&shim), Arc::clone(&self.machine));
+            let (lease_file, first) = (self.lease.path().to_owned(), first.clone());
+            Box::pin(async move { shim.run(&machine, &lease_file, first, &images, started).await })
+        });
+        if has_started.await.is_err() {
+            self.clear(&spec.sandbox_id)?;
+            return Err(too_late());
+        }
+        self.watch(shim, first);
+        Ok(())
     }
 
     fn recover_one(&self, shim: &Arc<Shim>) -> Result<Recovered, RuntimeFault> {
@@ -126,6 +164,7 @@ impl ModelRuntime {
         if shim.gone.is_cancelled() {
             return Ok(Recovered::exited(order, &shim.ended()));
         }
+        self.volumes.keep_for(&shim.spec);
         self.watch(Arc::clone(shim), instructions);
         shim.sighup.notify_one();
         Ok(Recovered { order, phase: Phase::Running, expired: false, lease_over: false })
@@ -155,33 +194,22 @@ impl Runtime for ModelRuntime {
     }
 
     async fn create(&self, order: Order) -> Result<(), CreateError> {
-        let Order { spec, expires_at, lease, heard, .. } = order;
-        let grace = spec.termination_grace.unwrap_or(self.grace);
-        let first =
-            Instructions { version: VERSION, expires_at, lease, leased_since: BootTime::now(), grace };
-        let too_late = || CreateError::Here("the lease expired before the sandbox started".to_owned());
-        if let Some(terms) = lease
-            && !self.lease.holds(terms, heard, LEASE_DEADLINE).await
-        {
-            return Err(too_late());
+        let id = order.spec.sandbox_id.clone();
+        let given_up = self.mounting.lock().get(&id).cloned().unwrap_or_default();
+        let mounted = given_up.run_until_cancelled(Box::pin(self.volumes.attach(&order.spec))).await;
+        self.mounting.lock().remove(&id);
+        let images = mounted.ok_or_else(|| CreateError::Start("the start was given up".to_owned()))??;
+        self.start(order, images).await.inspect_err(|_| self.volumes.release(&id))
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        if !sandbox.volumes.is_empty() {
+            self.mounting.lock().entry(sandbox.sandbox_id.clone()).or_default();
         }
-        tokio::time::sleep(self.starts.start_time).await;
-        if rand::rng().random_bool(self.starts.failure_rate) {
-            return Err(CreateError::Start("the simulated start failed".to_owned()));
-        }
-        let shim = self.prepare(&spec, &first)?;
-        let (started, has_started) = oneshot::channel();
-        self.machine.spawn({
-            let (shim, machine) = (Arc::clone(&shim), Arc::clone(&self.machine));
-            let (lease_file, first) = (self.lease.path().to_owned(), first.clone());
-            Box::pin(async move { shim.run(&machine, &lease_file, first, started).await })
-        });
-        if has_started.await.is_err() {
-            self.clear(&spec.sandbox_id)?;
-            return Err(too_late());
-        }
-        self.watch(shim, first);
-        Ok(())
+    }
+
+    fn give_up(&self, sandbox_id: &str) {
+        self.mounting.lock().get(sandbox_id).inspect(|given_up| given_up.cancel());
     }
 
     async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
@@ -246,6 +274,7 @@ impl Runtime for ModelRuntime {
             let result = run_recorded(shim.dir.path(), None, shim.run_job(&task)).await;
             drop(lock);
             if respond.send(result).is_err() {
+                mark(Mark::JobOutlivedAgent);
                 tracing::info!("a job ended after its agent had stopped waiting");
             }
         }));

@@ -1,6 +1,6 @@
 //! The shim of one sandbox, and its job. The product's [`Watch`] decides when the workload is signalled.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_runtimes::runtime::describe_exit;
 use sandkeeper_agent_shim::shim::{ExitRecord, Instructions, Outcome, SandboxDir, Watch};
+use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::{JobResult, JobStatus, JobTask};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep};
@@ -19,6 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::machine::Machine;
 use super::script::Script;
+use super::writer;
 
 /// What a shim shares with the agent.
 pub(super) struct Shim {
@@ -47,6 +49,15 @@ impl Shim {
         }
     }
 
+    /// The record that a power cut would leave now.
+    pub(super) fn after_power_cut(&self) -> Self {
+        let dir = SandboxDir::new(self.dir.path().to_owned());
+        let shim =
+            Self { exit: self.exit.clone(), ..Self::new(&Machine::default(), Arc::clone(&self.spec), dir) };
+        shim.gone.cancel();
+        shim
+    }
+
     /// How the sandbox ended, once the shim is gone.
     pub(super) fn ended(&self) -> Ended {
         let reason = "vanished: the shim was killed, or the host was restarted";
@@ -59,31 +70,43 @@ impl Shim {
         machine: &Machine,
         lease_file: &Path,
         first: Instructions,
+        images: &[PathBuf],
         started: oneshot::Sender<()>,
     ) {
         let (_gone, boot_id) = (self.gone.clone().drop_guard(), machine.boot_id());
         let mut watch = Watch::with_instructions(&self.dir, lease_file, &boot_id, first);
         if watch.is_too_late() {
+            mark(Mark::LeaseEnforced);
             tracing::info!("the shim refused to start a sandbox whose lease ran out");
             return;
         }
         let run = machine.begin_run(&self.spec);
         // The agent may be dead.
         let _ = started.send(());
-        let outcome = self.attend(&mut watch).await;
+        let outcome = self.attend(&mut watch, machine, images).await;
         machine.end_run(run);
         let exit = self.exit.get_or_init(|| watch.exit_record(outcome, false));
         if exit.lease_over {
+            mark(Mark::LeaseEnforced);
             tracing::info!("the shim ended a sandbox whose lease ran out");
         } else if exit.expired {
+            mark(Mark::ExpiryEnforced);
             tracing::info!("the shim ended an expired sandbox");
         }
     }
 
-    async fn attend(&self, watch: &mut Watch<'_>) -> Outcome {
+    async fn attend(&self, watch: &mut Watch<'_>, machine: &Machine, images: &[PathBuf]) -> Outcome {
         let command: Vec<String> = self.spec.command.iter().chain(&self.spec.args).cloned().collect();
         let script = Script::parse(&command);
-        let mut workload = pin!(self.execute(&script));
+        // Every sandbox with a volume is the campaign's writer.
+        let ignores_sigterm = script.ignores_sigterm || !images.is_empty();
+        let mut workload = pin!(async {
+            if images.is_empty() {
+                return self.execute(&script).await;
+            }
+            writer::write(&machine.kernel, &self.spec, images).await;
+            1
+        });
         loop {
             let alarm = OptionFuture::from(watch.next_alarm().map(|at| sleep(BootTime::now().until(at))));
             let received = tokio::select! {
@@ -97,7 +120,7 @@ impl Shim {
             let mut sent = Vec::new();
             watch.handle(received, &mut |signal| sent.push(signal));
             for signal in sent {
-                if signal == Signal::SIGKILL || !script.ignores_sigterm {
+                if signal == Signal::SIGKILL || !ignores_sigterm {
                     return Outcome::Signalled(signal as i32);
                 }
                 self.frozen.send_replace(false);

@@ -54,7 +54,7 @@ fn a_power_cut_loses_any_suffix_of_the_unsynced_entries() {
 
 #[test]
 fn a_failed_sync_stops_the_store_and_may_lose_only_what_it_did_not_acknowledge() {
-    let fails = |access| if access == DiskAccess::Sync { Err(std::io::Error::other("EIO")) } else { Ok(()) };
+    let fails = |access| if access == DiskAccess::Sync { Err(io::Error::other("EIO")) } else { Ok(()) };
     let mut found = BTreeSet::new();
     for _ in 0..100 {
         let disk = MemoryDisk::default();
