@@ -119,11 +119,12 @@ pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use spec::{FailurePolicy, Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
 pub use state::{
-    Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, Facet, FleetCapacity,
-    FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue, Listing, MemorySnapshot, NameIndex,
-    NamedTemplate, Phase, Pin, PoolDemand, PoolStatus, Reference, RememberedBatch, RequestKey, RequestRecord,
-    RequestResult, Restored, Sandbox, SandboxRecord, Search, StartOrder, StartPosition, State, Status, StreamAnswer, StreamClient, Suspension,
-    TOGETHER_NANOS, USAGE_DAY, USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
+    Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, Facet,
+    FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue, Listing,
+    MemorySnapshot, NameIndex, NamedTemplate, Phase, Pin, PoolDemand, PoolStatus, Reference, RememberedBatch,
+    RequestKey, RequestRecord, RequestResult, Restored, Sandbox, SandboxRecord, Search, StartOrder,
+    StartPosition, State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, USAGE_DAY,
+    USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
 };
 pub use text_map::{Labels, TextMap};
 pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};

@@ -38,6 +38,7 @@ impl FleetService for Fleet {
             Some(v1::Capacity { slots, cpu_millis: slots * 500, memory_bytes: slots << 30, disk_bytes: 0 })
         };
         Ok(Response::new(v1::GetCapacityResponse {
+            lost_agents: None,
             header: Some(v1::ResponseHeader { node: "node-1".into(), revision: 7, linearizable: true }),
             total: capacity(8),
             allocated: capacity(3),

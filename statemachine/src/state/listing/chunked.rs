@@ -79,8 +79,12 @@ impl<T: Least> ChunkedSet<T> {
     pub(super) fn between(&self, low: T, high: T) -> impl DoubleEndedIterator<Item = &[T]> {
         let first = self.0.get_prev(&low).map_or(&low, |(key, _)| key).clone();
         let chunks = (low < high).then(|| self.0.range(first..high.clone()));
-        chunks.into_iter().flatten().map(move |(_, chunk)| {
-            &chunk[chunk.partition_point(|item| *item <= low)..chunk.partition_point(|item| *item < high)]
+        chunks.into_iter().flatten().map(move |(key, chunk)| {
+            // Only the first and the last chunk need a search.
+            let start = if *key > low { 0 } else { chunk.partition_point(|item| *item <= low) };
+            let is_inside = chunk.last().is_some_and(|last| *last < high);
+            let end = if is_inside { chunk.len() } else { chunk.partition_point(|item| *item < high) };
+            &chunk[start..end]
         })
     }
 

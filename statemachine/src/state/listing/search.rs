@@ -1,6 +1,7 @@
 //! Finds the candidates for a page of sandboxes. They include every match, and the caller checks each.
 
-use std::cmp::Reverse;
+use std::cmp::{Ordering, Reverse};
+use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::Bound;
 
 use super::chunked::ChunkedSet;
@@ -10,9 +11,14 @@ use crate::ids::{AgentId, Label, SandboxId};
 use crate::state::merge::merged;
 use crate::state::{Sandbox, State};
 
-/// The most ids that are sorted for one page, which takes less than a millisecond. If more sandboxes meet a condition, a
-/// scan by id finds them often enough.
-const MAX_SORTED: usize = 8_192;
+/// The ids that meet a condition are sorted if they are at most this part of all. Otherwise a scan by id finds them
+/// often enough.
+const SORTED_PART: usize = 32;
+/// The bounds of that limit. Sorting the most takes less than a millisecond, because only a page of them is ordered.
+const MIN_SORT_LIMIT: usize = 8_192;
+const MAX_SORT_LIMIT: usize = 32_768;
+/// The most conditions that a list by start time intersects. It takes the rarest.
+const MAX_INTERSECTED: usize = 8;
 
 type Items<'a, T> = Box<dyn Iterator<Item = T> + Send + 'a>;
 
@@ -24,7 +30,7 @@ pub struct Search {
     pub namespace: Option<Label>,
     /// See [`Sandbox::current_agent`].
     pub agent: Option<AgentId>,
-    /// A match has at least one facet of each condition. Of several common conditions, the first is used.
+    /// A match has at least one facet of each condition.
     pub conditions: Vec<Vec<Facet>>,
 }
 
@@ -62,15 +68,16 @@ impl<'a> Listing<'a> {
     }
 
     fn of_kind(&self, search: &Search, kind: IdKind, after: Option<&SandboxId>) -> Items<'_, &Sandbox> {
-        let Some(mut ids) = self.few_ids(search, kind) else {
+        let Some(ids) = self.few_ids(search, kind) else {
             let start = after.cloned().map_or_else(|| Bound::Included(kind.first_id()), Bound::Excluded);
             let all = self.state.sandboxes.range((start, Bound::Unbounded));
             return Box::new(all.take_while(move |(id, _)| IdKind::of(id) == kind).map(|(_, found)| found));
         };
-        ids.retain(|id| Some(*id) > after);
-        ids.sort_unstable();
-        ids.dedup();
-        Box::new(ids.into_iter().map(|id| self.state.indexed_sandbox(id)))
+        let mut later: BinaryHeap<_> = ids.into_iter().filter(|id| Some(*id) > after).map(Reverse).collect();
+        let mut previous = None;
+        let ascending = std::iter::from_fn(move || later.pop()).map(|Reverse(id)| id);
+        let distinct = ascending.filter(move |id| previous.replace(*id) != Some(*id));
+        Box::new(distinct.map(|id| self.state.indexed_sandbox(id)))
     }
 
     /// The ids of one kind that meet the rarest condition, unless there are too many to sort.
@@ -83,17 +90,18 @@ impl<'a> Listing<'a> {
             self.entries.between(low, Entry { term: last, position: StartPosition::end_of(i64::MIN) })
         };
         let ids = |facet: Facet| slices(facet).flatten().map(|entry| &entry.position.id);
+        let limit = (self.state.sandbox_count() / SORTED_PART).clamp(MIN_SORT_LIMIT, MAX_SORT_LIMIT);
         let phases = Facet::phases();
         let conditions = search.conditions.iter().chain(namespace.map(|_| &phases));
         let rarest = conditions
-            .map(|facets| (count(facets.iter().copied().flat_map(slices)), facets))
-            .filter(|(count, _)| *count <= MAX_SORTED)
+            .map(|facets| (count(facets.iter().copied().flat_map(slices), limit), facets))
+            .filter(|(count, _)| *count <= limit)
             .min_by_key(|(count, _)| *count);
         if let Some(agent) = &search.agent {
             let held = self.state.held.get(agent).into_iter();
             let held = held.flat_map(|held| held.range((kind.first_id(), 0)..)).map(|(id, _)| id);
             let all = held.take_while(|id| IdKind::of(id) == kind).chain(ids(Facet::released_by(agent)));
-            let most = rarest.map_or(MAX_SORTED, |(count, _)| count);
+            let most = rarest.map_or(limit, |(count, _)| count);
             let found: Vec<_> = all.take(most + 1).collect();
             if found.len() <= most {
                 return Some(found);
@@ -103,11 +111,67 @@ impl<'a> Listing<'a> {
     }
 
     /// The candidates by start time. There are none unless the search has a namespace.
+    ///
+    /// It intersects the conditions: the next candidate is the farthest of their next entries, because no match can
+    /// come before that.
     pub fn by_start(
         &self,
         search: &Search,
         order: &StartOrder,
     ) -> impl Iterator<Item = (&StartPosition, &Sandbox)> + Send + use<'_, 'a> {
+        let mut order = order.clone();
+        let namespace = search.namespace.as_ref().map(namespace_hash);
+        let phases = [Facet::phases()];
+        let conditions = if search.conditions.is_empty() { &phases[..] } else { &search.conditions[..] };
+        let cursors = |facets: &Vec<Facet>| -> Vec<Cursor<'_>> {
+            let terms = facets.iter().flat_map(|facet| {
+                IdKind::ALL.into_iter().filter_map(move |kind| Some(facet.term(kind, namespace?)))
+            });
+            terms.filter_map(|term| self.seek(term, &order)).collect()
+        };
+        let mut conditions: Vec<_> = conditions.iter().map(cursors).collect();
+        if conditions.len() > MAX_INTERSECTED {
+            conditions.sort_by_cached_key(|cursors| {
+                count(cursors.iter().flat_map(|cursor| self.rest(cursor.term, &order)), MIN_SORT_LIMIT)
+            });
+            conditions.truncate(MAX_INTERSECTED);
+        }
+        std::iter::from_fn(move || {
+            let mut farthest: Option<&StartPosition> = None;
+            for cursors in &conditions {
+                let nearest = cursors.iter().map(|cursor| cursor.head).min_by(|a, b| order.compare(a, b))?;
+                farthest = farthest.into_iter().chain([nearest]).max_by(|a, b| order.compare(a, b));
+            }
+            let position = farthest?;
+            order.after = Some(position.clone());
+            for cursors in &mut conditions {
+                cursors.retain_mut(|cursor| {
+                    order.compare(cursor.head, position).is_gt()
+                        || self.seek(cursor.term, &order).map(|next| *cursor = next).is_some()
+                });
+            }
+            Some((position, self.state.indexed_sandbox(&position.id)))
+        })
+    }
+
+    /// The sandboxes of all namespaces, the newest first.
+    pub fn newest(&self) -> impl Iterator<Item = &Sandbox> + use<'_, 'a> {
+        let order = StartOrder { newest_first: true, ..StartOrder::default() };
+        let namespaces: BTreeSet<_> = self.state.usage.keys().map(namespace_hash).collect();
+        let mut streams = Vec::new();
+        for namespace in namespaces {
+            for facet in Facet::phases() {
+                let terms = IdKind::ALL.map(|kind| facet.term(kind, namespace));
+                let used = terms.into_iter().filter(|term| self.seek(*term, &order).is_some());
+                streams
+                    .extend(used.map(|term| self.rest(term, &order).flatten().map(|entry| &entry.position)));
+            }
+        }
+        merged(streams).map(|position| self.state.indexed_sandbox(&position.id))
+    }
+
+    /// The entries of a term that a list has yet to reach, the newest first.
+    fn rest(&self, term: u64, order: &StartOrder) -> impl DoubleEndedIterator<Item = &[Entry]> + use<'_, 'a> {
         let mut low = StartPosition::FIRST;
         let mut high = StartPosition::end_of(order.since_micros);
         match order.after.clone() {
@@ -115,34 +179,30 @@ impl<'a> Listing<'a> {
             Some(after) => high = high.min(after),
             None => {}
         }
-        let namespace = search.namespace.as_ref().map(namespace_hash);
-        let streams = |facets: &[Facet]| -> Vec<_> {
-            let terms = facets.iter().flat_map(|facet| {
-                IdKind::ALL.into_iter().filter_map(move |kind| Some(facet.term(kind, namespace?)))
-            });
-            let bound = |term, position: &StartPosition| Entry { term, position: position.clone() };
-            terms.map(|term| self.entries.between(bound(term, &low), bound(term, &high))).collect()
-        };
-        let phases = Facet::phases();
-        let rarest =
-            search.conditions.iter().min_by_key(|facets| count(streams(facets).into_iter().flatten()));
-        let streams = streams(rarest.unwrap_or(&phases)).into_iter();
-        let streams = streams.map(|slices| slices.flatten().map(|entry| &entry.position));
-        let positions: Items<'_, _> = if order.newest_first {
-            Box::new(merged(streams))
-        } else {
-            Box::new(merged(streams.map(|stream| stream.rev().map(Reverse))).map(|Reverse(found)| found))
-        };
-        // A sandbox may have several facets of the condition.
-        let mut previous = None;
-        positions
-            .filter(move |position| previous.replace(*position) != Some(*position))
-            .map(|position| (position, self.state.indexed_sandbox(&position.id)))
+        self.entries.between(Entry { term, position: low }, Entry { term, position: high })
+    }
+
+    fn seek(&self, term: u64, order: &StartOrder) -> Option<Cursor<'_>> {
+        let mut rest = self.rest(term, order).flatten();
+        let next = if order.newest_first { rest.next() } else { rest.next_back() };
+        Some(Cursor { term, head: &next?.position })
     }
 }
 
-/// The number of entries, or one more than [`MAX_SORTED`] if there are more.
-fn count<'a>(mut slices: impl Iterator<Item = &'a [Entry]>) -> usize {
-    let sum = slices.try_fold(0, |sum, slice| Some(sum + slice.len()).filter(|sum| *sum <= MAX_SORTED));
-    sum.unwrap_or(MAX_SORTED + 1)
+/// The next entry of a term.
+struct Cursor<'a> {
+    term: u64,
+    head: &'a StartPosition,
+}
+
+impl StartOrder {
+    fn compare(&self, a: &StartPosition, b: &StartPosition) -> Ordering {
+        if self.newest_first { a.cmp(b) } else { b.cmp(a) }
+    }
+}
+
+/// The number of entries, or one more than `limit` if there are more.
+fn count<'a>(mut slices: impl Iterator<Item = &'a [Entry]>, limit: usize) -> usize {
+    let sum = slices.try_fold(0, |sum, slice| Some(sum + slice.len()).filter(|sum| *sum <= limit));
+    sum.unwrap_or(limit + 1)
 }

@@ -1,10 +1,14 @@
 //! The list index finds exactly what a scan of the records finds.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::*;
 
 pub(super) fn check_listing(state: &State) {
+    let mut newest: Vec<_> = state.sandboxes().collect();
+    newest.sort_by_key(|sandbox| Reverse(sandbox.start_micros()));
+    assert_eq!(state.listing().newest().collect::<Vec<_>>(), newest);
     for phase in Phase::ALL {
         let search = Search { conditions: vec![vec![Facet::phase(*phase)]], ..Search::default() };
         check(state, &search, |sandbox| sandbox.status.phase_name() == phase.as_str());

@@ -9,6 +9,7 @@ use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
 use sandkeeper_client::{Client, v1};
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
 use super::sandbox;
 use crate::error::ApiError;
@@ -35,9 +36,16 @@ impl Order {
 
     /// The order of the cluster's lists.
     fn compare(self, a: &v1::StartPosition, b: &v1::StartPosition) -> Ordering {
-        let newest_first = b.start_micros.cmp(&a.start_micros).then_with(|| a.sandbox_id.cmp(&b.sandbox_id));
+        let newest_first = b.start_micros.cmp(&a.start_micros).then_with(|| id_key(a).cmp(&id_key(b)));
         if self == Self::Desc { newest_first } else { newest_first.reverse() }
     }
+}
+
+/// The cluster sorts ids by kind first: those of FAST sandboxes, then UUIDs, then the names of adopted sandboxes.
+fn id_key(position: &v1::StartPosition) -> impl Ord + '_ {
+    let id = position.sandbox_id.as_str();
+    let is_name = Uuid::try_parse(id).is_err();
+    (is_name, !is_name && id.contains('-'), id)
 }
 
 /// Which page to read.

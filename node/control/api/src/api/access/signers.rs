@@ -1,6 +1,5 @@
 //! Helps a gateway to find who has signed a URL.
 
-use std::cmp::Reverse;
 use std::collections::HashMap;
 
 use aws_lc_rs::hmac;
@@ -35,17 +34,16 @@ pub(super) fn tokens(state: &State, namespace: Option<&Label>) -> Vec<v1::Sandbo
         .collect()
 }
 
-/// The newest sandboxes, without warm instances and those of jobs. Reads every sandbox.
+/// The newest sandboxes, without warm instances and those of jobs.
 pub(super) fn sandboxes(state: &State) -> Vec<v1::UrlSandbox> {
     let is_listed =
         |sandbox: &&Sandbox| !sandbox.spec.template.is_warm() && sandbox.spec.template.job.is_none();
-    let mut found: Vec<_> = state.sandboxes().filter(is_listed).collect();
-    found.sort_by_cached_key(|sandbox| Reverse(sandbox.created));
+    let listing = state.listing();
     let encode = |sandbox: &Sandbox| v1::UrlSandbox {
         sandbox_id: sandbox.id.to_string(),
         namespace: sandbox.spec.name.namespace.to_string(),
     };
-    found.into_iter().take(MAX_SANDBOXES).map(encode).collect()
+    listing.newest().filter(is_listed).take(MAX_SANDBOXES).map(encode).collect()
 }
 
 /// Tries the stored signing keys of the working tokens other than the caller's. Gateways do not get each other's keys,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 use sandkeeper_proto::v1;
+use sandkeeper_statemachine::limits::MAX_LABELS;
 use sandkeeper_statemachine::{
     AgentId, Facet, Label, Phase, Rejection, Sandbox, Search, StartOrder, StartPosition,
 };
@@ -16,10 +17,8 @@ use crate::selector::{Selector, Term, Test};
 pub const DEFAULT_PAGE_SIZE: u32 = 500;
 /// The maximum number of sandboxes per page.
 pub const MAX_PAGE_SIZE: u32 = 5_000;
-/// The most conditions on labels that are looked up in the index. The others are only checked.
-const MAX_CONDITIONS: usize = 8;
-/// The most values of an `in` term that is looked up in the index.
-const MAX_VALUES: usize = 64;
+/// The most values of an `in` term that is looked up in the index. A longer term is only checked.
+const MAX_VALUES: usize = 32;
 
 /// The effective page size of a request.
 pub(crate) fn page_size(wire: &v1::ListSandboxesRequest) -> usize {
@@ -91,16 +90,18 @@ impl Filter {
             && self.template.as_deref().is_none_or(|name| sandbox.template_alias().as_deref() == Some(name))
     }
 
-    /// What the index can look up. Labels come first, because they are usually the rarest.
+    /// What the index can look up.
     pub(crate) fn search(&self) -> Search {
-        let labels = self.labels.iter().filter_map(|(key, value)| Some(vec![Facet::label(key, value)?]));
+        // No sandbox has more labels than this.
+        let labels = self.labels.iter().take(MAX_LABELS);
+        let labels = labels.filter_map(|(key, value)| Some(vec![Facet::label(key, value)?]));
         let terms = self.selector.0.iter().filter_map(facets_of_term);
         let template = self.template.as_deref().map(|name| vec![Facet::template(name)]);
         let phases = (!self.phases.is_empty()).then(|| facets_of_phases(&self.phases));
         let mut search = Search::default();
         search.namespace.clone_from(&self.namespace);
         search.agent.clone_from(&self.agent);
-        search.conditions = labels.chain(terms).take(MAX_CONDITIONS).chain(template).chain(phases).collect();
+        search.conditions = phases.into_iter().chain(template).chain(labels).chain(terms).collect();
         search
     }
 }

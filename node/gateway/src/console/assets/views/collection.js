@@ -7,7 +7,7 @@ import { number } from "../format.js";
 import { currentRoute, searchLink } from "../links.js";
 import { pager } from "../pager.js";
 import { Repeater, listPause } from "../tasks.js";
-import { empty, table } from "../widgets.js";
+import { empty, field, table, textInput } from "../widgets.js";
 
 /** How many responses of a paged list are read. */
 const MAX_BATCHES = 20;
@@ -25,7 +25,7 @@ const MAX_BATCHES = 20;
 /** @template Row @param {Collection<Row>} collection */
 export function collectionView({ title, command, key, searched, columns }) {
     const name = title.toLowerCase();
-    const { elements, search, show, failed } = pager({
+    const { elements, filters, search, show, failed } = pager({
         name,
         none: () => empty(`No ${name}. Create one with `, h("code", {}, `sandkeeper ${command}`), "."),
         searched,
@@ -39,6 +39,7 @@ export function collectionView({ title, command, key, searched, columns }) {
         show: (rows, hasMore = false) =>
             show(rows, rows && hasMore ? `only the first ${number(rows.length)} are loaded` : ""),
         failed,
+        filters,
     };
 }
 
@@ -47,15 +48,19 @@ export function collectionView({ title, command, key, searched, columns }) {
  * @template Row
  * @param {Api} api
  * @param {AbortSignal} signal
- * @param {Collection<Row> & { batchSize?: number }} collection
+ * @param {Collection<Row> & { batchSize?: number, filtersNamespace?: boolean }} collection
  */
 export function collectionPage(api, signal, collection) {
     const name = collection.title.toLowerCase();
-    const { elements, show, failed } = collectionView(collection);
+    const { elements, filters, show, failed } = collectionView(collection);
+    // The cluster applies this filter, so it reaches the rows that are not loaded.
+    const namespace = textInput({ name: "namespace", placeholder: "All" });
+    if (collection.filtersNamespace) filters.append(field("Namespace", namespace));
     let size = 0;
     /** @param {AbortSignal} run */
     const load = async (run) => {
-        const query = { namespace: "*", page_size: collection.batchSize ?? "", page_token: "" };
+        const page_size = collection.batchSize ?? "";
+        const query = { namespace: namespace.value.trim() || "*", page_size, page_token: "" };
         const batches = [];
         do {
             /** @type {Record<string, Row[]> & { next_page_token?: string }} */
@@ -67,6 +72,7 @@ export function collectionPage(api, signal, collection) {
         size = rows.length;
         show(rows, query.page_token !== "");
     };
-    new Repeater(load, { pause: () => listPause(size), signal, failed });
+    const loader = new Repeater(load, { pause: () => listPause(size), signal, failed });
+    namespace.addEventListener("change", () => loader.restart());
     return elements;
 }

@@ -31,6 +31,7 @@ export const volumesPage = ({ api, seesFleet }, signal) =>
         title: "Volumes",
         command: "volume create",
         batchSize: 500,
+        filtersNamespace: seesFleet,
         key: (/** @type {Volume} */ { id }) => id,
         searched: ({ namespace, name, holder, agent_id }) => [namespace, name, holder, agent_id],
         columns: [

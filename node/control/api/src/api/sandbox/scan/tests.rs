@@ -5,6 +5,9 @@ use test_lives::world::{World, agent, create_request};
 
 use super::*;
 
+const OLD: &str = "2020-01-01T00:00:00Z";
+const NEW: &str = "2021-01-01T00:00:00Z";
+
 fn create(world: &mut World, namespace: &str, name: &str, mode: Mode, labels: &[(&str, &str)]) -> SandboxId {
     let request = create_request(Actor::Client("test".into()), name, |create| {
         create.spec.name.namespace = namespace.parse().unwrap();
@@ -105,7 +108,10 @@ fn large_world() -> World {
     let spec = AgentSpec { capacity, ..(*world.state.agent(&agent()).unwrap().spec).clone() };
     world.run(Command::RegisterAgent(Box::new(spec)), Actor::Agent(agent()));
     for index in 0..MAX_SKIPPED + 1_000 {
-        let labels = [("team", "web"), (if index % 2_000 == 0 { "rare" } else { "usual" }, "yes")];
+        let rarity = if index % 2_000 == 0 { "rare" } else { "usual" };
+        // Each half is too large to sort.
+        let (half, started) = if index < 8_500 { ("old", OLD) } else { ("new", NEW) };
+        let labels = [("team", "web"), (rarity, "yes"), (half, "yes"), ("sandkeeper/started-at", started)];
         create(&mut world, "large", &format!("sb-{index}"), Mode::Fast, &labels);
     }
     for index in 0..3_000 {
@@ -123,6 +129,7 @@ async fn the_work_for_a_page_is_bounded_in_a_large_cluster() {
     usual_filters_examine_only_their_matches(&state);
     a_scan_by_id_continues_without_naming_foreign_sandboxes(&state).await;
     a_scan_by_start_continues(&state).await;
+    common_conditions_are_intersected(&state);
 }
 
 fn usual_filters_examine_only_their_matches(state: &State) {
@@ -173,7 +180,18 @@ async fn a_scan_by_start_continues(state: &State) {
         Some(StartPosition { start_micros: next.start_micros, id: next.sandbox_id.parse().unwrap() });
     let (second, positions) = by_start(state, &filter, &order, 100).await;
     assert_eq!(positions.next, None);
-    // All started at the same time, so the oldest is the one with the greatest id.
-    let ids: Vec<_> = first.into_iter().chain(second).rev().map(|sandbox| sandbox.sandbox_id).collect();
+    let mut ids: Vec<_> = first.into_iter().chain(second).map(|sandbox| sandbox.sandbox_id).collect();
+    ids.sort();
     assert_eq!(ids, matching(state, &filter));
+}
+
+fn common_conditions_are_intersected(state: &State) {
+    let listing = state.listing();
+    for newest_first in [true, false] {
+        let mut order = StartOrder::default();
+        order.newest_first = newest_first;
+        let count = |selector| listing.by_start(&filter("large", selector).search(), &order).count();
+        assert_eq!(count("team=web,old=yes"), 8_500);
+        assert_eq!(count("new=yes,old=yes"), 1);
+    }
 }
