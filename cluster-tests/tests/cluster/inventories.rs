@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, ClusterOptions, LONG, eventually, scrape, shell};
+use cluster_tests::{Cluster, ClusterOptions, LONG, Raw, eventually, scrape, shell};
 use futures::channel::mpsc::{UnboundedSender, unbounded};
+use futures::future::join_all;
 use futures::stream::{self, StreamExt};
 use nix::sys::signal::Signal;
 use sandkeeper_client::v1;
@@ -18,7 +19,7 @@ use tonic::Streaming;
 
 use crate::agents::{heartbeat, hello};
 
-/// The session of a mock agent with node 0. It sends heartbeats, and nothing else by itself.
+/// The session of a mock agent. It sends heartbeats, and nothing else by itself.
 struct Mock {
     up: UnboundedSender<v1::AgentMessage>,
     down: Streaming<v1::ServerMessage>,
@@ -26,10 +27,10 @@ struct Mock {
 }
 
 impl Mock {
-    async fn connect(cluster: &Cluster, hello: v1::Hello) -> Self {
+    async fn connect(node: &Raw, hello: v1::Hello) -> Self {
         let (up, messages) = unbounded();
         up.unbounded_send(v1::AgentMessage { body: Some(Up::Hello(hello)) }).unwrap();
-        let down = cluster.raw(0).agents().connect(messages).await.unwrap().into_inner();
+        let down = node.agents().connect(messages).await.unwrap().into_inner();
         let mut heartbeats = JoinSet::new();
         let sender = up.clone();
         heartbeats.spawn(async move {
@@ -96,7 +97,7 @@ fn digest_of_none() -> Vec<u8> {
 /// reports of the running one in these states.
 async fn summarize_after_a_reconnect(cluster: &Cluster, states: &[v1::SandboxState]) -> (Mock, String) {
     let hello = v1::Hello { summarizes: true, ..hello("mock") };
-    let mut first = Mock::connect(cluster, hello.clone()).await;
+    let mut first = Mock::connect(&cluster.raw(0), hello.clone()).await;
     first.report_nothing().await;
     let id = create(cluster, "web").await;
     let v1::ServerMessage { term, sequence, .. } = first.command().await;
@@ -104,7 +105,7 @@ async fn summarize_after_a_reconnect(cluster: &Cluster, states: &[v1::SandboxSta
     first.send(Up::Reports(v1::SandboxReports { term, processed_sequence: sequence, reports }));
     cluster.wait_phase(&id, v1::Phase::Running).await;
 
-    let mut second = Mock::connect(cluster, v1::Hello { session: 2, ..hello }).await;
+    let mut second = Mock::connect(&cluster.raw(0), v1::Hello { session: 2, ..hello }).await;
     let v1::ServerMessage { sequence, body, .. } = second.command().await;
     assert_eq!(body, Some(Down::SummaryRequest(v1::SummaryRequest::default())));
     second.send(Up::InventorySummary(v1::InventorySummary {
@@ -136,14 +137,14 @@ async fn a_summary_reports_an_exit_without_an_inventory() {
 async fn an_agent_with_a_waiting_create_overtakes_the_queue_for_inventories() {
     const MUTE: usize = 320;
     let cluster = one_node().await;
+    let node = cluster.raw(0);
     let hello_of_busy = hello("busy");
-    let mut busy = Mock::connect(&cluster, hello_of_busy.clone()).await;
+    let mut busy = Mock::connect(&node, hello_of_busy.clone()).await;
     busy.report_nothing().await;
     let asked = Arc::new(AtomicUsize::new(0));
     let mut mute = JoinSet::new();
-    for index in 0..MUTE {
-        let hello = v1::Hello { pool: "mute".into(), ..hello(&format!("mute-{index}")) };
-        let mut agent = Mock::connect(&cluster, hello).await;
+    let hellos = (0..MUTE).map(|index| v1::Hello { pool: "mute".into(), ..hello(&format!("mute-{index}")) });
+    for mut agent in join_all(hellos.map(|hello| Mock::connect(&node, hello))).await {
         let asked = Arc::clone(&asked);
         mute.spawn(async move {
             agent.command().await;
@@ -157,7 +158,7 @@ async fn an_agent_with_a_waiting_create_overtakes_the_queue_for_inventories() {
         if count == MUTE + 1 { Ok(()) } else { Err(format!("{count} are registered")) }
     })
     .await;
-    let mut busy = Mock::connect(&cluster, v1::Hello { session: 2, ..hello_of_busy }).await;
+    let mut busy = Mock::connect(&node, v1::Hello { session: 2, ..hello_of_busy }).await;
     let id = create(&cluster, "web").await;
     busy.report_nothing().await;
     let command = busy.command().await.body;
