@@ -134,7 +134,7 @@ impl Cluster {
             let settings = Config { non_voter, bootstrap_expect, ..settings.clone() };
             Node::new(machine(NODES[index], ip(0, index)), settings, sync_time)
         };
-        let members = size + one_of(&[0, 0, 1, 2]);
+        let members = size + if is_dense { 0 } else { one_of(&[0, 0, 1, 2]) };
         let nodes = (0..members).map(&mut node).collect();
         let spare = node(members);
         spare.machine.killed.set(1);
@@ -156,7 +156,8 @@ impl Cluster {
             });
         let agents = agents.collect();
         let [tick, latency] =
-            [one_of(&[2, 5, 5, 10, 10, 10]), one_of(&[0, 0, 5, 15])].map(Duration::from_millis);
+            [if is_dense { 10 } else { one_of(&[2, 5, 5, 10, 10, 10]) }, one_of(&[0, 0, 5, 15])]
+                .map(Duration::from_millis);
         let (network, objects) = (Network::start(net, latency).into(), Objects::default());
         sandkeeper_store::connect_through(Arc::new(objects.clone()));
         let moving = tokio::sync::Mutex::default();

@@ -363,7 +363,7 @@ impl Injector<'_> {
         spare.wipe(self.cluster.peer_addresses())?;
         spare.machine.may_fail.set(false);
         spare.set_non_voter(random());
-        spare.machine.killed.set(0);
+        spare.machine.killed.update(|count| count - 1);
         self.until_member(spare).await?;
         if spare.is_non_voter() && random() {
             self.note(&format!("{} asks for a vote", spare.machine.name));
@@ -381,7 +381,7 @@ impl Injector<'_> {
         );
         spare.machine.may_fail.set(true);
         self.remove(spare).await?;
-        spare.machine.killed.set(1);
+        spare.machine.killed.update(|count| count + 1);
         until("the removed node is down", async || !spare.machine.is_up()).await
     }
 

@@ -94,7 +94,7 @@ pub enum Load {
     Medium,
     /// Many clients that never pause
     Heavy,
-    /// The most operations for each CPU second; never drawn
+    /// The most operations for each CPU second, and most of them reads; never drawn
     Dense,
 }
 

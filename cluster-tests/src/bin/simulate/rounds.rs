@@ -132,6 +132,7 @@ fn draw_mix(load: Load, has_volumes: bool) -> Mix {
     };
     Mix {
         workers,
+        readers: if load == Load::Dense { workers / 2 } else { 0 },
         claimers: one_of(&[0, 2]),
         witnesses: one_of(&[2, 6]),
         streams: one_of(&[0, 0, 1]),

@@ -129,7 +129,8 @@ async fn full_disks(cluster: &Cluster) -> anyhow::Result<()> {
     };
     disks().for_each(|disk| disk.low.set(Some(LOW_WATER / 2)));
     sleep(Duration::from_secs(2)).await;
-    let refused = client.create(shell("refused", "sleep 3600")).await.err();
+    let request = v1::CreateSandboxRequest { pool_ref: REAL.to_owned(), ..shell("refused", "sleep 3600") };
+    let refused = client.create(request).await.err();
     let reason = refused.as_ref().and_then(|error| error.refusal()?.reason.as_deref());
     ensure!(reason == Some("DISK_LOW"), "a create on low disks ended with {refused:?}");
     terminate(&ended).await?;

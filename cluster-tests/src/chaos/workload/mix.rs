@@ -7,6 +7,8 @@ use std::time::Duration;
 pub struct Mix {
     /// Clients that create, change and read. Every two share a namespace, and one of them multiplexes its writes.
     pub workers: usize,
+    /// Clients that only get the names that workers compete for. They share their connections.
+    pub readers: usize,
     /// Clients that create their sandboxes from a template.
     pub claimers: usize,
     /// Clients whose sandboxes write liveness logs.
@@ -35,6 +37,7 @@ impl Mix {
     /// The mix of a campaign.
     pub const CAMPAIGN: Self = Self {
         workers: 16,
+        readers: 0,
         claimers: 3,
         witnesses: 2,
         streams: 1,

@@ -115,6 +115,12 @@ impl Workload {
             let caller = if index % 2 == 0 { caller } else { caller.multiplexing(shared.clone()) };
             workers.spawn(workers::work(caller, namespace, pool, mix.pause));
         }
+        if mix.readers > 0 {
+            let mut first = caller("r".to_owned(), 999);
+            for index in 0..mix.readers {
+                workers.spawn(workers::read(first.twin(), format!("ns{index}")));
+            }
+        }
         if mix.claimers > 0 {
             workers.spawn(templates::work(caller("templates".to_owned(), 600), ROOMY));
         }

@@ -36,8 +36,7 @@ struct Worker {
 
 /// Runs until told to stop. In the template's namespace, it claims warm instances and suspends sandboxes.
 pub(super) async fn work(caller: Caller, namespace: String, pool: &'static str, extra_pause: Duration) {
-    let mut worker =
-        Worker { caller, namespace, pool, mine: VecDeque::new(), asked: VecDeque::new(), told: 0 };
+    let mut worker = Worker::new(caller, namespace, pool);
     while !worker.caller.is_over() {
         worker.step().await;
         let pause = worker.caller.rng.random_range(0..PAUSE_MILLIS + 2 * extra_pause.as_millis() as u64);
@@ -45,7 +44,21 @@ pub(super) async fn work(caller: Caller, namespace: String, pool: &'static str, 
     }
 }
 
+/// Only gets the names that the workers of a namespace compete for, until told to stop.
+pub(super) async fn read(caller: Caller, namespace: String) {
+    let mut reader = Worker::new(caller, namespace, "");
+    while !reader.caller.is_over() {
+        reader.get_by_name().await;
+        let pause = reader.caller.rng.random_range(1..PAUSE_MILLIS);
+        reader.caller.rest(Duration::from_millis(pause)).await;
+    }
+}
+
 impl Worker {
+    fn new(caller: Caller, namespace: String, pool: &'static str) -> Self {
+        Self { caller, namespace, pool, mine: VecDeque::new(), asked: VecDeque::new(), told: 0 }
+    }
+
     async fn step(&mut self) {
         if self.mine.len() >= MOST {
             return self.terminate().await;
