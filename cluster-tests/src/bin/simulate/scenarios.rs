@@ -138,7 +138,9 @@ async fn full_disks(cluster: &Cluster) -> anyhow::Result<()> {
 
     disks().for_each(|disk| disk.full.set(1.0));
     ensure!(terminate(&kept).await.is_err(), "a write was acknowledged on full disks");
-    until("all nodes have stopped", async || disks().all(|disk| disk.failures() > 0)).await?;
+    // A node that has nothing to write keeps running.
+    until("a node has stopped", async || cluster.nodes.iter().any(|node| !node.machine.is_up())).await?;
+    sleep(Duration::from_secs(2)).await;
     for disk in disks() {
         disk.full.set(0.0);
         disk.low.set(None);
