@@ -45,7 +45,7 @@ pub use quantile::quantile;
 pub use raw::{Metadata, Raw, RawChannel, Refused, refused};
 pub use requests::{by_id, by_name, get, shell};
 pub use sandkeeper_transport::tls::Dialer;
-pub use scrape::{http_get, scrape};
+pub use scrape::{http_get, http_get_with, scrape};
 pub use status::NodeStatus;
 pub use strace::Strace;
 pub use synthetic_image::{SyntheticImage, verify_image};

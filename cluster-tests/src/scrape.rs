@@ -15,9 +15,18 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// # Errors
 /// If the response times out or is not HTTP.
 pub async fn http_get(address: &str, path: &str) -> Result<(u16, String), String> {
+    http_get_with(address, path, &[]).await
+}
+
+/// Like [`http_get`], with further header lines.
+///
+/// # Errors
+/// If the response times out or is not HTTP.
+pub async fn http_get_with(address: &str, path: &str, headers: &[&str]) -> Result<(u16, String), String> {
+    let headers: String = headers.iter().flat_map(|line| [line, "\r\n"]).collect();
     let exchange = async {
         let mut stream = TcpStream::connect(address).await.map_err(|error| error.to_string())?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n");
+        let request = format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n{headers}\r\n");
         stream.write_all(request.as_bytes()).await.map_err(|error| error.to_string())?;
         let mut answer = String::new();
         stream.read_to_string(&mut answer).await.map_err(|error| error.to_string())?;

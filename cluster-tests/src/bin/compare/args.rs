@@ -12,7 +12,7 @@ pub struct Args {
     /// Duration of each workload in a round, after a warm-up of half as long [default: 6s in `comparison`, otherwise 1s]
     #[arg(long, value_parser = humantime::parse_duration)]
     pub duration: Option<Duration>,
-    /// Number of sandboxes and etcd records in the parts `comparison` and `million`
+    /// Number of sandboxes and etcd records in the part `comparison`
     #[arg(long, default_value_t = 1_000_000)]
     pub records: u64,
 }

@@ -5,7 +5,6 @@ mod comparison;
 mod creates;
 mod fleet;
 mod leaders;
-mod million;
 mod placement;
 mod starts;
 mod turns;
@@ -30,8 +29,6 @@ pub enum Part {
     Watch,
     /// Write outage during a leadership transfer, compared with etcd
     Leaders,
-    /// Memory, snapshot time and create rate with one million sandboxes
-    Million,
     /// Control node CPU and memory with 10,000 idle agents
     Fleet,
     /// Process start latency, compared with a plain fork and exec
@@ -49,7 +46,6 @@ impl Part {
             Self::Calls => "calls",
             Self::Watch => "watch",
             Self::Leaders => "leaders",
-            Self::Million => "million",
             Self::Fleet => "fleet",
             Self::Starts => "starts",
             Self::Placement => "placement",
@@ -65,7 +61,6 @@ impl Part {
             Self::Calls => calls::measure(args, &mut section, progress).await,
             Self::Watch => watch::measure(args, &mut section, progress).await,
             Self::Leaders => Box::pin(leaders::measure(args, &mut section, progress)).await,
-            Self::Million => million::measure(args, &mut section, progress).await,
             Self::Fleet => fleet::measure(&mut section, progress).await,
             Self::Starts => starts::measure(args, &mut section, progress).await,
             Self::Placement => placement::measure(&mut section, progress),

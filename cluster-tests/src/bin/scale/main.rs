@@ -1,0 +1,84 @@
+//! Runs a million sandboxes on 5,000 simulated agents through a failover and other events.
+//!
+//! ```text
+//! cargo run --release -p cluster-tests --features tools --bin scale
+//! ```
+#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
+
+mod audit;
+mod events;
+mod fill;
+mod measurement;
+mod pages;
+mod probe;
+mod report;
+mod rig;
+mod watcher;
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use clap::Parser;
+
+use crate::report::{Costs, Report};
+use crate::rig::{PROCESSES, Rig};
+
+/// The allocator of `sandkeeper bench`.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Fill three control nodes with sandboxes on simulated agents, and measure pages, life cycles and recovery
+///
+/// Pages and failovers are measured at a tenth of the size too. The program exits with 1 if replicas differ, capacity is
+/// not the sum of the allocations, a healthy agent becomes LOST, a watcher misses an event, or a call fails. The default
+/// size needs 12 GiB of memory, and 6 GiB in TMPDIR.
+#[derive(Debug, Parser)]
+#[command(name = "scale")]
+struct Args {
+    /// Number of agents, rounded down to a multiple of 10
+    #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(PROCESSES..))]
+    agents: u64,
+    /// Number of sandboxes on each agent
+    #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=2_000))]
+    sandboxes_per_agent: u64,
+    /// Number of killed leaders at each size; the result is the median
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
+    failovers: u16,
+    /// Duration of the steady life cycles
+    #[arg(long, default_value = "20s", value_parser = humantime::parse_duration)]
+    duration: Duration,
+    /// Keep the cluster's logs and data
+    #[arg(long)]
+    keep: bool,
+}
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    let args = Args::parse();
+    let mut rig = Rig::start(args.agents / PROCESSES, args.sandboxes_per_agent).await?;
+    if args.keep {
+        rig.cluster.keep();
+    }
+    let mut report = Report::default();
+    let result = Box::pin(run(&args, &mut rig, &mut report)).await;
+    println!("{}", report.markdown());
+    result?;
+    ensure!(report.violations.is_empty(), "{}", report.violations.join("\n"));
+    Ok(())
+}
+
+async fn run(args: &Args, rig: &mut Rig, report: &mut Report) -> anyhow::Result<()> {
+    for processes in [1, PROCESSES] {
+        events::register(rig, report, processes).await?;
+        events::fill(rig, report).await?;
+        let mut costs = Costs { sandboxes: rig.sandboxes(), rows: pages::measure(rig).await? };
+        costs.rows.push(events::kill_leaders(rig, report, args.failovers).await?);
+        report.add_costs(costs);
+    }
+    events::idle(rig, report).await?;
+    events::cycle(rig, report, args.duration).await?;
+    events::cut_off(rig, report).await?;
+    events::snapshot(rig, report).await?;
+    events::rebuild_follower(rig, report).await?;
+    audit::check_losses(rig, report, "the last audit").await
+}
