@@ -104,9 +104,13 @@ async fn the_recorded_start_and_template_take_precedence() {
 /// The namespace `large` has more sandboxes than a page skips, and `small` has ten, whose ids sort last.
 fn large_world() -> World {
     let mut world = World::with_agent();
-    let capacity = Capacity { slots: 100_000, cpu_millis: 64_000, memory_bytes: 1 << 36 };
-    let spec = AgentSpec { capacity, ..(*world.state.agent(&agent()).unwrap().spec).clone() };
-    world.run(Command::RegisterAgent(Box::new(spec)), Actor::Agent(agent()));
+    let capacity = Capacity { slots: 4_096, cpu_millis: 64_000, memory_bytes: 1 << 36 };
+    let first = (*world.state.agent(&agent()).unwrap().spec).clone();
+    for number in 0..5 {
+        let spec = AgentSpec { agent_id: format!("b{number}").parse().unwrap(), capacity, ..first.clone() };
+        let actor = Actor::Agent(spec.agent_id.clone());
+        world.run(Command::RegisterAgent(Box::new(spec)), actor);
+    }
     for index in 0..MAX_SKIPPED + 1_000 {
         let rarity = if index % 2_000 == 0 { "rare" } else { "usual" };
         // Each half is too large to sort.
