@@ -139,7 +139,7 @@ async fn measure(args: &BenchArgs, mut subjects: Vec<Subject<'_>>, output: Outpu
                     // Clean up even if the round failed.
                     let clean_up = subject.target.clean_up();
                     interrupt
-                        .unless(with_progress("terminating the benchmark's sandboxes", clean_up))
+                        .unless(with_progress("terminating the benchmark's sandboxes", Box::pin(clean_up)))
                         .await?;
                     subject.record(*work, *callers, found?);
                 }
