@@ -95,7 +95,7 @@ pub struct Machine {
     pub loses_power: Cell<bool>,
     /// Cancelling it restarts the process gracefully.
     pub stop: RefCell<CancellationToken>,
-    /// Whether the process may exit with an error. It then stays down until this is reset.
+    /// Whether the process may exit with an error. It is restarted, because a majority may still need it.
     pub may_fail: Cell<bool>,
     /// The error of the wall clock.
     pub shift_seconds: Cell<i64>,
@@ -106,6 +106,8 @@ pub struct Machine {
     /// The disk's failures at the start of the process, and how long it has run since there were more.
     failures_at_start: Cell<u64>,
     ran_after_failure: Cell<Duration>,
+    /// The disk's failures after the previous step.
+    failures_seen: Cell<u64>,
     restarts_at: Cell<Duration>,
     first_uptime: Duration,
     elapsed: Cell<Duration>,
@@ -129,6 +131,7 @@ impl Machine {
             first_ip: ip,
             failures_at_start: Cell::default(),
             ran_after_failure: Cell::default(),
+            failures_seen: Cell::default(),
             restarts_at: Cell::default(),
             first_uptime: uptime,
             elapsed: Cell::default(),
@@ -184,7 +187,7 @@ impl Machine {
             }
             return Ok(());
         }
-        if process.is_none() && !self.may_fail.get() && now() >= self.restarts_at.get() {
+        if process.is_none() && now() >= self.restarts_at.get() {
             self.stop.take();
             self.failures_at_start.set(self.disk.failures());
             self.ran_after_failure.take();
@@ -192,19 +195,28 @@ impl Machine {
         }
         let Some(running) = process.as_mut().filter(|_| self.paused.get() == 0) else { return Ok(()) };
         let exit = running.step();
-        let disk_failed = self.disk.failures() > self.failures_at_start.get();
+        let failures = self.disk.failures();
+        // For a process that may survive failures, the time counts from the latest one.
+        if self.failures_seen.replace(failures) < failures && !S::STOPS_AT_DISK_ERROR {
+            self.ran_after_failure.take();
+        }
+        let disk_failed = failures > self.failures_at_start.get();
+        let is_late = self.ran_after_failure.get() > STOPS_WITHIN;
         let Some(exit) = exit else {
-            if disk_failed && S::STOPS_AT_DISK_ERROR {
+            if disk_failed {
                 self.ran_after_failure.update(|time| time + tick);
             }
-            let is_late = self.ran_after_failure.get() > STOPS_WITHIN;
-            ensure!(!is_late, "{} still runs {STOPS_WITHIN:?} after a write has failed", self.name);
+            let must_stop = is_late && S::STOPS_AT_DISK_ERROR;
+            ensure!(!must_stop, "{} still runs {STOPS_WITHIN:?} after a write has failed", self.name);
             return Ok(());
         };
         *process = None;
         match exit {
-            _ if self.may_fail.get() => Ok(()),
-            Err(error) if disk_failed || software.excuses(&error) => {
+            _ if self.may_fail.get() => {
+                self.restarts_at.set(now() + RESTART_DELAY);
+                Ok(())
+            }
+            Err(error) if (disk_failed && !is_late) || software.excuses(&error) => {
                 tracing::info!("exited: {error:#}");
                 self.restarts_at.set(now() + RESTART_DELAY);
                 Ok(())
