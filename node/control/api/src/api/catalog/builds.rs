@@ -74,7 +74,7 @@ impl BuildService for Api {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = BuildQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        // A filter on labels may read every build.
+        // A filter on labels may read thousands of builds.
         let (mut builds, next_page_token) = read.scan(move |state| Ok(query.page(state))).await?;
         call.scope().redact_builds(&mut builds);
         Ok(Response::new(v1::ListBuildsResponse {

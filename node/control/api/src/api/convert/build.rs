@@ -243,9 +243,11 @@ impl BuildQuery {
         let Self(paging, labels) = self;
         let namespaces = state.catalog_namespaces().filter(|namespace| paging.includes(namespace));
         let earlier = state.builds_before(namespaces, Timestamp(paging.after.unwrap_or(i64::MAX)));
-        let found = earlier.filter(|(_, build)| build.labels.includes(labels));
-        paging.cut(found.map(|(namespace, found)| build(state, namespace, found)), |last| {
-            last.create_time.to_string()
-        })
+        let (page, token) = paging.scan(
+            earlier,
+            |(_, found)| found.labels.includes(labels),
+            |(_, last)| last.created.0.to_string(),
+        );
+        (page.into_iter().map(|(namespace, found)| build(state, namespace, found)).collect(), token)
     }
 }

@@ -1,5 +1,6 @@
 //! Agents and capacity.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 
 use sandkeeper_control_leader::sessions::Session;
@@ -141,14 +142,13 @@ pub fn agents<'a>(
     agents: impl IntoIterator<Item = &'a Agent>,
     session: impl Fn(&AgentId) -> Option<Arc<Session>>,
 ) -> impl Iterator<Item = v1::Agent> {
-    let paused = state.recovery_paused();
+    // This reads every agent, and matters only for lost ones.
+    let paused = LazyCell::new(|| state.recovery_paused());
     let encode = move |record: &Agent| {
         let id = &record.spec.agent_id;
         let drain = state.drain(id).map(drain_of);
-        v1::Agent {
-            drain,
-            ..agent(record, state.disk_of(record), session(id).as_deref(), paused.contains(id))
-        }
+        let is_paused = record.lost_since.is_some() && paused.contains(id);
+        v1::Agent { drain, ..agent(record, state.disk_of(record), session(id).as_deref(), is_paused) }
     };
     agents.into_iter().map(encode)
 }

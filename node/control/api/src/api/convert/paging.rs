@@ -6,6 +6,9 @@ use sandkeeper_statemachine::Label;
 
 use super::Fields;
 
+/// The most items that a filter examines for one page.
+const MAX_EXAMINED: usize = 16_384;
+
 /// The default and the largest number of items in a page.
 #[derive(Clone, Copy)]
 pub(super) struct PageSizes {
@@ -72,5 +75,35 @@ impl<Key: Ord + Clone> Paging<Key> {
         let more = page.len() == self.size && items.next().is_some();
         let token = page.last().filter(|_| more).map(token).unwrap_or_default();
         (page, token)
+    }
+
+    /// Like [`Self::cut`], for the wanted items. A page also ends after [`MAX_EXAMINED`] items, so it may be short or empty.
+    pub(super) fn scan<T: Copy>(
+        &self,
+        mut items: impl Iterator<Item = T>,
+        is_wanted: impl Fn(&T) -> bool,
+        token: impl Fn(&T) -> String,
+    ) -> (Vec<T>, String) {
+        let mut last = None;
+        let examined = items.by_ref().take(MAX_EXAMINED).inspect(|item| last = Some(*item));
+        let (page, next) = self.cut(examined.filter(is_wanted), &token);
+        let stopped_at = last.filter(|_| next.is_empty() && items.next().is_some());
+        (page, stopped_at.as_ref().map_or(next, token))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rare_filter_examines_a_bounded_number_of_items_for_each_page() {
+        let paging = Paging::<usize> { namespace: None, after: None, size: 2 };
+        let end = 2 * MAX_EXAMINED + 10;
+        let page =
+            |first: usize| paging.scan(first..end, |item| [3, end - 1].contains(item), usize::to_string);
+        assert_eq!(page(0), (vec![3], (MAX_EXAMINED - 1).to_string()));
+        assert_eq!(page(MAX_EXAMINED), (vec![], (2 * MAX_EXAMINED - 1).to_string()));
+        assert_eq!(page(2 * MAX_EXAMINED), (vec![end - 1], String::new()));
     }
 }

@@ -12,8 +12,6 @@ use super::paging::{PageSizes, Paging};
 
 /// An item takes less than 2 KiB.
 const PAGE_SIZES: PageSizes = PageSizes { default: DEFAULT_PAGE_SIZE, max: 1_000 };
-/// The most volumes that are examined for one page.
-const MAX_EXAMINED: usize = 16_384;
 
 /// A decoded `ListVolumesRequest`.
 pub(crate) struct VolumeQuery {
@@ -45,12 +43,7 @@ impl VolumeQuery {
             let start = paging.start(|namespace, base| {
                 (VolumeName { namespace, base, kind: VolumeKind::Named }, Timestamp(i64::MIN))
             });
-            let mut all = state.volumes_from(start).take_while(in_namespace);
-            let mut last = None;
-            let examined = all.by_ref().take(MAX_EXAMINED).inspect(|volume| last = Some(*volume));
-            let (page, next) = paging.cut(examined.filter(is_wanted), token);
-            let stopped_at = last.filter(|_| next.is_empty() && all.next().is_some());
-            return (page, stopped_at.as_ref().map_or(next, token));
+            return paging.scan(state.volumes_from(start).take_while(in_namespace), is_wanted, token);
         };
         let key = |volume: &&Volume| (volume.name.clone(), volume.created);
         let is_next = |volume: &&Volume| paging.after.as_ref().is_none_or(|after| *after < key(volume));

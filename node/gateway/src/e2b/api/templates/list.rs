@@ -77,7 +77,7 @@ pub(super) async fn existing_tags(caller: &Caller, id: &str) -> Result<Vec<Tagge
 
 pub(super) async fn get(caller: Caller, Path(id): Path<String>) -> Result<Json<Value>, ApiError> {
     let tags = existing_tags(&caller, &id).await?;
-    let builds = caller.client.list_builds_page(builds_of(&caller, &tags[0].name.name)).await?.builds;
+    let builds = fill_page(&caller, builds_of(&caller, &tags[0].name.name)).await?.builds;
     let mut template = describe(&tags);
     template["builds"] = builds.iter().map(|build| describe_build(build, &tags)).collect();
     if let Some(latest) = builds.first() {
@@ -110,7 +110,7 @@ pub(super) async fn builds(
     let page_size = paging::limit(filter.limit)?.min(MAX_BUILDS) as u32;
     let request =
         v1::ListBuildsRequest { page_size, page_token: filter.next_token, ..builds_of(&caller, &name) };
-    let page = caller.client.list_builds_page(request).await?;
+    let page = fill_page(&caller, request).await?;
     if tags.is_empty() && page.builds.is_empty() {
         return Err(catalog::missing(&caller, &id));
     }
@@ -122,6 +122,23 @@ pub(super) async fn builds(
     });
     let builds = builds.map(|build| describe_build(build, &tags)).collect();
     Ok(paging::respond(builds, Some(page.next_page_token).filter(|token| !token.is_empty())))
+}
+
+/// Reads one page of builds. A node ends a page early after many builds of other templates, and this continues it.
+async fn fill_page(
+    caller: &Caller,
+    mut request: v1::ListBuildsRequest,
+) -> Result<v1::ListBuildsResponse, ApiError> {
+    let size = if request.page_size == 0 { MAX_BUILDS } else { request.page_size as usize };
+    let mut page = caller.client.list_builds_page(request.clone()).await?;
+    while page.builds.len() < size && !page.next_page_token.is_empty() {
+        request.page_size = (size - page.builds.len()) as u32;
+        request.page_token = page.next_page_token;
+        let rest = caller.client.list_builds_page(request.clone()).await?;
+        page.builds.extend(rest.builds);
+        page.next_page_token = rest.next_page_token;
+    }
+    Ok(page)
 }
 
 fn builds_of(caller: &Caller, name: &str) -> v1::ListBuildsRequest {
