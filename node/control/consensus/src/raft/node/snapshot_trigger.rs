@@ -22,7 +22,11 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// A busy node writes at most this many bytes of snapshots for each byte of log.
 const BUSY_AMPLIFICATION: u64 = 4;
-/// The same for a quiet node.
+/// The same while the state grows. A snapshot then shortens a restart little, because it holds most of what the log does.
+const GROWING_AMPLIFICATION: u64 = 1;
+/// The state counts as growing if a snapshot exceeds the previous one by this part.
+const GROWTH: u64 = 16;
+/// The amplification of a quiet node.
 const QUIET_AMPLIFICATION: u64 = 16;
 /// A node is quiet if it takes longer than [`QUIET_AFTER`] to apply this many bytes.
 const QUIET_BYTES: u64 = 256 * 1024;
@@ -33,15 +37,31 @@ struct Policy {
     min_log_bytes: u64,
     /// When the last [`QUIET_BYTES`] were complete, and the applied bytes at that time.
     busy_at: (Instant, u64),
+    /// The size of the newest snapshot.
+    snapshot_bytes: u64,
+    is_growing: bool,
 }
 
 impl Policy {
+    fn new(min_log_bytes: u64, now: Instant, applied_bytes: u64, snapshot_bytes: u64) -> Self {
+        Self { min_log_bytes, busy_at: (now, applied_bytes), snapshot_bytes, is_growing: false }
+    }
+
     fn log_limit(&mut self, now: Instant, applied_bytes: u64, snapshot_bytes: u64) -> u64 {
         if applied_bytes - self.busy_at.1 >= QUIET_BYTES {
             self.busy_at = (now, applied_bytes);
         }
-        let is_quiet = now - self.busy_at.0 > QUIET_AFTER;
-        let amplification = if is_quiet { QUIET_AMPLIFICATION } else { BUSY_AMPLIFICATION };
+        if snapshot_bytes != self.snapshot_bytes {
+            let before = std::mem::replace(&mut self.snapshot_bytes, snapshot_bytes);
+            self.is_growing = before > 0 && snapshot_bytes > before + before / GROWTH;
+        }
+        let amplification = if now - self.busy_at.0 > QUIET_AFTER {
+            QUIET_AMPLIFICATION
+        } else if self.is_growing {
+            GROWING_AMPLIFICATION
+        } else {
+            BUSY_AMPLIFICATION
+        };
         self.min_log_bytes.max(snapshot_bytes / amplification)
     }
 }
@@ -58,7 +78,7 @@ pub(super) async fn run(
     let mut not_before = Instant::now();
     let mut postponed = false;
     let mut policy =
-        Policy { min_log_bytes: log_bytes, busy_at: (Instant::now(), snapshots.applied_bytes()) };
+        Policy::new(log_bytes, Instant::now(), snapshots.applied_bytes(), snapshots.newest_bytes());
     loop {
         let limit = policy.log_limit(Instant::now(), snapshots.applied_bytes(), snapshots.newest_bytes());
         let due = snapshots.is_due(limit);
@@ -95,7 +115,7 @@ mod tests {
     fn the_log_may_grow_further_under_load_and_always_to_the_minimum() {
         const MIB: u64 = 1 << 20;
         let start = Instant::now();
-        let mut policy = Policy { min_log_bytes: 16 * MIB, busy_at: (start, 0) };
+        let mut policy = Policy::new(16 * MIB, start, 0, 1_600 * MIB);
         let mut limit = |second, applied, snapshot| {
             policy.log_limit(start + Duration::from_secs(second), applied, snapshot * MIB) / MIB
         };
@@ -103,6 +123,9 @@ mod tests {
         assert_eq!(limit(2, MIB + 100, 1_600), 400);
         assert_eq!(limit(4, MIB + 200, 1_600), 100);
         assert_eq!(limit(5, MIB + 300, 1), 16);
-        assert_eq!(limit(6, 2 * MIB, 1_600), 400);
+        assert_eq!(limit(6, 2 * MIB, 1_600), 1_600, "the state grows");
+        assert_eq!(limit(7, 3 * MIB, 1_640), 410);
+        assert_eq!(limit(8, 4 * MIB, 2_400), 2_400);
+        assert_eq!(limit(11, 4 * MIB, 2_400), 150);
     }
 }
