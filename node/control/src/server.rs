@@ -276,7 +276,7 @@ impl Parts {
         let (mut servers, fatal) = (JoinSet::new(), &raft.local().fatal);
         let metrics = Arc::new(Metrics::new());
         let (queue, queued) = decider::queue();
-        let queued = queued.fed_by(threads).fed_by(writes);
+        let queued = queued.fed_by(threads).fed_by(writes).paced_by(threads);
         let commands = Commands::new(queue.clone(), raft.clone(), stop_api.clone(), tasks.clone());
         let (knowledge, clocks) = (LeaderKnowledge::new(config.placement), Clocks::default());
         let sessions = Sessions::new(config.max_tunnels);

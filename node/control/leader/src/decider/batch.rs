@@ -64,13 +64,18 @@ impl Batch {
                 span.fail("undecided");
             }
         }
-        let why = match fate {
-            Err(why) => why,
-            Ok(applied) => Undecided(format!("the entry was {applied}")),
-        };
+        let why = failure(&fate);
         for (reply, decision) in self.answers {
             // The caller may be gone. Its request id is remembered anyway.
             let _ = reply.send(if holds { Ok(decision) } else { Err(why.clone()) });
         }
+    }
+}
+
+/// Why a batch is undecided, if its result does not hold.
+pub(super) fn failure(fate: &Result<Applied, Undecided>) -> Undecided {
+    match fate {
+        Err(why) => why.clone(),
+        Ok(applied) => Undecided(format!("the entry was {applied}")),
     }
 }

@@ -13,6 +13,7 @@
 //! If an entry is skipped or its outcome is unknown, the working copy is invalid. The decider then stops and answers
 //! all dependent commands with [`Undecided`]. Callers retry with the same request id.
 
+mod backpressure;
 mod batch;
 mod batching_delay;
 mod gathering;
@@ -232,10 +233,11 @@ impl Decider {
                         queue.timed(commit, decision);
                     }
                     let commit_time = batch.commit_time.unwrap_or_default();
+                    let failure = (!good).then(|| batch::failure(&fate));
                     batch.answer(fate);
                     self.batching_delay.answered(Instant::now(), commit_time);
-                    if !good {
-                        return Err(Undecided("an entry was skipped or its outcome is unknown".into()));
+                    if let Some(why) = failure {
+                        return Err(why);
                     }
                 }
                 // Before the queue, which may never be empty. This branch is rarely ready.

@@ -1,6 +1,7 @@
 //! The queue in front of the decider: bounded by commands and by bytes.
 //!
-//! The commands of agents, operators and the leader go first. Namespaces follow in [turns](super::turns).
+//! The commands of agents, operators and the leader go first. Namespaces follow in [turns](super::turns). Under
+//! [backpressure](super::backpressure), only those of agents and the leader are taken.
 //!
 //! The order alone does not protect a quiet namespace, because its command would still share an entry with a flood, and
 //! wait behind the flood's entries on every node. So while a busy and a quiet namespace contend, one entry is in flight
@@ -10,6 +11,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use sandkeeper_statemachine::{Actor, Label, Request, Role, Term};
 use sandkeeper_telemetry::trace::{Span, TraceContext};
@@ -17,19 +19,21 @@ use tokio::runtime::{Handle, RuntimeMetrics};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 
+use super::backpressure::Backpressure;
 use super::gathering::{ENOUGH, Gathering, RECHECK, is_saturated};
 use super::shares::{SHARE_COMMANDS, Share, Shares};
 use super::turns::Turns;
 use super::weight::{weight_of, work_of};
 use super::{Answer, Undecided};
 
-/// The most queued commands: a third of a second of work at full speed. A longer queue would only add latency.
+/// The most queued commands: a third of a second of work at full speed. A longer queue would only add latency. Agents and the
+/// leader may queue this many too, whatever clients have queued.
 pub const MAX_QUEUED_COMMANDS: usize = 8_192;
 
 /// The most queued bytes.
 pub const MAX_QUEUED_BYTES: usize = 16 * 1024 * 1024;
 
-/// Both limits are divided by this to get a reserve for terminations and agent reports, which free capacity.
+/// Both limits are divided by this to get a reserve for terminations, which free capacity.
 const RESERVED: usize = 8;
 
 /// The most queued commands that are new work.
@@ -62,6 +66,8 @@ pub struct Queued {
     bytes: usize,
     /// Its work, in creates.
     pub(super) work: u64,
+    /// Orders the commands of operators among those of agents.
+    arrival: u64,
     /// For a user's new work, its part of the namespace's share.
     _share: Option<Share>,
 }
@@ -89,17 +95,24 @@ pub struct CommandQueue {
     woken: mpsc::Receiver<()>,
     /// The runtimes that submit most commands.
     feeders: Vec<RuntimeMetrics>,
+    backpressure: Option<Backpressure>,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
-    priority: VecDeque<Queued>,
+    /// The commands of clients that belong to no namespace's turn.
+    operators: VecDeque<Queued>,
+    /// The commands of agents and the leader.
+    internal: VecDeque<Queued>,
     tenants: Turns<Queued>,
     bytes: usize,
     work: u64,
+    arrivals: u64,
     gathering: Gathering,
     /// How many commands the decider waits for, so that it is woken only once.
     wanted: Option<usize>,
+    /// Whether clients' commands are held back.
+    is_closed: bool,
 }
 
 /// What the decider waits for.
@@ -111,7 +124,20 @@ enum Wait {
 
 impl Waiting {
     fn len(&self) -> usize {
-        self.priority.len() + self.tenants.len()
+        self.operators.len() + self.internal.len() + self.tenants.len()
+    }
+
+    /// The number of commands that are not held back.
+    fn available(&self) -> usize {
+        if self.is_closed { self.internal.len() } else { self.len() }
+    }
+
+    fn pop(&mut self, limit: Option<u64>) -> Option<Queued> {
+        let arrival = |queue: &VecDeque<Queued>| queue.front().map_or(u64::MAX, |queued| queued.arrival);
+        if self.is_closed || arrival(&self.internal) < arrival(&self.operators) {
+            return self.internal.pop_front();
+        }
+        self.operators.pop_front().or_else(|| self.tenants.pop(limit))
     }
 
     /// See [`CommandQueue::take`].
@@ -129,18 +155,19 @@ impl Waiting {
             return Err(Wait::Commands);
         }
         let least = in_flight.clamp(1, ENOUGH as usize);
-        if self.len() < least {
+        if self.available() < least {
             self.wanted = Some(least);
             return Err(Wait::Commands);
         }
-        if limit.is_none() && self.gathering.waits(self.work, is_saturated, now) {
+        let work = if self.is_closed { self.internal.len() as u64 } else { self.work };
+        if limit.is_none() && self.gathering.waits(work, is_saturated, now) {
             self.wanted = Some(ENOUGH as usize);
             return Err(Wait::Gathering);
         }
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while taken.len() < most
             && bytes < most_bytes
-            && let Some(next) = self.priority.pop_front().or_else(|| self.tenants.pop(limit))
+            && let Some(next) = self.pop(limit)
         {
             bytes += next.bytes;
             self.work -= next.work;
@@ -155,8 +182,12 @@ impl Waiting {
 /// A new queue.
 pub fn queue() -> (QueueSender, CommandQueue) {
     let (wake, woken) = mpsc::channel(1);
-    let queue = CommandQueue { waiting: Arc::default(), woken, feeders: Vec::new() };
+    let queue = CommandQueue { waiting: Arc::default(), woken, feeders: Vec::new(), backpressure: None };
     (QueueSender { waiting: Arc::clone(&queue.waiting), shares: Shares::new(SHARE_COMMANDS), wake }, queue)
+}
+
+fn is_internal(request: &Request) -> bool {
+    matches!(request.actor, Actor::Agent(_) | Actor::Leader)
 }
 
 /// The namespace in whose turn a command is decided. `None`: it has priority.
@@ -199,10 +230,12 @@ impl QueueSender {
         let (tenant, work) = (tenant_of(&request).cloned(), work_of(&request.command, bytes));
         let (reply, answer) = oneshot::channel();
         let trace = Span::current().context();
-        let queued = Queued { request, deadline, term, reply, trace, bytes, work, _share: share };
+        let is_internal = is_internal(&request);
 
         let mut waiting = self.waiting.lock();
-        let fits = |most, most_bytes| waiting.len() < most && waiting.bytes + bytes <= most_bytes;
+        // Commands that are held back must not crowd out the reports that end their wait.
+        let ahead = if is_internal { waiting.internal.len() } else { waiting.len() };
+        let fits = |most, most_bytes| ahead < most && waiting.bytes + bytes <= most_bytes;
         let fits_reserve = |tenant| {
             waiting.tenants.backlog(tenant) < QUIET_BACKLOG as u64
                 && fits(
@@ -215,11 +248,15 @@ impl QueueSender {
         }
         waiting.bytes += bytes;
         waiting.work += work;
+        waiting.arrivals += 1;
+        let arrival = waiting.arrivals;
+        let queued = Queued { request, deadline, term, reply, trace, bytes, work, arrival, _share: share };
         match tenant {
             Some(tenant) => waiting.tenants.push(tenant, queued, work, is_new_work, Instant::now()),
-            None => waiting.priority.push_back(queued),
+            None if is_internal => waiting.internal.push_back(queued),
+            None => waiting.operators.push_back(queued),
         }
-        if waiting.wanted.is_some_and(|wanted| waiting.len() >= wanted) {
+        if waiting.wanted.is_some_and(|wanted| waiting.available() >= wanted) {
             waiting.wanted = None;
             drop(waiting);
             // A full channel wakes the decider too.
@@ -247,6 +284,13 @@ impl CommandQueue {
         self
     }
 
+    /// Holds clients' commands back while `runtime`, which serves the agents, is behind with the work of earlier ones.
+    #[must_use]
+    pub fn paced_by(mut self, runtime: &Handle) -> Self {
+        self.backpressure = Some(Backpressure::new(runtime.clone()));
+        self
+    }
+
     /// Waits for the commands of the next entry, and takes them up to the limits. None: all senders are gone.
     ///
     /// An entry costs each node about the same regardless of size, so an additional one must carry as many commands as
@@ -257,14 +301,39 @@ impl CommandQueue {
         most: usize,
         most_bytes: usize,
     ) -> Option<Vec<Queued>> {
+        let taken = self.take_with(true, in_flight, most, most_bytes).await?;
+        if let Some(backpressure) = &mut self.backpressure {
+            let of_clients = taken.iter().filter(|queued| !is_internal(&queued.request));
+            backpressure.admit(of_clients.map(|queued| queued.work).sum());
+        }
+        Some(taken)
+    }
+
+    async fn take_with(
+        &mut self,
+        is_paced: bool,
+        in_flight: usize,
+        most: usize,
+        most_bytes: usize,
+    ) -> Option<Vec<Queued>> {
         // The queue may never be empty.
         tokio::task::coop::consume_budget().await;
         loop {
             let is_saturated = self.feeders.iter().any(is_saturated);
-            let taken = self.waiting.lock().take(in_flight, most, most_bytes, is_saturated);
+            let closed =
+                self.backpressure.as_mut().and_then(|gate| (is_paced && gate.is_closed()).then_some(gate));
+            let taken = {
+                let mut waiting = self.waiting.lock();
+                waiting.is_closed = closed.is_some();
+                waiting.take(in_flight, most, most_bytes, is_saturated)
+            };
             match taken {
                 Ok(taken) => return Some(taken),
-                Err(Wait::Commands) => self.woken.recv().await?,
+                Err(Wait::Commands) => tokio::select! {
+                    biased;
+                    Some(()) = OptionFuture::from(closed.map(Backpressure::opened)) => {}
+                    woken = self.woken.recv() => woken?,
+                },
                 Err(Wait::Gathering) => timeout(RECHECK, self.woken.recv()).await.unwrap_or(Some(()))?,
             }
         }
@@ -277,7 +346,7 @@ impl CommandQueue {
 
     /// While this node does not lead: answers every command that comes with `why`, until cancelled from outside.
     pub async fn refuse_all(&mut self, why: &str) {
-        while let Some(commands) = self.take(0, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await {
+        while let Some(commands) = self.take_with(false, 0, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES).await {
             for command in commands {
                 command.give_up(why);
             }
@@ -300,6 +369,7 @@ mod tests {
     use test_lives::world::{create_request, principal};
 
     use super::*;
+    use crate::decider::backpressure::WINDOW;
 
     fn terminate() -> Command {
         let web = SandboxName { namespace: "a".parse().unwrap(), name: "web".parse().unwrap() };
@@ -353,6 +423,7 @@ mod tests {
         let first = [
             (Actor::Agent("x".parse().unwrap()), Command::Housekeeping),
             (client(), Command::UncordonAgent("x".parse().unwrap())),
+            (Actor::Leader, Command::Housekeeping),
             (operator, terminate()),
         ]
         .map(|(actor, command)| Request { actor, id: None, command });
@@ -360,7 +431,7 @@ mod tests {
             push(&sender, request, 1);
         }
         let taken = take(&mut queue, 0);
-        assert_eq!((&taken[..3], taken.len()), (&first[..], 103));
+        assert_eq!((&taken[..4], taken.len()), (&first[..], 104));
     }
 
     #[tokio::test(start_paused = true)]
@@ -393,6 +464,44 @@ mod tests {
         assert_eq!(take(&mut queue, 0), [quiet]);
     }
 
+    #[test]
+    fn clients_wait_for_a_runtime_that_is_behind_and_agents_do_not() {
+        // Its tasks run only within `block_on`.
+        let behind = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (sender, queue) = queue();
+        let mut queue = queue.paced_by(behind.handle());
+        let create = create_in("a", client());
+        for _ in 0..2 {
+            push(&sender, &create, WINDOW as usize);
+            assert_eq!(take(&mut queue, 0).len(), WINDOW as usize);
+        }
+        let operator = Actor::Principal(principal(Role::Operator, "a").into());
+        let of_operator = Request { actor: operator, id: None, command: terminate() };
+        let of_agent =
+            Request { actor: Actor::Agent("x".parse().unwrap()), id: None, command: Command::Housekeeping };
+        for request in [&create, &of_operator, &of_agent] {
+            push(&sender, request, 1);
+        }
+        assert_eq!(take(&mut queue, 0), [of_agent]);
+        assert_eq!(take(&mut queue, 0), []);
+        let taken = behind.block_on(queue.take(0, MAX_QUEUED_COMMANDS, MAX_QUEUED_BYTES)).unwrap();
+        assert!(taken.iter().map(|queued| &*queued.request).eq([&of_operator, &create]));
+    }
+
+    #[test]
+    fn a_deposed_leader_refuses_commands_that_are_held_back() {
+        let behind = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let (sender, queue) = queue();
+        let mut queue = queue.paced_by(behind.handle());
+        for _ in 0..3 {
+            push(&sender, &create_in("a", client()), WINDOW as usize);
+            take(&mut queue, 0);
+        }
+        assert_eq!(sender.len(), WINDOW as usize);
+        assert_eq!(queue.refuse_all("deposed").now_or_never(), None);
+        assert!(sender.is_empty());
+    }
+
     #[tokio::test]
     async fn a_full_queue_rejects_the_flood_and_not_a_quiet_namespace() {
         let (sender, _queue) = queue();
@@ -403,7 +512,7 @@ mod tests {
             push(&sender, &create_in(&format!("n{number}"), client()), 100);
         }
         let own = Request { actor: Actor::Leader, id: None, command: Command::Housekeeping };
-        assert_eq!(push(&sender, &own, MAX_QUEUED_COMMANDS), 512);
+        assert_eq!(push(&sender, &own, 2 * MAX_QUEUED_COMMANDS), MAX_QUEUED_COMMANDS);
     }
 
     #[tokio::test]

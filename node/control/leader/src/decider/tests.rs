@@ -333,13 +333,14 @@ async fn the_queue_is_bounded_by_commands_and_by_bytes() {
     let fill = |request: &Request| {
         (0..=MAX_QUEUED_COMMANDS).flat_map(|_| sender.push(request.clone(), deadline, None)).count()
     };
-    let housekeeping = Request { actor: Actor::Leader, id: None, command: Command::Housekeeping };
+    let housekeeping = |actor| Request { actor, id: None, command: Command::Housekeeping };
     assert_eq!(
         fill(&create("a", "r")),
         MAX_QUEUED_COMMANDS / 8 * 7,
         "new work leaves room for what makes room"
     );
-    assert_eq!(fill(&housekeeping), MAX_QUEUED_COMMANDS / 8);
+    assert_eq!(fill(&housekeeping(Actor::Client("test".into()))), MAX_QUEUED_COMMANDS / 8);
+    assert_eq!(fill(&housekeeping(Actor::Leader)), MAX_QUEUED_COMMANDS);
 
     let (sender, _receiver) = queue();
     let mut large = create("a", "r");
