@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use cluster_tests::{eventually_for, quantile};
+use cluster_tests::eventually_for;
 use nix::sys::signal::Signal;
 use sandkeeper_client::v1;
 use sandkeeper_load::{DEFAULT_BATCH, Load, Target, Work, connections};
 use tokio::time::sleep;
 
 use crate::measurement::Measurement;
-use crate::report::{CostRow, Report};
+use crate::report::Report;
 use crate::rig::{NAMESPACE, Rig, TIMEOUT};
 use crate::watcher::Watcher;
 
 /// The number of concurrent life cycles.
 const CALLERS: u16 = 256;
 /// How long an idle cluster and a failover are observed. It exceeds the default `lost_after`, so a loss would show.
-const OBSERVED: Duration = Duration::from_secs(12);
+pub const OBSERVED: Duration = Duration::from_secs(12);
 
 /// Starts agent processes until that many run.
 pub async fn register(rig: &mut Rig, report: &mut Report, processes: u64) -> anyhow::Result<()> {
@@ -52,33 +52,6 @@ pub async fn idle(rig: &Rig, report: &mut Report) -> anyhow::Result<()> {
     let measurement = Measurement::start(rig).await?;
     sleep(OBSERVED).await;
     measurement.record(rig, report, "Only the probe runs").await.map(drop)
-}
-
-/// Kills the leader and restarts it, several times. Returns the median time of a STRONG create that starts at the kill.
-pub async fn kill_leaders(rig: &mut Rig, report: &mut Report, times: u16) -> anyhow::Result<CostRow> {
-    let mut firsts = Vec::new();
-    for _ in 0..times {
-        let leader = rig.cluster.wait_leader().await;
-        let mut measurement = Measurement::without_probe(rig).await?;
-        // Reaping the process takes as long as freeing its memory, which users do not wait for.
-        let process = rig.cluster.nodes[leader].process.take().context("the leader does not run")?;
-        process.signal(Signal::SIGKILL);
-        measurement.start_probe(rig);
-        sleep(OBSERVED).await;
-        drop(process);
-        firsts.push(measurement.record(rig, report, "After a kill of the leader").await?);
-
-        let measurement = Measurement::start(rig).await?;
-        rig.cluster.start_node(leader);
-        rig.wait_whole().await;
-        measurement.record_and_audit(rig, report, "It restarts").await?;
-    }
-    firsts.sort_by(f64::total_cmp);
-    Ok(CostRow {
-        name: "First STRONG create after a kill of the leader",
-        millis: quantile(&firsts, 0.5),
-        bytes: None,
-    })
 }
 
 /// Runs life cycles as fast as possible.

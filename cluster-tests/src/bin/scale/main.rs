@@ -7,6 +7,7 @@
 
 mod audit;
 mod events;
+mod failover;
 mod fill;
 mod measurement;
 mod pages;
@@ -41,7 +42,7 @@ struct Args {
     /// Number of sandboxes on each agent
     #[arg(long, default_value_t = 200, value_parser = clap::value_parser!(u64).range(1..=2_000))]
     sandboxes_per_agent: u64,
-    /// Number of killed leaders at each size; the result is the median
+    /// Number of killed leaders for each figure; the result is the median
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     failovers: u16,
     /// Duration of the steady life cycles
@@ -72,7 +73,7 @@ async fn run(args: &Args, rig: &mut Rig, report: &mut Report) -> anyhow::Result<
         events::register(rig, report, processes).await?;
         events::fill(rig, report).await?;
         let mut costs = Costs { sandboxes: rig.sandboxes(), rows: pages::measure(rig).await? };
-        costs.rows.push(events::kill_leaders(rig, report, args.failovers).await?);
+        costs.rows.extend(failover::measure(rig, report, args.failovers).await?);
         report.add_costs(costs);
     }
     events::idle(rig, report).await?;

@@ -9,7 +9,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::rig::{HEALTHY_ZONE, ZONE};
+use crate::rig::{PROBE_ZONE, ZONE};
 
 /// The pause between two life cycles.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -50,7 +50,7 @@ async fn life_cycle(client: &Client, namespace: &str) -> anyhow::Result<f64> {
         name: format!("probe-{}", Uuid::new_v4().simple()),
         command: vec!["sleep".to_owned(), "infinity".to_owned()],
         mode: v1::Mode::Strong.into(),
-        agent_selector: [(ZONE.to_owned(), HEALTHY_ZONE.to_owned())].into(),
+        agent_selector: [(ZONE.to_owned(), PROBE_ZONE.to_owned())].into(),
         ..Default::default()
     };
     let began = Instant::now();

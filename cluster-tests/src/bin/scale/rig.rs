@@ -18,10 +18,10 @@ use crate::watcher::Watcher;
 pub const PROCESSES: u64 = 10;
 /// The namespace of the sandboxes that fill the cluster.
 pub const NAMESPACE: &str = "default";
-/// The agent label that tells the process that gets cut off from the others.
+/// The agent label that tells the first process from the others.
 pub const ZONE: &str = "zone";
-/// The zone of the agents that stay healthy.
-pub const HEALTHY_ZONE: &str = "a";
+/// The zone of the first process, which runs at both sizes and is never cut off. The probe uses its agents.
+pub const PROBE_ZONE: &str = "a";
 /// The longest wait for a condition or a call.
 pub const TIMEOUT: Duration = Duration::from_mins(10);
 /// The time between two looks at the nodes' metrics.
@@ -57,7 +57,7 @@ impl Rig {
     pub async fn start(agents_per_process: u64, sandboxes_per_agent: u64) -> anyhow::Result<Self> {
         let slots = 2 * sandboxes_per_agent + 64;
         let process = |number: u64| {
-            let zone = if number + 1 == PROCESSES { "b" } else { HEALTHY_ZONE };
+            let zone = if number == 0 { PROBE_ZONE } else { "b" };
             let flags = format!(
                 "--runtime simulated --count {agents_per_process} --slots {slots} --cpu {slots} \
                  --memory {slots}GiB --label {ZONE}={zone}"
