@@ -17,6 +17,7 @@ use sandkeeper_proto::v1::store_relay_service_client::StoreRelayServiceClient;
 use sandkeeper_store::{Checked, Error, Relay, Scope};
 use sandkeeper_transport::Keepalive;
 use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use tonic_types::StatusExt as _;
@@ -49,7 +50,17 @@ pub(crate) struct StoreRelay {
 struct Current {
     /// Selects the node. It starts at random, and only grows.
     turn: usize,
-    connection: Option<(Client, Instant)>,
+    connection: Option<Connection>,
+}
+
+#[derive(Clone)]
+struct Connection {
+    turn: usize,
+    client: Client,
+    opened: Instant,
+    /// Cancelled when the node turns out to be unreachable. A channel dials again for each request in its queue, one
+    /// after the other, so they would otherwise wait for the sum of those timeouts.
+    unreachable: CancellationToken,
 }
 
 impl StoreRelay {
@@ -69,40 +80,52 @@ impl StoreRelay {
         }
     }
 
-    /// The current turn and its connection. Concurrent requests that have failed in one turn advance it only once.
-    fn connection(&self, failed: Option<usize>) -> Result<(usize, Client), Status> {
+    /// The connection of the current turn. Concurrent requests that have failed in one turn advance it only once.
+    fn connection(&self, failed: Option<usize>) -> Result<Connection, Status> {
         let mut current = self.current.lock();
-        let is_old =
-            current.connection.as_ref().is_some_and(|(_, since)| since.elapsed() > CONNECTION_LIFETIME);
+        let is_old = current
+            .connection
+            .as_ref()
+            .is_some_and(|connection| connection.opened.elapsed() > CONNECTION_LIFETIME);
         if is_old || failed == Some(current.turn) {
             *current = Current { turn: current.turn + 1, connection: None };
         }
-        if let Some((client, _)) = &current.connection {
-            return Ok((current.turn, client.clone()));
+        if let Some(connection) = &current.connection {
+            return Ok(connection.clone());
         }
-        let client = Client::new(self.cluster.connect(current.turn, KEEPALIVE)?);
-        current.connection = Some((client.clone(), Instant::now()));
-        Ok((current.turn, client))
+        let connection = Connection {
+            turn: current.turn,
+            client: Client::new(self.cluster.connect(current.turn, KEEPALIVE)?),
+            opened: Instant::now(),
+            unreachable: CancellationToken::new(),
+        };
+        Ok(current.connection.insert(connection).clone())
     }
 
     async fn call<'a, T>(
         &self,
-        scope: &Scope,
+        store_url: &str,
         deadline: Duration,
         attempt: impl Fn(Client) -> BoxFuture<'a, Result<T, Status>>,
     ) -> Result<T, Error> {
         let unavailable =
-            |reason: &str| Error::Unavailable { store: scope.store_url.clone(), reason: reason.to_owned() };
+            |reason: &str| Error::Unavailable { store: store_url.to_owned(), reason: reason.to_owned() };
         let (mut failed, mut reasons) = (None, BTreeSet::new());
         // With a single node, the second attempt replaces a broken connection.
         for _ in 0..self.cluster.node_count().max(2) {
-            let (turn, client) = self.connection(failed).map_err(|status| unavailable(status.message()))?;
-            let status = match timeout(deadline, attempt(client)).await {
-                Ok(Ok(value)) => return Ok(value),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded(format!("no response within {deadline:?}")),
+            let Connection { turn, client, unreachable, .. } =
+                self.connection(failed).map_err(|status| unavailable(status.message()))?;
+            let status = match unreachable.run_until_cancelled(timeout(deadline, attempt(client))).await {
+                Some(Ok(Ok(value))) => return Ok(value),
+                Some(Ok(Err(status))) => status,
+                Some(Err(_)) => Status::deadline_exceeded(format!("no response within {deadline:?}")),
+                None => Status::unavailable("the node is unreachable"),
             };
             let (info, message) = (status.get_details_error_info(), status.message().to_owned());
+            // A node's own errors have details.
+            if status.code() == Code::Unavailable && info.is_none() {
+                unreachable.cancel();
+            }
             let object = info.as_ref().and_then(|info| info.metadata.get("object").cloned());
             reasons.insert(match (status.code(), object) {
                 (Code::NotFound, Some(object)) => return Err(Error::Missing { object }),
@@ -150,8 +173,12 @@ impl Relay for StoreRelay {
             }
             .boxed()
         };
-        self.call(scope, if scope.checkpoint.is_some() { CHECK_DEADLINE } else { BASE_DEADLINE }, attempt)
-            .boxed()
+        self.call(
+            &scope.store_url,
+            if scope.checkpoint.is_some() { CHECK_DEADLINE } else { BASE_DEADLINE },
+            attempt,
+        )
+        .boxed()
     }
 
     fn sizes<'a>(
@@ -164,7 +191,7 @@ impl Relay for StoreRelay {
             let request = v1::StatObjectsRequest { scope: Some(self.wire(scope)), names: names.clone() };
             async move { Ok::<_, Status>(client.stat_objects(request).await?.into_inner().sizes) }.boxed()
         };
-        self.call(scope, deadline, attempt).boxed()
+        self.call(&scope.store_url, deadline, attempt).boxed()
     }
 
     fn read<'a>(
@@ -180,7 +207,9 @@ impl Relay for StoreRelay {
         async move {
             let shared = Mutex::new(std::mem::take(buffer));
             let call = self
-                .call(scope, deadline_for(length), |client| receive(client, request.clone(), &shared).boxed())
+                .call(&scope.store_url, deadline_for(length), |client| {
+                    receive(client, request.clone(), &shared).boxed()
+                })
                 .boxed();
             let result = call.await;
             *buffer = std::mem::take(&mut *shared.lock());
@@ -208,6 +237,39 @@ impl Relay for StoreRelay {
             }
             async move { client.create_object(stream::iter(messages)).await.map(drop) }.boxed()
         };
-        self.call(scope, deadline_for(size_bytes), attempt).boxed()
+        self.call(&scope.store_url, deadline_for(size_bytes), attempt).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::future::join_all;
+    use sandkeeper_transport::tls::Dialer;
+    use tokio::net::TcpSocket;
+    use tokio::sync::watch;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_requests_leave_an_unreachable_node_together() {
+        // A listener with a full backlog drops SYNs, like a machine that is off.
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let address = listener.local_addr().unwrap();
+        let _in_backlog = std::net::TcpStream::connect(address).unwrap();
+        let (_sender, addresses) = watch::channel([address].into());
+        let relay = StoreRelay::new("a".to_owned(), ClusterClient::new(addresses, Dialer::default()));
+
+        let began = Instant::now();
+        let request = || {
+            let attempt = |mut client: Client| {
+                async move { client.check_store(v1::CheckStoreRequest::default()).await }.boxed()
+            };
+            relay.call("store", BASE_DEADLINE, attempt)
+        };
+        let results = join_all((0..8).map(|_| request())).await;
+        assert!(results.iter().all(|result| matches!(result, Err(Error::Unavailable { .. }))));
+        assert_eq!(began.elapsed().as_secs(), 6, "both attempts wait for one connect timeout");
     }
 }
