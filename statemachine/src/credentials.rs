@@ -6,8 +6,8 @@ use crate::access::{
     Credential, Isolation, Principal, Role, SshKey, SshKeyId, Token, TokenProof, TokenState,
 };
 use crate::ids::{AgentId, Digest, Timestamp};
-use crate::network::NetworkMode;
 use crate::rejection::Rejection;
+use crate::spec::network::NetworkMode;
 use crate::state::{Sandbox, State};
 
 impl State {

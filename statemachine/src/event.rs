@@ -8,31 +8,31 @@ use smol_str::SmolStr;
 use uuid::Uuid;
 
 use crate::access::AccessEvent;
-use crate::actor::Actor;
-use crate::agent_spec::AgentSpec;
+use crate::access::actor::Actor;
 use crate::backups::BackupChange;
-use crate::cause::StatusCause;
 use crate::egress::EgressChange;
 use crate::encoding::{tags, version_of_tags};
+use crate::fleet::agent_spec::AgentSpec;
+use crate::fleet::pressure::Pressure;
 use crate::ids::{
     AgentId, Generation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey, Timestamp,
 };
 use crate::image::CatalogEvent;
 use crate::image_name::ClusterImage;
 use crate::job::JobEvent;
-use crate::named_template::{TemplateChange, TemplateEvent};
-use crate::network::Connection;
-use crate::options::ExpiryPolicy;
-use crate::pressure::Pressure;
-use crate::shared_spec::SharedSpec;
+use crate::spec::named_template::{TemplateChange, TemplateEvent};
+use crate::spec::network::Connection;
+use crate::spec::options::ExpiryPolicy;
+use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
+use crate::status::cause::StatusCause;
+use crate::status::wait::Wait;
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE,
     PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE, WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
-use crate::wait::Wait;
 
 /// One fact. Its revision and time follow from its place in the entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,12 +8,8 @@
 //! on the order of a hash table. This crate's `clippy.toml` bans the APIs that do.
 
 mod access;
-mod actor;
-mod agent_spec;
 mod apply;
 mod backups;
-mod capabilities;
-mod cause;
 mod command;
 mod context;
 mod credentials;
@@ -23,53 +19,40 @@ mod egress;
 mod encoding;
 mod entry;
 mod event;
-mod host_dirs;
+mod fleet;
 mod ids;
 mod image;
 mod image_name;
 mod job;
-mod job_limits;
-mod legacy_reasons;
-mod lifecycle;
 pub mod limits;
-mod named_template;
-mod network;
-mod options;
 mod placement;
-mod pressure;
 mod rejection;
 mod resources;
-mod runtime_class;
-mod shared_spec;
-mod snapshot;
 mod spec;
 mod state;
+mod status;
 #[cfg(test)]
 mod tests;
 mod text_map;
-mod unknown;
 mod version;
 mod volume;
-mod wait;
 
+pub use access::actor::Actor;
 pub use access::{
     AccessCommand, AccessEvent, Amounts, Credential, EgressAuthority, EgressCommand, EgressEvent, Grants,
     Isolation, JoinTerms, Joined, NewSecret, Principal, Purpose, Quota, QuotaChange, Reencryption, Role,
     Rotation, RulesChange, SandboxRules, SealedRecord, SealedValue, Secret, SshCommand, SshEvent, SshHostKey,
     SshKey, SshKeyId, SshKeyOrigin, SshPublicKey, Token, TokenId, TokenProof, TokenSpec, TokenState, Usage,
 };
-pub use actor::Actor;
-pub use agent_spec::AgentSpec;
 pub use apply::Applied;
 pub use backups::{BackupChange, BackupSettings, Backups, StoredBackup};
-pub use capabilities::{Capabilities, MissingCapability};
-pub use cause::{CauseKind, SaveState, StatusCause};
 pub use command::{
     BlobAction, CallerId, CatalogAction, CatalogCommand, Command, CreateSandbox, Departure, Expiry,
     JobCommand, NewBuild, Report, ReportedState, Request, SandboxRef, StartMode, StreamPosition, Target,
 };
 #[doc(hidden)]
 pub use context::DecisionContext as Surroundings;
+pub use context::unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use context::{DecisionContext, Placement, Reservations, StoreStatus};
 pub use credentials::HostAccess;
 pub use decide::{
@@ -84,7 +67,9 @@ pub use event::{
     EnvChange, Event, EventKind, Header, ImageChange, RequestMemory, RequestRef, SandboxCreated,
     SandboxUpdate, Subject,
 };
-pub use host_dirs::{HostDir, HostDirNeeds, HostMount};
+pub use fleet::agent_spec::AgentSpec;
+pub use fleet::capabilities::{Capabilities, MissingCapability};
+pub use fleet::pressure::Pressure;
 pub use ids::{
     AgentId, Digest, Generation, Incarnation, InvalidName, Label, MAX_LABEL_BYTES, MAX_REQUEST_ID_BYTES,
     RequestId, Revision, SandboxId, SandboxName, StreamKey, Term, Timestamp,
@@ -98,26 +83,28 @@ pub use job::{
     Blob, JobCallback, JobEvent, JobFile, JobInput, JobNeeds, JobNote, JobOptions, JobResult, Payload,
     RunMemory, Verdict,
 };
-pub use job_limits::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
-pub use lifecycle::{Check, Lifecycle, Probe};
-pub use named_template::{
+pub use limits::job_limits::{
+    MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job,
+};
+pub use placement::{Shortage, VolumeShortage};
+pub use rejection::Rejection;
+pub use resources::{Capacity, Resources};
+pub use spec::host_dirs::{HostDir, HostDirNeeds, HostMount};
+pub use spec::lifecycle::{Check, Lifecycle, Probe};
+pub use spec::named_template::{
     Backoff, Blocked, FromTemplate, InstanceSpec, TemplateAction, TemplateChange, TemplateCommand,
     TemplateEvent, TemplateName, TemplateSpec, WarmRange,
 };
-pub use network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
-pub use options::{
+pub use spec::network::{Connection, Network, NetworkMode, PortRange, PublishedPort};
+pub use spec::options::{
     BuilderNeeds, ExpiryPolicy, IdleAction, IdlePolicy, ImageMount, OptionNeeds, SandboxOptions,
 };
-pub use placement::{Shortage, VolumeShortage};
-pub use pressure::Pressure;
-pub use rejection::Rejection;
-pub use resources::{Capacity, Resources};
 /// The earlier name of [`SharedSpec`].
-pub use shared_spec::SharedSpec as Template;
-pub use shared_spec::{RunLimit, Shape, SharedSpec, TemplateOrigin, TemplateStart};
-pub use snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
+pub use spec::shared_spec::SharedSpec as Template;
+pub use spec::shared_spec::{RunLimit, Shape, SharedSpec, TemplateOrigin, TemplateStart};
 pub use spec::{FailurePolicy, Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 pub use state::digest::{DIGEST_FORM, RecordSum, chain};
+pub use state::snapshot::{MAX_CHUNK_BYTES, SnapshotError, SnapshotPiece};
 pub use state::{
     Agent, AgentStatus, BatchSandbox, Cluster, Consumption, CopyVerdict, DiskCapacity, Drain, Facet,
     FleetCapacity, FoundImage, Hashed, Held, Impossible, Job, JobGroup, JobProgress, JobQueue, Listing,
@@ -126,8 +113,9 @@ pub use state::{
     StartPosition, State, Status, StreamAnswer, StreamClient, Suspension, TOGETHER_NANOS, USAGE_DAY,
     USAGE_HOUR, USAGE_HOURLY_DAYS, Volume, VolumeKey, VolumeSnapshot,
 };
+pub use status::cause::{CauseKind, SaveState, StatusCause};
+pub use status::wait::Wait;
 pub use text_map::{Labels, TextMap};
-pub use unknown::{Adoptable, Origin, UnknownByAgent, UnknownSandbox};
 pub use version::{
     BACKUPS_SINCE, BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
     KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, SECURITY_SINCE,
@@ -138,4 +126,3 @@ pub use volume::{
     LocalCopy, Mount, MountRequest, OwnedVolume, SavedMemory, SnapshotEvent, SnapshotName, SnapshotOrigin,
     VolumeCommand, VolumeEvent, VolumeId, VolumeKind, VolumeName, VolumeRequests, VolumeSubject,
 };
-pub use wait::Wait;

@@ -27,7 +27,7 @@ const SEARCHES: [&str; 10] = [
 
 const ALLOWED: &[&str] = &[
     // The texts of older entries, snapshots and peers.
-    "sandkeeper_statemachine::legacy_reasons",
+    "sandkeeper_statemachine::status::legacy_reasons",
     "sandkeeper_proto::legacy_reasons",
     // containerd, OCI runtimes, CRIU, serde_json and russh report these only as text.
     "sandkeeper_agent_images::images::store::containerd::writer",

@@ -1,6 +1,7 @@
 //! Who may use the cluster, and how much of it: principals, tokens, revocations, quotas, SSH keys, secrets and
 //! egress policies.
 
+pub(crate) mod actor;
 mod command;
 mod egress;
 mod principal;

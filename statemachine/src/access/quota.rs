@@ -4,10 +4,10 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::legacy_reasons::{ASK_FOR_LESS, is_permanent_objection};
 use crate::resources::Capacity;
+use crate::status::legacy_reasons::{ASK_FOR_LESS, is_permanent_objection};
+use crate::status::wait::Need;
 use crate::volume::format_size;
-use crate::wait::Need;
 
 /// The limits of a namespace. None: unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use crate::access::SandboxRules;
 use crate::limits::MAX_DURATION_NANOS;
-use crate::shared_spec::{RunLimit, SharedSpec};
+use crate::spec::shared_spec::{RunLimit, SharedSpec};
 use crate::state::{Phase, Sandbox, State};
 
 const SECOND: i64 = 1_000_000_000;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use crate::access::{EgressAuthority, Reencryption, SealedRecord, Secret, SshHostKey};
 use crate::image::{BuildProgress, Item, ItemKey};
-use crate::named_template::TemplateSpec;
-use crate::shared_spec::SharedSpec;
+use crate::spec::named_template::TemplateSpec;
+use crate::spec::shared_spec::SharedSpec;
 use crate::state::{AccessRecord, EgressRecord, SshRecord, State};
 
 impl State {

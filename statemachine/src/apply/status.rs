@@ -1,12 +1,12 @@
 //! How events change a sandbox's status.
 
 use super::subject_agent;
-use crate::cause::{SaveState, StatusCause};
 use crate::event::{EventKind, Header};
 use crate::ids::{Generation, Revision, Timestamp};
 use crate::state::{Held, Phase, Sandbox, Status, Suspension};
+use crate::status::cause::{SaveState, StatusCause};
+use crate::status::wait::{Undo, Wait};
 use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, RESUME_TIME_SINCE};
-use crate::wait::{Undo, Wait};
 
 /// Applies an event to a sandbox's status, as the cluster version `version` does.
 pub(super) fn change_status(

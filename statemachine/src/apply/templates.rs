@@ -8,9 +8,9 @@ use super::status::{change_status, check_transition};
 use super::subject_sandbox;
 use crate::event::{Event, EventKind, SandboxCreated, SandboxUpdate};
 use crate::ids::{Label, Timestamp};
-use crate::named_template::{TemplateChange, TemplateEvent};
-use crate::shared_spec::TemplateStart;
 use crate::spec::SandboxSpec;
+use crate::spec::named_template::{TemplateChange, TemplateEvent};
+use crate::spec::shared_spec::TemplateStart;
 use crate::state::{Demand, Hashed, NamedTemplate, Phase, Sandbox, State};
 
 /// Marks a sandbox that was a warm instance in a backup. Its value is the name of the template.

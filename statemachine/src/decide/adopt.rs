@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::CreateSandbox;
 use crate::context::DecisionContext;
+use crate::context::unknown::{Adoptable, Origin, UnknownSandbox};
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, Subject};
@@ -14,11 +15,10 @@ use crate::ids::{AgentId, Label, RequestId, SandboxId, SandboxName};
 use crate::limits::{DEFAULT_RECOVERY_TIMEOUT_SECONDS, MAX_ADOPTION_BYTES, MAX_UNKNOWN_TOLD, check_create};
 use crate::placement::lack_of_room;
 use crate::rejection::Rejection;
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::{Agent, AgentStatus};
 use crate::text_map::Labels;
-use crate::unknown::{Adoptable, Origin, UnknownSandbox};
 
 /// The result of adopting one sandbox.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

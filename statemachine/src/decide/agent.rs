@@ -1,13 +1,13 @@
 //! Agents: registration, loss, pressure, cordon, removal.
 
-use crate::actor::Actor;
-use crate::agent_spec::AgentSpec;
+use crate::access::actor::Actor;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
+use crate::fleet::agent_spec::AgentSpec;
+use crate::fleet::pressure::Pressure;
 use crate::ids::{AgentId, Generation, Incarnation, SandboxId};
 use crate::limits::{MAX_AGENTS, MAX_BULK_BYTES, MAX_HOUSEKEEPING_EVENTS, MAX_REASON_BYTES, check_agent};
-use crate::pressure::Pressure;
 use crate::rejection::Rejection;
 use crate::state::{Agent, AgentStatus, Phase, Sandbox};
 

@@ -1,7 +1,7 @@
 //! The limit on a sandbox's command while a cluster has older nodes.
 
 use crate::rejection::Rejection;
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 use crate::version::LARGE_COMMANDS_SINCE;
 
 /// The limit before [`LARGE_COMMANDS_SINCE`]. Older nodes cannot fit larger records in a snapshot chunk.

@@ -10,17 +10,17 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, SandboxCreated, SandboxUpdate, Subject};
 use crate::ids::{SandboxId, SandboxName, Timestamp};
 use crate::limits::check_create;
-use crate::options::ImageMount;
 use crate::placement::{
     Constraints, Preference, Shortage, instances_to_evict, place, shortage_under, waits_for_store,
 };
 use crate::rejection::Rejection;
-use crate::shared_spec::Shape;
+use crate::spec::options::ImageMount;
+use crate::spec::shared_spec::Shape;
 use crate::spec::{Mode, SandboxSpec};
+use crate::status::wait::{Undo, Wait};
 use crate::text_map::Labels;
 use crate::version::KEPT_SETTINGS_SINCE;
 use crate::volume::{Mount, VolumeRequests};
-use crate::wait::{Undo, Wait};
 
 /// How long a create without a capacity timeout waits for warm instances to be evicted, in nanoseconds.
 const EVICTION_TIMEOUT: i64 = 60_000_000_000;

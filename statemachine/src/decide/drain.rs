@@ -8,7 +8,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cause::CauseKind;
 use crate::context::{DecisionContext, Reservations, StoreStatus};
 use crate::decide::Outcome;
 use crate::decide::agent::is_new_reason;
@@ -18,8 +17,9 @@ use crate::ids::{AgentId, Label};
 use crate::limits::{MAX_DURATION_NANOS, MAX_PLACEMENT_CHECKS};
 use crate::placement::{Constraints, Preference, fits_after_evictions, instances_to_evict, place, place_on};
 use crate::rejection::Rejection;
-use crate::shared_spec::Shape;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Drain, Leave, Sandbox};
+use crate::status::cause::CauseKind;
 
 /// The remaining budget of one housekeeping pass.
 struct Left {

@@ -3,15 +3,15 @@
 use smol_str::SmolStr;
 
 use crate::access::Secret;
-use crate::capabilities::Capabilities;
 use crate::draft::Draft;
 use crate::egress::{EgressChange, EgressHeader};
+use crate::fleet::capabilities::Capabilities;
 use crate::ids::Label;
 use crate::limits::{MAX_NEWLY_GOVERNED, check_egress};
-use crate::network::NetworkMode;
 use crate::rejection::Rejection;
-use crate::shared_spec::SharedSpec;
 use crate::spec::SandboxSpec;
+use crate::spec::network::NetworkMode;
+use crate::spec::shared_spec::SharedSpec;
 use crate::state::{Phase, Sandbox};
 
 /// The most sandboxes that a rejection names.

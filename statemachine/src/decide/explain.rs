@@ -16,7 +16,7 @@ use crate::ids::{AgentId, Label, SandboxName};
 use crate::limits::MAX_AGENTS_EXPLAINED;
 use crate::placement::{Constraints, lacks, waits_for_store};
 use crate::rejection::Rejection;
-use crate::shared_spec::Shape;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Held, Phase, Sandbox, State};
 use crate::version::TEAMS_SINCE;
 

@@ -3,8 +3,6 @@
 //! Volumes are copied from their checkpoints. The root file system of a container without a disk arrives as an image,
 //! which a control node has had the source's agent upload.
 
-use crate::capabilities::Capabilities;
-use crate::cause::CauseKind;
 use crate::command::{CreateSandbox, Expiry, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
@@ -12,13 +10,15 @@ use crate::decide::stop::Queueing;
 use crate::decide::volumes::MachineCopy;
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind};
+use crate::fleet::capabilities::Capabilities;
 use crate::ids::SandboxName;
 use crate::image_name::ClusterImage;
-use crate::legacy_reasons::FORK;
 use crate::rejection::Rejection;
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{Mode, RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::{Phase, RootFiles, Sandbox};
+use crate::status::cause::CauseKind;
+use crate::status::legacy_reasons::FORK;
 use crate::version::{COMMITS_SINCE, KEPT_FILES_SINCE};
 use crate::volume::{Fork, ForkMemory, VolumeKind};
 

@@ -3,17 +3,17 @@
 //! A container that has its root file system on no volume takes three decisions: it is frozen, its commit is recorded,
 //! and it is stopped. Its agent therefore removes the files only once they are in the store, whatever fails in between.
 
-use crate::capabilities::Capabilities;
-use crate::cause::{CauseKind, SaveState};
 use crate::command::Target;
 use crate::decide::Outcome;
 use crate::decide::stop::check_stoppable;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
+use crate::fleet::capabilities::Capabilities;
 use crate::image::ImageContent;
 use crate::image_name::ClusterImage;
 use crate::rejection::Rejection;
 use crate::state::{Phase, RootFiles, Sandbox};
+use crate::status::cause::{CauseKind, SaveState};
 
 impl Draft {
     pub(super) fn stop_keeping_files(

@@ -1,20 +1,20 @@
 //! Updating, resetting and terminating a sandbox.
 
 use crate::access::SshKeyId;
-use crate::capabilities::Capabilities;
-use crate::cause::Reason;
 use crate::command::{SandboxRef, Target};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::stop::{Queueing, check_not_terminating};
 use crate::draft::{Cause, Draft};
 use crate::event::{EnvChange, EventKind, SandboxUpdate};
+use crate::fleet::capabilities::Capabilities;
 use crate::limits::{check_grace, check_update};
-use crate::options::IdleAction;
 use crate::placement::{Preference, any_fits_after, place};
 use crate::rejection::Rejection;
-use crate::shared_spec::SharedSpec;
+use crate::spec::options::IdleAction;
+use crate::spec::shared_spec::SharedSpec;
 use crate::state::{Agent, Phase, RootFiles, Sandbox};
+use crate::status::cause::Reason;
 use crate::text_map::Labels;
 
 impl Draft {

@@ -3,14 +3,14 @@
 //! Architecture invariant: memory is restored only with the disks that it was saved with. The agent deletes the image
 //! before the guest continues, and every decision that changes or reverts a sandbox's volumes discards the image's key.
 
-use crate::cause::{CauseKind, Reason, SaveState, StatusCause};
 use crate::context::DecisionContext;
 use crate::decide::suspend::idle_reason;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::legacy_reasons;
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox, Suspension};
+use crate::status::cause::{CauseKind, Reason, SaveState, StatusCause};
+use crate::status::legacy_reasons;
 use crate::volume::{SavedMemory, VolumeEvent};
 
 impl Draft {

@@ -29,6 +29,7 @@ mod quota_waits;
 mod recovery;
 mod report;
 mod resize;
+pub(crate) mod runtime_class;
 mod stop;
 mod stream;
 mod suspend;
@@ -42,10 +43,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::stop::Queueing;
+use crate::access::actor::Actor;
 use crate::access::{AccessCommand, SshCommand, Token};
-use crate::actor::Actor;
 use crate::command::{Command, Request, SandboxRef, StartMode, StreamPosition};
 use crate::context::DecisionContext;
+use crate::context::unknown::UnknownSandbox;
 use crate::draft::{Cause, Draft};
 use crate::event::{Event, EventKind, RequestMemory, RequestRef};
 use crate::ids::{
@@ -57,7 +59,6 @@ use crate::state::{
     Agent, BatchSandbox, NamedTemplate, PoolStatus, RequestKey, RequestResult, Sandbox, State, Volume,
     VolumeSnapshot,
 };
-use crate::unknown::UnknownSandbox;
 use crate::volume::VolumeEvent;
 
 pub use adopt::Adoption;

@@ -16,11 +16,11 @@ use crate::event::{Event, EventKind};
 use crate::ids::{Label, SandboxId};
 use crate::rejection::Rejection;
 use crate::resources::Capacity;
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 use crate::state::{Phase, Sandbox, State};
+use crate::status::wait::{Need, Wait};
 use crate::version::WAITS_SINCE;
 use crate::volume::VolumeKind;
-use crate::wait::{Need, Wait};
 
 /// The most distinct needs in the queue of a namespace. Each release in the namespace checks them all.
 const MAX_NEEDS: usize = 256;

@@ -2,7 +2,6 @@
 
 use sandkeeper_failpoints::{Bug, planted};
 
-use crate::cause::{CauseKind, Reason};
 use crate::command::{Report, ReportedState};
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
@@ -10,11 +9,12 @@ use crate::decide::suspend::idle_reason;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
 use crate::ids::{Generation, Revision, SandboxId};
-use crate::legacy_reasons::{EXPIRED, NOT_RECREATED};
 use crate::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS, MAX_REFUSALS};
 use crate::placement::{Preference, place};
 use crate::spec::Mode;
 use crate::state::{AgentStatus, Phase, Sandbox};
+use crate::status::cause::{CauseKind, Reason};
+use crate::status::legacy_reasons::{EXPIRED, NOT_RECREATED};
 use crate::version::PRESSURE_SINCE;
 
 /// How early an agent may expire a sandbox by its own clock, in nanoseconds. Seconds per hour exceed the drift of any

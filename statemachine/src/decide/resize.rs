@@ -1,9 +1,9 @@
 //! Changing the CPU and memory of a sandbox without a restart.
 
 use crate::access::Amounts;
-use crate::capabilities::Capabilities;
 use crate::context::DecisionContext;
 use crate::draft::{Cause, Draft};
+use crate::fleet::capabilities::Capabilities;
 use crate::rejection::Rejection;
 use crate::resources::Resources;
 use crate::state::{Agent, Phase, RootFiles, Sandbox};

@@ -1,18 +1,18 @@
 //! Stopping a sandbox and starting it again.
 
-use crate::cause::CauseKind;
 use crate::command::Target;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::legacy_reasons::IDLE;
 use crate::limits::check_grace;
 use crate::placement::{Preference, instances_to_evict, place, shortage_under, waits_for_store};
 use crate::rejection::Rejection;
 use crate::state::{Phase, Sandbox};
+use crate::status::cause::CauseKind;
+use crate::status::legacy_reasons::IDLE;
+use crate::status::wait::{Need, Undo, Wait};
 use crate::version::JOBS_SINCE;
-use crate::wait::{Need, Undo, Wait};
 
 /// Whether a start waits if its sandbox does not fit now.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
-use crate::capabilities::Capabilities;
-use crate::cause::CauseKind;
 use crate::command::Target;
 use crate::context::DecisionContext;
 use crate::decide::Outcome;
 use crate::decide::stop::Queueing;
 use crate::draft::{Cause, Draft};
 use crate::event::EventKind;
-use crate::legacy_reasons::IDLE;
-use crate::options::IdleAction;
+use crate::fleet::capabilities::Capabilities;
 use crate::rejection::Rejection;
+use crate::spec::options::IdleAction;
 use crate::state::{Phase, Sandbox, Suspension};
+use crate::status::cause::CauseKind;
+use crate::status::legacy_reasons::IDLE;
 
 impl Draft {
     pub(super) fn suspend_sandbox(

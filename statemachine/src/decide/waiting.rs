@@ -12,10 +12,10 @@ use crate::ids::{AgentId, Generation, Label, Revision, SandboxId};
 use crate::limits::{MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS};
 use crate::placement::{Preference, connect, connectable, fits_when_empty, place, place_on, shortage};
 use crate::rejection::Rejection;
-use crate::shared_spec::Shape;
 use crate::spec::SandboxSpec;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Phase, Sandbox};
-use crate::wait::Wait;
+use crate::status::wait::Wait;
 
 /// How often the first queue rotates if one pass cannot check all queues, in nanoseconds.
 const HOUSEKEEPING_TURN: i64 = 100_000_000;

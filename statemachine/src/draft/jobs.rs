@@ -1,12 +1,12 @@
 //! Events about jobs, and the rule that a job fails with its sandbox.
 
 use super::{Cause, Draft};
-use crate::cause::CauseKind;
 use crate::event::{EventKind, Subject};
 use crate::ids::{SandboxId, SandboxName};
 use crate::job::{JobEvent, JobResult, Verdict};
 use crate::limits::{MAX_REASON_BYTES, bounded};
 use crate::state::{Job, Phase};
+use crate::status::cause::CauseKind;
 
 impl Draft {
     pub(crate) fn push_job(

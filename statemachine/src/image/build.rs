@@ -6,7 +6,7 @@ use uuid::Uuid;
 use crate::encoding::encode_into;
 use crate::ids::{AgentId, Label, SandboxId, Timestamp};
 use crate::image_name::{BlobDigest, ImageName};
-use crate::named_template::{TemplateSpec, WarmRange};
+use crate::spec::named_template::{TemplateSpec, WarmRange};
 use crate::text_map::Labels;
 
 /// One run of a Dockerfile.

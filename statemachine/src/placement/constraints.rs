@@ -2,9 +2,9 @@
 
 use super::ports::{connect, connectable};
 use super::volumes;
-use crate::capabilities::Capabilities;
 use crate::context::{DecisionContext, Hold, Reservations, StoreStatus};
-use crate::shared_spec::Shape;
+use crate::fleet::capabilities::Capabilities;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Phase, Sandbox, State, Volume};
 
 /// The most moves for which one agent keeps capacity. This bounds the cost of checking that agent.

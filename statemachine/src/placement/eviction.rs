@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{Constraints, fit};
-use crate::shared_spec::Shape;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, Phase, Sandbox, State};
 
 /// The most instances that are terminated for one sandbox at once. Housekeeping terminates the rest.

@@ -2,9 +2,9 @@
 
 use super::ports::{Obstacle, connectable};
 use super::{Constraints, fit_beside_reserved, volumes};
-use crate::capabilities::Missing;
 use crate::context::StoreStatus;
-use crate::shared_spec::Shape;
+use crate::fleet::capabilities::Missing;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, AgentStatus, State};
 use crate::volume::MAX_PINNED_VOLUMES;
 

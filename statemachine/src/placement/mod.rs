@@ -20,12 +20,12 @@ pub(crate) use self::eviction::{fits_after_evictions, fits_without, instances_to
 pub(crate) use self::lacks::lacks;
 use self::ports::Obstacle;
 pub(crate) use self::ports::{connect, connectable, network_on};
-use crate::capabilities::{Missing, MissingCapability};
 use crate::context::{DecisionContext, Placement, StoreStatus};
 use crate::encoding::tags;
+use crate::fleet::capabilities::{Missing, MissingCapability};
 use crate::ids::AgentId;
 use crate::resources::Resources;
-use crate::shared_spec::{Shape, SharedSpec};
+use crate::spec::shared_spec::{Shape, SharedSpec};
 use crate::state::{Agent, Sandbox, State};
 use crate::version::MISSING_CAPABILITY_SINCE;
 
@@ -485,8 +485,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::agent_spec::AgentSpec;
     use crate::command::{Command, CreateSandbox};
+    use crate::fleet::agent_spec::AgentSpec;
     use crate::rejection::Rejection;
     use crate::tests::world::{World, agent, create, name as named};
 

@@ -1,8 +1,8 @@
 //! Checks that an agent can provide a sandbox's network, and assigns host ports.
 
 use crate::access::Isolation;
-use crate::network::{Connection, Network, NetworkMode, PublishedPort};
-use crate::shared_spec::Shape;
+use crate::spec::network::{Connection, Network, NetworkMode, PublishedPort};
+use crate::spec::shared_spec::Shape;
 use crate::state::Agent;
 
 /// Why an agent cannot provide a sandbox's network.

@@ -1,8 +1,8 @@
 //! What a sandbox's volumes require of an agent.
 
-use crate::capabilities::Capabilities;
+use crate::fleet::capabilities::Capabilities;
 use crate::ids::AgentId;
-use crate::shared_spec::Shape;
+use crate::spec::shared_spec::Shape;
 use crate::state::{Agent, State, Volume};
 use crate::volume::{MAX_PINNED_VOLUMES, SavedMemory, VolumeKind};
 

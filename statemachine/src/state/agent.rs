@@ -5,10 +5,10 @@ use std::sync::Arc;
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
 
-use crate::agent_spec::AgentSpec;
 use crate::encoding::{digest_of, tags};
+use crate::fleet::agent_spec::AgentSpec;
+use crate::fleet::pressure::Pressure;
 use crate::ids::{Digest, Revision, Timestamp};
-use crate::pressure::Pressure;
 use crate::resources::{Capacity, Resources};
 
 /// The liveness of an agent.

@@ -11,7 +11,7 @@ use super::egress::EgressRecord;
 use super::{NamedTemplate, Sandbox, State};
 use crate::access::EgressAuthority;
 use crate::ids::{Revision, SandboxId};
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 
 impl State {
     /// The authority that must sign the certificates for a sandbox.

@@ -10,12 +10,12 @@ use uuid::Uuid;
 
 use super::merge::merged;
 use super::{Sandbox, State};
-use crate::agent_spec::AgentSpec;
 use crate::encoding::digest_of;
+use crate::fleet::agent_spec::AgentSpec;
 use crate::ids::{Digest, Label, SandboxId, Timestamp};
 use crate::image::{BlobState, Build, ImageContent, Item, ItemKey, StoredBlob};
 use crate::image_name::{BlobDigest, ClusterImage, ImageName};
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 
 /// An item in its catalog.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

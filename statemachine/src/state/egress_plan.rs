@@ -9,8 +9,8 @@ use crate::access::{EgressAuthority, Secret};
 use crate::egress::EgressRules;
 use crate::encoding::digest_of;
 use crate::ids::{Label, SandboxId};
-use crate::network::NetworkMode;
-use crate::shared_spec::SharedSpec;
+use crate::spec::network::NetworkMode;
+use crate::spec::shared_spec::SharedSpec;
 use crate::version::EGRESS_NAMES_SINCE;
 
 /// The first version in which the plan of a warm instance has a digest of its own. All nodes must compute the same.

@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Timestamp};
 use crate::spec::SandboxSpec;
-use crate::wait::Need;
+use crate::status::wait::Need;
 
 use super::bare::{Impossible, NameIndex, packed};
 use super::listing::{ListIndex, Terms};

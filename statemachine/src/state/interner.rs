@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::{SandboxRecord, State};
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 use crate::text_map::Labels;
 
 /// How many templates, and how many label sets, are cached. A new value is compared with each of them.

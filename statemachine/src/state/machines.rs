@@ -1,7 +1,7 @@
 //! Which sandboxes can save their memory, and what they have saved.
 
 use super::{Agent, AgentStatus, Phase, Sandbox, State, Suspension, Volume};
-use crate::shared_spec::{Shape, SharedSpec};
+use crate::spec::shared_spec::{Shape, SharedSpec};
 use crate::version::BOXES_SINCE;
 use crate::volume::SavedMemory;
 

@@ -44,6 +44,7 @@ mod request_table;
 mod root_files;
 mod sandbox;
 mod sealed;
+pub(crate) mod snapshot;
 mod ssh;
 mod stream;
 mod templates;

@@ -3,7 +3,7 @@
 use super::State;
 use crate::ids::Label;
 use crate::resources::Capacity;
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 
 /// The demand for a pool's agents.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -8,8 +8,8 @@ use smol_str::SmolStr;
 
 use super::{Sandbox, State, Volume};
 use crate::ids::{Label, Revision, SandboxId, Timestamp};
-use crate::shared_spec::Shape;
 use crate::spec::SandboxSpec;
+use crate::spec::shared_spec::Shape;
 use crate::version::TEAMS_SINCE;
 use crate::volume::VolumeKind;
 

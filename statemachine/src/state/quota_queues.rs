@@ -6,7 +6,7 @@ use super::{Sandbox, State};
 use crate::access::Usage;
 use crate::ids::{Label, Revision, SandboxId};
 use crate::resources::Capacity;
-use crate::wait::Need;
+use crate::status::wait::Need;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct QuotaQueue {

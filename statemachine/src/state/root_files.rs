@@ -1,9 +1,9 @@
 //! Where a sandbox has the files that it writes outside its home and named volumes.
 
 use super::{Phase, Sandbox, State, Volume};
-use crate::capabilities::Capabilities;
-use crate::cause::SaveState;
-use crate::shared_spec::SharedSpec;
+use crate::fleet::capabilities::Capabilities;
+use crate::spec::shared_spec::SharedSpec;
+use crate::status::cause::SaveState;
 use crate::version::KEPT_FILES_SINCE;
 use crate::volume::VolumeKind;
 

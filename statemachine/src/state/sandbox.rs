@@ -7,16 +7,16 @@ use std::sync::Arc;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
-use crate::cause::{CauseKind, SaveState, StatusCause};
 use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Revision, SandboxId, Timestamp};
-use crate::legacy_reasons;
-use crate::network::{Connection, NetworkMode};
-use crate::options::{ExpiryPolicy, IdlePolicy};
+use crate::spec::network::{Connection, NetworkMode};
+use crate::spec::options::{ExpiryPolicy, IdlePolicy};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::state::Hashed;
+use crate::status::cause::{CauseKind, SaveState, StatusCause};
+use crate::status::legacy_reasons;
+use crate::status::wait::{Need, Undo, Wait};
 use crate::text_map::Labels;
-use crate::wait::{Need, Undo, Wait};
 
 /// The lifecycle phase of a sandbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

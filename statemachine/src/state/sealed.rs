@@ -3,7 +3,7 @@
 use super::State;
 use crate::access::{Purpose, SealedRecord, SealedValue, SshHostKey};
 use crate::ids::Label;
-use crate::shared_spec::SharedSpec;
+use crate::spec::shared_spec::SharedSpec;
 
 impl State {
     /// The records that have encrypted values. It scans all sandboxes and volumes.

@@ -10,7 +10,7 @@ use super::State;
 use super::counts::Counts;
 use crate::encoding::{digest_of, tags};
 use crate::ids::{Digest, Label, Revision, Timestamp};
-use crate::named_template::{Backoff, Blocked, TemplateName, TemplateSpec, WarmRange};
+use crate::spec::named_template::{Backoff, Blocked, TemplateName, TemplateSpec, WarmRange};
 
 /// The length of the windows in which claims are counted, in nanoseconds.
 const DEMAND_WINDOW: i64 = 30_000_000_000;

@@ -13,8 +13,8 @@ use super::{Agent, NamedTemplate, Phase, Sandbox, State};
 use crate::encoding::tags;
 use crate::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
 use crate::image::{Build, BuildProgress};
-use crate::named_template::TemplateName;
 use crate::spec::SandboxSpec;
+use crate::spec::named_template::TemplateName;
 
 /// How long after its back-off a full pool still shows its last failure, in nanoseconds.
 const FAILURE_SHOWN: i64 = 10_000_000_000;

@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 
 use super::golden::hex;
 use super::world::*;
-use crate::wait::{Need, Undo};
+use crate::status::wait::{Need, Undo};
 use crate::*;
 
 /// Checks the end of a value's encoding. The bytes behind a tagged field fix its position.

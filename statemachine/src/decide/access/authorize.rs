@@ -1,13 +1,13 @@
 //! Checks a command's principal again. The node that received the call has checked it, but on an older state.
 
+use crate::access::actor::Actor;
 use crate::access::{AccessCommand, EgressCommand, NewSecret, Principal, Role, SshCommand};
-use crate::actor::Actor;
 use crate::backups::BackupChange;
 use crate::command::{CatalogAction, Command, Request, SandboxRef};
 use crate::draft::Draft;
 use crate::ids::Label;
-use crate::named_template::TemplateAction;
 use crate::rejection::Rejection;
+use crate::spec::named_template::TemplateAction;
 use crate::volume::VolumeCommand;
 
 /// Who may issue a command.

@@ -2,10 +2,10 @@
 
 use crate::access::Isolation;
 use crate::draft::Draft;
-use crate::network::NetworkMode;
 use crate::rejection::Rejection;
-use crate::shared_spec::SharedSpec;
 use crate::spec::SandboxSpec;
+use crate::spec::network::NetworkMode;
+use crate::spec::shared_spec::SharedSpec;
 use crate::state::Agent;
 
 impl Draft {

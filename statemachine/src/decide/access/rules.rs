@@ -9,7 +9,7 @@ use crate::ids::{Label, Timestamp};
 use crate::job::JobNeeds;
 use crate::limits::{MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, Violation};
 use crate::rejection::Rejection;
-use crate::shared_spec::RunLimit;
+use crate::spec::shared_spec::RunLimit;
 use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::state::Sandbox;
 use crate::volume::{MAX_VOLUME_BYTES, MIN_VOLUME_BYTES, OwnedVolume, VolumeKind};

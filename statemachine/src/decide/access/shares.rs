@@ -8,8 +8,8 @@ use crate::limits::{
     MAX_WAITING_SHAPES,
 };
 use crate::rejection::Rejection;
-use crate::shared_spec::Shape;
 use crate::spec::SandboxSpec;
+use crate::spec::shared_spec::Shape;
 use crate::state::Phase;
 use crate::version::REQUEST_BYTES_SINCE;
 use crate::volume::VolumeCommand;

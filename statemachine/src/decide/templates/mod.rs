@@ -19,10 +19,10 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
 use crate::ids::{RequestId, SandboxName};
 use crate::limits::{MAX_TEMPLATE_NAME_BYTES, MAX_TEMPLATES, MAX_WARM_INSTANCES, check_create};
-use crate::named_template::{
+use crate::rejection::Rejection;
+use crate::spec::named_template::{
     TemplateAction, TemplateChange, TemplateCommand, TemplateEvent, TemplateName, TemplateSpec, WarmRange,
 };
-use crate::rejection::Rejection;
 use crate::state::NamedTemplate;
 use crate::text_map::TextMap;
 use crate::volume::VolumeRequests;

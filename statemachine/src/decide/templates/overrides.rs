@@ -2,13 +2,13 @@
 
 use crate::command::CreateSandbox;
 use crate::event::EnvChange;
-use crate::lifecycle::Lifecycle;
-use crate::named_template::FromTemplate;
-use crate::network::{Network, NetworkMode};
-use crate::options::SandboxOptions;
 use crate::resources::Resources;
-use crate::shared_spec::SharedSpec;
 use crate::spec::SandboxSpec;
+use crate::spec::lifecycle::Lifecycle;
+use crate::spec::named_template::FromTemplate;
+use crate::spec::network::{Network, NetworkMode};
+use crate::spec::options::SandboxOptions;
+use crate::spec::shared_spec::SharedSpec;
 use crate::text_map::TextMap;
 use crate::volume::{OwnedVolume, VolumeRequests};
 

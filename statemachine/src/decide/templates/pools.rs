@@ -9,11 +9,11 @@ use crate::ids::{Label, SandboxName};
 use crate::limits::{
     MAX_ADOPTION_BYTES, MAX_HOUSEKEEPING_EVENTS, MAX_PLACEMENT_CHECKS, MAX_REASON_BYTES, bounded,
 };
-use crate::named_template::{Backoff, Blocked, TemplateChange, TemplateName};
 use crate::placement::{Constraints, fits_after_evictions, instances_to_evict};
 use crate::rejection::Rejection;
-use crate::shared_spec::{TemplateOrigin, TemplateStart};
 use crate::spec::FailurePolicy;
+use crate::spec::named_template::{Backoff, Blocked, TemplateChange, TemplateName};
+use crate::spec::shared_spec::{TemplateOrigin, TemplateStart};
 use crate::state::{NamedTemplate, Phase, Readiness, Sandbox};
 use crate::text_map::Labels;
 

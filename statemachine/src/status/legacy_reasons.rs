@@ -3,7 +3,7 @@
 //! Old entries must apply as they always did, and a cluster of an older version still records only the text. These
 //! texts therefore never change.
 
-use crate::cause::{CauseKind, SaveState, StatusCause};
+use crate::status::cause::{CauseKind, SaveState, StatusCause};
 
 /// Begins the reason of [`CauseKind::Idle`].
 pub(crate) const IDLE: &str = "idle for";

@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 pub use self::catalog::{BlobAction, CatalogAction, CatalogCommand, NewBuild};
+use crate::access::actor::Actor;
 use crate::access::{AccessCommand, EgressCommand, SshCommand};
-use crate::actor::Actor;
-use crate::agent_spec::AgentSpec;
 use crate::backups::BackupChange;
 use crate::encoding::{digest_of, tags, version_of_tags};
 use crate::event::SandboxUpdate;
+use crate::fleet::agent_spec::AgentSpec;
+use crate::fleet::pressure::Pressure;
 use crate::ids::{
     AgentId, Generation, Incarnation, Label, RequestId, Revision, SandboxId, SandboxName, StreamKey,
     Timestamp,
 };
 use crate::image::ImageContent;
 use crate::job::{JobInput, JobResult};
-use crate::named_template::{FromTemplate, TemplateAction, TemplateCommand};
-use crate::pressure::Pressure;
+use crate::spec::named_template::{FromTemplate, TemplateAction, TemplateCommand};
 use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::{

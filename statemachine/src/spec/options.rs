@@ -5,8 +5,8 @@ use smol_str::SmolStr;
 
 use crate::egress::{EgressChange, EgressOptions, EgressRules, is_network};
 use crate::encoding::tags;
-use crate::host_dirs::HostMount;
 use crate::image_name::ClusterImage;
+use crate::spec::host_dirs::HostMount;
 
 /// Optional behaviour of a sandbox. The default selects none of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

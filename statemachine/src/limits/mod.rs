@@ -1,5 +1,7 @@
 //! Limits on requests, each with its rationale. All are checked before anything is decided.
 
+pub(crate) mod job_limits;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::path::Path;
@@ -7,14 +9,14 @@ use std::path::Path;
 use smol_str::SmolStr;
 
 pub use crate::access::{MAX_JOIN_TTL_NANOS, MAX_JOIN_USES};
-use crate::agent_spec::AgentSpec;
 use crate::command::CreateSandbox;
 use crate::egress::{EgressRules, is_network};
+use crate::fleet::agent_spec::AgentSpec;
 use crate::job::JobNeeds;
-use crate::lifecycle::{Check, Lifecycle};
-use crate::network::{Network, NetworkMode, PortRange};
-use crate::options::SandboxOptions;
-use crate::shared_spec::SharedSpec;
+use crate::spec::lifecycle::{Check, Lifecycle};
+use crate::spec::network::{Network, NetworkMode, PortRange};
+use crate::spec::options::SandboxOptions;
+use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{RUNTIME_CLASS_LABEL, SandboxSpec};
 use crate::text_map::{Labels, TextMap};
 use crate::volume::HOME_PATH;
@@ -449,7 +451,7 @@ impl Checker {
         }
     }
 
-    fn expiry_policy(&mut self, policy: &crate::options::ExpiryPolicy) {
+    fn expiry_policy(&mut self, policy: &crate::spec::options::ExpiryPolicy) {
         let times = [
             ("options.paused_retention", policy.paused_retention),
             ("options.resume_ttl", Some(policy.resume_ttl)),
@@ -458,7 +460,7 @@ impl Checker {
             let good = nanos.is_none_or(|nanos| (1..=MAX_DURATION_NANOS).contains(&nanos));
             self.require(good, field, "must be more than 0 and at most ten years");
         }
-        let good = !policy.auto_resume || policy.action == crate::options::IdleAction::Suspend;
+        let good = !policy.auto_resume || policy.action == crate::spec::options::IdleAction::Suspend;
         self.require(
             good,
             "options.auto_resume",

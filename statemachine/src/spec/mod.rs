@@ -1,12 +1,19 @@
 //! The specification of a sandbox.
 
+pub(crate) mod host_dirs;
+pub(crate) mod lifecycle;
+pub(crate) mod named_template;
+pub(crate) mod network;
+pub(crate) mod options;
+pub(crate) mod shared_spec;
+
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{RequestId, SandboxName};
-use crate::lifecycle::{Check, Lifecycle};
-use crate::shared_spec::SharedSpec;
+use crate::spec::lifecycle::{Check, Lifecycle};
+use crate::spec::shared_spec::SharedSpec;
 
 /// The label that sets the runtime class of a new sandbox with an image, and that carries the class to agents.
 pub const RUNTIME_CLASS_LABEL: &str = "runtime-class";

@@ -20,18 +20,18 @@ use sandkeeper_failpoints::{Bug, planted};
 use smallvec::SmallVec;
 
 use self::status::{change_status, check_transition, follow_pause};
-use crate::cause::StatusCause;
 use crate::entry::Entry;
 use crate::event::{Event, EventKind, Header, SandboxCreated, SandboxUpdate};
 use crate::ids::{AgentId, Generation, Revision, SandboxId, Term, Timestamp};
-use crate::options::SandboxOptions;
 use crate::resources::Capacity;
-use crate::shared_spec::SharedSpec;
+use crate::spec::options::SandboxOptions;
+use crate::spec::shared_spec::SharedSpec;
 use crate::state::digest::link;
 use crate::state::{
     Agent, AgentStatus, Cluster, Drain, Hashed, MeterRecord, Phase, Restored, Sandbox, SandboxRecord, State,
     Status,
 };
+use crate::status::cause::StatusCause;
 use crate::version::{CAUSES_SINCE, KEPT_SETTINGS_SINCE, REPAIRS_SINCE, TAGGED_FIELDS_SINCE, TEAMS_SINCE};
 
 /// The result of applying an entry.

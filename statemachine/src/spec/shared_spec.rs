@@ -8,13 +8,13 @@ use smol_str::SmolStr;
 use crate::access::Isolation;
 use crate::egress::EgressChange;
 use crate::encoding::tags;
-use crate::host_dirs::HostDirNeeds;
 use crate::ids::{Label, Revision, SandboxName, Timestamp};
 use crate::image_name::ClusterImage;
 use crate::job::JobNeeds;
-use crate::network::{Network, NetworkMode};
-use crate::options::{ExpiryPolicy, IdleAction, OptionNeeds, SandboxOptions};
 use crate::resources::Resources;
+use crate::spec::host_dirs::HostDirNeeds;
+use crate::spec::network::{Network, NetworkMode};
+use crate::spec::options::{ExpiryPolicy, IdleAction, OptionNeeds, SandboxOptions};
 use crate::text_map::{Labels, TextMap};
 use crate::volume::{Mount, VolumeKind};
 

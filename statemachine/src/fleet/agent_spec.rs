@@ -4,12 +4,12 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-use crate::capabilities::Capabilities;
 use crate::encoding::tags;
+use crate::fleet::capabilities::Capabilities;
 use crate::ids::{AgentId, Incarnation, Label};
-use crate::network::{NetworkMode, PortRange};
 use crate::resources::{Capacity, DEFAULT_VM_MEMORY_BYTES, Resources};
-use crate::shared_spec::Shape;
+use crate::spec::network::{NetworkMode, PortRange};
+use crate::spec::shared_spec::Shape;
 use crate::text_map::Labels;
 use crate::version::{HOST_DIRS_SINCE, TAGGED_FIELDS_SINCE, VOLUMES_SINCE};
 

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::encoding::tags;
-use crate::host_dirs::HostDir;
 use crate::job::JobNeeds;
-use crate::options::{BuilderNeeds, IdleAction};
-use crate::shared_spec::Shape;
+use crate::spec::host_dirs::HostDir;
+use crate::spec::options::{BuilderNeeds, IdleAction};
+use crate::spec::shared_spec::Shape;
 use crate::volume::VolumeKind;
 
 /// The capabilities that an agent declares.

@@ -1,10 +1,12 @@
 //! What a decision may use beyond the replicated state.
 
+pub(crate) mod unknown;
+
 use imbl::{OrdMap, OrdSet};
 use uuid::Uuid;
 
+use crate::context::unknown::UnknownByAgent;
 use crate::ids::{AgentId, Label, Revision, SandboxId, Timestamp};
-use crate::unknown::UnknownByAgent;
 
 /// Inputs that only the leader has: randomness, and unreplicated information about agents.
 pub trait DecisionContext {

@@ -8,8 +8,8 @@ use uuid::Uuid;
 
 use crate::encoding::tags;
 use crate::ids::{Label, RequestId, Revision, SandboxName, Timestamp};
-use crate::lifecycle::Lifecycle;
-use crate::shared_spec::SharedSpec;
+use crate::spec::lifecycle::Lifecycle;
+use crate::spec::shared_spec::SharedSpec;
 use crate::spec::{FailurePolicy, Mode, SandboxSpec};
 use crate::text_map::Labels;
 use crate::volume::OwnedVolume;
