@@ -30,10 +30,10 @@ const ALLOWED: &[&str] = &[
     "sandkeeper_statemachine::status::legacy_reasons",
     "sandkeeper_proto::legacy_reasons",
     // containerd, OCI runtimes, CRIU, serde_json and russh report these only as text.
-    "sandkeeper_agent_images::images::store::containerd::writer",
+    "sandkeeper_agent_images::store::containerd::writer",
     "sandkeeper_agent_runtimes::runtime::containerd::exec",
     "sandkeeper_agent_runtimes::runtime::images::start_error",
-    "sandkeeper_agent_shim::shim::container::restore",
+    "sandkeeper_agent_shim::container::restore",
     "sandkeeper::document::json",
     "sandkeeper_gateway::ssh::channels::end_of_write",
     // The released `ServerFailure`, and the runners that outlive an upgrade, have no field for the cause.

@@ -12,7 +12,7 @@ pub mod config {
 }
 
 pub mod images {
-    pub use sandkeeper_agent_images::images::{
+    pub use sandkeeper_agent_images::{
         ContainerdFault, DEFAULT_PULL_DEADLINE, DEFAULT_SNAPSHOTTER, DEFAULT_SOCKET, DIRECTORY, Image,
         ImageError, ImageList, ImageName, Images, ImagesConfig, InvalidMirror, ListedImage, Mirror,
         NAMESPACE, Progress, RegistryConfig, SavedBlob, SavedImages, Stage, docker_login, stored_login,
@@ -21,9 +21,9 @@ pub mod images {
 
 pub mod shim {
     pub use sandkeeper_agent_runtimes::stages::run;
-    pub use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, GUARD, ID_VARIABLE, SERVER, SHIM};
+    pub use sandkeeper_agent_shim::{GENERATION_VARIABLE, GUARD, ID_VARIABLE, SERVER, SHIM};
 
     pub mod rootless {
-        pub use sandkeeper_agent_shim::shim::rootless::{enter, enter_for_images, remove_dir};
+        pub use sandkeeper_agent_shim::rootless::{enter, enter_for_images, remove_dir};
     }
 }

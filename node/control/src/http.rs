@@ -18,7 +18,7 @@ use sandkeeper_control_consensus::config::DEFAULT_UPLOAD_TIMEOUT;
 use sandkeeper_control_consensus::metrics::{Metrics, Sources};
 use sandkeeper_control_consensus::raft::{RaftNode, ReadError};
 use sandkeeper_control_consensus::wall_clock::wall;
-use sandkeeper_control_ingress::ingress::{Bounds, Counters, Guarded, Ingress, Reserve, share_of_files};
+use sandkeeper_control_ingress::bounds::{Bounds, Counters, Guarded, Ingress, Reserve, share_of_files};
 use sandkeeper_control_leader::decider::QueueSender;
 use sandkeeper_control_leader::sessions::Sessions;
 use sandkeeper_control_log::storage::log::LogStore;

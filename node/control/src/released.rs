@@ -15,18 +15,18 @@ pub mod agents {
 }
 
 pub mod api {
-    pub use sandkeeper_control_api::api::{
+    pub use sandkeeper_control_api::services::{
         ACTING_NAMESPACE_KEY, ACTOR_KEY, Api, DEFAULT_DEADLINE, DEFAULT_LONG_DEADLINE, MAX_ACTOR_BYTES,
         MAX_CREATE_STREAMS, MAX_DEADLINE, MAX_STREAMS, MAX_WATCHERS, PUBLIC_SERVICES, Parts, Retention,
         Searcher, public_descriptors, serve,
     };
 
     pub mod convert {
-        pub use sandkeeper_control_api::api::convert::{MAX_REQUEST_BYTES, Retention};
+        pub use sandkeeper_control_api::services::convert::{MAX_REQUEST_BYTES, Retention};
     }
 
     pub mod status {
-        pub use sandkeeper_control_api::api::status::DOMAIN;
+        pub use sandkeeper_control_api::services::status::DOMAIN;
     }
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use sandkeeper_async::try_blocking;
 use sandkeeper_control_api::agents::{AgentGate, members, prefetch};
-use sandkeeper_control_api::api::convert::Retention;
-use sandkeeper_control_api::api::{self, Api};
+use sandkeeper_control_api::services::convert::Retention;
+use sandkeeper_control_api::services::{self, Api};
 use sandkeeper_control_consensus::clock::{self, Clocks};
 use sandkeeper_control_consensus::config::Config;
 use sandkeeper_control_consensus::metrics::Metrics;
@@ -19,7 +19,7 @@ use sandkeeper_control_consensus::raft::node::{Disk, RaftNode, StartError};
 use sandkeeper_control_consensus::raft::peer_service::PeerApi;
 use sandkeeper_control_consensus::security::{NodeSecurity, SecurityError};
 use sandkeeper_control_consensus::{disk, verification};
-use sandkeeper_control_ingress::ingress::{LEAST_FILES, open_files};
+use sandkeeper_control_ingress::bounds::{LEAST_FILES, open_files};
 use sandkeeper_control_ingress::pacing::Pacer;
 use sandkeeper_control_leader::applier::{VolumeStores, dispatch, losses};
 use sandkeeper_control_leader::commands::{CommandForwarder, Commands};
@@ -282,7 +282,7 @@ impl Parts {
         let sessions = Sessions::new(config.max_tunnels);
 
         let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
-        let searcher = api::Searcher::new(raft, threads.clone());
+        let searcher = services::Searcher::new(raft, threads.clone());
         let peers = PeerApi::new(raft.clone(), forwarder, Arc::new(searcher.clone()))
             .with_bounds(config.upload_timeout, metrics.ingress.clone());
         let context = decider::DeciderContext {
@@ -391,7 +391,7 @@ impl Parts {
             fatal.essential("the link probes", stop_api.clone().run_until_cancelled_owned(link.watch())),
         );
 
-        let api = Api::new(api::Parts {
+        let api = Api::new(services::Parts {
             pacer,
             raft: raft.clone(),
             clocks: clocks.clone(),
@@ -404,7 +404,7 @@ impl Parts {
             },
             volume_retention: config.volume_retention,
             secrets,
-            issuing: api::Issuing::new(config),
+            issuing: services::Issuing::new(config),
             upload_timeout: config.upload_timeout,
             user_limits: config.user_limits.clone(),
             activity_needs_grants: config.activity_needs_grants,
@@ -423,10 +423,11 @@ impl Parts {
             metrics: Arc::clone(&metrics),
         };
         tasks.spawn_on(fatal.essential("the backup schedule", backups.run(stop_api.clone())), threads);
-        let peers = peers.with_pages(Arc::new(api::PeerPages { api: api.clone(), threads: threads.clone() }));
+        let peers =
+            peers.with_pages(Arc::new(services::PeerPages { api: api.clone(), threads: threads.clone() }));
         let peers = peers.serve_on(listeners.peer, stop_core.clone());
         servers.spawn(async move { peers.await.map_err(|error| format!("serving peers failed: {error}")) });
-        let served = api::serve_with_runtime(listeners.api, api, gate, writes.clone(), stop_api.clone());
+        let served = services::serve_with_runtime(listeners.api, api, gate, writes.clone(), stop_api.clone());
         let served = async move { served.await.map_err(|error| format!("serving clients failed: {error}")) };
         servers.spawn_on(served, threads);
         let pages = http::Pages {

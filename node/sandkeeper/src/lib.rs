@@ -39,7 +39,7 @@ mod token_file;
 
 use std::process::ExitCode;
 
-use sandkeeper_agent_shim::shim::small_program;
+use sandkeeper_agent_shim::small_program;
 
 /// Runs this process's command line. `--version` prints `commit`.
 pub fn run(commit: &'static str) -> ExitCode {

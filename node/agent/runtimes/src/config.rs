@@ -10,7 +10,7 @@ use ipnet::Ipv4Net;
 pub use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::host_dirs::HostDir;
 use sandkeeper_agent_base::spec::NetworkMode;
-use sandkeeper_agent_images::images::{self, ImagesConfig};
+use sandkeeper_agent_images::{self as images, ImagesConfig};
 pub use sandkeeper_enrolment::TokenSource;
 pub use sandkeeper_vm::qemu::{AcceleratorChoice, CpuLevel};
 pub use sandkeeper_volumes::Reserve;
@@ -315,7 +315,7 @@ impl Default for ContainerdConfig {
     }
 }
 
-/// Settings of the runtime `oci`. Without root, the process must have called [`sandkeeper_agent_shim::shim::rootless::enter`].
+/// Settings of the runtime `oci`. Without root, the process must have called [`sandkeeper_agent_shim::rootless::enter`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct OciConfig {

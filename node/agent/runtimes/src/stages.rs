@@ -19,6 +19,6 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         (Some(stage @ JOBS), Some(data_dir)) => Some(main(stage, Box::pin(job::shim::serve(data_dir)))),
         (Some(stage @ EGRESS), Some(_)) => Some(main(stage, Box::pin(network::proxy::shim::serve()))),
         (Some(stage @ dns_relay::STAGE), Some(hub)) => Some(main(stage, Box::pin(dns_relay::serve(hub)))),
-        _ => sandkeeper_agent_shim::shim::run(args),
+        _ => sandkeeper_agent_shim::run(args),
     }
 }

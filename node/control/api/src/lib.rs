@@ -10,9 +10,9 @@
 
 mod access;
 pub mod agents;
-pub mod api;
 mod limits;
 pub mod selector;
+pub mod services;
 pub mod ssh_key;
 
 /// The program's allocator, so that tests measure the same one.

@@ -21,7 +21,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
-use sandkeeper_control_ingress::ingress;
+use sandkeeper_control_ingress::bounds;
 pub use sandkeeper_telemetry::metrics::DROPPED_LOG_LINES;
 
 use self::backups::BackupMetrics;
@@ -80,7 +80,7 @@ pub struct Metrics {
     pub backups: BackupMetrics,
     /// Calls rejected by a rate or concurrency limit, by limit.
     pub limited_calls: Family<OneLabel, Counter>,
-    pub ingress: ingress::Counters,
+    pub ingress: bounds::Counters,
     registry: Registry,
     pools: PoolMetrics,
     scraped: Scraped,
@@ -132,7 +132,7 @@ impl Metrics {
             tls: TlsMetrics::default(),
             backups: BackupMetrics::default(),
             limited_calls: Family::default(),
-            ingress: ingress::Counters::default(),
+            ingress: bounds::Counters::default(),
             registry: Registry::with_prefix(PREFIX),
             pools: PoolMetrics::default(),
             scraped: Scraped::default(),

@@ -7,6 +7,6 @@
 
 #![allow(missing_docs, reason = "only sibling crates use what is not re-exported")]
 
-pub mod ingress;
+pub mod bounds;
 pub mod pacing;
 pub mod rpcs;

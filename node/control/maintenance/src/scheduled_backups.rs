@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sandkeeper_async::{Backoff, try_blocking};
-use sandkeeper_control_api::api::Api;
+use sandkeeper_control_api::services::Api;
 use sandkeeper_control_consensus::clock::{Clocks, LeaderClock};
 use sandkeeper_control_consensus::config::BackupSchedule;
 use sandkeeper_control_consensus::metrics::Metrics;

@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    sandkeeper_agent_shim::shim::small_program::main(sandkeeper_macros::commit!())
+    sandkeeper_agent_shim::small_program::main(sandkeeper_macros::commit!())
 }

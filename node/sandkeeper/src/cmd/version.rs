@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use clap::Args;
-use sandkeeper_agent_shim::shim::small_program::COMMIT;
+use sandkeeper_agent_shim::small_program::COMMIT;
 use sandkeeper_control::config::CLUSTER_VERSION;
 use serde::Serialize;
 

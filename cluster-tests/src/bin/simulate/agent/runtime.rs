@@ -18,7 +18,7 @@ use sandkeeper_agent_runtimes::job::run_recorded;
 use sandkeeper_agent_runtimes::runtime::{
     CreateError, Exited, Guards, Recovered, Runtime, RuntimeFault, SandboxVolumes,
 };
-use sandkeeper_agent_shim::shim::{Instructions, SandboxDir, VERSION};
+use sandkeeper_agent_shim::{Instructions, SandboxDir, VERSION};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::{JobResult, JobTask};
 use tokio::sync::{mpsc, oneshot};

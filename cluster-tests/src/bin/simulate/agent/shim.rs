@@ -11,7 +11,7 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_runtimes::runtime::describe_exit;
-use sandkeeper_agent_shim::shim::{ExitRecord, Instructions, Outcome, SandboxDir, Watch};
+use sandkeeper_agent_shim::{ExitRecord, Instructions, Outcome, SandboxDir, Watch};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::v1::{JobResult, JobStatus, JobTask};
 use tokio::sync::{Notify, oneshot, watch};

@@ -18,7 +18,7 @@ use rand::RngExt;
 use sandkeeper_agent_base::capacity::Capacity;
 use sandkeeper_agent_base::lease::LeaseFlusher;
 use sandkeeper_agent_base::ledger::Incarnation;
-use sandkeeper_agent_images::images::ImageList;
+use sandkeeper_agent_images::ImageList;
 use sandkeeper_agent_runtimes::activity::{self, Activity};
 use sandkeeper_agent_runtimes::config::AgentConfig;
 use sandkeeper_agent_runtimes::network::{Networks, Refusals};

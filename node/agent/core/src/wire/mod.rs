@@ -11,7 +11,7 @@ use sandkeeper_agent_base::spec::{
     Check, EgressPlan, ImageMount, NetworkMode, Probe, SandboxSpec, is_usable_id,
 };
 use sandkeeper_agent_base::table::Order;
-use sandkeeper_agent_images::images::ImageName;
+use sandkeeper_agent_images::ImageName;
 use sandkeeper_proto::v1;
 use sandkeeper_supervisor::PAUSE;
 

@@ -160,7 +160,7 @@ fn create_command(spec: &SandboxSpec) -> v1::CreateCommand {
         create_timestamp: spec.create_timestamp,
         image: spec.image.clone(),
         cluster_image: spec.cluster_image.as_deref().and_then(|name| {
-            let name = sandkeeper_agent_images::images::ImageName::parse(name).ok()?;
+            let name = sandkeeper_agent_images::ImageName::parse(name).ok()?;
             Some(Box::new(v1::ClusterImage {
                 namespace: name.owner()?.to_owned(),
                 digest: name.digest()?.to_owned(),

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_agent_shim::shim::SandboxDir;
+use sandkeeper_agent_shim::SandboxDir;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;

@@ -16,7 +16,7 @@ use rustix::fs::{Mode, OFlags, openat};
 use sandkeeper_agent_base::files;
 use sandkeeper_agent_base::overlay::open_read_only;
 use sandkeeper_agent_images::cluster_client::ClusterClient;
-use sandkeeper_agent_images::images::digest_of;
+use sandkeeper_agent_images::digest_of;
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::Reserve;
 use sandkeeper_volumes::disk_space::{Level, Space};

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, Read as _, Seek as _};
 use std::os::fd::AsFd as _;
 
 use futures::executor::block_on;
-use sandkeeper_agent_shim::shim::runner::protocol::FILES_BYTES;
+use sandkeeper_agent_shim::runner::protocol::FILES_BYTES;
 use sandkeeper_proto::v1::{self, CaseStatus, JobStatus};
 
 use super::compare::Rules;

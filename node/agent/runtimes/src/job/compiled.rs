@@ -8,8 +8,8 @@ use std::io;
 use aws_lc_rs::digest::SHA256;
 use futures::executor::block_on;
 use prost::Message as _;
-use sandkeeper_agent_images::images::digest_of;
-use sandkeeper_agent_shim::shim::runner::protocol::{Action, SAVED_BYTES};
+use sandkeeper_agent_images::digest_of;
+use sandkeeper_agent_shim::runner::protocol::{Action, SAVED_BYTES};
 use sandkeeper_proto::v1;
 
 use super::inputs::content_of;

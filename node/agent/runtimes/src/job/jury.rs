@@ -3,7 +3,7 @@
 use std::fs::File;
 use std::io::{self, Read as _};
 
-use sandkeeper_agent_shim::shim::runner::protocol::{FEEDBACK, JURY_PATHS, NEXT_PASS, Run};
+use sandkeeper_agent_shim::runner::protocol::{FEEDBACK, JURY_PATHS, NEXT_PASS, Run};
 use sandkeeper_proto::v1::{self, CaseStatus, CheckerStyle};
 
 use super::program::{Context, Finished, Program, tool_limits};

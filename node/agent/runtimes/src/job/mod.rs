@@ -32,7 +32,7 @@ use std::time::Duration;
 use prost::Message as _;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_images::cluster_client::ClusterClient;
-use sandkeeper_agent_images::images::digest;
+use sandkeeper_agent_images::digest;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{self, JobStatus};
 use tokio::sync::watch;

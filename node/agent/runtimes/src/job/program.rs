@@ -6,7 +6,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 
 use nix::sys::statfs::{TMPFS_MAGIC, fstatfs};
 use rustix::fs::{Mode, fchmod};
-use sandkeeper_agent_shim::shim::runner::protocol::{Limits, NewFile, Run};
+use sandkeeper_agent_shim::runner::protocol::{Limits, NewFile, Run};
 use sandkeeper_proto::v1;
 use tempfile::NamedTempFile;
 use tokio_util::sync::CancellationToken;

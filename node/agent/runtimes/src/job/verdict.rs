@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use sandkeeper_agent_shim::shim::Outcome;
-use sandkeeper_agent_shim::shim::runner::protocol::Limits;
+use sandkeeper_agent_shim::Outcome;
+use sandkeeper_agent_shim::runner::protocol::Limits;
 use sandkeeper_proto::v1::{self, CaseStatus, JobStatus};
 
 use crate::runtime::oci::Measured;

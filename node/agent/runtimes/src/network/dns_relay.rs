@@ -16,7 +16,7 @@ use std::time::Duration;
 use nix::sys::signal::Signal;
 use sandkeeper_agent_base::files::{self, Durability};
 use sandkeeper_agent_base::netns;
-use sandkeeper_agent_shim::shim::{ShimProcess, read_record, write_record};
+use sandkeeper_agent_shim::{ShimProcess, read_record, write_record};
 use sandkeeper_async::blocking;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::task::JoinSet;

@@ -12,7 +12,7 @@ use prost::Message as _;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::spec::{EgressPlan, SandboxSpec};
-use sandkeeper_agent_shim::shim::{read_record, write_record};
+use sandkeeper_agent_shim::{read_record, write_record};
 use sandkeeper_async::blocking;
 use sandkeeper_egress::Policy;
 use sandkeeper_proto::v1;

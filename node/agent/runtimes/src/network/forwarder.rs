@@ -1,5 +1,5 @@
 //! The agent's side of published ports. It starts, recovers, restarts and stops a sandbox's forwarder
-//! ([`sandkeeper_agent_shim::shim`]).
+//! ([`sandkeeper_agent_shim`]).
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io;
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use procfs::process::Process;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use sandkeeper_agent_base::files::FileFault;
-use sandkeeper_agent_shim::shim::{FORWARD, Forwarding, ShimProcess, read_record, write_record};
+use sandkeeper_agent_shim::{FORWARD, Forwarding, ShimProcess, read_record, write_record};
 use sandkeeper_async::{Backoff, blocking};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, BufReader, Interest};

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::netns;
-use sandkeeper_agent_shim::shim::read_record;
+use sandkeeper_agent_shim::read_record;
 use sandkeeper_async::blocking;
 
 use super::forwarder::{Files, Supervisor};

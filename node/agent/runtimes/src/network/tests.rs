@@ -309,7 +309,7 @@ fn a_forwarder_is_restarted_and_exits_with_its_sandbox() {
         let agent = Agent::start(dir.path()).await;
         agent.sandbox("red", &[20_000]).await;
         let files = agent.networks.dir.join("red/forwarder.json");
-        let process = read_record::<sandkeeper_agent_shim::shim::ShimProcess>(&files).unwrap().unwrap();
+        let process = read_record::<sandkeeper_agent_shim::ShimProcess>(&files).unwrap().unwrap();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.pid), nix::sys::signal::SIGKILL).unwrap();
         until("its port answers again", async || ask(20_000, "").await.is_ok()).await;
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::cgroup::Group;
 use sandkeeper_async::blocking;
 
 use super::Gauge;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::cgroup::{Group, Hierarchy};
+use sandkeeper_agent_shim::cgroup::{Group, Hierarchy};
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::disk_space::Space;
 

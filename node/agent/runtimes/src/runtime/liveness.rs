@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use sandkeeper_agent_shim::shim::{SandboxDir, ShimProcess};
+use sandkeeper_agent_shim::{SandboxDir, ShimProcess};
 use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::net::unix::pipe;

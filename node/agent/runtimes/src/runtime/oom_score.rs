@@ -10,7 +10,7 @@
 use std::sync::LazyLock;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::cgroup::Hierarchy;
 
 use crate::supply;
 

@@ -9,8 +9,8 @@ use std::io::ErrorKind;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::spec::SavedMemory;
-use sandkeeper_agent_shim::shim::container::restore::PENDING;
-use sandkeeper_agent_shim::shim::{SandboxDir, read_record, write_record};
+use sandkeeper_agent_shim::container::restore::PENDING;
+use sandkeeper_agent_shim::{SandboxDir, read_record, write_record};
 use serde::{Deserialize, Serialize};
 
 const RECORD: &str = "saved.json";

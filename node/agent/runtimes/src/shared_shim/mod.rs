@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use sandkeeper_agent_base::files;
-use sandkeeper_agent_shim::shim::{ShimProcess, VERSION};
+use sandkeeper_agent_shim::{ShimProcess, VERSION};
 use sandkeeper_async::blocking;
 use tokio::net::UnixStream;
 use tokio::process::Command;

@@ -1,7 +1,7 @@
 //! Sends the result of a job, a build, a commit or a pull, or a part of a build's log, to a control node.
 
 use sandkeeper_agent_base::causes::with_causes;
-use sandkeeper_agent_images::images::Images;
+use sandkeeper_agent_images::Images;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};

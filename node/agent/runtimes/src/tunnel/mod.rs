@@ -28,7 +28,7 @@ pub use logs::Source;
 use nix::sys::resource::{Resource, getrlimit};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Phase, Sandbox};
-use sandkeeper_agent_images::images::Images;
+use sandkeeper_agent_images::Images;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::file_operation::Operation;

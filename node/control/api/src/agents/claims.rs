@@ -5,7 +5,7 @@ use tonic::{Code, Status};
 use tracing::warn;
 
 use crate::access::Caller;
-use crate::api::status::Problem;
+use crate::services::status::Problem;
 
 /// Checks the id in a hello. Returns whether a certificate proves it.
 pub(super) fn check(caller: &Caller, agent: &AgentId) -> Result<bool, Status> {

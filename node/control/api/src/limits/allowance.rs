@@ -7,7 +7,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use sandkeeper_control_consensus::config::UserLimits;
 use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
-use sandkeeper_control_ingress::ingress::exhausted;
+use sandkeeper_control_ingress::bounds::exhausted;
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::limits::MAX_BATCH_CREATES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};

@@ -19,7 +19,8 @@ use futures::future::{BoxFuture, Either, FutureExt, TryFutureExt, ready};
 use http_body_util::BodyExt;
 use sandkeeper_control_consensus::config::{Reloadable, UserLimits};
 use sandkeeper_control_consensus::metrics::{Metrics, OneLabel};
-use sandkeeper_control_ingress::{ingress, rpcs};
+use sandkeeper_control_ingress::bounds;
+use sandkeeper_control_ingress::rpcs;
 use sandkeeper_proto::rpc::Limit;
 use sandkeeper_statemachine::Label;
 use sandkeeper_transport::shares::{Claim, Permit, Pool};
@@ -64,7 +65,7 @@ struct Shared {
 impl Limits {
     pub(crate) fn new(limits: Reloadable<UserLimits>, metrics: Arc<Metrics>) -> Self {
         let table = Table::new(limits, Arc::clone(&metrics));
-        let connections = ingress::share_of_files(5, MAX_TRUSTED_CONNECTIONS / 2) * 2;
+        let connections = bounds::share_of_files(5, MAX_TRUSTED_CONNECTIONS / 2) * 2;
         let remedy = if connections < MAX_TRUSTED_CONNECTIONS { RAISE_FILES } else { "add control nodes" };
         Self(Arc::new(Shared {
             table,
@@ -80,7 +81,7 @@ impl Limits {
         &self,
         request: &mut Request<Body>,
     ) -> Result<Option<Admitted>, BoxFuture<'static, Response<Body>>> {
-        if ingress::is_excess(request.extensions()) {
+        if bounds::is_excess(request.extensions()) {
             let message =
                 format!("this node has no file left for another connection; close some, or {RAISE_FILES}");
             return Err(ready(self.reject_connection(message).into_http()).boxed());
@@ -101,13 +102,13 @@ impl Limits {
             _ => None,
         };
         let Some((allowance, namespace)) = limited else {
-            ingress::trust(request.extensions());
+            bounds::trust(request.extensions());
             return Ok(None);
         };
         let (claim, limit) = (Claim::namespace(namespace.map_or("", Label::as_str)), rpcs::limit(path));
-        let trusted = ingress::trust_within(request.extensions(), || self.0.connections.take(&claim));
+        let trusted = bounds::trust_within(request.extensions(), || self.0.connections.take(&claim));
         if let Some(namespace) = namespace {
-            ingress::charge_to(request.extensions(), namespace);
+            bounds::charge_to(request.extensions(), namespace);
         }
         let own = match trusted {
             // The connection may be evicted at any time, which would cut a stream without a message.
@@ -140,14 +141,14 @@ impl Limits {
                 .limited_calls
                 .get_or_create(&OneLabel { name: "limit", value: "namespace_calls" })
                 .inc();
-            ingress::exhausted("TOO_MANY_CALLS", full.to_string(), Duration::from_secs(1))
+            bounds::exhausted("TOO_MANY_CALLS", full.to_string(), Duration::from_secs(1))
         })
     }
 
     /// For this reason, clients try each other node once.
     fn reject_connection(&self, message: String) -> tonic::Status {
         self.0.metrics.limited_calls.get_or_create(&OneLabel { name: "limit", value: "connections" }).inc();
-        ingress::exhausted("TOO_MANY_STREAMS", message, Duration::from_secs(1))
+        bounds::exhausted("TOO_MANY_STREAMS", message, Duration::from_secs(1))
     }
 
     fn reject_standard_call(&self) -> BoxFuture<'static, Response<Body>> {
@@ -156,7 +157,7 @@ impl Limits {
             "this node has reached its limit of {MAX_ANONYMOUS_STANDARD_CALLS} calls without \
              credentials; try again shortly"
         );
-        ready(ingress::exhausted("TOO_MANY_CALLS", message, Duration::from_secs(1)).into_http()).boxed()
+        ready(bounds::exhausted("TOO_MANY_CALLS", message, Duration::from_secs(1)).into_http()).boxed()
     }
 }
 

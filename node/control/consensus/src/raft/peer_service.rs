@@ -10,7 +10,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use parking_lot::Mutex;
-use sandkeeper_control_ingress::ingress::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
+use sandkeeper_control_ingress::bounds::{self, Bounds, Counters, Ingress, Reserve, share_of_files};
 use sandkeeper_control_log::raft_types::TypeConfig;
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::change_membership_request::Change;
@@ -173,7 +173,7 @@ impl PeerApi {
             .layer(MapRequestLayer::new(move |request| {
                 let request = ingress.request(request);
                 // In a secured cluster, only nodes get past the acceptor.
-                ingress::trust(request.extensions());
+                bounds::trust(request.extensions());
                 request
             }))
             .add_service(self.into_server())

@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures::{Stream, StreamExt, poll};
-use sandkeeper_control_ingress::ingress::Budget;
+use sandkeeper_control_ingress::bounds::Budget;
 use sandkeeper_statemachine::Label;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures::stream::{self, BoxStream, Stream, StreamExt};
 use parking_lot::Mutex;
-use sandkeeper_control_ingress::ingress::open_files;
+use sandkeeper_control_ingress::bounds::open_files;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_statemachine::{AgentId, Label};

@@ -1,6 +1,6 @@
 //! The results of an inspection as API messages, so that scripts find the same fields as in a node's responses.
 
-use sandkeeper_control_api::api::convert;
+use sandkeeper_control_api::services::convert;
 use sandkeeper_control_log::raft_types::{NodeId, StoredMembership};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::Label;

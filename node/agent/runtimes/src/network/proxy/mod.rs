@@ -18,7 +18,7 @@ use nix::sys::signal::Signal;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::metrics;
 use sandkeeper_agent_base::spec::EgressPlan;
-use sandkeeper_agent_shim::shim::ShimProcess;
+use sandkeeper_agent_shim::ShimProcess;
 use sandkeeper_async::blocking;
 use sandkeeper_egress::{Log, UpstreamProxy};
 use sandkeeper_proto::v1;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use sandkeeper_agent_base::files::FileFault;
-use sandkeeper_agent_shim::shim::freezer::Freezer;
-use sandkeeper_agent_shim::shim::{SandboxDir, ShimProcess, ShimSpec, kill_marked};
+use sandkeeper_agent_shim::freezer::Freezer;
+use sandkeeper_agent_shim::{SandboxDir, ShimProcess, ShimSpec, kill_marked};
 use sandkeeper_async::{Backoff, blocking};
 
 use super::{RuntimeFault, Shims};

@@ -1,4 +1,4 @@
-//! What the runtimes `process`, `oci` and `qemu` share: each workload is a child of a shim ([`sandkeeper_agent_shim::shim`]).
+//! What the runtimes `process`, `oci` and `qemu` share: each workload is a child of a shim ([`sandkeeper_agent_shim`]).
 //!
 //! ```text
 //! DATA/sandboxes/<sandbox_id>/   spec.json, and what every guard has ([`super::shim_client`])
@@ -24,9 +24,9 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::logs::Clock;
-use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
-use sandkeeper_agent_shim::shim::enter::Host;
-use sandkeeper_agent_shim::shim::{self, ShimSpec};
+use sandkeeper_agent_shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::enter::Host;
+use sandkeeper_agent_shim::{self as shim, ShimSpec};
 use sandkeeper_async::blocking;
 use tokio::process::Command;
 use tokio::sync::mpsc;

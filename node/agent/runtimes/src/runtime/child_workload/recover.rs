@@ -7,7 +7,7 @@ use std::time::Duration;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::table::{Order, Phase};
-use sandkeeper_agent_shim::shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
+use sandkeeper_agent_shim::{Instructions, SandboxDir, ShimProcess, ShimSpec};
 use sandkeeper_async::blocking;
 use sandkeeper_vm::client::Client;
 use sandkeeper_vm::runner::End;

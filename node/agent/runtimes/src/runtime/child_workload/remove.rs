@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use sandkeeper_agent_base::files::{self, FileFault};
-use sandkeeper_agent_shim::shim::cgroup::Group;
-use sandkeeper_agent_shim::shim::container::Flavor;
+use sandkeeper_agent_shim::cgroup::Group;
+use sandkeeper_agent_shim::container::Flavor;
 use sandkeeper_async::blocking;
 use tokio::time::timeout;
 

@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::SavedMemory;
-use sandkeeper_agent_shim::shim::{ExitRecord, HOST_SHUT_DOWN, Outcome, SandboxDir};
+use sandkeeper_agent_shim::{ExitRecord, HOST_SHUT_DOWN, Outcome, SandboxDir};
 use sandkeeper_async::blocking;
 use sandkeeper_vm::runner::{End, Record};
 

@@ -9,7 +9,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use oci_spec::image::{Arch, Os};
-use sandkeeper_agent_images::images::Image;
+use sandkeeper_agent_images::Image;
 use sandkeeper_async::blocking;
 
 /// The kernel's list of emulators.
@@ -81,7 +81,7 @@ fn has_program(layers: Vec<PathBuf>, types: &[u16]) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use sandkeeper_agent_images::images::ImageName;
+    use sandkeeper_agent_images::ImageName;
     use serde_json::json;
 
     use super::*;

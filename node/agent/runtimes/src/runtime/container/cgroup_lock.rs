@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use procfs::ProcessCGroup;
 use procfs::process::{MountInfo, Process};
-use sandkeeper_agent_shim::shim::cgroup::{Controller, Hierarchy};
+use sandkeeper_agent_shim::cgroup::{Controller, Hierarchy};
 use sandkeeper_async::blocking;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};

@@ -100,7 +100,7 @@ pub(super) fn environment(sandbox: &SandboxSpec, image: &ImageConfiguration, use
 
 #[cfg(test)]
 mod tests {
-    use sandkeeper_agent_images::images::parse_configuration;
+    use sandkeeper_agent_images::parse_configuration;
 
     use super::*;
 

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, trust_files_in};
-use sandkeeper_agent_images::images::Image;
+use sandkeeper_agent_images::Image;
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::trust::{self, BUNDLE, SUDO_RULE};
 use sandkeeper_supervisor::{Tmpfs, passwd, profile};

@@ -9,7 +9,7 @@ use futures::future::try_join_all;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind, VolumeSpec};
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_images::images::{Image, Images};
+use sandkeeper_agent_images::{Image, Images};
 use sandkeeper_async::blocking;
 
 use super::disk::{self, Disk};

@@ -15,7 +15,7 @@ use oci_spec::runtime::{
 };
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
-use sandkeeper_agent_shim::shim::cgroup::cpu_quota;
+use sandkeeper_agent_shim::cgroup::cpu_quota;
 
 use super::user::User;
 use super::{docker, mounts};
@@ -182,8 +182,7 @@ fn process(parts: &Parts<'_>, command: Vec<String>) -> Result<Process, OciSpecEr
         .rlimits([
             limit(PosixRlimitType::RlimitNofile, parts.open_files).hard(max_open_files).build()?,
             limit(PosixRlimitType::RlimitCore, 0).build()?,
-            limit(PosixRlimitType::RlimitSigpending, sandkeeper_agent_shim::shim::timers_of_sandboxes())
-                .build()?,
+            limit(PosixRlimitType::RlimitSigpending, sandkeeper_agent_shim::timers_of_sandboxes()).build()?,
         ])
         .oom_score_adj(parts.oom_score)
         .no_new_privileges(!sandbox.allow_setuid)

@@ -19,8 +19,8 @@ use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_images::images::{Image, prepare_snapshot, writable_layer};
-use sandkeeper_agent_shim::shim::{self, GuardSpec, Instructions, TaskRecord};
+use sandkeeper_agent_images::{Image, prepare_snapshot, writable_layer};
+use sandkeeper_agent_shim::{self as shim, GuardSpec, Instructions, TaskRecord};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
 use tonic::Code;
@@ -317,7 +317,7 @@ pub(super) fn guard_spec(shared: &Shared, id: &str, stop_signal: i32) -> GuardSp
         log_bytes: shared.config.log_bytes,
         groups: shared.hierarchy.memory_groups(id),
         containerd: shared.config.address.clone(),
-        namespace: sandkeeper_agent_images::images::NAMESPACE.to_owned(),
+        namespace: sandkeeper_agent_images::NAMESPACE.to_owned(),
         stop_signal,
         by_containerd: false,
     }

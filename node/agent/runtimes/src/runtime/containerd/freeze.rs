@@ -4,8 +4,8 @@ use std::{fs, io};
 
 use containerd_api::services::tasks::v1::{PauseTaskRequest, ResumeTaskRequest};
 use containerd_api::v1::types::Status;
-use sandkeeper_agent_shim::shim::SandboxDir;
-use sandkeeper_agent_shim::shim::freezer::{self, Freezer};
+use sandkeeper_agent_shim::SandboxDir;
+use sandkeeper_agent_shim::freezer::{self, Freezer};
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shared, call, recover};

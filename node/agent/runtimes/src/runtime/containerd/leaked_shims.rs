@@ -18,7 +18,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::files::{self, FileFault};
-use sandkeeper_agent_images::images::NAMESPACE;
+use sandkeeper_agent_images::NAMESPACE;
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shared};

@@ -1,4 +1,4 @@
-//! The runtime `containerd`: each sandbox is a container, under a guard ([`sandkeeper_agent_shim::shim`]).
+//! The runtime `containerd`: each sandbox is a container, under a guard ([`sandkeeper_agent_shim`]).
 //!
 //! ```text
 //! containerd, namespace `sandkeeper`     a container, its task and its snapshot, each called by the sandbox's id
@@ -41,8 +41,8 @@ use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_images::images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images};
-use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
+use sandkeeper_agent_images::{ContainerdFault, DEFAULT_SNAPSHOTTER, Images};
+use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::SandboxStats;
 use tokio::sync::mpsc;

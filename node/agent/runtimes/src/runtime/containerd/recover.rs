@@ -13,9 +13,9 @@ use nix::sys::signal::Signal;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::table::{Order, Phase};
-use sandkeeper_agent_images::images::{self, ContainerdFault};
-use sandkeeper_agent_shim::shim::{
-    self, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess,
+use sandkeeper_agent_images::{self as images, ContainerdFault};
+use sandkeeper_agent_shim::{
+    self as shim, ExitRecord, GuardSpec, Instructions, Outcome, SandboxDir, ShimProcess,
 };
 use sandkeeper_async::blocking;
 use tokio::net::unix::pipe;

@@ -9,7 +9,7 @@ use containerd_api::services::tasks::v1::{DeleteTaskRequest, GetRequest, KillReq
 use containerd_api::v1::types::Status;
 use nix::sys::signal::Signal;
 use sandkeeper_agent_base::files;
-use sandkeeper_agent_images::images::ContainerdFault;
+use sandkeeper_agent_images::ContainerdFault;
 use sandkeeper_async::blocking;
 use tokio::time::{Instant, timeout};
 use tonic::Code;

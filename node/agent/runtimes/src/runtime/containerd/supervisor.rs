@@ -1,7 +1,7 @@
 //! Gives containers a supervisor, and connects to it.
 //!
 //! The supervisor listens on the container's own tmpfs. The agent opens that socket through `/proc/PID/root`. Where that
-//! finds none, it has containerd run a relay ([`sandkeeper_agent_shim::shim::supervisor`]), which also starts a supervisor if there is none.
+//! finds none, it has containerd run a relay ([`sandkeeper_agent_shim::supervisor`]), which also starts a supervisor if there is none.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -13,8 +13,8 @@ use containerd_api::v1::types::Status;
 use oci_spec::image::Os;
 use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
-use sandkeeper_agent_images::images::{self, Image};
-use sandkeeper_agent_shim::shim::enter::Host;
+use sandkeeper_agent_images::{self as images, Image};
+use sandkeeper_agent_shim::enter::Host;
 use sandkeeper_async::blocking;
 use serde_json::Value;
 

@@ -1,4 +1,4 @@
-//! The agent's side of [`sandkeeper_agent_shim::shim::enter`].
+//! The agent's side of [`sandkeeper_agent_shim::enter`].
 
 use std::ffi::OsStr;
 use std::io::{self, BufRead};
@@ -7,8 +7,8 @@ use std::os::unix::net::{UnixListener, UnixStream as StdSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
-use sandkeeper_agent_shim::shim;
-use sandkeeper_agent_shim::shim::enter::{Order, Report};
+use sandkeeper_agent_shim as shim;
+use sandkeeper_agent_shim::enter::{Order, Report};
 use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::UnixStream;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use containerd_api::Client;
-use sandkeeper_agent_images::images::{ContainerdFault, NAMESPACE};
+use sandkeeper_agent_images::{ContainerdFault, NAMESPACE};
 use tonic::{Response, Status};
 
 use crate::runtime::RuntimeFault;

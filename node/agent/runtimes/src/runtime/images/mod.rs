@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_images::images::{Image, ImageError, ImageName, Images};
+use sandkeeper_agent_images::{Image, ImageError, ImageName, Images};
 use sandkeeper_telemetry::trace::{Span, SpanKind};
 
 pub(super) use self::connection::{call, connect, wait_for_containerd};
@@ -129,7 +129,7 @@ mod tests {
     use std::time::Duration;
 
     use sandkeeper_agent_base::spec::SandboxSpec;
-    use sandkeeper_agent_images::images::{ContainerdFault, ImagesConfig, UNPACK};
+    use sandkeeper_agent_images::{ContainerdFault, ImagesConfig, UNPACK};
     use tonic::Status;
 
     use super::*;

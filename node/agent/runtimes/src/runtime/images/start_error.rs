@@ -2,7 +2,7 @@
 
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::FileFault;
-use sandkeeper_agent_images::images::{ContainerdFault, UNPACK};
+use sandkeeper_agent_images::{ContainerdFault, UNPACK};
 use tonic::Code;
 
 use crate::runtime::CreateError;

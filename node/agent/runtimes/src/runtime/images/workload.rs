@@ -5,7 +5,7 @@ use std::path::{Component, Path, PathBuf};
 
 use oci_spec::image::ImageConfiguration;
 use sandkeeper_agent_base::spec::{SandboxSpec, is_reserved};
-use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, ID_VARIABLE};
+use sandkeeper_agent_shim::{GENERATION_VARIABLE, ID_VARIABLE};
 use sandkeeper_supervisor::PAUSE;
 use sandkeeper_supervisor::profile::{self, DEFAULT_PATH};
 use sandkeeper_supervisor::trust::BUNDLE;

@@ -1,6 +1,6 @@
 //! Freezes and thaws a process sandbox or a container.
 
-use sandkeeper_agent_shim::shim::freezer;
+use sandkeeper_agent_shim::freezer;
 use sandkeeper_async::blocking;
 
 use super::{RuntimeFault, Shims};

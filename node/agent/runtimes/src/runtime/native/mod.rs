@@ -1,5 +1,5 @@
 //! The runtimes `process` and `oci`: sandboxes that the agent starts on the host's kernel, each under a shim
-//! ([`sandkeeper_agent_shim::shim`]). They differ only in how a sandbox starts and how its supervisor is reached, so one agent can have both.
+//! ([`sandkeeper_agent_shim`]). They differ only in how a sandbox starts and how its supervisor is reached, so one agent can have both.
 //!
 //! [`super::child_workload`] describes the directories. A process sandbox adds `supervisor.sock`.
 
@@ -16,8 +16,8 @@ use std::time::Duration;
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
-use sandkeeper_agent_images::images::Images;
-use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
+use sandkeeper_agent_images::Images;
+use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1::{BuildResult, BuildTask, SandboxStats};

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::container::ShownLimits;
+use sandkeeper_agent_shim::container::ShownLimits;
 use sandkeeper_async::blocking;
 use tokio::sync::OnceCell;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_shim::shim::cgroup::Group;
-use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
+use sandkeeper_agent_shim::cgroup::Group;
+use sandkeeper_agent_shim::container::{ContainerSpec, Flavor};
 use serde_json::{Value, json};
 
 pub(super) const CGROUPS: &str = "/sys/fs/cgroup";

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, FileFault};
-use sandkeeper_agent_images::images::{Base, BuildStore};
-use sandkeeper_agent_shim::shim::{SandboxDir, ShimSpec, freezer};
+use sandkeeper_agent_images::{Base, BuildStore};
+use sandkeeper_agent_shim::{SandboxDir, ShimSpec, freezer};
 use sandkeeper_async::blocking;
 use sandkeeper_builder::{Container, Descriptor};
 use tokio_util::sync::CancellationToken;

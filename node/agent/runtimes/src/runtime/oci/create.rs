@@ -15,10 +15,10 @@ use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_images::images::{ImageError, Layers};
-use sandkeeper_agent_shim::shim::cgroup::{self, Group, Hierarchy};
-use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor};
-use sandkeeper_agent_shim::shim::{
+use sandkeeper_agent_images::{ImageError, Layers};
+use sandkeeper_agent_shim::cgroup::{self, Group, Hierarchy};
+use sandkeeper_agent_shim::container::{ContainerSpec, Flavor};
+use sandkeeper_agent_shim::{
     GENERATION_VARIABLE, ID_VARIABLE, Instructions, SandboxDir, ShimSpec, VERSION, shown_limits,
 };
 use sandkeeper_async::blocking;

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use sandkeeper_agent_base::files::FileFault;
-use sandkeeper_agent_shim::shim::SandboxDir;
+use sandkeeper_agent_shim::SandboxDir;
 
 const TIMEOUT: Duration = Duration::from_mins(15);
 const RETRY_DELAY: Duration = Duration::from_millis(10);

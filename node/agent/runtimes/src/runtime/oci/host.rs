@@ -7,8 +7,8 @@ use std::process::{Command, Stdio};
 use sandkeeper_agent_base::apparmor;
 use sandkeeper_agent_base::files::find_program;
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
-use sandkeeper_agent_shim::shim;
-use sandkeeper_agent_shim::shim::container::{Flavor, OciProgram};
+use sandkeeper_agent_shim as shim;
+use sandkeeper_agent_shim::container::{Flavor, OciProgram};
 
 use crate::config::{DEFAULT_CLASS, is_shim};
 

@@ -4,7 +4,7 @@ use rustix::fs::StatVfsMountFlags;
 use sandkeeper_agent_base::host_dirs::{self, Offer};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap, MAPPED_IDS};
-use sandkeeper_agent_shim::shim::container::{ContainerSpec, MountIds, MountedHostDir};
+use sandkeeper_agent_shim::container::{ContainerSpec, MountIds, MountedHostDir};
 use sandkeeper_async::blocking;
 use serde_json::{Value, json};
 

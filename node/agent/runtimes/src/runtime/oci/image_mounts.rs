@@ -5,8 +5,8 @@ use std::fs;
 use futures::future::try_join_all;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::{ImageMount, SandboxSpec};
-use sandkeeper_agent_images::images::Layers;
-use sandkeeper_agent_shim::shim::container::{ContainerSpec, MountedImage};
+use sandkeeper_agent_images::Layers;
+use sandkeeper_agent_shim::container::{ContainerSpec, MountedImage};
 use sandkeeper_async::blocking;
 use serde_json::{Value, json};
 

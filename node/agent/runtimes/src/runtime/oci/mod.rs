@@ -36,8 +36,8 @@ use parking_lot::Mutex;
 use sandkeeper_agent_base::host_dirs::{self, Offer};
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::{IdMap, is_rootless};
-use sandkeeper_agent_images::images::{Images, Slots};
-use sandkeeper_agent_shim::shim::container::{Flavor, OciProgram, check_host};
+use sandkeeper_agent_images::{Images, Slots};
+use sandkeeper_agent_shim::container::{Flavor, OciProgram, check_host};
 use sandkeeper_async::blocking;
 use tokio::sync::Semaphore;
 

@@ -14,7 +14,7 @@ use sandkeeper_agent_base::files;
 use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_images::images::unpack_nested;
+use sandkeeper_agent_images::unpack_nested;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::NestedData;
 use sandkeeper_builder::exact::NESTED;

@@ -1,14 +1,14 @@
-//! Plans a container that can run containers. Its shim does the rest ([`sandkeeper_agent_shim::shim::nesting`]).
+//! Plans a container that can run containers. Its shim does the rest ([`sandkeeper_agent_shim::nesting`]).
 
 use std::collections::BTreeSet;
 use std::path::Path;
 
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_shim::shim::cgroup::{self, Group, Hierarchy, NESTED};
-use sandkeeper_agent_shim::shim::container::{ContainerSpec, Flavor, Nesting, Source};
-use sandkeeper_agent_shim::shim::nesting::namespaces;
-use sandkeeper_agent_shim::shim::supervisor::NESTING_INIT;
+use sandkeeper_agent_shim::cgroup::{self, Group, Hierarchy, NESTED};
+use sandkeeper_agent_shim::container::{ContainerSpec, Flavor, Nesting, Source};
+use sandkeeper_agent_shim::nesting::namespaces;
+use sandkeeper_agent_shim::supervisor::NESTING_INIT;
 use sandkeeper_async::blocking;
 use serde_json::{Value, json};
 

@@ -5,7 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::cgroup::{Group, NESTED};
+use sandkeeper_agent_shim::cgroup::{Group, NESTED};
 use sandkeeper_async::blocking;
 
 use super::Containers;

@@ -8,8 +8,8 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_agent_base::table::Order;
-use sandkeeper_agent_images::images::Image;
-use sandkeeper_agent_shim::shim::{
+use sandkeeper_agent_images::Image;
+use sandkeeper_agent_shim::{
     GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VERSION, VolumeMounts,
 };
 use sandkeeper_async::blocking;

@@ -9,7 +9,7 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
 use sandkeeper_agent_base::spec::SavedMemory;
 use sandkeeper_agent_base::userns::FIRST_HOST_ID;
-use sandkeeper_agent_images::images;
+use sandkeeper_agent_images as images;
 use sandkeeper_vm::boot::{self, Kernel};
 use sandkeeper_vm::qemu::{Machine, Qemu};
 

@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use sandkeeper_agent_base::files::{self, Durability, FileFault};
-use sandkeeper_agent_shim::shim::{read_record, write_record};
+use sandkeeper_agent_shim::{read_record, write_record};
 use sandkeeper_proto::v1::DiskUsage;
 use sandkeeper_vm::protocol::Volume;
 use serde::{Deserialize, Serialize};

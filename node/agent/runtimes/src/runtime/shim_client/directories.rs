@@ -7,7 +7,7 @@ use std::{fs, io};
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use sandkeeper_agent_base::files::{self, FileFault};
-use sandkeeper_agent_shim::shim::{Instructions, SandboxDir};
+use sandkeeper_agent_shim::{Instructions, SandboxDir};
 
 /// The prefix of directories that are about to be deleted. No sandbox id starts with a dot.
 const GONE: &str = ".gone-";

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::files::FileFault;
-use sandkeeper_agent_shim::shim::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, VERSION};
+use sandkeeper_agent_shim::{ExitRecord, Instructions, Outcome, SandboxDir, ShimProcess, VERSION};
 use sandkeeper_async::blocking;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;

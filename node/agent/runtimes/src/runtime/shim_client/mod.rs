@@ -1,4 +1,4 @@
-//! What the runtimes with real workloads share. Each sandbox has a guard ([`sandkeeper_agent_shim::shim`]), a small process that
+//! What the runtimes with real workloads share. Each sandbox has a guard ([`sandkeeper_agent_shim`]), a small process that
 //! survives the agent. Agent and guard share state only through these files:
 //!
 //! ```text
@@ -31,8 +31,8 @@ use sandkeeper_agent_base::lease::{LeaseFlusher, LeaseTerms};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_base::userns::IdMap;
-pub(super) use sandkeeper_agent_shim::shim::fork_client::{ForkClient, nothing};
-use sandkeeper_agent_shim::shim::{Instructions, SandboxDir};
+pub(super) use sandkeeper_agent_shim::fork_client::{ForkClient, nothing};
+use sandkeeper_agent_shim::{Instructions, SandboxDir};
 use sandkeeper_async::blocking;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

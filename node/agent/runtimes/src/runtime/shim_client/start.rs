@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use sandkeeper_agent_base::files::FileFault;
-use sandkeeper_agent_shim::shim::fork_client::{self, ForkClient};
-use sandkeeper_agent_shim::shim::{Instructions, Outcome, SandboxDir, ShimProcess};
+use sandkeeper_agent_shim::fork_client::{self, ForkClient};
+use sandkeeper_agent_shim::{Instructions, Outcome, SandboxDir, ShimProcess};
 use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::unix::pipe;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use procfs::process::{MountInfo, Process};
 use procfs::{ProcError, ProcessCGroup};
-use sandkeeper_agent_shim::shim::cgroup::OOM_COUNTERS;
+use sandkeeper_agent_shim::cgroup::OOM_COUNTERS;
 
 use super::Sample;
 
@@ -29,7 +29,7 @@ impl Groups {
             Err(ProcError::NotFound(_)) => Vec::new(),
             Err(error) => return Err(io::Error::other(error)),
         };
-        let mounts = sandkeeper_agent_shim::shim::cgroup::mounts()?;
+        let mounts = sandkeeper_agent_shim::cgroup::mounts()?;
         let directory = |group: &ProcessCGroup| {
             let own = own_group(&group.pathname, sandbox_id)?;
             let mut serving = mounts.iter().filter(|mount| serves(mount, group));

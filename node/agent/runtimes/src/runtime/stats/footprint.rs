@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::cgroup::Group;
 
 /// A scan opens a directory with a longer path, and continues from there. The kernel refuses paths of 4,096 bytes.
 const LONGEST_PATH: usize = 3_800;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::runner::protocol::Limits;
+use sandkeeper_agent_shim::runner::protocol::Limits;
 use sandkeeper_async::blocking;
 
 use super::cgroups::Groups;

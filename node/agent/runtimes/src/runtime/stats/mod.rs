@@ -15,7 +15,7 @@ use std::time::{Duration, Instant, SystemTime};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec, marked_outside};
+use sandkeeper_agent_shim::{ShimProcess, ShimSpec, marked_outside};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1;
 use serde::{Deserialize, Serialize};

@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use procfs::process::{Process, Stat};
-use sandkeeper_agent_shim::shim::{ShimProcess, ShimSpec, members_given};
+use sandkeeper_agent_shim::{ShimProcess, ShimSpec, members_given};
 
 use super::Sample;
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use nix::sys::signal::Signal;
-use sandkeeper_agent_shim::shim::cgroup::{Group, OOM_COUNTERS};
+use sandkeeper_agent_shim::cgroup::{Group, OOM_COUNTERS};
 use sandkeeper_async::blocking;
 use sandkeeper_proto::v1::{ProcessLimit, ProcessUsage};
 use serde::{Deserialize, Serialize};

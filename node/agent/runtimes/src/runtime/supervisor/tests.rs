@@ -1,6 +1,6 @@
 //! A supervisor that sends nonsense.
 
-use sandkeeper_agent_shim::shim::{SandboxDir, ShimProcess};
+use sandkeeper_agent_shim::{SandboxDir, ShimProcess};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task as Wanted;
 

@@ -1,9 +1,9 @@
 //! The runtime `oci` as an engine, and what only it has.
 
 use nix::sys::signal::Signal;
-use sandkeeper_agent_images::images::{ImagesConfig, Progress};
-use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
-use sandkeeper_agent_shim::shim::{Outcome, SandboxDir};
+use sandkeeper_agent_images::{ImagesConfig, Progress};
+use sandkeeper_agent_shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::{Outcome, SandboxDir};
 use tokio::sync::mpsc;
 
 use super::*;

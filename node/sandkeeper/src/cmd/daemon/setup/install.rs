@@ -10,7 +10,7 @@ use anyhow::{Context as _, Result, ensure};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::User;
 use sandkeeper_agent::internal::apparmor;
-use sandkeeper_agent_shim::shim::small_program;
+use sandkeeper_agent_shim::small_program;
 use sandkeeper_store::StoreUrl;
 use tempfile::NamedTempFile;
 use tokio::process::Command;

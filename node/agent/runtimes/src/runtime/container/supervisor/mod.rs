@@ -11,8 +11,8 @@ use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use sandkeeper_agent_shim::shim::enter::Host;
-use sandkeeper_agent_shim::shim::supervisor::SOCKET;
+use sandkeeper_agent_shim::enter::Host;
+use sandkeeper_agent_shim::supervisor::SOCKET;
 
 use crate::runtime::supervisor;
 

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use sandkeeper_agent_base::files::{self, FileFault};
-use sandkeeper_agent_shim::shim::{self, small_program};
+use sandkeeper_agent_shim::{self as shim, small_program};
 use sandkeeper_supervisor::program::{LOADER, PROGRAM, STATIC, Source};
 
 use crate::runtime::container::layers::path_of;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use sandkeeper_agent_base::spec::HOME;
-use sandkeeper_agent_shim::shim::supervisor::{self, INIT, RELAY};
+use sandkeeper_agent_shim::supervisor::{self, INIT, RELAY};
 use sandkeeper_supervisor::{Config, PAUSE, User};
 use serde_json::{Value, json};
 

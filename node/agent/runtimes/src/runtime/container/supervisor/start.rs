@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use sandkeeper_agent_base::causes::with_causes;
-use sandkeeper_agent_shim::shim::SandboxDir;
-use sandkeeper_agent_shim::shim::supervisor::{FAILED, NOT_FOUND, STARTED};
+use sandkeeper_agent_shim::SandboxDir;
+use sandkeeper_agent_shim::supervisor::{FAILED, NOT_FOUND, STARTED};
 use sandkeeper_async::blocking;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;

@@ -1,8 +1,8 @@
 //! Frozen containers.
 
 use sandkeeper_agent_base::lease::LeaseTerms;
-use sandkeeper_agent_shim::shim::freezer::Freezer;
-use sandkeeper_agent_shim::shim::{Outcome, ShimProcess};
+use sandkeeper_agent_shim::freezer::Freezer;
+use sandkeeper_agent_shim::{Outcome, ShimProcess};
 
 use super::*;
 

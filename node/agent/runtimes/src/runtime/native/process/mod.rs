@@ -9,9 +9,7 @@ use std::sync::Arc;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, VolumeKind, bundle_in};
 use sandkeeper_agent_base::table::Order;
-use sandkeeper_agent_shim::shim::{
-    Bind, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VolumeMounts,
-};
+use sandkeeper_agent_shim::{Bind, GENERATION_VARIABLE, ID_VARIABLE, Instructions, ShimSpec, VolumeMounts};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::trust::SYSTEM_BUNDLES;
 

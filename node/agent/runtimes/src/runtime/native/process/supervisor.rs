@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_agent_shim::shim::enter::{Host, Order, Task};
-use sandkeeper_agent_shim::shim::{GENERATION_VARIABLE, ID_VARIABLE, ShimProcess, ShimSpec, kill_marked};
+use sandkeeper_agent_shim::enter::{Host, Order, Task};
+use sandkeeper_agent_shim::{GENERATION_VARIABLE, ID_VARIABLE, ShimProcess, ShimSpec, kill_marked};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::Config;
 
@@ -76,7 +76,7 @@ fn start(shims: &Shims, spec: &ShimSpec, shim: ShimProcess, listener: UnixListen
         host: spec.namespaces.then_some(host),
         groups: spec.groups.clone(),
         open_files: spec.open_files,
-        task: Task::Supervise { envs: sandkeeper_agent_shim::shim::supervisor::encode(config).into() },
+        task: Task::Supervise { envs: sandkeeper_agent_shim::supervisor::encode(config).into() },
     };
     let started = start_supervisor(shims.guards.host_fork_client(), &order, listener);
     if first_process()?.is_some() {

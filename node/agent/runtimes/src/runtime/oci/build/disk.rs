@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::cgroup::Group;
 
 use crate::runtime::stats::Footprint;
 

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Instant;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_images::images::Image;
+use sandkeeper_agent_images::Image;
 use sandkeeper_proto::v1;
 use tokio::runtime::Handle;
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_shim::shim::cgroup::Group;
+use sandkeeper_agent_shim::cgroup::Group;
 
 use crate::runtime::oci::Containers;
 

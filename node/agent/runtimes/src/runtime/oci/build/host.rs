@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use sandkeeper_agent_base::overlay::Overlay;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::userns::{IdMap, MAPPED_IDS};
-use sandkeeper_agent_images::images::{Base, BuildStore, digest_of, parse_configuration};
+use sandkeeper_agent_images::{Base, BuildStore, digest_of, parse_configuration};
 use sandkeeper_builder::{BaseImage, Command, Descriptor, Host, Log, MountSource, Repository, RootFs};
 use sandkeeper_proto::v1;
 use sandkeeper_volumes::disk_space::Level;

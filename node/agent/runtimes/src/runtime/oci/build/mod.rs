@@ -24,7 +24,7 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use sandkeeper_agent_base::files::FileFault;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_images::images::Slots;
+use sandkeeper_agent_images::Slots;
 use sandkeeper_async::blocking;
 use sandkeeper_builder::{Cache, Log};
 use sandkeeper_proto::{text, v1};

@@ -15,7 +15,7 @@ use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, close};
 use sandkeeper_agent_base::overlay::with_own_directory;
-use sandkeeper_agent_shim::shim::container::restore::first_error;
+use sandkeeper_agent_shim::container::restore::first_error;
 
 /// How to get a CRIU that works.
 pub const CRIU_ADVICE: &str = "install CRIU 4.1 or later, and 4.2.1 or later for Linux 7.1; on Debian, the script \

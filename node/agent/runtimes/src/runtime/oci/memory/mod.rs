@@ -25,9 +25,9 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_shim::shim::SandboxDir;
-use sandkeeper_agent_shim::shim::cgroup::Hierarchy;
-use sandkeeper_agent_shim::shim::container::Flavor;
+use sandkeeper_agent_shim::SandboxDir;
+use sandkeeper_agent_shim::cgroup::Hierarchy;
+use sandkeeper_agent_shim::container::Flavor;
 use sandkeeper_async::blocking;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use procfs::process::Process;
-use sandkeeper_agent_shim::shim::container::restore::among_files_of;
+use sandkeeper_agent_shim::container::restore::among_files_of;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

@@ -12,9 +12,9 @@ use procfs::process::Process;
 use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::spec::{SavedMemory, VolumeKind, VolumeSpec};
-use sandkeeper_agent_shim::shim::container::restore::{FILES, LOG, NETWORK, among_files_of};
-use sandkeeper_agent_shim::shim::freezer::{self, Freezer};
-use sandkeeper_agent_shim::shim::{SandboxDir, ShimSpec};
+use sandkeeper_agent_shim::container::restore::{FILES, LOG, NETWORK, among_files_of};
+use sandkeeper_agent_shim::freezer::{self, Freezer};
+use sandkeeper_agent_shim::{SandboxDir, ShimSpec};
 use sandkeeper_async::blocking;
 use sandkeeper_volumes::Overflow;
 

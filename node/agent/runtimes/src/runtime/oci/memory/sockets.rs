@@ -11,7 +11,7 @@ use procfs::process::{FDTarget, Process};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use sandkeeper_agent_base::netns;
 use sandkeeper_agent_base::overlay::with_own_directory;
-use sandkeeper_agent_shim::shim::supervisor::SOCKET;
+use sandkeeper_agent_shim::supervisor::SOCKET;
 
 /// Runs `work` in the network of a process.
 pub(in crate::runtime::oci) fn in_network_of<T: Send>(

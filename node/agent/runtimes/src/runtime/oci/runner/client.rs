@@ -9,10 +9,10 @@ use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use sandkeeper_agent_shim::shim::runner::protocol::{
+use sandkeeper_agent_shim::runner::protocol::{
     Action, FILES_BYTES, Limits, NewFile, Report, Request, Run, Setup,
 };
-use sandkeeper_agent_shim::shim::{Outcome, receive_any, send};
+use sandkeeper_agent_shim::{Outcome, receive_any, send};
 use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 

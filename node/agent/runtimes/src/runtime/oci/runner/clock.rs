@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_agent_shim::shim::runner::protocol::Report;
+use sandkeeper_agent_shim::runner::protocol::Report;
 
 /// The active time that one run has lost. It is `None` until the run has started.
 #[derive(Default)]

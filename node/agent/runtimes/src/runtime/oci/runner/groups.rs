@@ -6,8 +6,8 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use sandkeeper_agent_shim::shim::cgroup::{Group, MEMORY_AND_SWAP, SWAP};
-use sandkeeper_agent_shim::shim::runner::protocol::Limits;
+use sandkeeper_agent_shim::cgroup::{Group, MEMORY_AND_SWAP, SWAP};
+use sandkeeper_agent_shim::runner::protocol::Limits;
 
 use crate::runtime::stats::Groups;
 

@@ -1,4 +1,4 @@
-//! Starts the runners of a job with cases ([`sandkeeper_agent_shim::shim::runner`]). Everything here blocks.
+//! Starts the runners of a job with cases ([`sandkeeper_agent_shim::runner`]). Everything here blocks.
 
 mod client;
 mod clock;
@@ -18,11 +18,11 @@ use sandkeeper_agent_base::causes::with_causes;
 use sandkeeper_agent_base::overlay::open_read_only;
 use sandkeeper_agent_base::spec::NetworkMode;
 use sandkeeper_agent_base::userns::IdMap;
-use sandkeeper_agent_shim::shim::cgroup::Group;
-use sandkeeper_agent_shim::shim::container::Flavor;
-use sandkeeper_agent_shim::shim::enter::Host;
-use sandkeeper_agent_shim::shim::runner::protocol::{Action, NewFile, Setup};
-use sandkeeper_agent_shim::shim::{self, supervisor};
+use sandkeeper_agent_shim::cgroup::Group;
+use sandkeeper_agent_shim::container::Flavor;
+use sandkeeper_agent_shim::enter::Host;
+use sandkeeper_agent_shim::runner::protocol::{Action, NewFile, Setup};
+use sandkeeper_agent_shim::{self as shim, supervisor};
 use sandkeeper_supervisor::program::PROGRAM;
 use serde::{Deserialize, Serialize};
 use tokio::process::Command;

@@ -15,7 +15,7 @@ use std::io;
 use std::path::Path;
 
 use nix::unistd::Pid;
-use sandkeeper_agent_shim::shim::freezer::Freezer;
+use sandkeeper_agent_shim::freezer::Freezer;
 
 use self::entries::{Entries, FILES, FileEntry};
 use self::member::Member;

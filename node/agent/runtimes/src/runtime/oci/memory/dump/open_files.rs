@@ -8,7 +8,7 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
-use sandkeeper_agent_shim::shim::container::restore::among_files_of;
+use sandkeeper_agent_shim::container::restore::among_files_of;
 
 use super::entries::{Entries, FILES, FileEntry, UnixSocket, Watch};
 use super::obstacle::Obstacle;

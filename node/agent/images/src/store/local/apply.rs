@@ -1,0 +1,467 @@
+//! Applies a layer's tar stream to a directory (OCI image specification, "Applying Changesets"). Everything here blocks.
+//!
+//! Architecture invariant: layers are untrusted. The kernel resolves each entry's parent as if the directory were the
+//! root, and the last name of a path is never followed.
+
+mod headers;
+mod sparse;
+
+use std::collections::HashSet;
+use std::ffi::OsStr;
+use std::fs::{self, File, Permissions};
+use std::hash::{BuildHasher as _, RandomState};
+use std::io::{self, ErrorKind, Read, Seek as _, SeekFrom};
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown, symlink};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{
+    AtFlags, CWD, FileType, Mode, OFlags, ResolveFlags, Timespec, Timestamps, XattrFlags, lremovexattr,
+    lsetxattr, mknodat, openat2, utimensat,
+};
+use rustix::io::Errno;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_builder::exact::{self, ATTRIBUTE, Content, MARK, MAX_HOLE_BYTES};
+use tar::{Entry, EntryType};
+
+use self::headers::{Extensions, Headers};
+use super::found;
+
+const WHITEOUT: &[u8] = b".wh.";
+const OPAQUE: &str = ".wh..wh..opq";
+/// The most entries of a layer.
+const MAX_ENTRIES: usize = 5_000_000;
+/// The most links that one path may lead through, as in Linux.
+const MAX_LINKS: u32 = 40;
+/// The disk space that an entry counts for, besides its content.
+const ENTRY_BYTES: u64 = 4_096;
+/// The bytes between two checks of the disk.
+const STEP_BYTES: u64 = 4 << 20;
+
+/// What a layer may use.
+pub(crate) struct Limits<'a> {
+    /// The most unpacked bytes.
+    pub(crate) bytes: u64,
+    /// Only a layer may have `..` in its paths.
+    pub(crate) content: Content,
+    /// Asked before up to this many more bytes are written.
+    pub(crate) check: &'a dyn Fn(u64) -> io::Result<()>,
+}
+
+/// Applies all of `tar` below `root`, and returns the unpacked size. An error comes with the words that name its entry.
+pub(crate) fn apply(
+    tar: &mut dyn Read,
+    root: &File,
+    ids: IdMap,
+    limits: &Limits<'_>,
+) -> Result<u64, (String, io::Error)> {
+    let unnamed = |error| (String::new(), error);
+    let headers = Headers::new();
+    let mut layer = Applier {
+        root,
+        ids,
+        limits,
+        bytes: 0,
+        hole_bytes: 0,
+        checked: 0,
+        created: HashSet::new(),
+        devices: HashSet::new(),
+        hasher: RandomState::new(),
+    };
+    let mut archive = tar::Archive::new(headers.watch(tar));
+    for entry in archive.entries().map_err(unnamed)? {
+        let mut entry = entry.map_err(unnamed)?;
+        let mut path = entry.path().map_err(unnamed)?.into_owned();
+        let applied = headers.during_entry(|extensions| {
+            let stated = sparse::name(extensions).unwrap_or(&path);
+            let has_parent = stated.components().any(|part| part == Component::ParentDir);
+            path = clean(stated);
+            if has_parent && limits.content != Content::Layer {
+                return Err(io::Error::other("its path contains `..`"));
+            }
+            layer.entry(&path, &mut entry, extensions)?;
+            layer.copy(&mut entry, &mut io::sink())
+        });
+        applied.map_err(|error| {
+            (format!(", entry {:.200}", path.to_string_lossy().escape_debug().to_string()), error)
+        })?;
+    }
+    drop(archive);
+    // The digest covers the padding after the last entry.
+    layer.copy(tar, &mut io::sink()).map_err(unnamed)?;
+    Ok(layer.bytes)
+}
+
+/// Puts the words that name an entry into an error of [`apply`].
+pub(crate) fn with_entry((entry, error): (String, io::Error)) -> io::Error {
+    match entry.trim_start_matches([',', ' ']) {
+        "" => error,
+        entry => io::Error::new(error.kind(), format!("{entry}: {error}")),
+    }
+}
+
+/// An open directory below the root.
+struct Directory(OwnedFd);
+
+impl Directory {
+    fn path(&self) -> PathBuf {
+        format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
+    }
+}
+
+struct Applier<'a> {
+    root: &'a File,
+    ids: IdMap,
+    limits: &'a Limits<'a>,
+    bytes: u64,
+    hole_bytes: u64,
+    /// The value of `bytes` up to which the disk is known to have space.
+    checked: u64,
+    /// Hashes of this layer's paths and their parents. Whiteouts apply only to lower layers.
+    created: HashSet<u64>,
+    /// Hashes of the paths of the devices that were left out.
+    devices: HashSet<u64>,
+    hasher: RandomState,
+}
+
+impl Applier<'_> {
+    fn entry(
+        &mut self,
+        path: &Path,
+        entry: &mut Entry<'_, impl Read>,
+        extensions: &Extensions,
+    ) -> io::Result<()> {
+        self.charge(ENTRY_BYTES)?;
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            // Only a commit changes the root directory.
+            if self.is_exact(extensions) && entry.header().entry_type().is_dir() {
+                return self.set_attributes(&self.open(path)?.path().join("."), entry.header(), extensions);
+            }
+            return Ok(());
+        };
+        if entry.header().entry_type() == EntryType::XGlobalHeader {
+            return Ok(());
+        }
+        let directory = self.create_directories(parent)?;
+        let before = fs::metadata(directory.path())?;
+        match name.as_bytes().strip_prefix(WHITEOUT).filter(|_| self.limits.content != Content::Nested) {
+            Some(_) if self.limits.content == Content::Files => {
+                return Err(io::Error::other("an image cannot contain a name that starts with `.wh.`"));
+            }
+            Some(_) if name == OPAQUE => self.remove_lower(parent, true)?,
+            Some(b"" | b"." | b"..") => return Err(io::Error::other("invalid whiteout")),
+            Some(hidden) => self.remove_lower(&parent.join(OsStr::from_bytes(hidden)), false)?,
+            None => {
+                let hashes = path.ancestors().map(|path| self.hasher.hash_one(path));
+                let new: Vec<u64> = hashes.take_while(|hash| !self.created.contains(hash)).collect();
+                self.created.extend(new);
+                if self.created.len() > MAX_ENTRIES {
+                    return Err(io::Error::other(format!("the layer has more than {MAX_ENTRIES} entries")));
+                }
+                if matches!(entry.header().entry_type(), EntryType::Char | EntryType::Block) {
+                    self.devices.insert(self.hasher.hash_one(path));
+                }
+                self.create(&directory.path().join(name), entry, extensions)?;
+            }
+        }
+        set_time(
+            &directory.path().join("."),
+            Timespec { tv_sec: before.mtime(), tv_nsec: before.mtime_nsec() },
+        )
+    }
+
+    /// Replaces whatever is at `target` with the entry. Two directories are merged.
+    fn create(
+        &mut self,
+        target: &Path,
+        entry: &mut Entry<'_, impl Read>,
+        extensions: &Extensions,
+    ) -> io::Result<()> {
+        let kind = match entry.header().entry_type() {
+            // Old archives mark a directory only by its name.
+            EntryType::Regular if entry.path_bytes().ends_with(b"/") => EntryType::Directory,
+            kind => kind,
+        };
+        let link = entry.link_name()?.unwrap_or_default().into_owned();
+        if kind.is_dir() && fs::symlink_metadata(target).is_ok_and(|old| old.is_dir()) {
+            return self.set_attributes(target, entry.header(), extensions);
+        }
+        remove(target)?;
+        match kind {
+            EntryType::Directory => fs::create_dir(target)?,
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                if entry.size() > self.limits.bytes {
+                    return self.charge(entry.size());
+                }
+                let mut file = File::create_new(target)?;
+                match sparse::Map::read(extensions, entry)? {
+                    Some(map) if self.is_exact(extensions) => self.copy_parts(map, entry, &mut file)?,
+                    Some(map) => self.copy(&mut map.expand(entry), &mut file)?,
+                    None => self.copy(entry, &mut file)?,
+                }
+            }
+            EntryType::Symlink => symlink(link, target)?,
+            EntryType::Link => return self.hard_link(&clean(&link), target, extensions),
+            EntryType::Fifo => nix::unistd::mkfifo(target, nix::sys::stat::Mode::empty())?,
+            // The number 0 is a whiteout, which opens no device. The entry's own number is ignored.
+            EntryType::Char if self.limits.content == Content::Nested => {
+                mknodat(CWD, target, FileType::CharacterDevice, Mode::empty(), 0)?;
+            }
+            // A container gets its own /dev, and can open no other device.
+            EntryType::Char | EntryType::Block => return Ok(()),
+            other => return Err(io::Error::other(format!("unsupported entry type {other:?}"))),
+        }
+        self.set_attributes(target, entry.header(), extensions)
+    }
+
+    /// Whether a commit has written the entry. See [`MARK`].
+    fn is_exact(&self, extensions: &Extensions) -> bool {
+        self.limits.content != Content::Files && extensions.iter().any(|(key, _)| key == MARK)
+    }
+
+    /// Writes a sparse file with its holes.
+    fn copy_parts(&mut self, map: sparse::Map, data: &mut dyn Read, file: &mut File) -> io::Result<()> {
+        let mut end = 0;
+        for part in map.parts() {
+            self.hole_bytes = self.hole_bytes.saturating_add(part.start - end);
+            if self.hole_bytes > MAX_HOLE_BYTES {
+                return Err(io::Error::other(format!("it has over {} GiB of holes", MAX_HOLE_BYTES >> 30)));
+            }
+            end = part.end;
+            if !part.is_empty() {
+                // A part takes whole blocks.
+                self.charge(part.start % ENTRY_BYTES + part.end.wrapping_neg() % ENTRY_BYTES)?;
+            }
+            file.seek(SeekFrom::Start(part.start))?;
+            self.copy(&mut data.take(end - part.start), file)?;
+            if file.stream_position()? != end {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+        }
+        file.set_len(end)
+    }
+
+    fn hard_link(&mut self, existing: &Path, target: &Path, extensions: &Extensions) -> io::Result<()> {
+        let (parent, name) = existing.parent().zip(existing.file_name()).ok_or(ErrorKind::InvalidData)?;
+        let directory = self.open(parent)?;
+        let source = directory.path().join(name);
+        if self.devices.contains(&self.hasher.hash_one(existing)) {
+            return Ok(());
+        }
+        // The overlay copies a file of a lower layer. A path of this layer can lead to one too, through a later link.
+        let found = fs::symlink_metadata(&source)?;
+        let bytes = if self.is_exact(extensions) { found.blocks() * 512 } else { found.len() };
+        (self.limits.check)(bytes)?;
+        if !self.created.contains(&self.hasher.hash_one(existing)) {
+            self.charge(bytes)?;
+        }
+        fs::hard_link(source, target)
+    }
+
+    fn set_attributes(
+        &mut self,
+        target: &Path,
+        header: &tar::Header,
+        extensions: &Extensions,
+    ) -> io::Result<()> {
+        let content = self.limits.content;
+        let is_exact = self.is_exact(extensions);
+        if is_exact {
+            // A directory has those of lower layers, and a new file inherits an access control list.
+            for name in exact::attribute_names(target)?.iter().filter(|name| content.keeps(name)) {
+                lremovexattr(target, name)?;
+            }
+        }
+        // Some tools leave numeric fields empty.
+        let id =
+            |id: io::Result<u64>| Some(self.ids.host(id.ok().and_then(|id| id.try_into().ok()).unwrap_or(0)));
+        // This comes first, because it clears setuid bits and capabilities.
+        lchown(target, id(header.uid()), id(header.gid()))?;
+        if !header.entry_type().is_symlink() {
+            fs::set_permissions(target, Permissions::from_mode(header.mode()? & 0o7777))?;
+        }
+        let mut time = Timespec { tv_sec: header.mtime().unwrap_or(0).cast_signed(), tv_nsec: 0 };
+        for (key, value) in extensions {
+            if key == "mtime" {
+                time = str::from_utf8(value).ok().and_then(parse_time).unwrap_or(time);
+            } else if let Some(name) = key.strip_prefix(ATTRIBUTE).filter(|name| content.keeps(name)) {
+                self.charge(value.len() as u64)?;
+                let value = exact::map_ids(name, value.clone(), |id| self.ids.host(id));
+                match lsetxattr(target, name, &value, XattrFlags::empty()) {
+                    Err(error) if is_exact => {
+                        let why = format!("cannot set the extended attribute {name:?} of a file: {error}");
+                        return Err(io::Error::new(ErrorKind::Unsupported, why));
+                    }
+                    // The file system or the user namespace cannot represent it.
+                    Ok(()) | Err(Errno::NOTSUP | Errno::PERM | Errno::INVAL) => {}
+                    Err(error) => return Err(error.into()),
+                }
+            }
+        }
+        set_time(target, time)
+    }
+
+    /// Removes what lower layers have at and below `top`.
+    fn remove_lower(&mut self, top: &Path, keep_top: bool) -> io::Result<()> {
+        let mut left = if keep_top { self.children(top)? } else { vec![top.to_owned()] };
+        while let Some(path) = left.pop() {
+            self.charge(ENTRY_BYTES)?;
+            let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else { continue };
+            let directory = self.open(parent)?;
+            let target = directory.path().join(name);
+            if !self.created.contains(&self.hasher.hash_one(&path)) {
+                remove(&target)?;
+            } else if fs::symlink_metadata(target).is_ok_and(|own| own.is_dir()) {
+                left.extend(self.children(&path)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn children(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        fs::read_dir(self.open(path)?.path())?.map(|child| Ok(path.join(child?.file_name()))).collect()
+    }
+
+    fn open(&self, path: &Path) -> io::Result<Directory> {
+        let directory = match self.open_in_root(path) {
+            // The kernel gives up at a `..` if any mount or rename coincides, and in a detached mount it may always do so.
+            Err(Errno::AGAIN) => self.open_in_root(&self.resolve(path)?)?,
+            opened => opened?,
+        };
+        // This fails beyond PATH_MAX. Links could otherwise build a tree that is too deep to remove.
+        fs::read_link(directory.path())?;
+        Ok(directory)
+    }
+
+    fn open_in_root(&self, path: &Path) -> Result<Directory, Errno> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        openat2(self.root, path, flags, Mode::empty(), ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS)
+            .map(Directory)
+    }
+
+    /// The same path without links and `..`.
+    fn resolve(&self, path: &Path) -> io::Result<PathBuf> {
+        let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
+        let (mut resolved, mut left, mut links) = (PathBuf::from("/"), names(path), 0);
+        while let Some(name) = left.pop() {
+            if matches!(name.as_bytes(), b"/" | b"." | b"..") {
+                resolved = clean(&resolved.join(name));
+                continue;
+            }
+            let parent = self.open_in_root(&resolved)?;
+            match fs::read_link(parent.path().join(&name)) {
+                Ok(_) if links == MAX_LINKS => return Err(Errno::LOOP.into()),
+                Ok(link) => {
+                    links += 1;
+                    left.extend(names(&link));
+                }
+                Err(error) if error.kind() == ErrorKind::InvalidInput => resolved.push(name),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(resolved)
+    }
+
+    /// Opens a directory, and creates it and its parents if they are missing, also behind dangling links.
+    fn create_directories(&mut self, path: &Path) -> io::Result<Directory> {
+        let (mut missing, mut links) = (vec![path.to_owned()], 0);
+        while let Some(path) = missing.last().cloned() {
+            if let Some(directory) = found(self.open(&path))? {
+                missing.pop();
+                if missing.is_empty() {
+                    return Ok(directory);
+                }
+                continue;
+            }
+            let (parent, name) = path.parent().zip(path.file_name()).ok_or(ErrorKind::NotFound)?;
+            let Some(directory) = found(self.open(parent))? else {
+                missing.push(parent.to_owned());
+                continue;
+            };
+            let target = directory.path().join(name);
+            match found(fs::read_link(&target))? {
+                Some(_) if links == MAX_LINKS => break,
+                Some(link) => {
+                    links += 1;
+                    missing.push(parent.join(link));
+                }
+                None => {
+                    self.charge(ENTRY_BYTES)?;
+                    fs::create_dir(&target)?;
+                    lchown(&target, Some(self.ids.host(0)), Some(self.ids.host(0)))?;
+                    fs::set_permissions(&target, Permissions::from_mode(0o755))?;
+                }
+            }
+        }
+        Err(Errno::LOOP.into())
+    }
+
+    fn copy(&mut self, from: &mut dyn Read, to: &mut dyn io::Write) -> io::Result<()> {
+        let mut to = io::BufWriter::with_capacity(128 * 1024, to);
+        loop {
+            match io::copy(&mut from.take(STEP_BYTES), &mut to)? {
+                0 => return io::Write::flush(&mut to),
+                copied => self.charge(copied)?,
+            }
+        }
+    }
+
+    /// Counts bytes against the limits.
+    fn charge(&mut self, bytes: u64) -> io::Result<()> {
+        self.bytes = self.bytes.saturating_add(bytes);
+        if self.bytes > self.limits.bytes {
+            let limit = self.limits.bytes >> 20;
+            return Err(io::Error::other(format!(
+                "it expands beyond {limit} MiB, the limit for an archive of its size"
+            )));
+        }
+        if self.bytes > self.checked {
+            (self.limits.check)(bytes + STEP_BYTES)?;
+            self.checked = self.bytes + STEP_BYTES;
+        }
+        Ok(())
+    }
+}
+
+/// The absolute path without `.` and `..`.
+fn clean(path: &Path) -> PathBuf {
+    let mut clean = PathBuf::from("/");
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => clean.push(name),
+            Component::ParentDir => drop(clean.pop()),
+            _ => {}
+        }
+    }
+    clean
+}
+
+/// Parses seconds with an optional fraction.
+fn parse_time(text: &str) -> Option<Timespec> {
+    let (seconds, fraction) = text.split_once('.').unwrap_or((text, ""));
+    Some(Timespec {
+        tv_sec: seconds.parse().ok()?,
+        tv_nsec: format!("{fraction:0<9.9}").parse::<u32>().ok()?.into(),
+    })
+}
+
+fn set_time(path: &Path, time: Timespec) -> io::Result<()> {
+    Ok(utimensat(
+        CWD,
+        path,
+        &Timestamps { last_access: time, last_modification: time },
+        AtFlags::SYMLINK_NOFOLLOW,
+    )?)
+}
+
+fn remove(path: &Path) -> io::Result<()> {
+    match found(fs::symlink_metadata(path))? {
+        Some(old) if old.is_dir() => fs::remove_dir_all(path),
+        Some(_) => fs::remove_file(path),
+        None => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests;

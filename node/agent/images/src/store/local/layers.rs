@@ -1,0 +1,270 @@
+//! Unpacked layers, in the format of overlayfs.
+//!
+//! A layer is applied to an overlay of those below it. The kernel then writes the whiteouts, and entries can refer to
+//! the links and files of lower layers.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::thread;
+use std::time::Duration;
+
+use flate2::bufread::MultiGzDecoder;
+use rustix::fs::{XattrFlags, lsetxattr};
+use rustix::io::Errno;
+use sandkeeper_agent_base::files::{self, Durability};
+use sandkeeper_agent_base::overlay::Overlay;
+use sandkeeper_agent_base::userns::IdMap;
+use sandkeeper_agent_shim::{read_record, write_record};
+use sandkeeper_archive::Compression;
+use sandkeeper_async::blocking;
+use sandkeeper_builder::exact::{self, Content};
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use super::apply::{Limits, apply, with_entry};
+use super::read_ahead::ReadAhead;
+use super::{EMPTY, LAYERS, Store, TMP, file_name, lock_shared};
+use crate::manifest::Digesting;
+use crate::store::types::{Layer, UnpackError};
+
+const RECORD: &str = "layer.json";
+const FILES: &str = "fs";
+/// A layer may unpack to this many times its size, plus [`EXPANSION_ALLOWANCE`]. Ordinary layers reach about 3.
+const MAX_EXPANSION: u64 = 100;
+/// Leaves room for preallocated files, such as those of a database.
+const EXPANSION_ALLOWANCE: u64 = 4 << 30;
+/// The pause between two syncs while a layer is unpacked.
+const SYNC_PAUSE: Duration = Duration::from_millis(100);
+
+/// `layer.json`.
+#[derive(Debug, Serialize, Deserialize)]
+struct LayerRecord {
+    version: u32,
+    /// The directory names of the layers below it, the uppermost first.
+    below: Vec<String>,
+    /// Its approximate disk usage.
+    bytes: u64,
+}
+
+/// The unpacked layers of an image, which stay until this is dropped.
+#[derive(Debug)]
+pub struct Layers {
+    /// The directories with their files, the uppermost first. Never empty.
+    pub lower: Vec<PathBuf>,
+    /// Another process keeps the layers by holding a shared `flock` on this path.
+    pub lock_path: PathBuf,
+    ids: IdMap,
+    _lock: File,
+}
+
+impl Layers {
+    /// An overlay of these layers whose changes last.
+    pub fn overlay(&self, upper: PathBuf, work: PathBuf) -> Overlay {
+        let rootless = matches!(self.ids, IdMap::Rootless(_));
+        Overlay {
+            lower: self.lower.clone(),
+            upper,
+            work,
+            volatile: false,
+            rootless,
+            no_redirects: false,
+            one_device: false,
+        }
+    }
+
+    /// Creates an empty writable layer in `dir`, which need not survive a crash of the host. Blocks.
+    pub fn scratch_overlay(&self, dir: &Path) -> io::Result<Overlay> {
+        let (upper, work, root) = (dir.join(FILES), dir.join("work"), self.ids.host(0));
+        fs::create_dir(&upper)?;
+        fs::create_dir(&work)?;
+        // The overlay's root directory gets these attributes.
+        fs::set_permissions(&upper, Permissions::from_mode(0o755))?;
+        chown(&upper, Some(root), Some(root))?;
+        Ok(Overlay { volatile: true, ..self.overlay(upper, work) })
+    }
+
+    /// Gives a writable layer that is still empty the attributes of the image's root directory, which overlayfs ignores.
+    /// `ids`: those of the container. Blocks.
+    pub fn inherit_root(&self, upper: &Path, ids: IdMap) -> io::Result<()> {
+        if upper.read_dir()?.next().is_some() {
+            return Ok(());
+        }
+        let Some(top) = self.lower.first().filter(|top| top.ends_with(FILES)) else {
+            return chown(upper, Some(ids.host(0)), Some(ids.host(0)));
+        };
+        let root = fs::metadata(top)?;
+        let map = |id: u32| ids.host(id.saturating_sub(self.ids.host(0)));
+        chown(upper, Some(map(root.uid())), Some(map(root.gid())))?;
+        for name in exact::attribute_names(top)?.iter().filter(|name| Content::Layer.keeps(name)) {
+            lsetxattr(
+                upper,
+                name,
+                &exact::map_ids(name, exact::attribute(top, name)?, map),
+                XattrFlags::empty(),
+            )?;
+        }
+        fs::set_permissions(upper, root.permissions())
+    }
+}
+
+/// Unpacks the untrusted archive of a container engine's data into the directory `top`, within the limits of a layer.
+/// `check` is asked before more bytes are written. Blocks.
+pub fn unpack_nested(
+    archive: File,
+    top: &File,
+    ids: IdMap,
+    check: &dyn Fn(u64) -> io::Result<()>,
+) -> io::Result<()> {
+    let limits = Limits { bytes: max_unpacked(&archive)?, content: Content::Nested, check };
+    apply(&mut decompress(archive)?, top, ids, &limits).map(drop).map_err(with_entry)
+}
+
+fn max_unpacked(blob: &File) -> io::Result<u64> {
+    Ok(blob.metadata()?.len() * MAX_EXPANSION + EXPANSION_ALLOWANCE)
+}
+
+impl Store {
+    pub(crate) fn is_unpacked(&self, chain_id: &str) -> io::Result<bool> {
+        self.find(self.path(LAYERS, chain_id))
+    }
+
+    pub(crate) fn usage(&self, chain_id: &str) -> io::Result<u64> {
+        Ok(read_record::<LayerRecord>(&self.path(LAYERS, chain_id).join(RECORD))?
+            .map_or(0, |record| record.bytes))
+    }
+
+    /// The paths of the layers below the one at `path`, the uppermost first.
+    pub(super) fn below(&self, path: &Path) -> io::Result<Vec<PathBuf>> {
+        Ok(names_below(path)?.iter().map(|name| self.dir.join(LAYERS).join(name)).collect())
+    }
+
+    /// Locks a layer, and thereby those below it. An empty id stands for an image without layers.
+    pub(crate) fn layers(&self, chain_id: &str) -> io::Result<Layers> {
+        let top = if chain_id.is_empty() { self.dir.join(EMPTY) } else { self.path(LAYERS, chain_id) };
+        let removed = || io::Error::new(ErrorKind::NotFound, "the image was removed meanwhile");
+        let lock = lock_shared(&top)?.ok_or_else(removed)?;
+        let mut lower = vec![if chain_id.is_empty() { top.clone() } else { top.join(FILES) }];
+        lower.extend(self.below(&top)?.iter().map(|layer| layer.join(FILES)));
+        Ok(Layers { lower, lock_path: top, ids: self.ids, _lock: lock })
+    }
+
+    /// Unpacks a layer on top of `below`. Dropping the future stops the work.
+    pub(crate) async fn unpack_one(&self, layer: &Layer, below: &str) -> Result<(), UnpackError> {
+        let (store, layer, below, cancelled) =
+            (self.clone(), layer.clone(), below.to_owned(), CancellationToken::new());
+        let _cancel_on_drop = cancelled.clone().drop_guard();
+        blocking(move || {
+            let fault = |error| UnpackError::Store(store.fault(error));
+            let dir = store.dir.join(TMP).join(Uuid::new_v4().to_string());
+            let created =
+                store.lock().and_then(|_lock| fs::create_dir(&dir).and_then(|()| lock_shared(&dir)));
+            let _lock = created.map_err(fault)?;
+            let unpacked = store.extract(&layer, &below, &dir, &cancelled);
+            let committed =
+                unpacked.and_then(|bytes| store.commit(&layer, &below, &dir, bytes).map_err(fault));
+            committed.and(files::remove(&dir).map_err(|removal| fault(removal.source)))
+        })
+        .await
+    }
+
+    /// Writes a layer's files into `dir`, and returns their size.
+    fn extract(
+        &self,
+        layer: &Layer,
+        below: &str,
+        dir: &Path,
+        cancelled: &CancellationToken,
+    ) -> Result<u64, UnpackError> {
+        let fault = |error| UnpackError::Store(self.fault(error));
+        let lower = self.layers(below).map_err(fault)?;
+        let root = lower.scratch_overlay(dir).and_then(|overlay| overlay.open_detached()).map_err(fault)?;
+        let blob = File::open(self.blob_path(&layer.blob.digest)).map_err(fault)?;
+        let bytes = max_unpacked(&blob).map_err(fault)?;
+        let check = |bytes| {
+            if cancelled.is_cancelled() {
+                Err(io::Error::other("cancelled"))
+            } else {
+                self.check_space(bytes)
+            }
+        };
+        let limits = Limits { bytes, content: Content::Layer, check: &check };
+        let pipeline = || {
+            thread::scope(|threads| {
+                let mut tar = Digesting::like(&layer.diff_id, ReadAhead::new(threads, decompress(blob)?)?);
+                let applied = thread::scope(|threads| {
+                    ReadAhead::new(threads, &mut tar).map(|mut tar| apply(&mut tar, &root, self.ids, &limits))
+                })?;
+                Ok((applied, tar.finish()))
+            })
+        };
+        let (applied, digest) = while_syncing(dir, pipeline).map_err(fault)?;
+        match applied {
+            Ok(bytes) => layer.verify(&digest).map(|()| bytes),
+            Err((_, error)) if is_of_host(&error) => Err(fault(error)),
+            Err((entry, error)) => Err(UnpackError::Corrupt(format!(
+                "cannot unpack layer {}{entry}: {error}",
+                layer.blob.digest
+            ))),
+        }
+    }
+
+    /// Makes the layer in `dir` durable, and gives it its name.
+    fn commit(&self, layer: &Layer, parent: &str, dir: &Path, bytes: u64) -> io::Result<()> {
+        let mut below = Vec::new();
+        if !parent.is_empty() {
+            below.push(file_name(parent));
+            below.extend(names_below(&self.path(LAYERS, parent))?);
+        }
+        write_record(&dir.join(RECORD), &LayerRecord { version: 1, below, bytes }, Durability::UntilReboot)
+            .and_then(|()| files::remove(&dir.join("work")))
+            .map_err(|fault| fault.source)?;
+        rustix::fs::syncfs(File::open(dir)?)?;
+        let (_lock, path) = (self.lock()?, self.path(LAYERS, &layer.chain_id));
+        // Another process may have unpacked the same layer.
+        if !path.exists() {
+            fs::rename(dir, &path)?;
+        }
+        self.find(path).map(drop)
+    }
+}
+
+/// Keeps the disk writing during `work`, so that the sync after it has little left to wait for.
+fn while_syncing<T>(dir: &Path, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+    let (dir, (working, done)) = (File::open(dir)?, mpsc::channel::<()>());
+    let syncs = thread::Builder::new().spawn(move || {
+        while done.recv_timeout(SYNC_PAUSE) == Err(RecvTimeoutError::Timeout) {
+            rustix::fs::syncfs(&dir)?;
+        }
+        io::Result::Ok(())
+    })?;
+    let result = work();
+    drop(working);
+    // A later sync would not report the same error again.
+    syncs.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).and(result)
+}
+
+fn names_below(layer: &Path) -> io::Result<Vec<String>> {
+    Ok(read_record::<LayerRecord>(&layer.join(RECORD))?.map(|record| record.below).unwrap_or_default())
+}
+
+/// Detects the compression by content, because archives often state the wrong media type.
+fn decompress(blob: File) -> io::Result<Box<dyn Read + Send>> {
+    let mut blob = BufReader::with_capacity(256 * 1024, blob);
+    Ok(match Compression::detect(blob.fill_buf()?) {
+        Some(Compression::Gzip) => Box::new(MultiGzDecoder::new(blob)),
+        Some(Compression::Zstd) => Box::new(zstd::Decoder::with_buffer(blob)?),
+        _ => Box::new(blob),
+    })
+}
+
+/// Whether another host could unpack the layer.
+fn is_of_host(error: &io::Error) -> bool {
+    let of_host =
+        [Errno::IO, Errno::DQUOT, Errno::ROFS, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::UCLEAN];
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::Unsupported)
+        || Errno::from_io_error(error).is_some_and(|errno| of_host.contains(&errno))
+}

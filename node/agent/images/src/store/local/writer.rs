@@ -1,0 +1,137 @@
+//! Writes one blob into the local store, resuming an earlier attempt.
+
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::{PARTIAL, Store, found, is_at};
+use crate::error::ImageError;
+use crate::manifest::Digesting;
+use crate::store::types::{Committed, Expected, Opened};
+
+/// The bytes that are buffered for one write.
+const PIECE: usize = 1024 * 1024;
+
+/// A partial blob, which is locked against other writers.
+#[derive(Debug)]
+pub(crate) struct Writer {
+    store: Store,
+    path: PathBuf,
+    file: Arc<File>,
+    expected: Expected,
+    flushed: u64,
+    /// The hash of what is flushed. `None`: an earlier attempt has written some of that.
+    hash: Option<Box<Digesting<()>>>,
+    buffer: Vec<u8>,
+}
+
+impl Store {
+    pub(crate) fn written(&self, reference: &str) -> io::Result<i64> {
+        Ok(found(fs::metadata(self.path(PARTIAL, reference)))?.map_or(0, |blob| blob.len().cast_signed()))
+    }
+}
+
+impl Writer {
+    pub(crate) async fn open(
+        store: &Store,
+        reference: &str,
+        expected: Expected,
+    ) -> Result<Opened<Self>, ImageError> {
+        let path = store.path(PARTIAL, reference);
+        let open = move |store: &Store| {
+            if store.size(&expected.digest)?.is_some() {
+                return Ok(Opened::There);
+            }
+            let file = File::options().read(true).write(true).create(true).truncate(false).open(&path)?;
+            match file.try_lock() {
+                Ok(()) if is_at(&file, &path)? => {}
+                Ok(()) | Err(TryLockError::WouldBlock) => return Ok(Opened::Busy),
+                Err(TryLockError::Error(error)) => return Err(error),
+            }
+            let (flushed, file) = (file.metadata()?.len(), Arc::new(file));
+            Ok(Opened::Writer(Self {
+                store: store.clone(),
+                path,
+                file,
+                expected,
+                flushed,
+                hash: None,
+                buffer: Vec::new(),
+            }))
+        };
+        store.run(open).await
+    }
+
+    pub(crate) fn offset(&self) -> u64 {
+        self.flushed + self.buffer.len() as u64
+    }
+
+    pub(crate) fn restart(&mut self) {
+        self.flushed = 0;
+        self.buffer.clear();
+    }
+
+    pub(crate) async fn write(&mut self, bytes: &[u8]) -> Result<(), ImageError> {
+        self.buffer.extend_from_slice(bytes);
+        if self.buffer.len() >= PIECE { self.flush().await } else { Ok(()) }
+    }
+
+    pub(crate) async fn flush(&mut self) -> Result<(), ImageError> {
+        let (offset, end) = (self.flushed, self.offset());
+        let (file, path, bytes) =
+            (Arc::clone(&self.file), self.path.clone(), std::mem::take(&mut self.buffer));
+        let mut hash = if offset == 0 {
+            Some(Box::new(Digesting::like(&self.expected.digest, ())))
+        } else {
+            self.hash.take()
+        };
+        let write = move |store: &Store| {
+            // Small blobs are manifests, which a pull needs in order to evict other images.
+            if end >= PIECE as u64
+                && let Err(full) = store.check_space(end - offset)
+            {
+                return fs::remove_file(path).and(Err(full));
+            }
+            file.write_all_at(&bytes, offset)?;
+            if let Some(hash) = &mut hash {
+                hash.update(&bytes);
+            }
+            file.set_len(end).map(|()| (bytes, hash))
+        };
+        // The allocator is slow to reuse a large buffer that another thread has freed.
+        (self.buffer, self.hash) = self.store.run(write).await?;
+        self.buffer.clear();
+        self.flushed = end;
+        Ok(())
+    }
+
+    /// A blob that does not match is discarded.
+    pub(crate) async fn commit(mut self) -> Result<Committed, ImageError> {
+        self.flush().await?;
+        let Self { store, path, file, expected, flushed: size, hash, .. } = self;
+        let commit = move |store: &Store| {
+            let digest = if let Some(hash) = hash {
+                hash.finish()
+            } else {
+                let mut content =
+                    Digesting::like(&expected.digest, io::BufReader::with_capacity(PIECE, &*file));
+                io::copy(&mut content, &mut io::sink())?;
+                content.finish()
+            };
+            if ![0, size].contains(&expected.size) || !["", &digest].contains(&expected.digest.as_str()) {
+                fs::remove_file(path)?;
+                return Ok(Committed::Mismatch(format!("it has {size} bytes and the digest {digest}")));
+            }
+            file.sync_all()?;
+            let (_lock, blob) = (store.lock()?, store.blob_path(&digest));
+            // Replacing a blob would void the locks on it.
+            if blob.exists() { fs::remove_file(path) } else { fs::rename(path, &blob) }?;
+            file.unlock()?;
+            store.find(blob)?;
+            Ok(Committed::As(digest))
+        };
+        store.run(commit).await
+    }
+}

@@ -1,0 +1,172 @@
+//! `BlobService`.
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use sandkeeper_pki::CertificateInfo;
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::blob_service_server::BlobService;
+use sandkeeper_statemachine::{Actor, AgentId, BlobAction, CatalogAction, Label, Rejection, Sandbox};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{IDLE_TIMEOUT, commit, take_turn};
+use crate::access::{Caller, audit};
+use crate::services::Api;
+use crate::services::call::{Call, DEFAULT_DEADLINE};
+use crate::services::convert::{image as convert, invalid};
+use crate::services::scope::Namespaced;
+use crate::services::status::{Answer, rejected, shutting_down, unavailable};
+
+/// The data in one message of a download. The allocator is slow to reclaim larger buffers that cross threads.
+pub(in crate::services) const MESSAGE_BYTES: usize = 63 * 1024;
+
+type Download = Result<v1::DownloadBlobResponse, Status>;
+
+pub(in crate::services) fn speaks_for(certificate: &CertificateInfo, agent: &AgentId) -> bool {
+    certificate.identity.as_ref().is_some_and(|identity| identity.speaks_for(agent.as_str()))
+}
+
+impl Api {
+    /// The actor of a change of blobs, or of a lookup of an image. An agent needs a build in the namespace, a job
+    /// whose result may be a blob, or a container that is being committed.
+    pub(super) async fn builder_or_user(
+        &self,
+        caller: &Caller,
+        call: &Call,
+        namespace: &Label,
+    ) -> Result<Actor, Status> {
+        let Caller::Agent(certificate) = caller else { return Ok(call.actor.clone()) };
+        let state = self.read(None, call.deadline).await?.state;
+        let builds = state.build_sandboxes().filter(|sandbox| sandbox.spec.name.namespace == *namespace);
+        let jobs = state
+            .placed_job_sandboxes(Some(namespace))
+            .filter(|sandbox| sandbox.spec.template.job_needs.is_some());
+        let own =
+            state.agents().map(|agent| &agent.spec.agent_id).filter(|agent| speaks_for(certificate, agent));
+        let agent = builds
+            .chain(jobs)
+            .chain(commit::in_progress(&state, own, namespace))
+            .filter_map(Sandbox::holder)
+            .find(|agent| speaks_for(certificate, agent))
+            .cloned();
+        let denied =
+            || Rejection::PermissionDenied(format!("{caller} runs no build or job in namespace {namespace}"));
+        agent.map(Actor::Agent).ok_or_else(denied).map_err(rejected)
+    }
+}
+
+#[sandkeeper_macros::service]
+impl BlobService for Api {
+    type DownloadBlobStream = BoxStream<'static, Download>;
+
+    async fn upload_blob(
+        &self,
+        request: Request<Streaming<v1::UploadBlobRequest>>,
+    ) -> Answer<v1::UploadBlobResponse> {
+        let (caller, call) = (Caller::of(&request), Call::of(&request, DEFAULT_DEADLINE)?);
+        let mut inbound = request.into_inner();
+        let first = self.first_message(&mut inbound).await?.unwrap_or_default();
+        let mut start =
+            first.start.ok_or_else(|| rejected(invalid("start", "must be set in the first message")))?;
+        start.confine(&call.scope())?;
+        let new = convert::new_blob(&start).map_err(rejected)?;
+        let namespace = new.namespace.clone();
+        audit::note(|subject| subject.namespace(namespace.as_str()));
+        let actor = self.builder_or_user(&caller, &call, &new.namespace).await?;
+        let rest = stream::try_unfold((!first.last).then_some(inbound), next_data);
+        let (digest, size_bytes) =
+            self.upload(actor, new, stream::iter([Ok(first.data)]).chain(rest).boxed()).await?;
+        audit::note(|subject| subject.object(&namespace, digest));
+        let read = self.read(None, tokio::time::Instant::now() + DEFAULT_DEADLINE).await?;
+        let blob = Some(v1::Blob { digest: digest.to_string(), size_bytes });
+        Ok(Response::new(v1::UploadBlobResponse { header: Some(self.header(&read)), blob }))
+    }
+
+    async fn download_blob(
+        &self,
+        request: Request<v1::DownloadBlobRequest>,
+    ) -> Answer<Self::DownloadBlobStream> {
+        let caller = Caller::of(&request);
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let (namespace, digest) = convert::blob_name(&wire).map_err(rejected)?;
+        audit::note(|subject| subject.object(&namespace, digest));
+        let permit = take_turn(&self.inner.transfers.downloads, &namespace).await?;
+        let state = self.read(None, call.deadline).await?.state;
+        if let Caller::Agent(certificate) = &caller {
+            let mut own = state.agents().filter(|agent| speaks_for(certificate, &agent.spec.agent_id));
+            if !own.any(|agent| state.agent_needs_blob(&agent.spec, &namespace, digest)) {
+                let why = format!("{caller} has no sandbox, template or build that needs this blob");
+                return Err(rejected(Rejection::PermissionDenied(why)));
+            }
+        }
+        let (owner, blob) = state
+            .readable_blob(&namespace, digest)
+            .ok_or_else(|| rejected(Rejection::BlobNotFound(digest)))?;
+        if wire.offset > blob.size_bytes {
+            return Err(rejected(invalid(
+                "offset",
+                format!("must be at most the blob's size, {}", blob.size_bytes),
+            )));
+        }
+        let parts = self.download(&state, (owner, blob), wire.offset).await?;
+        // A response is not polled while its client does not read, so a task enforces the idle timeout.
+        let ((sender, messages), api) = (mpsc::channel(16), self.clone());
+        let task = AbortOnDropHandle::new(self.inner.tasks.spawn(async move {
+            let _permit = permit;
+            api.unless_stopped(send_all(parts, sender)).await?
+        }));
+        let end = stream::once(task).filter_map(|sent| {
+            std::future::ready(sent.unwrap_or_else(|_| Err(shutting_down())).err().map(Err))
+        });
+        let first = v1::DownloadBlobResponse { size_bytes: blob.size_bytes, data: Bytes::new() };
+        Ok(Response::new(stream::iter([Ok(first)]).chain(ReceiverStream::new(messages)).chain(end).boxed()))
+    }
+
+    async fn keep_blobs(&self, request: Request<v1::KeepBlobsRequest>) -> Answer<v1::KeepBlobsResponse> {
+        let caller = Caller::of(&request);
+        let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
+        let (namespace, names) = convert::kept_blobs(&wire).map_err(rejected)?;
+        let actor = self.builder_or_user(&caller, &call, &namespace).await?;
+        self.change_catalog(&actor, &namespace, CatalogAction::Blob(BlobAction::Keep(names))).await?;
+        let read = self.read(None, call.deadline).await?;
+        let found = |name: String| {
+            let blob = read.state.intact_blob(&namespace, &name)?;
+            Some((name, v1::Blob { digest: blob.digest.to_string(), size_bytes: blob.size_bytes }))
+        };
+        let blobs = wire.names.into_iter().filter_map(found).collect();
+        Ok(Response::new(v1::KeepBlobsResponse { header: Some(self.header(&read)), blobs }))
+    }
+}
+
+/// The messages of an upload, until the last one has arrived.
+type Inbound = Option<Streaming<v1::UploadBlobRequest>>;
+
+async fn next_data(inbound: Inbound) -> Result<Option<(Bytes, Inbound)>, Status> {
+    let Some(mut inbound) = inbound else { return Ok(None) };
+    // tonic also reports a cancelled call as the end of the stream.
+    let message = inbound
+        .message()
+        .await?
+        .ok_or_else(|| rejected(invalid("last", "must be set in the last message")))?;
+    Ok(Some((message.data, (!message.last).then_some(inbound))))
+}
+
+async fn send_all(
+    mut parts: BoxStream<'static, Result<Bytes, Status>>,
+    to: mpsc::Sender<Download>,
+) -> Result<(), Status> {
+    while let Some(mut part) = parts.try_next().await? {
+        while !part.is_empty() {
+            let message = v1::DownloadBlobResponse {
+                size_bytes: 0,
+                data: part.split_to(part.len().min(MESSAGE_BYTES)),
+            };
+            let sent = to.send_timeout(Ok(message), IDLE_TIMEOUT).await;
+            sent.map_err(|_| unavailable("the download was not read for a minute; resume it at its offset"))?;
+        }
+    }
+    Ok(())
+}

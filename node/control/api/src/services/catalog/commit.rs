@@ -1,0 +1,100 @@
+//! Turns the files of a running container into an image, for a fork, a stop or a drain.
+//!
+//! Its agent uploads the blobs through any node, and may do so only meanwhile. The state shows that time as an empty
+//! upload whose id begins with a hash of the sandbox's id. It lapses by itself if this node dies.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_task::Task;
+use sandkeeper_statemachine::{
+    AgentId, BlobAction, CatalogAction, ImageContent, Label, Rejection, Sandbox, SandboxId, State,
+    UPLOAD_LEASE,
+};
+use tonic::Status;
+use uuid::Uuid;
+
+use super::store_unavailable;
+use crate::services::Api;
+use crate::services::call::Call;
+use crate::services::status::{fault, rejected};
+
+const RENEWAL: Duration = Duration::from_nanos(UPLOAD_LEASE.unsigned_abs() / 3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
+
+fn mark_of(id: &SandboxId) -> u64 {
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, id.to_string().as_bytes());
+    hash.as_ref().first_chunk().copied().map_or(0, u64::from_be_bytes)
+}
+
+/// The sandboxes of a namespace that these agents have been asked to commit.
+pub(super) fn in_progress<'a>(
+    state: &'a State,
+    agents: impl Iterator<Item = &'a AgentId>,
+    namespace: &'a Label,
+) -> impl Iterator<Item = &'a Sandbox> {
+    let marks: Vec<_> = state.blob_uploads_in(namespace).map(|object| object.as_u64_pair().0).collect();
+    let held = agents.flat_map(|agent| state.held_by(agent)).map(|(sandbox, _)| sandbox);
+    held.filter(move |sandbox| {
+        sandbox.spec.name.namespace == *namespace && marks.contains(&mark_of(&sandbox.id))
+    })
+}
+
+impl Api {
+    /// Rejects a commit task that none of these has asked for. It may have come through another node, like a caller's task.
+    pub(in crate::services) async fn check_commit(
+        &self,
+        source: &Sandbox,
+        call: &Call,
+    ) -> Result<(), Status> {
+        let state = self.read(None, call.deadline).await?.state;
+        let mut uploads = state.blob_uploads_in(&source.spec.name.namespace);
+        if uploads.any(|object| object.as_u64_pair().0 == mark_of(&source.id)) {
+            return Ok(());
+        }
+        Err(rejected(Rejection::FailedPrecondition("only ForkSandbox commits a container".to_owned())))
+    }
+
+    /// Fails if the store is down. The agent would retry for minutes, perhaps with the container frozen.
+    async fn probe_store(&self, state: &State) -> Result<(), Status> {
+        let store = self.blob_store(state).await?;
+        let Some((url, cluster)) = state.volume_store().zip(state.cluster()) else { return Ok(()) };
+        let probed = tokio::time::timeout(PROBE_TIMEOUT, store.require_marker(cluster.id, url)).await;
+        let silent = |_| {
+            store_unavailable(format_args!("the volume store has not responded within {PROBE_TIMEOUT:?}"))
+        };
+        probed.map_err(silent)?.map_err(store_unavailable)
+    }
+
+    /// Has a container's agent upload its files. Returns the image, which is not recorded yet.
+    pub(in crate::services) async fn commit(
+        &self,
+        source: &Sandbox,
+        call: &Call,
+    ) -> Result<Arc<ImageContent>, Status> {
+        let namespace = &source.spec.name.namespace;
+        self.probe_store(&self.read(None, call.deadline).await?.state).await?;
+        let object = Uuid::from_u64_pair(mark_of(&source.id), Uuid::new_v4().as_u64_pair().1);
+        let change = |action| self.change_catalog(&call.actor, namespace, CatalogAction::Blob(action));
+        change(BlobAction::Reserve { object, bytes: 0, renew: false }).await?;
+        let renewals = async {
+            loop {
+                tokio::time::sleep(RENEWAL).await;
+                if let Err(status) = change(BlobAction::Reserve { object, bytes: 0, renew: true }).await {
+                    return status;
+                }
+            }
+        };
+        let sandbox = v1::SandboxRef { sandbox_id: source.id.to_string(), ..v1::SandboxRef::default() };
+        let result = tokio::select! {
+            result = Box::pin(self.run_task(call, Some(sandbox), Task::Commit(v1::CommitTask {}))) => result,
+            status = renewals => Err(status),
+        };
+        // After a failure, the upload lapses.
+        let _ = change(BlobAction::Abort(object)).await;
+        let digest =
+            result?.image_digest.parse().map_err(|_| fault("the agent reported an invalid digest"))?;
+        self.image_content(&self.read(None, call.deadline).await?.state, namespace, digest).await
+    }
+}

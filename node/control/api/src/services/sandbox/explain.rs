@@ -1,0 +1,162 @@
+//! `ExplainSandbox`: explains a sandbox's state. The leader provides the explanation. The history provides
+//! when that state began, and what happened to a removed sandbox.
+
+use sandkeeper_proto::v1::{self, EventType};
+use sandkeeper_statemachine::{Command, Explanation, Outcome, Phase, SandboxRef};
+use tonic::{Code, Status};
+
+use super::wait::leaving;
+use crate::services::call::Call;
+use crate::services::convert::event::Filter;
+use crate::services::convert::sandbox::never_seen;
+use crate::services::convert::target::only_sandbox_ref;
+use crate::services::status::{fault, history as history_status, rejected};
+use crate::services::{Api, Read};
+
+/// How many of the newest events are searched. A crash-looping sandbox adds several per failure.
+const EVENTS: usize = 64;
+
+impl Api {
+    pub(in crate::services) async fn explain(
+        &self,
+        request: v1::ExplainSandboxRequest,
+        call: &Call,
+    ) -> Result<v1::ExplainSandboxResponse, Status> {
+        let wanted = only_sandbox_ref(request.r#ref.as_ref()).map_err(rejected)?;
+        let outcome = self.order(Command::ExplainSandbox(wanted.clone()), call).await;
+        let read = self.read(None, call.deadline).await?;
+        match outcome {
+            Ok(Outcome::Explained(explained)) => self.explained(*explained, &read, call).await,
+            Ok(_) => Err(fault("unexpected outcome for an explain request")),
+            Err(unknown) if unknown.code() == Code::NotFound => {
+                // Termination frees the name at once but may take long, so the name may refer to a
+                // terminating sandbox.
+                if let Some(sandbox) = leaving(&read.state, &wanted).cloned() {
+                    let wanted = SandboxRef::Id {
+                        namespace: sandbox.spec.name.namespace.clone(),
+                        id: sandbox.id.clone(),
+                    };
+                    if let Ok(Outcome::Explained(explained)) =
+                        self.order(Command::ExplainSandbox(wanted), call).await
+                    {
+                        return self.explained(*explained, &read, call).await;
+                    }
+                }
+                self.explain_gone(&wanted, &read, call).await?.ok_or(unknown)
+            }
+            Err(status) => Err(status),
+        }
+    }
+
+    async fn explained(
+        &self,
+        explained: Explanation,
+        read: &Read,
+        call: &Call,
+    ) -> Result<v1::ExplainSandboxResponse, Status> {
+        let Explanation { sandbox, mut summary, agents, queue_position, pool_agents, advice } = explained;
+        summary.extend(self.awaited_transfers(&read.state, &sandbox));
+        let namespace = Some(sandbox.spec.name.namespace.clone());
+        let filter = Filter { sandbox: Some(sandbox.id.clone()), namespace, ..Filter::default() };
+        // The events only provide the start time, which is optional.
+        let events = self.newest_events(&filter, read, call).await.unwrap_or_default();
+        // Several kinds of event queue a sandbox, so find the event by the sandbox's queue position.
+        let queued = (sandbox.status.phase == Phase::Pending).then_some(sandbox.status.queued);
+        let sandbox = crate::services::convert::sandbox::sandbox(&sandbox, &read.state);
+        let brought_it = |event: &&v1::Event| match queued {
+            Some(queued) => event.revision == queued,
+            None => phase_after(event) == Some(sandbox.phase()),
+        };
+        let begun = events.iter().rev().find(brought_it);
+        let since = if sandbox.running_timestamp != 0 && sandbox.phase() == v1::Phase::Running {
+            sandbox.running_timestamp
+        } else {
+            begun.map_or(0, |event| event.time)
+        };
+        let agents = agents
+            .into_iter()
+            .map(|one| v1::AgentExplained { agent_id: one.agent.to_string(), lacks: one.lacks });
+        Ok(v1::ExplainSandboxResponse {
+            header: Some(self.header(read)),
+            sandbox: Some(sandbox),
+            summary,
+            since,
+            agents: agents.collect(),
+            pool_agents,
+            queue_position: queue_position.unwrap_or(0),
+            advice,
+        })
+    }
+
+    /// Explains a removed sandbox from the history. Returns `None` if the history does not know it.
+    async fn explain_gone(
+        &self,
+        wanted: &SandboxRef,
+        read: &Read,
+        call: &Call,
+    ) -> Result<Option<v1::ExplainSandboxResponse>, Status> {
+        let filter = match wanted {
+            SandboxRef::Id { id, .. } => Filter {
+                sandbox: Some(id.clone()),
+                namespace: call.scope().namespace().cloned(),
+                ..Filter::default()
+            },
+            SandboxRef::Name(name) => Filter {
+                namespace: Some(name.namespace.clone()),
+                name: Some(name.name.clone()),
+                ..Filter::default()
+            },
+        };
+        let events = self.newest_events(&filter, read, call).await?;
+        let Some(last) = events.last() else { return Ok(None) };
+        let of_last = || events.iter().filter(|event| event.sandbox_id == last.sandbox_id);
+        let ended = of_last().rev().find(|event| event.r#type() == EventType::SandboxTerminating);
+        let cause = ended.unwrap_or(last);
+        let failed = of_last().rev().find(|event| event.r#type() == EventType::SandboxFailed);
+        let before =
+            failed.map_or_else(String::new, |failed| format!(" It had failed earlier: {}.", failed.reason));
+        let summary =
+            format!("The sandbox no longer exists: {} (actor: {}).{before}", cause.reason, cause.actor);
+        let sandbox = v1::Sandbox {
+            sandbox_id: last.sandbox_id.clone(),
+            namespace: last.namespace.clone(),
+            name: last.name.clone(),
+            ..never_seen(wanted)
+        };
+        Ok(Some(v1::ExplainSandboxResponse {
+            header: Some(self.header(read)),
+            sandbox: Some(sandbox),
+            summary,
+            since: last.time,
+            advice: vec![format!("view its history: sandkeeper history --id {}", last.sandbox_id)],
+            ..v1::ExplainSandboxResponse::default()
+        }))
+    }
+
+    /// Oldest first, without the events about volumes.
+    async fn newest_events(
+        &self,
+        filter: &Filter,
+        read: &Read,
+        call: &Call,
+    ) -> Result<Vec<v1::Event>, Status> {
+        let found = self.parts().searcher.events(read.state.revision(), filter, EVENTS, call.deadline);
+        let found = self.unless_stopped(found).await?.map_err(|error| history_status(&error))?;
+        Ok(found.events.into_iter().filter(|event| event.volume.is_none()).collect())
+    }
+}
+
+/// The phase that a sandbox enters with this event, except PENDING.
+fn phase_after(event: &v1::Event) -> Option<v1::Phase> {
+    match event.r#type() {
+        EventType::SandboxAllocated => Some(v1::Phase::Allocated),
+        EventType::SandboxRunning | EventType::SandboxResumed => Some(v1::Phase::Running),
+        EventType::SandboxSuspended | EventType::SandboxSaved => Some(v1::Phase::Suspended),
+        EventType::SandboxFailed => Some(v1::Phase::Failed),
+        EventType::SandboxLost => Some(v1::Phase::Lost),
+        EventType::SandboxTerminating => Some(v1::Phase::Terminating),
+        EventType::SandboxStopping => Some(v1::Phase::Stopping),
+        EventType::SandboxStopped => Some(v1::Phase::Stopped),
+        _ => None,
+    }
+}

@@ -1,0 +1,165 @@
+//! Forks. A source with a machine volume is saved first, so that its fork gets its memory. A container without a disk is
+//! committed as an image.
+
+use std::time::Duration;
+
+use sandkeeper_statemachine::{
+    AgentStatus, CauseKind, Command, ForkMemory, Outcome, Phase, Request, RequestKey, Sandbox, SandboxId,
+    SandboxRef, StartMode, State, Target,
+};
+use sandkeeper_telemetry::trace::in_current_trace;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use crate::services::Api;
+use crate::services::call::{Call, DEFAULT_DEADLINE};
+use crate::services::status::{Problem, fault};
+
+/// How often a fork looks at its source.
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+impl Api {
+    pub(in crate::services) async fn fork(
+        &self,
+        mut request: Request,
+        from_last_checkpoint: bool,
+        call: Call,
+    ) -> Result<Outcome, Status> {
+        let state = self.read(None, call.deadline).await?.state;
+        let Command::ForkSandbox { target, fork } = &mut request.command else {
+            return Err(fault("not a fork"));
+        };
+        let source = call.scope().find(&state, &target.sandbox).ok();
+        let started =
+            source.filter(|source| matches!(source.status.phase, Phase::Allocated | Phase::Running));
+        // No checkpoint has the files on the machine volume of a running container.
+        if from_last_checkpoint && started.is_some_and(|it| it.spec.template.options().save_memory.is_some())
+        {
+            fork.files_only = Some(());
+        }
+        let needs_commit = |source: &&Sandbox| {
+            fork.copies_root(&source.spec.template) || (!from_last_checkpoint && state.needs_commit(source))
+        };
+        let to_commit = started.filter(needs_commit).cloned();
+        let uploading =
+            source.filter(|source| is_uploading_root(&state, source)).map(|source| source.id.clone());
+        let wants_memory = !from_last_checkpoint && fork.files_only.is_none();
+        let source = source.filter(|source| wants_memory && source.spec.template.machine_mount().is_some());
+        let key = request
+            .id
+            .as_ref()
+            .map(|caller| RequestKey { namespace: request.command.namespace(), id: caller.id.clone() });
+        let is_retry = key.is_some_and(|key| state.remembered_result(&key).is_some());
+        let source = source.map(|source| source.id.clone());
+        // Holding a state forces copy-on-write.
+        drop(state);
+        if let Some(source) = to_commit.filter(|_| !is_retry) {
+            self.try_copy(&request, &call).await?;
+            let image = Box::pin(self.commit(&source, &call)).await?;
+            if let Command::ForkSandbox { fork, .. } = &mut request.command {
+                fork.image = Some(image);
+            }
+        }
+        if let Some(id) = uploading.filter(|_| !is_retry) {
+            self.unless_cut_off(self.until_root_uploaded(&id, &call)).await??;
+        }
+        let Some(id) = source else {
+            return self.submit_copy(request, from_last_checkpoint, &call).await;
+        };
+        let copy = Request { command: step(&request, ForkMemory::Copy), ..request.clone() };
+        if is_retry {
+            return self.submit(copy, call.deadline).await;
+        }
+        self.try_copy(&request, &call).await?;
+        // The source must be resumed even if the caller disconnects. The call's deadline ends the task.
+        let api = self.clone();
+        let forking = tokio::spawn(in_current_trace(async move {
+            let forked = api.unless_cut_off(api.save_and_copy(copy, &id, &call)).await.flatten();
+            if forked.is_err() {
+                api.resume_source(id, CauseKind::Fork, call).await;
+            }
+            forked
+        }));
+        forking.await.map_err(|_| fault("a fork was interrupted"))?
+    }
+
+    /// Suspends the source, again if somebody resumes it, and forks it once its memory is in the store.
+    async fn save_and_copy(&self, copy: Request, id: &SandboxId, call: &Call) -> Result<Outcome, Status> {
+        let replica = self.parts().raft.replica();
+        let revision = || replica.look(|view| view.state.sandbox(id).map(|source| source.status.revision));
+        let progress = || {
+            replica.look(|view| {
+                let source =
+                    view.state.sandbox(id).filter(|source| view.state.has_memory_outside_store(source))?;
+                Some(source.status.phase == Phase::Running && !source.is_saving())
+            })
+        };
+        while Instant::now() < call.deadline {
+            match progress() {
+                Some(true) => drop(self.order(step(&copy, ForkMemory::Save), call).await?),
+                Some(false) => {}
+                None => {
+                    let seen = revision();
+                    // A source without memory may have volumes that are newer than their checkpoints.
+                    let is_saved = replica.look(|view| {
+                        view.state.sandbox(id).is_some_and(|source| view.state.saved_memory(source).is_some())
+                    });
+                    let forked = self.submit_copy(copy.clone(), is_saved, call).await;
+                    if forked.is_ok()
+                        || self.read(None, call.deadline).await.is_err()
+                        || (progress().is_none() && revision() == seen)
+                    {
+                        return forked;
+                    }
+                }
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        let text = "the deadline has passed before the source's memory was saved and uploaded; try again with a longer one";
+        Err(Problem::new(Code::DeadlineExceeded, "CHECKPOINT_PENDING", text).status())
+    }
+
+    async fn until_root_uploaded(&self, id: &SandboxId, call: &Call) -> Result<(), Status> {
+        let replica = self.parts().raft.replica();
+        while replica
+            .look(|view| view.state.sandbox(id).is_some_and(|source| is_uploading_root(&view.state, source)))
+        {
+            if Instant::now() >= call.deadline {
+                let text = "the deadline has passed before the source's files were uploaded; try again with a longer one";
+                return Err(Problem::new(Code::DeadlineExceeded, "CHECKPOINT_PENDING", text).status());
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Resumes the source of a copy that has failed, if it is still suspended for that.
+    pub(super) async fn resume_source(&self, id: SandboxId, cause: CauseKind, mut call: Call) {
+        let source = self.parts().raft.replica().look(|view| view.state.sandbox(&id).cloned());
+        let Some(source) = source.filter(|source| source.status.cause().kind == cause) else { return };
+        let sandbox = SandboxRef::Id { namespace: source.spec.name.namespace.clone(), id };
+        let target = Target { sandbox, expected_revision: None };
+        call.deadline = Instant::now() + DEFAULT_DEADLINE;
+        let resume = Command::StartSandbox { target, mode: Some(StartMode::Resume), wait: true, queue: None };
+        if let Err(status) = self.order(resume, &call).await {
+            tracing::warn!(id = %source.id, error = status.message(), "cannot resume the source of a copy");
+        }
+    }
+}
+
+/// Whether a live agent is uploading the root file system of a container that no longer runs.
+fn is_uploading_root(state: &State, source: &Sandbox) -> bool {
+    let agent = state.root_at_rest(source).and_then(|volume| state.agent(volume.pinned_to()?));
+    state.volume_store().is_some()
+        && state.has_root_outside_store(source)
+        && agent.is_some_and(|agent| agent.status == AgentStatus::Ready)
+}
+
+/// One step of the fork in `request`.
+fn step(request: &Request, memory: ForkMemory) -> Command {
+    let mut command = request.command.clone();
+    if let Command::ForkSandbox { fork, .. } = &mut command {
+        fork.memory = Some(memory);
+    }
+    command
+}

@@ -1,0 +1,134 @@
+//! Commits frozen containers whose files are to be kept, for a stop or a drain.
+
+use std::time::Duration;
+
+use futures::{StreamExt as _, stream};
+use sandkeeper_control_consensus::raft::while_leading;
+use sandkeeper_statemachine::{
+    Actor, CauseKind, Command, Outcome, Phase, Rejection, Request, Sandbox, SandboxRef, Target,
+};
+use sandkeeper_telemetry::trace::in_current_trace;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
+
+use crate::services::Api;
+use crate::services::call::{Call, DEFAULT_CHECKPOINT_DEADLINE, DEFAULT_DEADLINE};
+use crate::services::status::{Problem, fault, rejected};
+
+/// How long an agent gets to confirm the freeze. It gives up by itself after 10 s.
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(15);
+const FREEZE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the leader looks for containers that a drain waits for, and its pause after a failure.
+const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
+const DRAIN_RETRY: Duration = Duration::from_secs(30);
+const CONCURRENT_DRAIN_COMMITS: usize = 4;
+
+impl Api {
+    /// Completes a [`Command::StopKeepingFiles`]. A container that this has frozen continues if its commit fails.
+    pub(super) async fn stop_keeping_files(&self, request: Request, call: Call) -> Result<Outcome, Status> {
+        // The container must not stay frozen if the caller disconnects. The call's deadline ends the task.
+        let api = self.clone();
+        let stopping = tokio::spawn(in_current_trace(async move {
+            let mut outcome = api.submit(request.clone(), call.deadline).await?;
+            while let Outcome::Sandbox { sandbox, duplicate: false, .. } = &outcome
+                && sandbox.status.phase == Phase::Running
+            {
+                let next =
+                    api.unless_cut_off(Box::pin(api.continue_stop(sandbox, &request, &call))).await.flatten();
+                if next.is_err() {
+                    api.resume_source(sandbox.id.clone(), CauseKind::KeepingFiles, call.clone()).await;
+                }
+                outcome = next?;
+            }
+            Ok(outcome)
+        }));
+        stopping.await.map_err(|_| fault("a stop was interrupted"))?
+    }
+
+    /// Commits the container that `request` has frozen, and repeats the request.
+    async fn continue_stop(
+        &self,
+        frozen: &Sandbox,
+        request: &Request,
+        call: &Call,
+    ) -> Result<Outcome, Status> {
+        if let Err(status) = self.keep_files(frozen, call).await {
+            let now =
+                self.read(None, Instant::now() + DEFAULT_DEADLINE).await?.state.sandbox(&frozen.id).cloned();
+            // Its name may belong to another sandbox by now.
+            let now = now.filter(|now| now.status.phase != Phase::Terminating);
+            let now =
+                now.ok_or_else(|| rejected(Rejection::SandboxNotFound(frozen.spec.name.to_string())))?;
+            if now.status.generation != frozen.status.generation {
+                let text = format!("{} was restarted while its files were being copied", frozen.spec.name);
+                return Err(rejected(Rejection::FailedPrecondition(text)));
+            }
+            if now.status.phase == Phase::Running && !now.status.is_suspended() {
+                return Err(not_stopped(frozen, "it was resumed meanwhile"));
+            }
+            // After any other change, such as new labels or a concurrent stop, the decider says how to go on.
+            if now.status.revision == frozen.status.revision || now.status.phase == Phase::Lost {
+                return Err(not_stopped(frozen, status.message()));
+            }
+        }
+        self.submit(request.clone(), call.deadline).await
+    }
+
+    /// Commits a container that is to be frozen, and records the image unless its record has changed meanwhile.
+    async fn keep_files(&self, sandbox: &Sandbox, call: &Call) -> Result<(), Status> {
+        let revision = sandbox.status.revision;
+        // Otherwise the agent would thaw it after the commit.
+        let frozen_by = call.deadline.min(Instant::now() + FREEZE_TIMEOUT);
+        while self.confirm_terms(&sandbox.id, revision, call.deadline).await.is_some() {
+            if Instant::now() >= frozen_by {
+                return Err(Problem::new(
+                    Code::Aborted,
+                    "EXEC_BROKEN",
+                    "the agent has not confirmed the freeze",
+                )
+                .status());
+            }
+            sleep(FREEZE_CHECK_INTERVAL).await;
+        }
+        let image = self.commit(sandbox, call).await?;
+        let by_id = SandboxRef::Id { namespace: sandbox.spec.name.namespace.clone(), id: sandbox.id.clone() };
+        let target = Target { sandbox: by_id, expected_revision: Some(revision) };
+        self.order(Command::KeepFiles { target, image }, call).await.map(drop)
+    }
+
+    /// Commits the frozen containers of draining agents in each term in which this node leads, until it stops.
+    pub(in crate::services) async fn commit_for_drains(self) {
+        let parts = self.parts();
+        let reconcile = |_| async {
+            loop {
+                let waiting: Vec<_> =
+                    parts.raft.replica().look(|view| view.state.commits_for_drains().cloned().collect());
+                let commits = stream::iter(waiting).map(|sandbox| Box::pin(self.commit_for_drain(sandbox)));
+                let results: Vec<_> = commits.buffer_unordered(CONCURRENT_DRAIN_COMMITS).collect().await;
+                sleep(if results.iter().all(Result::is_ok) { DRAIN_INTERVAL } else { DRAIN_RETRY }).await;
+            }
+        };
+        while_leading(parts.raft.leadership(), &parts.stop, reconcile).await;
+    }
+
+    async fn commit_for_drain(&self, sandbox: Sandbox) -> Result<(), Status> {
+        let deadline = Instant::now() + DEFAULT_CHECKPOINT_DEADLINE;
+        let call = Call { deadline, actor: Actor::Leader, forwarded: false, forwarded_for_user: false };
+        // It may have waited for its turn.
+        if self.parts().raft.replica().look(|view| view.state.sandbox(&sandbox.id) != Some(&sandbox)) {
+            return Ok(());
+        }
+        self.keep_files(&sandbox, &call).await.inspect_err(|status| {
+            tracing::warn!(id = %sandbox.id, error = status.message(), "a drain waits, because a suspended sandbox's files cannot be kept");
+        })
+    }
+}
+
+/// Adds to the error of a commit where the files are. A client must not repeat it unasked, because every attempt freezes
+/// the container.
+fn not_stopped(sandbox: &Sandbox, why: &str) -> Status {
+    let agent = sandbox.holder().map(ToString::to_string).unwrap_or_default();
+    let text =
+        format!("{} is not stopped, and its files are still on agent {agent}: {why}", sandbox.spec.name);
+    Problem::new(Code::FailedPrecondition, "FILES_NOT_KEPT", text).with("agent_id", &agent).status()
+}

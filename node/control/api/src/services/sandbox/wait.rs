@@ -1,0 +1,257 @@
+//! Waits until a STRONG create runs, or until a sandbox reaches a phase. Changes of this replica's state wake
+//! the waits, which never poll.
+
+use std::time::Duration;
+
+use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_leader::commands::how_to_repeat;
+use sandkeeper_proto::v1;
+use sandkeeper_statemachine::{
+    Phase, Rejection, RequestKey, RequestResult, Revision, Sandbox, SandboxRef, State,
+};
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use crate::services::Api;
+use crate::services::call::Call;
+use crate::services::convert::{sandbox as convert, sandbox_request};
+use crate::services::status::{Problem, rejected};
+
+/// The outcome of a STRONG create.
+#[derive(Debug, PartialEq, Eq)]
+enum Progress {
+    /// It runs, or ran.
+    Ran,
+    /// It failed, and was rolled back.
+    RolledBack(String),
+    /// It was terminated, or it expired.
+    Ended,
+    /// It was stopped before it ran.
+    Stopped,
+}
+
+/// The outcome of a STRONG create in this state, or `None` if not yet known. `made` is the sandbox when the
+/// request was decided, which for a retry is later than its creation.
+fn progress(state: &State, made: &Sandbox, key: &RequestKey) -> Option<Progress> {
+    if made.status.ever_ran {
+        return Some(Progress::Ran);
+    }
+    let Some(sandbox) = state.sandbox(&made.id) else {
+        return Some(match state.remembered_result(key) {
+            Some(RequestResult::RolledBack { reason }) => Progress::RolledBack(reason),
+            _ => Progress::Ended,
+        });
+    };
+    match sandbox.status.phase {
+        // A short program may exit before this replica's readers see it run. A later generation may not be
+        // running yet.
+        _ if sandbox.status.ever_ran => Some(Progress::Ran),
+        Phase::Terminating => Some(Progress::Ended),
+        Phase::Stopping | Phase::Stopped => Some(Progress::Stopped),
+        // A failed sandbox is rolled back once its resources are released.
+        Phase::Pending | Phase::Allocated | Phase::Running | Phase::Lost | Phase::Failed => None,
+    }
+}
+
+impl Api {
+    /// Waits until the sandbox of a STRONG create runs. `revision` is that of its creation event.
+    pub(in crate::services) async fn until_it_runs(
+        &self,
+        made: &Sandbox,
+        revision: Revision,
+        key: &RequestKey,
+        deadline: Instant,
+    ) -> Result<(v1::Sandbox, Revision), Status> {
+        let id = &made.id;
+        let replica = self.parts().raft.replica();
+        let known = |view: &View| {
+            if view.revision() < revision { None } else { progress(&view.state, made, key) }
+        };
+        let wait = self.parts().waiters.until(id, replica, deadline, known);
+        // The error carries the request id, without which a caller that set none could not retry.
+        let waited =
+            self.unless_cut_off(wait).await.map_err(|status| self.wait_on_elsewhere(&status, key))?;
+        let Some((view, known)) = waited else {
+            return Err(not_running_yet(replica.state().sandbox(id).unwrap_or(made), key));
+        };
+        match known {
+            Progress::Ran => {
+                let sandbox = match view.state.sandbox(id) {
+                    Some(now) => convert::sandbox(now, &view.state),
+                    None => convert::gone(convert::sandbox(made, &view.state)),
+                };
+                Ok((sandbox, view.revision()))
+            }
+            Progress::RolledBack(reason) => Err(rejected(Rejection::RolledBack { reason })),
+            Progress::Stopped => {
+                let text =
+                    format!("sandbox {id} was stopped before it was seen running; it can be started again");
+                Err(Problem::new(Code::FailedPrecondition, "STOPPED", text).with("sandbox_id", id).status())
+            }
+            Progress::Ended => {
+                let text = format!("sandbox {id} was terminated before it was seen running");
+                Err(Problem::new(Code::FailedPrecondition, "TERMINATED", text)
+                    .with("sandbox_id", id)
+                    .status())
+            }
+        }
+    }
+
+    /// The error for a node that is stopping or partitioned while the create continues.
+    fn wait_on_elsewhere(&self, why: &Status, key: &RequestKey) -> Status {
+        let text = format!("{}; to keep waiting, {}", why.message(), how_to_repeat(&key.id));
+        let reason = if self.parts().stop.is_cancelled() { "SHUTTING_DOWN" } else { "UNAVAILABLE" };
+        Problem::new(Code::Unavailable, reason, text)
+            .of_request(Some(&key.id))
+            .retry_after(Duration::ZERO)
+            .status()
+    }
+
+    /// Waits until a sandbox is in one of the phases, or gone.
+    pub(in crate::services) async fn wait(
+        &self,
+        wire: &v1::WaitSandboxRequest,
+        call: &Call,
+    ) -> Result<v1::WaitSandboxResponse, Status> {
+        let (wanted, phases) = sandbox_request::wait(wire).map_err(rejected)?;
+        let read = self.read(None, call.deadline).await?;
+        let found = match call.scope().find(&read.state, &wanted) {
+            Ok(found) => Some(found.clone()),
+            Err(_) if phases.contains(&v1::Phase::Gone) => leaving(&read.state, &wanted).cloned(),
+            Err(rejection) => return Err(rejected(&rejection)),
+        };
+        let Some(found) = found else {
+            // The wait is already satisfied: no sandbox has that name or id.
+            let sandbox = Some(convert::never_seen(&wanted));
+            return Ok(v1::WaitSandboxResponse { header: Some(self.header(&read)), sandbox });
+        };
+        // Holding a state forces copy-on-write, and the wait may take hours.
+        drop(read);
+        let id = found.id.clone();
+        let mut last = found;
+        let replica = self.parts().raft.replica();
+        let reached = |view: &View| match view.state.sandbox(&id) {
+            // A reader that began after the linearizable read sees nothing older.
+            None => Some(()),
+            Some(now) => {
+                last = now.clone();
+                phases.contains(&convert::phase(now)).then_some(())
+            }
+        };
+        let wait = self.parts().waiters.until(&id, replica, call.deadline, reached);
+        match self.unless_cut_off(wait).await? {
+            Some((view, ())) => {
+                let sandbox = match view.state.sandbox(&id) {
+                    Some(now) => convert::sandbox(now, &view.state),
+                    None => convert::gone(convert::sandbox(&last, &view.state)),
+                };
+                let header = Some(self.header_at(view.revision(), true));
+                Ok(v1::WaitSandboxResponse { header, sandbox: Some(sandbox) })
+            }
+            None => Err(still(&last, &phases)),
+        }
+    }
+}
+
+/// The newest sandbox that has released this name but is still terminating.
+pub(in crate::services) fn leaving<'a>(state: &'a State, wanted: &SandboxRef) -> Option<&'a Sandbox> {
+    let SandboxRef::Name(name) = wanted else { return None };
+    state.sandbox_leaving(name)
+}
+
+fn not_running_yet(sandbox: &Sandbox, key: &RequestKey) -> Status {
+    let phase = sandbox.status.phase.as_str();
+    let reason = if sandbox.status.reason.is_empty() {
+        String::new()
+    } else {
+        format!(" ({})", sandbox.status.reason)
+    };
+    let text = format!(
+        "sandbox {} is still {phase}{reason}; the operation continues: to keep waiting, {}",
+        sandbox.id,
+        how_to_repeat(&key.id)
+    );
+    Problem::new(Code::DeadlineExceeded, "NOT_RUNNING_YET", text)
+        .with("sandbox_id", &sandbox.id)
+        .with("phase", &phase)
+        .of_request(Some(&key.id))
+        .status()
+}
+
+fn still(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
+    let phase = sandbox.status.phase_name();
+    let wanted: Vec<&str> =
+        phases.iter().map(|phase| phase.as_str_name().trim_start_matches("PHASE_")).collect();
+    let text = format!("sandbox {} is still {phase}, not {}", sandbox.id, wanted.join(" or "));
+    Problem::new(Code::DeadlineExceeded, "STILL_WAITING", text)
+        .with("sandbox_id", &sandbox.id)
+        .with("phase", &phase)
+        .status()
+}
+
+#[cfg(test)]
+mod tests {
+    use sandkeeper_statemachine::{Actor, Command, ReportedState, Timestamp, VOLUMES_SINCE};
+    use test_lives::world::World;
+
+    use super::*;
+    use crate::services::convert::target::find;
+
+    #[test]
+    fn a_strong_create_is_followed_to_its_end() {
+        let mut world = World::with_agent();
+        let (id, key) = world.create_strong("web");
+        let made = world.state.sandbox(&id).unwrap().clone();
+        assert_eq!(progress(&world.state, &made, &key), None, "allocated, not yet running");
+        let mut ran = world.clone();
+        ran.report(&id, ReportedState::Running { endpoints: vec![], lease_revision: 0 });
+        assert_eq!(progress(&ran.state, &made, &key), Some(Progress::Ran));
+        let asked_again = ran.state.sandbox(&id).unwrap().clone();
+        ran.report(
+            &id,
+            ReportedState::Exited {
+                exit_code: Some(0),
+                reason: String::new(),
+                expired: false,
+                lease_over: false,
+            },
+        );
+        assert_eq!(progress(&ran.state, &made, &key), Some(Progress::Ran), "over, but it ran");
+        ran.terminate(&id);
+        assert!(ran.state.sandbox(&id).is_none());
+        assert_eq!(progress(&ran.state, &asked_again, &key), Some(Progress::Ran), "the first answer again");
+        let mut stopped = world.clone();
+        stopped.run(Command::UpgradeCluster { version: VOLUMES_SINCE }, Actor::Leader);
+        stopped.stop(&id);
+        assert_eq!(progress(&stopped.state, &made, &key), Some(Progress::Stopped));
+        let mut ended = world.clone();
+        ended.terminate(&id);
+        assert_eq!(progress(&ended.state, &made, &key), Some(Progress::Ended));
+        world.report(&id, ReportedState::StartFailed { reason: "no such program".into() });
+        assert_eq!(progress(&world.state, &made, &key), Some(Progress::RolledBack("no such program".into())));
+    }
+
+    #[test]
+    fn a_freed_name_still_finds_the_terminating_sandbox() {
+        let mut world = World::with_agent();
+        let (id, _) = world.create_strong("web");
+        let name = SandboxRef::Name(World::name("web"));
+        world.terminate(&id);
+        assert!(find(&world.state, &name).is_err());
+        assert_eq!(leaving(&world.state, &name).map(|sandbox| &sandbox.id), Some(&id));
+        world.report(&id, ReportedState::Absent);
+        assert!(leaving(&world.state, &name).is_none());
+        assert_eq!(convert::never_seen(&name).phase(), v1::Phase::Gone);
+        assert!(world.state.last_time() > Timestamp(0));
+    }
+
+    #[test]
+    fn a_wait_names_phases_and_a_sandbox() {
+        let wire = v1::WaitSandboxRequest { r#ref: None, phases: vec![] };
+        let Err(Rejection::Invalid(violations)) = sandbox_request::wait(&wire) else {
+            panic!("it must be refused")
+        };
+        let fields: Vec<&str> = violations.iter().map(|violation| violation.field.as_str()).collect();
+        assert_eq!(fields, ["ref", "phases"]);
+    }
+}

@@ -1,0 +1,145 @@
+//! Finds where a sandbox has run, also after it has ended. The history names its agents.
+
+use sandkeeper_proto::v1::{self, EventType};
+use sandkeeper_statemachine::{AgentId, HostAccess, Label, SandboxId, SandboxRef, State};
+use tokio::time::timeout_at;
+use tonic::Status;
+
+use crate::services::Api;
+use crate::services::call::Call;
+use crate::services::convert::event::Filter;
+use crate::services::convert::target::only_sandbox_ref;
+use crate::services::status::{history, rejected};
+
+/// How many of a sandbox's last allocations are searched.
+const ALLOCATIONS: usize = 256;
+
+/// Where a sandbox has run.
+pub(super) struct Trail {
+    pub state: State,
+    pub id: SandboxId,
+    pub namespace: Label,
+    /// The last comes first.
+    pub agents: Vec<AgentId>,
+    /// One of its earlier allocations had the host's network.
+    had_host_network: bool,
+}
+
+impl Trail {
+    /// Another node trusts this one, so it gets the id of the sandbox that was checked here.
+    pub(super) fn target(&self) -> v1::SandboxRef {
+        v1::SandboxRef { sandbox_id: self.id.to_string(), ..Default::default() }
+    }
+}
+
+impl Api {
+    /// Checks that the caller has the grants with which it could have entered the sandbox.
+    pub(super) async fn check_grants(&self, trail: &Trail, call: &Call) -> Result<(), Status> {
+        let Some(principal) = call.actor.principal().filter(|caller| caller.grants.isolation().is_some())
+        else {
+            return Ok(());
+        };
+        let mut access = match trail.state.sandbox(&trail.id) {
+            Some(sandbox) => trail.state.host_access(sandbox),
+            None => self.past_access(trail, call).await?,
+        };
+        access.network |= trail.had_host_network;
+        access.check(principal, &format!("sandbox {}", trail.id)).map_err(rejected)
+    }
+
+    /// What a sandbox that is gone had of its hosts. If its create has left the history, that may have been anything.
+    async fn past_access(&self, trail: &Trail, call: &Call) -> Result<HostAccess, Status> {
+        let types = vec![EventType::SandboxCreated, EventType::SandboxClaimed];
+        let filter = Filter { sandbox: Some(trail.id.clone()), types, ..Filter::default() };
+        let created = self.last_events(&trail.state, filter, 1, call).await?.pop();
+        let Some(sandbox) = created.and_then(|event| event.sandbox) else { return Ok(HostAccess::ALL) };
+        let mut access = HostAccess::default();
+        access.process =
+            sandbox.image.is_empty() && !trail.agents.iter().all(|agent| trail.state.isolates(agent));
+        access.nesting = sandbox.options.is_some_and(|options| options.nesting);
+        Ok(access)
+    }
+
+    /// Finds a sandbox that the caller may see, in the state or else in the history.
+    pub(super) async fn trail(&self, target: Option<&v1::SandboxRef>, call: &Call) -> Result<Trail, Status> {
+        let wanted = only_sandbox_ref(target).map_err(rejected)?;
+        let (state, scope) = (self.read(None, call.deadline).await?.state, call.scope());
+        let (id, namespace, current, generation) = match scope.find(&state, &wanted) {
+            Ok(found) => (
+                found.id.clone(),
+                found.spec.name.namespace.clone(),
+                found.status.agent.clone(),
+                found.status.generation,
+            ),
+            Err(unknown) => {
+                let past = self.last_owner(&state, wanted, call).await?;
+                let visible =
+                    past.filter(|(_, namespace)| scope.namespace().is_none_or(|own| own == namespace));
+                let (id, namespace) = visible.ok_or_else(|| rejected(unknown))?;
+                (id, namespace, None, 0)
+            }
+        };
+        let mut agents = Vec::from_iter(current);
+        let mut had_host_network = false;
+        if agents.is_empty() || generation > 1 {
+            let filter = Filter {
+                sandbox: Some(id.clone()),
+                types: vec![EventType::SandboxAllocated],
+                ..Filter::default()
+            };
+            for event in self.last_events(&state, filter, ALLOCATIONS, call).await?.iter().rev() {
+                had_host_network |= event.network() == v1::NetworkMode::Host;
+                agents.extend(event.agent_id.parse().ok().filter(|agent| !agents.contains(agent)));
+            }
+        }
+        Ok(Trail { state, id, namespace, agents, had_host_network })
+    }
+
+    /// A sandbox's id and its last namespace. A claim moves a warm instance, so an earlier namespace proves nothing.
+    async fn last_owner(
+        &self,
+        state: &State,
+        wanted: SandboxRef,
+        call: &Call,
+    ) -> Result<Option<(SandboxId, Label)>, Status> {
+        let id = match wanted {
+            SandboxRef::Id { id, .. } => Some(id),
+            SandboxRef::Name(name) => {
+                let filter =
+                    Filter { namespace: Some(name.namespace), name: Some(name.name), ..Filter::default() };
+                self.last_events(state, filter, 1, call)
+                    .await?
+                    .pop()
+                    .and_then(|event| event.sandbox_id.parse().ok())
+            }
+        };
+        let Some(id) = id else { return Ok(None) };
+        if let Some(sandbox) = state.sandbox(&id) {
+            return Ok(Some((id, sandbox.spec.name.namespace.clone())));
+        }
+        let filter =
+            Filter { sandbox: Some(id.clone()), types: vec![EventType::SandboxRemoved], ..Filter::default() };
+        Ok(self
+            .last_events(state, filter, 1, call)
+            .await?
+            .pop()
+            .and_then(|event| Some((id, event.namespace.parse().ok()?))))
+    }
+
+    async fn last_events(
+        &self,
+        state: &State,
+        filter: Filter,
+        count: usize,
+        call: &Call,
+    ) -> Result<Vec<v1::Event>, Status> {
+        let (searcher, scope) = (&self.parts().searcher, call.scope());
+        // A search within a namespace takes its turn by itself.
+        let turn = searcher.turn(scope.namespace().filter(|_| filter.namespace.is_none()));
+        let found = Box::pin(async {
+            let _turn = timeout_at(call.deadline, turn.acquire()).await;
+            searcher.events(state.revision(), &filter, count, call.deadline).await
+        });
+        Ok(self.unless_stopped(found).await?.map_err(|error| history(&error))?.events)
+    }
+}
