@@ -20,7 +20,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 26] = [
+const ARROWS: [(&str, &[&str]); 27] = [
     (
         "agent",
         &[
@@ -50,7 +50,7 @@ const ARROWS: [(&str, &[&str]); 26] = [
         "control",
         &[
             "async",
-            "egress",
+            "egress-rules",
             "failpoints",
             "macros",
             "pki",
@@ -61,15 +61,16 @@ const ARROWS: [(&str, &[&str]); 26] = [
             "transport",
         ],
     ),
-    ("egress", &["proto", "transport"]),
+    ("egress", &["egress-rules", "proto", "transport"]),
+    ("egress-rules", &["proto"]),
     ("enrolment", &["async", "pki", "proto", "transport"]),
     ("failpoints", &[]),
-    ("gateway", &["async", "client", "egress", "pki", "proto", "telemetry", "transport"]),
+    ("gateway", &["async", "client", "egress-rules", "pki", "proto", "telemetry", "transport"]),
     ("guest", &["supervisor"]),
     ("ioctls", &[]),
     ("load", &["client"]),
     ("macros", &[]),
-    ("mcp", &["client", "egress"]),
+    ("mcp", &["client", "egress-rules"]),
     ("pki", &[]),
     ("proto", &["transport"]),
     (
@@ -83,7 +84,7 @@ const ARROWS: [(&str, &[&str]); 26] = [
             "builder",
             "client",
             "control",
-            "egress",
+            "egress-rules",
             "enrolment",
             "failpoints",
             "gateway",

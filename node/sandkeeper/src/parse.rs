@@ -10,9 +10,10 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, Command, ValueEnum};
+use sandkeeper_agent::UpstreamProxy;
 pub use sandkeeper_client::parse_size as bytes;
 use sandkeeper_client::v1;
-use sandkeeper_egress::{Rule, UpstreamProxy};
+use sandkeeper_egress_rules::Rule;
 use sandkeeper_transport::address::{Address, AddressError, Host};
 
 use crate::suggest;

@@ -13,11 +13,11 @@ use crate::dial::{CONNECT_TIMEOUT, Content, Dialer, Io, Unreached};
 use crate::handshake::Syn;
 use crate::http::{Forwarder, relay};
 use crate::log::Stopped;
-use crate::name::Name;
 use crate::policy::Destination;
 use crate::sandbox::{Connection, Slot, Socket};
 use crate::sniff::{Protocol, sniff};
 use crate::stream::Stream;
+use sandkeeper_egress_rules::Name;
 
 /// The fatal TLS alert `access_denied`.
 const ACCESS_DENIED: [u8; 7] = [0x15, 3, 3, 0, 2, 2, 49];

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 
 use crate::dial::{Dialer, MAX_ADDRESSES, PLACEHOLDERS, lookup_failure};
 use crate::log::Stopped;
-use crate::name::Name;
 use crate::sandbox::{Sandbox, Socket};
+use sandkeeper_egress_rules::Name;
 
 /// A larger query is ignored, and a larger response over UDP is truncated.
 pub(crate) const MAX_QUERY_BYTES: usize = 1_232;

@@ -9,8 +9,8 @@ use ipnet::{IpNet, Ipv4Net};
 use rustls::ServerConfig;
 use sandkeeper_proto::v1;
 
-use crate::name::Name;
-use crate::rule::{Rule, WEB_PORTS};
+use sandkeeper_egress_rules::Name;
+use sandkeeper_egress_rules::{Rule, WEB_PORTS};
 
 /// Top-level domains that have no servers on the internet.
 const PRIVATE_DOMAINS: [&str; 8] =

@@ -21,11 +21,11 @@ use crate::connection::Arrival;
 use crate::dial::{Dialer, tuned};
 use crate::handshake::{HandshakeId, Syn, can_hold_handshakes};
 use crate::log::{Log, Stopped};
-use crate::name::Name;
 use crate::policy::Policy;
 use crate::sandbox::{Counter, MAX_QUERIES, Sandbox, Slot};
 use crate::upstream::UpstreamProxy;
 use crate::{connection, dns, nflog};
+use sandkeeper_egress_rules::Name;
 
 /// The port to which the packet filter redirects TCP connections.
 pub const TCP_PORT: u16 = 15_001;

@@ -16,9 +16,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::handshake::HandshakeId;
 use crate::log::{Log, Stopped};
-use crate::name::Name;
 use crate::policy::{Destination, Policy};
 use crate::stream::Stream;
+use sandkeeper_egress_rules::Name;
 
 const MAX_CONNECTIONS: usize = 256;
 pub(crate) const MAX_QUERIES: usize = 64;

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::timeout;
 
 use crate::dial::Io;
-use crate::name::Name;
+use sandkeeper_egress_rules::Name;
 
 /// How long a sandbox may take to show its protocol.
 const TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,7 +3,7 @@
 use rmcp::handler::server::wrapper::{Json, Parameters};
 use rmcp::{schemars, tool, tool_router};
 use sandkeeper_client::v1;
-use sandkeeper_egress::{HeaderRule, Rule, RuleSet};
+use sandkeeper_egress_rules::{HeaderRule, Rule, RuleSet};
 use serde::{Deserialize, Serialize};
 
 use crate::error::ToolError;

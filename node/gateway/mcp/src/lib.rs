@@ -17,6 +17,6 @@ mod scope;
 mod server;
 mod stdio;
 
-pub use sandkeeper_egress::HeaderRule;
+pub use sandkeeper_egress_rules::HeaderRule;
 pub use scope::{Config, DEFAULT_TTL};
 pub use server::{ServeError, serve_stdio};

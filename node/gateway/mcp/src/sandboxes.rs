@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use rmcp::handler::server::wrapper::{Json, Parameters};
 use rmcp::{schemars, tool, tool_router};
 use sandkeeper_client::{split_template, v1, versions};
-use sandkeeper_egress::RuleSet;
+use sandkeeper_egress_rules::RuleSet;
 use serde::{Deserialize, Serialize};
 
 use crate::egress::{self, Egress};

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use sandkeeper_client::{Client, v1};
-use sandkeeper_egress::{HeaderRule, RuleSet};
+use sandkeeper_egress_rules::{HeaderRule, RuleSet};
 use tokio::sync::Mutex;
 
 use crate::error::ToolError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use clap::Args;
 use sandkeeper_client::v1;
-use sandkeeper_egress::HeaderRule;
+use sandkeeper_egress_rules::HeaderRule;
 use sandkeeper_mcp::{Config, serve_stdio};
 
 use super::version_check::{explain_no_access_service, explain_no_templates};

@@ -1,7 +1,7 @@
 //! The keys of a sandbox file: the fields of the API's messages, and the flags of `create` as aliases for them.
 
 use prost_reflect::MessageDescriptor;
-use sandkeeper_egress::HeaderRule;
+use sandkeeper_egress_rules::HeaderRule;
 
 use super::scalars::{boolean, integer};
 use crate::document::{Error, Key, Node, Value};

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use compcol::hpack::HeaderField;
 use hyper::http::uri::Authority;
 
-use crate::name::Name;
+use sandkeeper_egress_rules::Name;
 
 /// The limit on the head of a message, and on its trailers.
 pub(super) const MAX_HEAD_BYTES: usize = 128 * 1024;

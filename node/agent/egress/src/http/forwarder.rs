@@ -10,11 +10,11 @@ use super::fields::{CRITICAL, Fields, TOO_LARGE, is};
 use super::pipe::{Broken, Peer};
 use crate::dial::{Content, Dialed, Dialer};
 use crate::log::Stopped;
-use crate::name::Name;
 use crate::policy::Destination;
 use crate::sandbox::Connection;
 use crate::tls::Endings;
 use crate::upstream::UpstreamProxy;
+use sandkeeper_egress_rules::Name;
 
 pub(super) const HTTP1: &[u8] = b"http/1.1";
 pub(super) const HTTP2: &[u8] = b"h2";

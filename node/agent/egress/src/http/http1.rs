@@ -15,7 +15,7 @@ use super::forwarder::{Forwarder, HTTP1, Rejection, Server};
 use super::head::{Framing, Request, response_framing, status};
 use super::pipe::{Broken, LINGER, Peer, Pipe, Reader, tunnel};
 use crate::log::Stopped;
-use crate::name::Name;
+use sandkeeper_egress_rules::Name;
 
 /// How long a connection without a server may wait for a request. Otherwise the server decides.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);

@@ -27,7 +27,7 @@ use self::forwarder::{HTTP1, HTTP2};
 use self::pipe::Peer;
 pub(crate) use self::pipe::relay;
 use crate::dial::{CONNECT_TIMEOUT, Io};
-use crate::name::Name;
+use sandkeeper_egress_rules::Name;
 
 impl Forwarder {
     /// Serves the requests on a stream that is not encrypted.

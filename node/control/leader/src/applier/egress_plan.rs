@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use sandkeeper_egress::HeaderRule;
+use sandkeeper_egress_rules::HeaderRule;
 use sandkeeper_pki::Issued;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{EgressAuthority, Label, SandboxId, SandboxSpec, State};

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::http::StatusCode;
 use futures::future::join_all;
 use sandkeeper_client::{v1, versions};
-use sandkeeper_egress::RuleSet;
+use sandkeeper_egress_rules::RuleSet;
 use serde::{Deserialize, Serialize};
 
 use super::creation::{self, Creation};

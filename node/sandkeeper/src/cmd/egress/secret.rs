@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use sandkeeper_client::v1;
-use sandkeeper_egress::{check_secret_name, check_secret_value};
+use sandkeeper_egress_rules::{check_secret_name, check_secret_value};
 
 use super::secrets_key;
 use crate::cmd::blocking::blocking;

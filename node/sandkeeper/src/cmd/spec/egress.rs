@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_client::v1;
-use sandkeeper_egress::HeaderRule;
+use sandkeeper_egress_rules::HeaderRule;
 
 use crate::output::note;
 use crate::parse::{self, Confidential};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sandkeeper_egress::{HeaderRule, Rule, check_secret_name, check_secret_value};
+use sandkeeper_egress_rules::{HeaderRule, Rule, check_secret_name, check_secret_value};
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_EGRESS_HEADERS, MAX_EGRESS_NAMES, MAX_EGRESS_NETWORKS};
 use sandkeeper_statemachine::{

@@ -1,7 +1,7 @@
 //! Translates `allowOut` and `denyOut`, where an allow wins, into egress rules, where a deny wins.
 
 use ipnet::{IpNet, Ipv4Net};
-use sandkeeper_egress::{Rule, RuleSet};
+use sandkeeper_egress_rules::{Rule, RuleSet};
 
 use crate::error::ApiError;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use sandkeeper_egress::HeaderRule;
+use sandkeeper_egress_rules::HeaderRule;
 use serde::{Deserialize, Serialize};
 
 use crate::auth::Caller;

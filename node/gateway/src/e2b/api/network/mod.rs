@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use axum::http::StatusCode;
 use sandkeeper_client::v1;
-use sandkeeper_egress::{HeaderRule, RuleSet};
+use sandkeeper_egress_rules::{HeaderRule, RuleSet};
 use serde::Deserialize;
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use sandkeeper_control_leader::wire::egress_sources;
-use sandkeeper_egress::Rule;
+use sandkeeper_egress_rules::Rule;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
     Capabilities, EgressChange, EgressCommand, EgressRules, Label, NetworkMode, Sandbox, SandboxId,

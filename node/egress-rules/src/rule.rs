@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use crate::name::{Name, split_port};
 
 /// The ports that a name without a port allows.
-pub(crate) const WEB_PORTS: [u16; 2] = [80, 443];
+pub const WEB_PORTS: [u16; 2] = [80, 443];
 
 /// A destination. Equal rules are displayed as equal text.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,20 +25,23 @@ pub enum Rule {
 pub struct NameRule {
     domain: Name,
     is_wildcard: bool,
-    pub(crate) port: Option<u16>,
+    /// The port, if the rule names one.
+    pub port: Option<u16>,
 }
 
 impl NameRule {
-    pub(crate) fn matches(&self, name: &Name) -> bool {
+    /// Whether the rule covers this name, on any port.
+    pub fn matches(&self, name: &Name) -> bool {
         if self.is_wildcard { name.is_below(&self.domain) } else { *name == self.domain }
     }
 
     /// Its name, unless it is a wildcard.
-    pub(crate) fn exact_name(&self) -> Option<&Name> {
+    pub fn exact_name(&self) -> Option<&Name> {
         (!self.is_wildcard).then_some(&self.domain)
     }
 
-    pub(crate) fn allows_port(&self, port: u16) -> bool {
+    /// Whether the rule covers this port when it allows its names.
+    pub fn allows_port(&self, port: u16) -> bool {
         self.port.map_or(WEB_PORTS.contains(&port), |own| own == port)
     }
 
