@@ -110,7 +110,21 @@ const ARROWS: [(&str, &[&str]); 27] = [
 
 /// The crates that consist of parts, lowest part first. A part may depend on lower parts, and on what its crate may.
 const PARTS: [(&str, &[&str]); 2] = [
-    ("agent", &["agent-base", "agent-shim", "agent-images", "agent-runtimes", "agent-core"]),
+    (
+        "agent",
+        &[
+            "agent-base",
+            "agent-shim",
+            "agent-shared-shim",
+            "agent-images",
+            "agent-network",
+            "agent-runtimes",
+            "agent-jobs",
+            "agent-activity",
+            "agent-tasks",
+            "agent-core",
+        ],
+    ),
     (
         "control",
         &[
@@ -132,6 +146,7 @@ const TEST_ARROWS: [(&str, &[&str]); 10] = [
         &[
             "agent-base",
             "agent-core",
+            "agent-jobs",
             "agent-runtimes",
             "agent-shim",
             "async",

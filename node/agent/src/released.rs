@@ -20,7 +20,7 @@ pub mod images {
 }
 
 pub mod shim {
-    pub use sandkeeper_agent_runtimes::stages::run;
+    pub use crate::stages::run;
     pub use sandkeeper_agent_shim::{GENERATION_VARIABLE, GUARD, ID_VARIABLE, SERVER, SHIM};
 
     pub mod rootless {

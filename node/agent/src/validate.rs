@@ -1,8 +1,8 @@
 //! Checks an agent's configuration before anything is written to its data directory.
 
 use sandkeeper_agent_core::error::AgentError;
+use sandkeeper_agent_network::unusable_subnet;
 use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig, StoreAccess, is_shim};
-use sandkeeper_agent_runtimes::network::unusable_subnet;
 use sandkeeper_store::StoreUrl;
 
 /// The control plane's limit on agent and pool names, in bytes.

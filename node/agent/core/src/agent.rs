@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::OptionFuture;
+use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::ledger::Ledger;
 use sandkeeper_agent_base::spec::{EgressPlan, NetworkMode};
 use sandkeeper_agent_base::table::{Phase, Sandbox, Table};
 use sandkeeper_agent_images::cluster_client::ClusterClient;
-use sandkeeper_agent_runtimes::activity::Activity;
+use sandkeeper_agent_jobs::Jobs;
 use sandkeeper_agent_runtimes::config::{AgentConfig, OnPressure, StoreAccess};
-use sandkeeper_agent_runtimes::job::Jobs;
 use sandkeeper_agent_runtimes::pressure::Gauge;
 use sandkeeper_agent_runtimes::readiness::Marks;
 use sandkeeper_agent_runtimes::runtime::{Exited, Recovered, Runtime};

@@ -21,11 +21,11 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
+use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::ledger::{Ledger, LedgerError};
 use sandkeeper_agent_base::table::Phase;
-use sandkeeper_agent_runtimes::activity::Activity;
+use sandkeeper_agent_jobs::Jobs;
 use sandkeeper_agent_runtimes::history::Histories;
-use sandkeeper_agent_runtimes::job::Jobs;
 use sandkeeper_agent_runtimes::readiness::Marks;
 use sandkeeper_agent_runtimes::runtime::{Runtime, RuntimeFault};
 use sandkeeper_async::{Backoff, blocking};
@@ -180,8 +180,8 @@ impl<R: Runtime> Executor<R> {
             agent_status: parts.agent_status,
             mailbox: parts.mailbox,
             tasks,
-            tunnels: sandkeeper_agent_runtimes::tunnel::pool(parts.max_tunnels),
-            tunnel_input: sandkeeper_agent_runtimes::tunnel::input::pool(parts.max_tunnels),
+            tunnels: sandkeeper_agent_tasks::pool(parts.max_tunnels),
+            tunnel_input: sandkeeper_agent_tasks::input::pool(parts.max_tunnels),
             max_tunnels: parts.max_tunnels,
             token: parts.token,
             host: parts.host,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
+use sandkeeper_agent_tasks::connections::TunnelConnections;
 use sandkeeper_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;

@@ -8,10 +8,10 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::metrics;
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_runtimes::activity::Activity;
-use sandkeeper_agent_runtimes::job::Jobs;
+use sandkeeper_agent_jobs::Jobs;
 use sandkeeper_agent_runtimes::pressure::{
     Demand, Gauge, Generation, Growth, KernelKills, Resource, Shortage,
 };

@@ -4,5 +4,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    sandkeeper_agent_runtimes::stages::run(std::env::args_os()).unwrap_or(ExitCode::FAILURE)
+    sandkeeper_agent_network::stages::run(std::env::args_os().collect()).unwrap_or(ExitCode::FAILURE)
 }

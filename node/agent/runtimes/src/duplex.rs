@@ -25,7 +25,7 @@ pub enum Duplex {
 }
 
 impl Duplex {
-    pub(crate) fn into_files(self) -> io::Result<Vec<OwnedFd>> {
+    pub fn into_files(self) -> io::Result<Vec<OwnedFd>> {
         Ok(match self {
             Self::Tcp(socket) => vec![socket.into_std()?.into()],
             Self::Unix(socket) => vec![socket.into_std()?.into()],
@@ -39,7 +39,7 @@ impl Duplex {
         })
     }
 
-    pub(crate) fn from_files(files: Vec<OwnedFd>) -> io::Result<Self> {
+    pub fn from_files(files: Vec<OwnedFd>) -> io::Result<Self> {
         let mut files = files.into_iter();
         match (files.next(), files.next(), files.next()) {
             (Some(socket), None, _) if getsockname(&socket)?.address_family() == AddressFamily::UNIX => {

@@ -87,7 +87,7 @@ impl Histories {
 
 impl History {
     /// Oldest first.
-    pub(crate) fn samples(&self) -> Vec<v1::UsageSample> {
+    pub fn samples(&self) -> Vec<v1::UsageSample> {
         self.samples.lock().iter().copied().collect()
     }
 

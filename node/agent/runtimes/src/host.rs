@@ -4,11 +4,11 @@ use std::path::Path;
 
 use sandkeeper_volumes::disk_space::Space;
 
-pub use crate::network::check_egress;
-pub use crate::network::firewall::{Blockage, Firewall};
 use crate::pressure::Resource;
 pub use crate::runtime::oci::{CRIU_ADVICE, check_criu};
 use crate::supply::{self, Supply};
+pub use sandkeeper_agent_network::check_egress;
+pub use sandkeeper_agent_network::firewall::{Blockage, Firewall};
 
 /// Checks whether this process could serve volumes. The error says what is missing.
 pub fn check_volumes() -> Result<(), String> {

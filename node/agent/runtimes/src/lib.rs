@@ -1,9 +1,9 @@
-//! Runs sandboxes as processes, containers or virtual machines, and runs jobs and tasks in them.
+//! Runs sandboxes as processes, containers or virtual machines.
 //!
 //! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-agent`.
 //!
-//! It owns the agent's settings, the [`runtime::Runtime`] trait with its implementations, and the sandboxes' networks. It
-//! touches shims, images, volumes, containerd and QEMU, and dials the tunnels of tasks. It does not decide which sandboxes exist.
+//! It owns the agent's settings, and the [`runtime::Runtime`] trait with its implementations. It touches shims, images,
+//! networks, volumes, containerd and QEMU. It does not decide which sandboxes exist.
 
 #![allow(
     missing_docs,
@@ -11,19 +11,12 @@
     reason = "only sibling crates use what is not re-exported"
 )]
 
-pub mod activity;
 pub mod config;
-mod duplex;
+pub mod duplex;
 pub mod history;
 pub mod host;
-pub mod job;
-pub mod network;
 pub mod pressure;
 pub mod readiness;
 pub mod runtime;
-mod shared_shim;
-pub mod stages;
 pub mod supply;
-pub mod tunnel;
-pub mod tunnel_connections;
 pub mod usage;

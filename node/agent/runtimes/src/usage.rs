@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::network::Connection;
+use sandkeeper_agent_network::Connection;
 
 /// How long a new tunnel waits for a thaw. A control node may see a resume before the agent has received it.
 const THAW_WAIT: Duration = Duration::from_secs(3);
@@ -48,12 +48,12 @@ impl InUse {
     }
 
     /// Set once the sandbox's supervisor has the variables of its claim.
-    pub(crate) fn claim_delivered(&self) -> &OnceCell<()> {
+    pub fn claim_delivered(&self) -> &OnceCell<()> {
         &self.0.claim_delivered
     }
 
     /// Waits briefly for a thaw, and returns whether the sandbox can serve the tunnel.
-    pub(crate) async fn is_thawed(&self) -> bool {
+    pub async fn is_thawed(&self) -> bool {
         let mut frozen = self.0.frozen.subscribe();
         let expected = *self.0.save_expected.borrow();
         if let Some(rest) = expected.and_then(|since| LATE_FREEZE.checked_sub(since.elapsed())) {

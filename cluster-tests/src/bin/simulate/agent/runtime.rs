@@ -13,8 +13,8 @@ use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::lease::{LeaseFlusher, LeaseTerms};
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::{Order, Phase};
+use sandkeeper_agent_jobs::run_recorded;
 use sandkeeper_agent_runtimes::config::{AgentConfig, SimulatedConfig};
-use sandkeeper_agent_runtimes::job::run_recorded;
 use sandkeeper_agent_runtimes::runtime::{
     CreateError, Exited, Guards, Recovered, Runtime, RuntimeFault, SandboxVolumes,
 };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::Phase;
-use sandkeeper_agent_runtimes::job::{self, PendingResult};
+use sandkeeper_agent_jobs::{self as job, PendingResult};
 use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_builder::Log;
 use sandkeeper_proto::v1;

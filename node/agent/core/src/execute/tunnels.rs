@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::table::Phase;
 use sandkeeper_agent_runtimes::runtime::Runtime;
-use sandkeeper_agent_runtimes::tunnel::{self, Caller, Purpose, Source};
+use sandkeeper_agent_tasks::{self as tunnel, Caller, Purpose, Source};
 use sandkeeper_proto::redaction::Redactor;
 use sandkeeper_proto::v1;
 use sandkeeper_transport::replay::RESUME_WITHIN;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
+use sandkeeper_agent_tasks::connections::TunnelConnections;
 use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
 use sandkeeper_proto::{MAX_MESSAGE_BYTES, v1};
 use sandkeeper_transport::Keepalive;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_base::causes::with_causes;
-use sandkeeper_agent_runtimes::tunnel_connections::TunnelConnections;
+use sandkeeper_agent_tasks::connections::TunnelConnections;
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::agent_message::Body as Up;

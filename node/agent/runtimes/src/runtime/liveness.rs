@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether a sandbox has exited or is frozen. It can be sent to a shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Liveness {
+pub struct Liveness {
     /// Cancelled when the sandbox's guard has exited, but only in the agent.
     #[serde(skip)]
     pub(super) ended: CancellationToken,
@@ -42,7 +42,7 @@ impl Liveness {
     }
 
     /// Returns when the guard has exited, in any process.
-    pub(crate) async fn until_ended(&self) {
+    pub async fn until_ended(&self) {
         let guard = self.guard;
         // It is opened before the check, which proves that the id has not been reused.
         let process = Pid::from_raw(guard.pid).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());

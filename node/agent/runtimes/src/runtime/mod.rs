@@ -43,14 +43,14 @@ use sandkeeper_proto::v1::{BuildResult, BuildTask, JobResult, JobTask, SandboxSt
 use tokio::net::TcpStream;
 
 use self::exec::{Exec, ExecError, ExecSpec, FilesTask};
-pub(crate) use self::liveness::Liveness;
+pub use self::liveness::Liveness;
 pub use self::shim_client::{Guards, Swept, describe as describe_exit};
 pub use self::stats::{Counters, Footprint};
-pub(crate) use self::stats::{Meter, Subject};
+pub use self::stats::{Meter, Subject};
 use self::supervisor::Channel;
 pub use self::volumes::{SandboxVolumes, clean_up_volumes};
 use crate::duplex::Duplex;
-use crate::network::{Connection, NetworkFault, Networks};
+use sandkeeper_agent_network::{Connection, NetworkFault, Networks};
 
 const CANNOT_BUILD: &str = "only the oci runtime can build images";
 const CANNOT_COMMIT: &str = "only the oci runtime can copy a container without a disk";

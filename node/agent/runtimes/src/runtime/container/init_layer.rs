@@ -22,8 +22,8 @@ use super::docker::{self, Settings, user_name};
 use super::layers::{locate, path_of, read_bytes, read_file};
 use super::mounts::scratch_size;
 use super::user::User;
-use crate::network::Attached;
 use crate::runtime::images::{environment, image_variables, image_volumes};
+use sandkeeper_agent_network::Attached;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// The target of `/etc/mtab`.

@@ -31,7 +31,6 @@ use super::{
     wait_for_containerd,
 };
 use crate::config::is_shim;
-use crate::network::Attached;
 use crate::runtime::container::architecture;
 use crate::runtime::container::disk::Disk;
 use crate::runtime::container::docker::user_name;
@@ -45,6 +44,7 @@ use crate::runtime::container::user::User;
 use crate::runtime::images::{CREATE, StartError, image_volumes};
 use crate::runtime::oom_score;
 use crate::runtime::shim_client::{self, Start};
+use sandkeeper_agent_network::Attached;
 
 /// The type URL of an OCI runtime spec.
 const SPEC_TYPE: &str = "types.containerd.io/opencontainers/runtime-spec/1/Spec";

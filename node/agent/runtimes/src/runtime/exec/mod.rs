@@ -8,7 +8,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 pub(super) use entered::{start_copy, start_supervisor};
-pub(crate) use sandkeeper_agent_shim::enter::FilesTask;
+pub use sandkeeper_agent_shim::enter::FilesTask;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::mpsc;
 

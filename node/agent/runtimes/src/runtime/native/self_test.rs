@@ -19,8 +19,8 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::NativeRuntime;
 use crate::config::{AgentConfig, OciConfig};
-use crate::network::spare_subnet;
 use crate::runtime::Runtime as _;
+use sandkeeper_agent_network::spare_subnet;
 
 /// What has failed in a test.
 #[derive(Debug, Deserialize, Serialize)]

@@ -46,7 +46,7 @@ pub(super) use self::freezer_lock::FreezerLock;
 pub use self::host::{ContainerSupport, check_containers};
 pub use self::memory::{CRIU_ADVICE, check_criu};
 pub use self::runner::RunnersSpec;
-pub(crate) use self::runner::{Clock, Delay, Measured, Outputs, Runner, Runners};
+pub use self::runner::{Clock, Delay, Measured, Outputs, Runner, Runners};
 use super::RuntimeFault;
 use super::child_workload::Shims;
 use super::container::cgroup_lock::CgroupLock;

@@ -19,11 +19,11 @@ use sandkeeper_vm::{protocol, qemu};
 
 use super::machine_files::{self, MEMORY_IMAGE, Manifest, PROGRAM_DISK, SCRATCH_DISK};
 use super::{QemuRuntime, guest, host};
-use crate::network::TAP;
 use crate::runtime::child_workload::vm_record;
 use crate::runtime::shim_client::{self, Start, create_empty_dir};
 use crate::runtime::volumes::{self, RawDisk, VmVolumes};
 use crate::runtime::{CreateError, images};
+use sandkeeper_agent_network::TAP;
 
 /// The link to the root image, in the sandbox's directory.
 const ROOT_IMAGE: &str = "root.img";

@@ -9,8 +9,8 @@ use sandkeeper_supervisor::trust::Trust;
 use sandkeeper_vm::protocol::{Identity, Network, Spec, Volume};
 
 use crate::config::QemuConfig;
-use crate::network::GuestNetwork;
 use crate::runtime::images;
+use sandkeeper_agent_network::GuestNetwork;
 
 /// The RAM of a sandbox that has no memory limit.
 const DEFAULT_RAM_BYTES: u64 = 512 << 20;

@@ -48,8 +48,8 @@ pub(super) use self::start::Start;
 use super::liveness::Liveness;
 use super::{CreateError, Exited, Recovered, RuntimeFault};
 use crate::config::{AgentConfig, RuntimeConfig};
-use crate::network::{Attached, Networks};
-use crate::shared_shim::{self, SharedShim};
+use sandkeeper_agent_network::{Attached, Networks};
+use sandkeeper_agent_shared_shim::{self as shared_shim, SharedShim};
 
 /// How long a start or a lease change waits for acknowledgements to be written. That normally takes milliseconds.
 const LEASE_DEADLINE: Duration = Duration::from_secs(5);
@@ -66,8 +66,8 @@ pub struct Guards {
     pub(super) networks: Networks,
     /// The program that runs as guards.
     program: PathBuf,
-    pub(crate) task_shim: SharedShim,
-    pub(crate) job_shim: SharedShim,
+    pub task_shim: SharedShim,
+    pub job_shim: SharedShim,
     /// Forks the guards.
     pub(super) fork_client: Arc<ForkClient>,
     /// The time between SIGTERM and SIGKILL when the guard ends a sandbox by itself.
@@ -192,7 +192,7 @@ impl Guards {
     }
 
     /// A directory that exists for as long as the sandbox is on this agent.
-    pub(crate) fn path(&self, sandbox_id: &str) -> PathBuf {
+    pub fn path(&self, sandbox_id: &str) -> PathBuf {
         self.dir(sandbox_id).path().to_owned()
     }
 
@@ -205,7 +205,7 @@ impl Guards {
     }
 
     /// `None`: the sandbox has no guard.
-    pub(crate) fn liveness(&self, sandbox_id: &str) -> Option<Liveness> {
+    pub fn liveness(&self, sandbox_id: &str) -> Option<Liveness> {
         Some(self.handle(sandbox_id)?.liveness())
     }
 

@@ -40,7 +40,7 @@ pub struct Used {
 }
 
 impl Meter {
-    pub(crate) async fn start(sandbox_id: &str, subject: Subject) -> Result<Self, ExecError> {
+    pub async fn start(sandbox_id: &str, subject: Subject) -> Result<Self, ExecError> {
         let sandbox_id = sandbox_id.to_owned();
         blocking(move || {
             // The files of a process disappear when it exits.
@@ -60,7 +60,7 @@ impl Meter {
     }
 
     /// Limits the processes of a command that is about to start. Fails if this host cannot enforce a limit.
-    pub(crate) async fn enforce(&mut self, sandbox: &SandboxSpec, limits: &Limits) -> Result<(), String> {
+    pub async fn enforce(&mut self, sandbox: &SandboxSpec, limits: &Limits) -> Result<(), String> {
         let lacks = |limit| {
             format!("this agent cannot enforce {limit} without control groups; send the command as a case")
         };
@@ -81,7 +81,7 @@ impl Meter {
     }
 
     /// The CPU time so far.
-    pub(crate) async fn cpu_time(&self) -> Option<Duration> {
+    pub async fn cpu_time(&self) -> Option<Duration> {
         let (groups, subject) = (self.groups.clone(), self.subject.clone());
         blocking(move || groups.cpu_time().or_else(|| summed_cpu_time(&subject)))
             .await?

@@ -56,7 +56,7 @@ impl Subject {
     }
 
     /// Adds what only the agent's own process can find out.
-    pub(crate) async fn for_shim(self) -> Self {
+    pub async fn for_shim(self) -> Self {
         blocking(move || Self {
             marked: self.shim.as_ref().and_then(|(spec, _)| marked_outside(spec)),
             ..self

@@ -12,19 +12,19 @@ use super::Reader;
 const READ_AHEAD: usize = 8 * 1024;
 
 /// A stream of frames. It buffers at most about one frame.
-pub(crate) struct Frames {
+pub struct Frames {
     reader: Reader,
     buffer: BytesMut,
 }
 
 impl Frames {
-    pub(crate) fn new(reader: Reader) -> Self {
+    pub fn new(reader: Reader) -> Self {
         Self { reader, buffer: BytesMut::new() }
     }
 
     /// Returns the next frame's message, or an error if it is too large. `None`: the connection has closed, perhaps in
     /// the middle of a frame. Cancel safe.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Bytes>> {
+    pub async fn next(&mut self) -> io::Result<Option<Bytes>> {
         loop {
             let length = self.buffer.first_chunk().copied().map(frame::length).transpose()?;
             let missing = (HEADER_BYTES + length.unwrap_or(0)).saturating_sub(self.buffer.len());

@@ -29,7 +29,7 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-pub(crate) use self::frames::Frames;
+pub use self::frames::Frames;
 pub(super) use self::oom::{OomKills, oom_counters};
 pub use self::outputs::Outputs;
 pub(super) use self::protocol::printable;
@@ -53,7 +53,7 @@ pub struct Channel {
 
 /// What checks a supervisor's reports from outside.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Checks {
+pub struct Checks {
     liveness: Liveness,
     oom_kills: OomKills,
 }
@@ -91,11 +91,11 @@ impl Channel {
     }
 
     /// Takes it apart, for a shim.
-    pub(crate) fn into_parts(self) -> io::Result<(Checks, Vec<OwnedFd>)> {
+    pub fn into_parts(self) -> io::Result<(Checks, Vec<OwnedFd>)> {
         Ok((self.checks, self.stream.into_files()?))
     }
 
-    pub(crate) fn from_parts(checks: Checks, files: Vec<OwnedFd>) -> io::Result<Self> {
+    pub fn from_parts(checks: Checks, files: Vec<OwnedFd>) -> io::Result<Self> {
         Ok(Self { stream: Duplex::from_files(files)?, checks })
     }
 

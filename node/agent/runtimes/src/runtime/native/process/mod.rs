@@ -16,9 +16,9 @@ use sandkeeper_supervisor::trust::SYSTEM_BUNDLES;
 pub(super) use self::supervisor::connect;
 use super::{CreateError, Shims};
 use crate::config::ProcessConfig;
-use crate::network::Attached;
 use crate::runtime::shim_client::{self, create_empty_dir};
 use crate::runtime::volumes::{self, MountedVolume};
+use sandkeeper_agent_network::Attached;
 
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 

@@ -29,23 +29,23 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 type Sink<'a> = (PipeReader, &'a mut dyn Write);
 
 /// Where a run writes what counts towards its output limit.
-pub(crate) struct Outputs<'a> {
-    pub(crate) pipes: [Sink<'a>; 2],
-    pub(crate) file: Option<&'a File>,
+pub struct Outputs<'a> {
+    pub pipes: [Sink<'a>; 2],
+    pub file: Option<&'a File>,
 }
 
 /// How a command has ended, and what it has used.
-pub(crate) struct Measured {
-    pub(crate) outcome: Outcome,
-    pub(crate) wall_time: Duration,
+pub struct Measured {
+    pub outcome: Outcome,
+    pub wall_time: Duration,
     /// The part of `wall_time` that was lost to other work on the host.
-    pub(crate) lost_time: Duration,
-    pub(crate) used: Used,
-    pub(crate) output_bytes: u64,
+    pub lost_time: Duration,
+    pub used: Used,
+    pub output_bytes: u64,
 }
 
 /// A runner. It exits when this is dropped.
-pub(crate) struct Runner<'a> {
+pub struct Runner<'a> {
     socket: UnixStream,
     cpu_millis: u64,
     groups: &'a Parents,
@@ -81,7 +81,7 @@ impl<'a> Runner<'a> {
     }
 
     /// Performs [`Action::Save`] or [`Action::Restore`].
-    pub(crate) fn transfer(&self, action: Action, archive: File) -> io::Result<()> {
+    pub fn transfer(&self, action: Action, archive: File) -> io::Result<()> {
         let groups = self.groups_for_files()?;
         let socket = self.request(action, &groups, &[archive.into()])?;
         response::<Report>(&socket).and_then(|_| until_closed(&socket)).map(drop)
@@ -103,7 +103,7 @@ impl<'a> Runner<'a> {
 
     /// Runs a command with `files` as its streams, and also returns the files to collect. It is killed once `stop` is
     /// cancelled. An error is not the command's fault.
-    pub(crate) fn run(
+    pub fn run(
         &self,
         run: &Run,
         files: Vec<OwnedFd>,

@@ -10,17 +10,17 @@ use sandkeeper_agent_shim::runner::protocol::Report;
 
 /// The active time that one run has lost. It is `None` until the run has started.
 #[derive(Default)]
-pub(crate) struct Delay(Mutex<Option<Duration>>);
+pub struct Delay(Mutex<Option<Duration>>);
 
 impl Delay {
-    pub(crate) fn get(&self) -> Option<Duration> {
+    pub fn get(&self) -> Option<Duration> {
         *self.0.lock()
     }
 }
 
 /// The clock of one run.
 #[derive(Default)]
-pub(crate) struct Clock<'a> {
+pub struct Clock<'a> {
     /// Its own delay, and that of its peer.
     shared: Option<[&'a Delay; 2]>,
     /// How long it has run before its peer started.
@@ -28,7 +28,7 @@ pub(crate) struct Clock<'a> {
 }
 
 impl<'a> Clock<'a> {
-    pub(crate) fn with_peer(own: &'a Delay, peer: &'a Delay) -> Self {
+    pub fn with_peer(own: &'a Delay, peer: &'a Delay) -> Self {
         Self { shared: Some([own, peer]), head_start: Duration::ZERO }
     }
 

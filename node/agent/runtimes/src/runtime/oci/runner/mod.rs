@@ -29,8 +29,8 @@ use tokio::process::Command;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::client::{Measured, Outputs, Runner};
-pub(crate) use self::clock::{Clock, Delay};
+pub use self::client::{Measured, Outputs, Runner};
+pub use self::clock::{Clock, Delay};
 use self::groups::Parents;
 use super::Containers;
 use crate::config::DEFAULT_CLASS;
@@ -58,7 +58,7 @@ pub struct RunnersSpec {
 }
 
 /// What the runners of one sandbox share.
-pub(crate) struct Runners {
+pub struct Runners {
     mount: Arc<File>,
     /// It reaps the runners.
     runtime: Handle,
@@ -67,7 +67,7 @@ pub(crate) struct Runners {
     /// The files in `/etc` that the sandbox has as mounts, and their paths there.
     bound: Vec<(PathBuf, String)>,
     /// Encodes what a compiler's result depends on, apart from its command and sources.
-    pub(crate) environment: Vec<u8>,
+    pub environment: Vec<u8>,
 }
 
 impl Containers {
@@ -156,7 +156,7 @@ fn read_only_mount(copy: &Path) -> io::Result<Arc<File>> {
 }
 
 impl Runners {
-    pub(crate) fn new(spec: RunnersSpec) -> io::Result<Self> {
+    pub fn new(spec: RunnersSpec) -> io::Result<Self> {
         let RunnersSpec { copy, setup, groups, bound, environment } = spec;
         Ok(Self {
             mount: read_only_mount(&copy)?,
@@ -169,7 +169,7 @@ impl Runners {
     }
 
     /// Starts a runner that has these files, on top of `saved` ones. Its runs fail once `cancelled` is.
-    pub(crate) fn start<'a>(
+    pub fn start<'a>(
         &'a self,
         saved: Option<File>,
         files: impl Iterator<Item = io::Result<(NewFile, File)>>,

@@ -1,0 +1,117 @@
+//! Recovers networks after a restart of the agent or a reload of the firewall.
+
+use std::collections::BTreeSet;
+
+use sandkeeper_agent_base::files::FileFault;
+use sandkeeper_agent_base::netns;
+use sandkeeper_agent_shim::read_record;
+use sandkeeper_async::blocking;
+
+use super::forwarder::{Files, Supervisor};
+use super::{NetworkFault, Networks, Place, Record, ids};
+
+impl Networks {
+    /// The sandboxes that have a network on this host, including unknown ones.
+    pub async fn found(&self) -> Result<BTreeSet<String>, NetworkFault> {
+        let (dir, names) = (self.dir.clone(), self.names.clone());
+        blocking(move || {
+            let named = netns::list(names.hub())
+                .map_err(NetworkFault::of(format!("cannot list the namespaces in {}", netns::DIRECTORY)))?;
+            let named = named.iter().filter_map(|name| names.sandbox(name)).map(str::to_owned);
+            Ok(ids(&dir)?.into_iter().chain(named).collect())
+        })
+        .await
+    }
+
+    /// Resumes the networks of these running sandboxes after a restart of the agent, and removes all others.
+    pub async fn recover(&self, running: &BTreeSet<&str>) -> Result<(), NetworkFault> {
+        self.open_firewall().await;
+        for id in self.found().await? {
+            if running.contains(id.as_str()) {
+                let place = self.place(&id);
+                self.resume(&id, &mut *place.lock().await).await?;
+            } else {
+                self.detach(&id).await?;
+            }
+        }
+        if self.places().is_empty() {
+            return self.remove_hub().await;
+        }
+        // The agent's egress setting may have changed.
+        match self.make_hub().await {
+            // A failure of pasta must not leave running sandboxes without an agent. The next start retries.
+            Err(fault) if sandkeeper_agent_base::userns::is_rootless() => {
+                tracing::error!(
+                    fault = sandkeeper_agent_base::causes::with_causes(&fault),
+                    "cannot restore the agent's network"
+                );
+            }
+            made => made?,
+        }
+        for id in running {
+            let address = self.addresses().of(id);
+            self.proxied.proxies.lock().await.ids.extend(address.map(|address| (address, (*id).to_owned())));
+        }
+        if let Err(error) = Box::pin(self.proxied.proxies.lock().await.take_over()).await {
+            tracing::error!(%error, "cannot replace the egress proxy");
+        }
+        // Until this succeeds, the filter and the proxy keep the earlier rules.
+        for id in running {
+            if let Err(fault) = self.resume_egress(id).await {
+                tracing::error!(
+                    id,
+                    fault = sandkeeper_agent_base::causes::with_causes(&fault),
+                    "cannot restore egress rules"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Opens the host's other firewalls, if the agent may. They can start or be reloaded at any time.
+    pub(super) async fn open_firewall(&self) {
+        if self.hub.nat.as_ref().is_some_and(|nat| nat.opens_firewall) {
+            let subnet = self.hub.subnet;
+            blocking(move || super::open_firewall::keep_open(subnet)).await;
+        }
+    }
+
+    /// Restores the rules that keep sandboxes from this host. A reload of the firewall removes them.
+    pub async fn repair(&self) -> Result<(), NetworkFault> {
+        self.open_firewall().await;
+        let there = self.hub_is_there.lock().await;
+        if !*there {
+            return Ok(());
+        }
+        let hub = self.hub.clone();
+        self.change_networks("cannot restore the egress rules", move || {
+            if sandkeeper_agent_base::userns::is_rootless() {
+                // The host's addresses may have changed, or pasta may have been killed.
+                return hub.make();
+            }
+            if !hub.is_whole()? {
+                tracing::warn!(
+                    "restoring the egress rules, which are missing from the host's packet filter; the \
+                     firewall may have been reloaded"
+                );
+                hub.make()?;
+            }
+            hub.relay_dns()
+        })
+        .await
+    }
+
+    /// Marks a sandbox's network as attached, and supervises the forwarder of its ports again.
+    async fn resume(&self, id: &str, place: &mut Place) -> Result<(), NetworkFault> {
+        let dir = self.dir.join(id);
+        let path = dir.join("network.json");
+        let read = path.clone();
+        let record = blocking(move || read_record::<Record>(&read)).await;
+        (place.attached, place.is_connected) = (true, true);
+        if record.map_err(FileFault::of("read", &path))?.is_some_and(|record| record.published) {
+            let files = Files::new(&dir, &self.program);
+            place.supervisor = Some(Supervisor::new(id, files, &self.released, &self.tasks));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,90 @@
+//! Dials a tunnel. Its first messages leave with the call, a round trip before the node's response arrives.
+
+use std::future::ready;
+
+use futures::{FutureExt, StreamExt, stream};
+use sandkeeper_proto::v1::agent_service_client::AgentServiceClient;
+use sandkeeper_proto::v1::{self, TaskClose};
+use tokio::sync::{mpsc, oneshot};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Channel;
+
+use super::{Down, Tunnel, Up};
+use crate::connections::{Attempt, Calling, Reached, TunnelConnection, TunnelConnections};
+
+/// The most messages queued for the caller before backpressure applies.
+pub(super) const AHEAD: usize = 4;
+/// The most messages that are sent before the response, and kept for another attempt.
+const EARLY: usize = 8;
+
+type Queue = mpsc::Receiver<v1::TunnelUp>;
+
+/// The other side of a [`Tunnel`] that is not connected yet.
+pub(super) struct Dial {
+    call: Call,
+    down: oneshot::Sender<Down>,
+}
+
+struct Call {
+    queue: Queue,
+    sent: Vec<v1::TunnelUp>,
+    /// Gives the queue to the request stream of the newest attempt.
+    hand_over: Option<oneshot::Sender<Queue>>,
+}
+
+/// A tunnel that ends if its dial fails or is dropped.
+pub(super) fn prepare(tunnel_id: String) -> (Tunnel, Dial) {
+    let (up, queue) = mpsc::channel(AHEAD);
+    let (down, connected) = oneshot::channel::<Down>();
+    let sent = vec![v1::TunnelUp { tunnel_id, ..v1::TunnelUp::default() }];
+    let tunnel =
+        Tunnel { up: Up(up), down: connected.map(stream::iter).flatten_stream().flatten().fuse().boxed() };
+    (tunnel, Dial { call: Call { queue, sent, hand_over: None }, down })
+}
+
+impl Dial {
+    /// Returns the connection once the node has joined the tunnel to its caller.
+    pub(super) async fn run(mut self, connections: &TunnelConnections) -> Result<TunnelConnection, String> {
+        match connections.reach(&mut self.call).await? {
+            (connection, Reached::Joined(messages)) => {
+                // Both fail only if the tunnel has ended.
+                let _ = self.call.hand_over.map(|request| request.send(self.call.queue));
+                let _ = self.down.send((*messages).scan((), |(), message| ready(message.ok())).boxed());
+                Ok(connection)
+            }
+            (connection, Reached::Unknown { was_repeated }) => {
+                connections.keep(connection);
+                // Nobody has learned the id of the task, so it need not wait for a resume.
+                let close = (!was_repeated)
+                    .then(|| v1::TunnelDown { input: None, frame: Some(TaskClose::Now.into()) });
+                let _ = self.down.send(stream::iter(close).boxed());
+                Err("its caller has gone".to_owned())
+            }
+        }
+    }
+}
+
+impl Attempt for Call {
+    fn call<'a>(&'a mut self, client: &'a mut AgentServiceClient<Channel>) -> Calling<'a> {
+        let (early, queued) = mpsc::channel(EARLY);
+        let (hand_over, later) = oneshot::channel::<Queue>();
+        self.hand_over = Some(hand_over);
+        let later = later.map(stream::iter).flatten_stream().map(ReceiverStream::new).flatten();
+        let messages: stream::BoxStream<'static, _> =
+            stream::iter(self.sent.clone()).chain(ReceiverStream::new(queued)).chain(later).boxed();
+        let mut response: Calling<'a> = Box::pin(client.tunnel(messages));
+        Box::pin(async move {
+            loop {
+                tokio::select! {
+                    biased;
+                    response = &mut response => return response,
+                    Some(message) = self.queue.recv(), if self.sent.len() <= EARLY => {
+                        // It has space. If the call has failed, the next attempt sends the message.
+                        let _ = early.try_send(message.clone());
+                        self.sent.push(message);
+                    }
+                }
+            }
+        })
+    }
+}

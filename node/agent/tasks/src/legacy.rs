@@ -1,0 +1,216 @@
+//! Commands and copies in a container that has no supervisor: one that release 0.1.0 started, or an adopted one.
+
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use futures::StreamExt;
+use sandkeeper_proto::v1;
+use sandkeeper_proto::v1::exec_input::Input;
+use sandkeeper_proto::v1::exec_output::Output;
+use sandkeeper_supervisor::STDIN_WINDOW;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::input::{InputBuffer, Space};
+use super::{CHUNK, Down, Failure, Gone, Tunnel, Up};
+use sandkeeper_agent_runtimes::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
+use sandkeeper_agent_runtimes::runtime::{Runtime, needs_supervisor};
+
+/// A command's children may keep its output open after it exits. Reading stops after the drain timeout, or after more
+/// than any pipe holds (fs.pipe-max-size).
+const MOST_OF_A_PIPE: usize = 1024 * 1024;
+/// A terminal's end-of-input character, Ctrl-D.
+const END_OF_TRANSMISSION: Bytes = Bytes::from_static(b"\x04");
+
+/// Starts the command, and relays its streams until it exits. It is stopped if the caller disconnects.
+pub(super) async fn run<R: Runtime>(
+    tunnel: &mut Tunnel,
+    buffer: &InputBuffer,
+    runtime: &R,
+    sandbox_id: &str,
+    task: v1::ExecTask,
+) -> Result<(), Failure> {
+    use v1::exec_task::Task;
+    let exec = match task.task {
+        Some(Task::Command(command)) if command.session == i32::from(v1::SessionKind::Unspecified) => {
+            runtime.exec(sandbox_id, spec(command)).await?
+        }
+        Some(Task::ReadFiles(v1::ReadFiles { path, user })) if user.is_empty() => {
+            runtime.copy(sandbox_id, FilesTask::Read { path: path.into() }).await?
+        }
+        Some(Task::WriteFiles(v1::WriteFiles { path, into_directory, user, keep_owners: false }))
+            if user.is_empty() =>
+        {
+            runtime.copy(sandbox_id, FilesTask::Write { path: path.into(), into_directory }).await?
+        }
+        _ => return Err(needs_supervisor().into()),
+    };
+    let Tunnel { up, down } = tunnel;
+    join(up, down, buffer, exec).await
+}
+
+fn spec(wire: v1::ExecCommand) -> ExecSpec {
+    let v1::ExecCommand { command, envs, working_dir, terminal, stdin, user, .. } = wire;
+    ExecSpec { command, envs, working_dir, terminal: terminal.map(size), stdin, user }
+}
+
+fn size(wire: v1::TerminalSize) -> Size {
+    let most = |number: u32| u16::try_from(number).unwrap_or(u16::MAX);
+    Size { rows: most(wire.rows), columns: most(wire.columns) }
+}
+
+async fn join(up: &Up, down: &mut Down, buffer: &InputBuffer, exec: Exec) -> Result<(), Failure> {
+    let Exec { stdin, stdout, stderr, requests, end, silence } = exec;
+    let is_terminal = stderr.is_none();
+    let started = v1::ExecStarted { stdin_window: STDIN_WINDOW as u64, ..v1::ExecStarted::default() };
+    if up.send(Output::Started(started)).await.is_err() {
+        return Ok(());
+    }
+    let (typed, waiting) = mpsc::unbounded_channel();
+    let read_input = InputReader { typed: Some(typed), buffer, requests, is_terminal }.listen(down);
+    let ended = CancellationToken::new();
+    let work = async {
+        let end = async {
+            let end = end.await;
+            ended.cancel();
+            end
+        };
+        let stderr = async {
+            match stderr {
+                Some(stderr) => show(stderr, Output::Stderr, up, &ended, silence).await,
+                None => Ok(()),
+            }
+        };
+        let (end, out, err) = tokio::join!(end, show(stdout, Output::Stdout, up, &ended, silence), stderr);
+        (end, out.and(err))
+    };
+    let (end, shown) = tokio::select! {
+        done = work => done,
+        // Dropping these stops the command.
+        result = read_input => return result,
+        () = feed(stdin, waiting, up) => return Ok(()),
+    };
+    let exit_code = end.map_err(|reason| {
+        Failure::new(
+            v1::TunnelFailureKind::Unspecified,
+            format!("cannot determine the command's exit status: {reason}"),
+        )
+    })?;
+    if shown.is_ok() {
+        // The caller may be gone.
+        let _ = up.send(Output::Exited(v1::ExecExited { exit_code, usage: None })).await;
+    }
+    Ok(())
+}
+
+/// Queued input. Dropping it frees its share of the buffer.
+type Typed = (Bytes, Space);
+
+/// Reads the caller's messages to a command.
+struct InputReader<'a> {
+    /// `None` once its standard input has ended.
+    typed: Option<mpsc::UnboundedSender<Typed>>,
+    buffer: &'a InputBuffer,
+    requests: mpsc::Sender<ExecRequest>,
+    is_terminal: bool,
+}
+
+impl InputReader<'_> {
+    /// Runs until the caller is gone.
+    async fn listen(mut self, down: &mut Down) -> Result<(), Failure> {
+        while let Some(message) = down.next().await {
+            let request = match message.input.and_then(|input| input.input) {
+                Some(Input::Stdin(bytes)) => {
+                    self.take(bytes).await?;
+                    continue;
+                }
+                Some(Input::EndOfStdin(_)) => {
+                    if self.is_terminal {
+                        self.take(END_OF_TRANSMISSION).await?;
+                    }
+                    self.typed = None;
+                    continue;
+                }
+                Some(Input::Resize(wire)) => ExecRequest::Resize(size(wire)),
+                Some(Input::Signal(number)) => ExecRequest::Signal(number),
+                Some(Input::CellStarted(_) | Input::CellEnded(_)) | None => continue,
+            };
+            // An error means that the command has exited, which is reported next.
+            let _ = self.requests.send(request).await;
+        }
+        Ok(())
+    }
+
+    /// Blocks only for callers that exceed the window.
+    async fn take(&self, bytes: Bytes) -> Result<(), Failure> {
+        let Some(typed) = &self.typed else { return Ok(()) };
+        let space = self.buffer.reserve(bytes.len()).await.map_err(|full| Failure::interrupted(&full))?;
+        // The other end lives as long as the command.
+        let _ = typed.send((bytes, space));
+        Ok(())
+    }
+}
+
+/// Writes a command's input. Returns only when the caller is gone.
+async fn feed(
+    mut stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
+    mut waiting: mpsc::UnboundedReceiver<Typed>,
+    up: &Up,
+) {
+    while let Some((bytes, buffer_space)) = waiting.recv().await {
+        if let Some(open) = &mut stdin
+            && open.write_all(&bytes).await.is_err()
+        {
+            // The command has closed its input. Discard the rest, so that the caller is not blocked.
+            stdin = None;
+        }
+        drop(buffer_space);
+        if up.send(Output::StdinTaken(bytes.len() as u64)).await.is_err() {
+            return;
+        }
+    }
+    drop(stdin);
+    std::future::pending().await
+}
+
+/// Forwards a command's output until it ends.
+async fn show(
+    mut from: impl AsyncRead + Unpin,
+    output: fn(Bytes) -> Output,
+    up: &Up,
+    ended: &CancellationToken,
+    silence: Duration,
+) -> Result<(), Gone> {
+    let mut buffer = BytesMut::new();
+    // Both limits are totals for the output after the exit.
+    let (mut rest, mut drain_timeout) = (MOST_OF_A_PIPE, silence);
+    while rest > 0 {
+        // Small reads share one allocation.
+        if buffer.capacity() < CHUNK / 8 {
+            buffer.reserve(CHUNK);
+        }
+        let (was_over, began) = (ended.is_cancelled(), Instant::now());
+        let silent = async {
+            ended.cancelled().await;
+            tokio::time::sleep(drain_timeout).await;
+        };
+        let read = tokio::select! {
+            biased;
+            read = from.read_buf(&mut buffer) => read,
+            () = silent => return Ok(()),
+        };
+        match read {
+            // An error means that there is nothing more to be read.
+            Ok(0) | Err(_) => return Ok(()),
+            Ok(read) if was_over => {
+                rest = rest.saturating_sub(read);
+                drain_timeout = drain_timeout.saturating_sub(began.elapsed());
+            }
+            Ok(_) => {}
+        }
+        up.send(output(buffer.split().freeze())).await?;
+    }
+    Ok(())
+}
