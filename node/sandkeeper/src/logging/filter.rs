@@ -33,6 +33,20 @@ const PARTS: [(&str, &[&str]); 2] = [
     ("sandkeeper_control", &["api", "consensus", "ingress", "leader", "log", "maintenance"]),
 ];
 
+/// The modules that have moved since a release, with their current paths. Filters may name either.
+const MOVED: [(&str, &str); 10] = [
+    ("sandkeeper_agent_images::images", "sandkeeper_agent_images"),
+    ("sandkeeper_agent_runtimes::activity", "sandkeeper_agent_activity"),
+    ("sandkeeper_agent_runtimes::job", "sandkeeper_agent_jobs"),
+    ("sandkeeper_agent_runtimes::network", "sandkeeper_agent_network"),
+    ("sandkeeper_agent_runtimes::shared_shim", "sandkeeper_agent_shared_shim"),
+    ("sandkeeper_agent_runtimes::tunnel", "sandkeeper_agent_tasks"),
+    ("sandkeeper_agent_runtimes::tunnel_connections", "sandkeeper_agent_tasks::connections"),
+    ("sandkeeper_agent_shim::shim", "sandkeeper_agent_shim"),
+    ("sandkeeper_control_api::api", "sandkeeper_control_api::services"),
+    ("sandkeeper_control_ingress::ingress", "sandkeeper_control_ingress::bounds"),
+];
+
 /// Whether `text` has no directive, and so counts as unset.
 pub fn is_blank(text: &str) -> bool {
     directives(text).next().is_none()
@@ -51,7 +65,7 @@ pub fn parse(text: &str, source: &str) -> Result<EnvFilter> {
     if !has_level && let Some(directive) = directives.iter().find(is_misspelled) {
         bail!("{source}: `{directive}` names no module, so nothing would be logged; {EXPECTED}");
     }
-    let directives: Vec<_> = directives.into_iter().flat_map(with_parts).collect();
+    let directives: Vec<_> = directives.into_iter().flat_map(with_parts).flat_map(with_moved).collect();
     EnvFilter::try_new(directives.join(","))
         .map_err(|_| anyhow!("{source}: `{text}` is not a log filter; {EXPECTED}"))
 }
@@ -68,6 +82,19 @@ fn with_parts(directive: &str) -> Vec<String> {
             all.extend(parts.iter().map(|part| format!("{whole}_{part}{module}")));
         }
     }
+    all
+}
+
+/// Makes a directive for a module that has moved, or for the crate that it has left, apply at the module's current path.
+fn with_moved(directive: String) -> Vec<String> {
+    let (target, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
+    let current = |(old, new): (&str, &str)| {
+        let has_left = old.split("::").next() == Some(target) && !new.starts_with(target);
+        let below = if has_left { "" } else { target.strip_prefix(old)? };
+        (below.is_empty() || below.starts_with("::")).then(|| format!("{new}{below}{rest}"))
+    };
+    let mut all: Vec<_> = MOVED.into_iter().filter_map(current).collect();
+    all.push(directive);
     all
 }
 
@@ -112,6 +139,20 @@ mod tests {
             assert!(enabled!(target: "sandkeeper_control_consensus::raft::node", Level::DEBUG));
             assert!(enabled!(target: "sandkeeper_agent_core::session", Level::DEBUG));
             assert!(!enabled!(target: "sandkeeper_control_consensus::history", Level::DEBUG));
+        });
+    }
+
+    #[test]
+    fn a_module_that_has_moved_keeps_its_released_paths() {
+        let text = "warn,sandkeeper_agent_runtimes=info,sandkeeper_agent::network::nat=debug,\
+                    sandkeeper_control_api::api=debug";
+        let filter = parse(text, "RUST_LOG").unwrap();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+            assert!(enabled!(target: "sandkeeper_agent_network::nat", Level::DEBUG));
+            assert!(!enabled!(target: "sandkeeper_agent_network::hub", Level::DEBUG));
+            assert!(enabled!(target: "sandkeeper_agent_jobs::shim", Level::INFO));
+            assert!(enabled!(target: "sandkeeper_control_api::services::runner", Level::DEBUG));
+            assert!(!enabled!(target: "sandkeeper_control_api::agents", Level::INFO));
         });
     }
 
