@@ -56,15 +56,15 @@ impl Batch {
     }
 
     /// Sends the responses, or reports every command as undecided.
-    pub(super) fn answer(self, fate: Result<Applied, Undecided>) {
-        let holds = self.holds(&fate);
+    pub(super) fn answer(self, fate: &Result<Applied, Undecided>) {
+        let holds = self.holds(fate);
         for span in self.spans {
             span.set_number("sandkeeper.batch.commands", self.answers.len() as u64);
             if !holds {
                 span.fail("undecided");
             }
         }
-        let why = failure(&fate);
+        let why = failure(fate);
         for (reply, decision) in self.answers {
             // The caller may be gone. Its request id is remembered anyway.
             let _ = reply.send(if holds { Ok(decision) } else { Err(why.clone()) });

@@ -234,7 +234,7 @@ impl Decider {
                     }
                     let commit_time = batch.commit_time.unwrap_or_default();
                     let failure = (!good).then(|| batch::failure(&fate));
-                    batch.answer(fate);
+                    batch.answer(&fate);
                     self.batching_delay.answered(Instant::now(), commit_time);
                     if let Some(why) = failure {
                         return Err(why);
@@ -272,7 +272,7 @@ impl Decider {
                     "the response depends on an entry that was skipped or whose outcome is unknown".into(),
                 )
             };
-            batch.answer(if sound { fate } else { Err(void()) });
+            batch.answer(&if sound { fate } else { Err(void()) });
         }
     }
 
@@ -400,7 +400,7 @@ impl Decider {
         let fate = match self.consensus.propose(self.term, EntryData::new(entry)).await {
             Ok(fate) => fate,
             Err(why) => {
-                batch.answer(Err(why.clone()));
+                batch.answer(&Err(why.clone()));
                 return Err(why);
             }
         };
@@ -422,7 +422,7 @@ fn panicked(culprit: Queued, others: Batch, not_begun: impl Iterator<Item = Queu
     error!(%actor, ?id, "bug: the decider panicked on a command; rejecting the command");
     let _ = culprit.reply.send(Ok(Err(Refusal::Panicked)));
     let void = Undecided("the decider panicked on another command".into());
-    others.answer(Err(void.clone()));
+    others.answer(&Err(void.clone()));
     not_begun.for_each(|queued| queued.give_up(&void.0));
     void
 }
