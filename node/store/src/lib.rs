@@ -3,7 +3,7 @@
 //! An image is divided into fixed-size blocks. A checkpoint is a *manifest* that lists every non-zero block with its
 //! hash and its position in a *pack*, which is a sequence of compressed blocks. A checkpoint writes packs only for the
 //! blocks that differ from its parent, and shares the parent's other packs. Objects are immutable, and the manifest is
-//! written last. `docs/operate/volume-store.md` describes the layout and the formats.
+//! written last. `docs/reference/volume-store.md` describes the layout and the formats.
 //!
 //! This crate does not know which checkpoints are in use. The caller records them, and names them to
 //! [`Store::collect`].
