@@ -45,7 +45,10 @@ jobs:
 
   build:
     if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
-    runs-on: ubuntu-24.04
+    strategy:
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     container:
       # A program linked on the runner itself would need a newer glibc.
@@ -70,15 +73,37 @@ jobs:
       - run: .ci/install-check wheel uvx archive deb image
       - uses: actions/upload-artifact@v4
         with:
-          name: release
+          name: build-${{ runner.arch }}
           path: target/artifacts
+          compression-level: 0
+          if-no-files-found: error
+
+  merge:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          pattern: build-*
+      # Both builds have a THIRD-PARTY.txt. The check fails if they differ.
+      - name: Merge the architectures
+        run: |
+          mkdir release
+          for build in build-*; do cp "$build"/* release; done
+          sort --key 2 build-*/SHA256SUMS | uniq >release/SHA256SUMS
+          cd release && sha256sum --check SHA256SUMS
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: release
           compression-level: 0
           if-no-files-found: error
 
   # Each destination has its own job, with only its own permission. A failed job can be repeated alone.
   github:
     if: github.event_name == 'push' && github.ref_type == 'tag'
-    needs: [test, build]
+    needs: [test, merge]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
@@ -107,12 +132,14 @@ jobs:
       - uses: actions/download-artifact@v5
         with:
           name: release
-      - name: Push the image
+      - name: Push the images under one index
         env:
           TOKEN: ${{ github.token }}
         run: |
-          skopeo login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$TOKEN"
-          skopeo copy "oci-archive:$(echo ./*.oci.tar)" "docker://ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
+          buildah login --username "$GITHUB_ACTOR" --password-stdin ghcr.io <<<"$TOKEN"
+          buildah manifest create index
+          for image in ./*.oci.tar; do buildah manifest add index "oci-archive:$image"; done
+          buildah manifest push --all index "docker://ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
 
   pypi:
     needs: github

@@ -10,6 +10,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 LICENSE_FILE = re.compile(r"(licen[cs]e|copying|copyright|notice)(?!.*\.(rs|py|sh)$)", re.IGNORECASE)
+# One list serves the files of both architectures.
+TARGETS = ["--target=x86_64-unknown-linux-gnu", "--target=aarch64-unknown-linux-gnu"]
 HEADING = """\
 Sandkeeper is built from the Rust standard library (MIT OR Apache-2.0) and these unmodified crates.
 The source of each is at https://crates.io/crates/NAME/VERSION. Their license files follow the list.
@@ -30,7 +32,7 @@ def license_texts(crate: Path) -> Iterator[str]:
 
 def main() -> None:
     # `cargo metadata` alone would include the dependencies of tests and of other platforms.
-    tree = cargo("tree", "--package=sandkeeper", "--edges=normal", "--prefix=none")
+    tree = cargo("tree", "--package=sandkeeper", "--edges=normal", "--prefix=none", *TARGETS)
     used = {tuple(line.split()[:2]) for line in tree.splitlines()}
     users: defaultdict[str, set[str]] = defaultdict(set)
     print(HEADING)
