@@ -232,16 +232,22 @@ impl Table {
         let signal = tree::signal(task.signal)
             .ok_or_else(|| invalid(format!("invalid signal {}: use a number from 1 to 64", task.signal)))?;
         let has_markers = self.has_markers;
-        let name = self.find(task.process.as_ref())?.process.name.clone();
+        // Without its record, an exited process may leave the list, so it cannot be looked up a second time.
+        let entry = self.find(task.process.as_ref())?;
+        let process = entry.process.clone();
+        let monitor = match entry.state {
+            State::Monitored { monitor, .. } => Some(monitor),
+            State::Finished { .. } => None,
+        };
+        let name = process.name.clone();
         let removed = if ENDING_SIGNALS.contains(&signal) { self.records.remove(&name) } else { Ok(false) };
         let autostart = self.records.contains(&name);
-        let Entry { process, state } = self.find(task.process.as_ref())?;
         let marker = has_markers.then_some(process.process_id);
-        match (state, process.exit_code) {
-            (State::Monitored { monitor, .. }, None) if task.tree => {
-                Tree { marker, monitor: Some(*monitor), session: Some(process.pid) }.signal(signal);
+        match (monitor, process.exit_code) {
+            (Some(_), None) if task.tree => {
+                Tree { marker, monitor, session: Some(process.pid) }.signal(signal);
             }
-            (State::Monitored { .. }, None) => tree::signal_group(process.pid, signal),
+            (Some(_), None) => tree::signal_group(process.pid, signal),
             _ if !matches!(removed, Ok(false)) => {}
             _ => return Err(invalid(format!("cannot signal process {}: it has exited", process.process_id))),
         }
@@ -250,7 +256,7 @@ impl Table {
                 format!("{name:?} still starts with its sandbox, because its record cannot be removed");
             Failure::cannot_start(what, error)
         })?;
-        Ok(v1::Process { autostart, ..process.clone() })
+        Ok(v1::Process { autostart, ..process })
     }
 }
 
