@@ -1,7 +1,8 @@
 //! The entry point: opens the configured runtime and runs the agent on it.
 
+use std::sync::Arc;
+
 use futures::future::BoxFuture;
-use sandkeeper_agent_base::ledger::Ledger;
 use sandkeeper_agent_base::metrics;
 use sandkeeper_agent_core::agent::{drive, open_ledger};
 use sandkeeper_agent_core::control_nodes::ControlNodes;
@@ -33,46 +34,32 @@ async fn serve(config: AgentConfig, token: CancellationToken) -> Result<(), Agen
         _ => metrics::serve(config.listen_http, &config.data_dir, 1).await.map_err(AgentError::Config)?,
     };
     let (exits, exited) = mpsc::channel(EXITS);
-    match config.runtime.clone() {
-        RuntimeConfig::Simulated(_) => simulated::run(config, token).await,
+    // The ledger locks the data directory, so it is opened before the runtime.
+    let ledger;
+    let runtime: Arc<dyn Runtime> = match config.runtime.clone() {
+        RuntimeConfig::Simulated(_) => return simulated::run(config, token).await,
         RuntimeConfig::Process(process) => {
-            let ledger = open_ledger(&config).await?;
-            let runtime = NativeRuntime::open(&config, process, exits).await?;
-            run_one(config, ledger, runtime, exited, token).await
+            ledger = open_ledger(&config).await?;
+            Arc::new(NativeRuntime::open(&config, process, exits).await?)
         }
         RuntimeConfig::Oci(oci) => {
-            let ledger = open_ledger(&config).await?;
-            let runtime = NativeRuntime::with_containers(&config, oci, exits).await?;
-            run_one(config, ledger, runtime, exited, token).await
+            ledger = open_ledger(&config).await?;
+            Arc::new(NativeRuntime::with_containers(&config, oci, exits).await?)
         }
         RuntimeConfig::Containerd(containerd) => {
-            let ledger = open_ledger(&config).await?;
+            ledger = open_ledger(&config).await?;
             let opening = ContainerdRuntime::open(&config, containerd, exits);
             // Opening waits for containerd, so it must be cancellable.
-            let Some(runtime) = token.run_until_cancelled(opening).await.transpose()? else { return Ok(()) };
-            run_one(config, ledger, runtime, exited, token).await
+            let Some(opened) = token.run_until_cancelled(opening).await else { return Ok(()) };
+            Arc::new(opened?)
         }
         RuntimeConfig::Qemu(qemu) => {
-            let ledger = open_ledger(&config).await?;
+            ledger = open_ledger(&config).await?;
             let opening = QemuRuntime::open(&config, qemu, exits);
-            let Some(runtime) = token.run_until_cancelled(opening).await.transpose()? else { return Ok(()) };
-            run_one(config, ledger, runtime, exited, token).await
+            let Some(opened) = token.run_until_cancelled(opening).await else { return Ok(()) };
+            Arc::new(opened?)
         }
-    }
-}
-
-/// Runs the only agent of this process.
-async fn run_one<R: Runtime>(
-    config: AgentConfig,
-    ledger: Ledger,
-    runtime: R,
-    exited: mpsc::Receiver<Exited>,
-    token: CancellationToken,
-) -> Result<(), AgentError> {
+    };
     let Some((control_nodes, mut tasks)) = ControlNodes::start(&config, &token).await? else { return Ok(()) };
-    supervise(
-        &mut tasks,
-        Box::pin(drive(config, ledger, runtime, exited, control_nodes, token.child_token())),
-    )
-    .await
+    supervise(&mut tasks, drive(config, ledger, runtime, exited, control_nodes, token.child_token())).await
 }

@@ -1,5 +1,6 @@
 //! Many simulated agents in one process, over shared connections: for capacity planning and load tests.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use rand::RngExt;
@@ -51,7 +52,7 @@ pub async fn run(config: AgentConfig, token: CancellationToken) -> Result<(), Ag
             }
             let ledger = agent::open_ledger(&config).await?;
             let (exits, exited) = mpsc::channel(EXITS);
-            let runtime = Simulated::new(&simulated, &config.volumes, index as u64, exits);
+            let runtime = Arc::new(Simulated::new(&simulated, &config.volumes, index as u64, exits));
             agent::drive(config, ledger, runtime, exited, control_nodes, token.child_token()).await
         });
     }

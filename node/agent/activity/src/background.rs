@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use super::journal::Journal;
 use super::recording::{Recording, exit_of};
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 use sandkeeper_agent_runtimes::runtime::supervisor::Outputs;
 
 /// How many connections this process keeps in all, and for one sandbox.
@@ -93,7 +93,7 @@ async fn read_to_exit(mut recording: Recording, mut outputs: Outputs, _place: Pl
 /// Records the exits that the supervisor lists for the detached ones of `entries`, and returns whether there were any. This
 /// does not count as use of the sandbox.
 pub(super) async fn catch_up(
-    runtime: &impl Runtime,
+    runtime: &dyn Tasks,
     sandbox_id: &str,
     journal: &Journal,
     entries: &[v1::ActivityEntry],
@@ -117,7 +117,7 @@ pub(super) async fn catch_up(
 }
 
 /// `None`: the sandbox does not run.
-async fn list(runtime: &impl Runtime, sandbox_id: &str) -> Option<Vec<v1::Process>> {
+async fn list(runtime: &dyn Tasks, sandbox_id: &str) -> Option<Vec<v1::Process>> {
     let dir = SandboxDir::new(runtime.guards()?.path(sandbox_id));
     if blocking(move || dir.is_marked_frozen()).await {
         return None;

@@ -47,7 +47,7 @@ pub use self::recording::Recorder;
 pub use self::recording::Recording;
 use self::secrets::Secrets;
 use sandkeeper_agent_runtimes::config::AgentConfig;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::{Resources, Runtime, Tasks};
 
 /// The capability of an agent that records activity.
 pub const FEATURE: &str = "activity";
@@ -71,7 +71,7 @@ pub struct Activity {
 
 impl Activity {
     /// `None`: the agent records nothing.
-    pub fn of(config: &AgentConfig, runtime: &impl Runtime) -> Option<Self> {
+    pub fn of(config: &AgentConfig, runtime: &dyn Resources) -> Option<Self> {
         let is_on = runtime.guards().is_some() && !config.activity_retention.is_zero();
         is_on.then(|| Self {
             dir: config.data_dir.join(FEATURE),
@@ -81,7 +81,7 @@ impl Activity {
     }
 
     /// Like [`Self::of`]. It creates the directory, or deletes it if the agent records nothing.
-    pub async fn open<R: Runtime>(config: &AgentConfig, runtime: &Arc<R>) -> Option<Self> {
+    pub async fn open(config: &AgentConfig, runtime: &Arc<dyn Runtime>) -> Option<Self> {
         runtime.guards()?;
         let activity = Self::of(config, &**runtime);
         let opened = activity.clone();
@@ -152,7 +152,7 @@ impl Activity {
     /// `is_saved`, its processes continue in a later generation.
     pub async fn retain(
         &self,
-        runtime: &impl Runtime,
+        runtime: &dyn Tasks,
         sandbox_id: &str,
         is_saved: bool,
         removal: impl Future<Output = ()>,
@@ -221,7 +221,7 @@ impl Activity {
     /// The newest entries of a sandbox.
     pub async fn entries(
         &self,
-        runtime: &impl Runtime,
+        runtime: &dyn Tasks,
         sandbox_id: &str,
         limit: usize,
     ) -> io::Result<v1::GetActivityResponse> {
@@ -234,7 +234,7 @@ impl Activity {
     /// The journal's entries and `more`, with the exits that it has missed.
     async fn read(
         &self,
-        runtime: &impl Runtime,
+        runtime: &dyn Tasks,
         sandbox_id: &str,
         more: Vec<v1::ActivityEntry>,
     ) -> io::Result<v1::GetActivityResponse> {
@@ -267,7 +267,7 @@ impl Activity {
     }
 
     /// Deletes what has expired, again and again.
-    pub async fn keep_sweeping<R: Runtime>(self, runtime: Arc<R>) {
+    pub async fn keep_sweeping(self, runtime: Arc<dyn Runtime>) {
         loop {
             self.shrink(&runtime, RETAINED_BYTES).await;
             sleep(self.retention.clamp(SWEEP_INTERVAL.0, SWEEP_INTERVAL.1)).await;
@@ -282,7 +282,7 @@ impl Activity {
     }
 
     /// Deletes the oldest activity of sandboxes that are gone, until it takes at most `bytes`.
-    pub async fn shrink<R: Runtime>(&self, runtime: &Arc<R>, bytes: u64) {
+    pub async fn shrink(&self, runtime: &Arc<dyn Runtime>, bytes: u64) {
         let activity = self.clone();
         let is_here = is_here(runtime);
         if let Err(error) = blocking(move || activity.sweep(&is_here, bytes)).await {
@@ -323,13 +323,13 @@ impl Activity {
 }
 
 /// Tells whether a sandbox is on this agent. That blocks.
-fn is_here<R: Runtime>(runtime: &Arc<R>) -> impl Fn(&str) -> bool + use<R> {
+fn is_here(runtime: &Arc<dyn Runtime>) -> impl Fn(&str) -> bool + use<> {
     let runtime = Arc::clone(runtime);
     move |id| runtime.guards().is_some_and(|guards| guards.path(id).exists())
 }
 
 /// What the egress proxy has refused to the sandbox's current generation.
-async fn refusals(runtime: &impl Runtime, sandbox_id: &str, redactor: &Redactor) -> Vec<v1::ActivityEntry> {
+async fn refusals(runtime: &dyn Tasks, sandbox_id: &str, redactor: &Redactor) -> Vec<v1::ActivityEntry> {
     let Some(networks) = runtime.networks() else { return Vec::new() };
     let describe = |v1::EgressLogEntry { time, protocol, host, port, reason, count, .. }| v1::ActivityEntry {
         id: format!(

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
 use futures::future::OptionFuture;
 use sandkeeper_agent_activity::Activity;
 use sandkeeper_agent_base::boottime::BootTime;
@@ -55,15 +56,26 @@ pub async fn open_ledger(config: &AgentConfig) -> Result<Ledger, AgentError> {
 }
 
 /// Runs one agent on `runtime` until `token` is cancelled or a fatal error occurs.
-pub async fn drive<R: Runtime>(
+pub fn drive(
     config: AgentConfig,
     ledger: Ledger,
-    runtime: R,
+    runtime: Arc<dyn Runtime>,
+    exited: mpsc::Receiver<Exited>,
+    control_nodes: ControlNodes,
+    token: CancellationToken,
+) -> BoxFuture<'static, Result<(), AgentError>> {
+    // Boxing compiles the future in this crate, and not in each caller's.
+    Box::pin(run(config, ledger, runtime, exited, control_nodes, token))
+}
+
+async fn run(
+    config: AgentConfig,
+    ledger: Ledger,
+    runtime: Arc<dyn Runtime>,
     exited: mpsc::Receiver<Exited>,
     control_nodes: ControlNodes,
     token: CancellationToken,
 ) -> Result<(), AgentError> {
-    let runtime = Arc::new(runtime);
     let mut state = first_state(&config, &ledger);
     let marks = Marks::new(&config.data_dir);
     let probed = resume(&mut state.table, runtime.recover().await?, &marks).await?;
@@ -173,7 +185,7 @@ pub async fn drive<R: Runtime>(
 }
 
 /// The janitor: removes leftovers of unknown sandboxes, at start and then periodically.
-async fn sweep(runtime: Arc<impl Runtime>, token: CancellationToken) {
+async fn sweep(runtime: Arc<dyn Runtime>, token: CancellationToken) {
     let mut total = 0;
     loop {
         match token.run_until_cancelled(runtime.sweep()).await {
@@ -241,14 +253,14 @@ fn first_state(config: &AgentConfig, ledger: &Ledger) -> State {
 }
 
 /// The event loop. Only it changes the state.
-struct Loop<R> {
-    executor: Executor<R>,
-    runtime: Arc<R>,
+struct Loop {
+    executor: Executor,
+    runtime: Arc<dyn Runtime>,
     mailbox: mpsc::Receiver<Message>,
     exited: mpsc::Receiver<Exited>,
 }
 
-impl<R: Runtime> Loop<R> {
+impl Loop {
     async fn run(&mut self, token: &CancellationToken) -> Result<(), AgentError> {
         let mut messages = Vec::with_capacity(BATCH);
         loop {

@@ -73,9 +73,9 @@ async fn retry<F: Future<Output = Result<(), RuntimeFault>>>(
 }
 
 /// Performs actions for the event loop.
-pub(crate) struct Executor<R> {
+pub(crate) struct Executor {
     pub(crate) state: State,
-    runtime: Arc<R>,
+    runtime: Arc<dyn Runtime>,
     ledger: Arc<Mutex<Ledger>>,
     links: BTreeMap<u64, Link>,
     /// Generations with changes not yet reported to the leader.
@@ -119,9 +119,9 @@ pub(crate) struct Executor<R> {
 }
 
 /// The dependencies of an executor.
-pub(crate) struct Parts<R> {
+pub(crate) struct Parts {
     pub(crate) state: State,
-    pub(crate) runtime: Arc<R>,
+    pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) ledger: Ledger,
     pub(crate) agent_status: watch::Sender<AgentStatus>,
     pub(crate) mailbox: mpsc::Sender<Message>,
@@ -134,8 +134,8 @@ pub(crate) struct Parts<R> {
     pub(crate) activity: Option<Activity>,
 }
 
-impl<R: Runtime> Executor<R> {
-    pub(crate) fn new(parts: Parts<R>) -> Self {
+impl Executor {
+    pub(crate) fn new(parts: Parts) -> Self {
         let (histories, tasks) = (Histories::default(), TaskTracker::new());
         for (_, sandbox) in parts.state.table.iter() {
             histories.observe(sandbox);

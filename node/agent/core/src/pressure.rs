@@ -89,10 +89,10 @@ enum Outcome {
 }
 
 /// Watches one resource.
-pub(crate) struct Monitor<R> {
+pub(crate) struct Monitor {
     pub(crate) gauge: Gauge,
     pub(crate) evicts: bool,
-    pub(crate) runtime: Arc<R>,
+    pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) activity: Option<Activity>,
     pub(crate) mailbox: mpsc::Sender<Message>,
@@ -100,7 +100,7 @@ pub(crate) struct Monitor<R> {
     pub(crate) pressure: watch::Sender<BTreeSet<&'static str>>,
 }
 
-impl<R: Runtime> Monitor<R> {
+impl Monitor {
     /// Never returns.
     pub(crate) async fn run(mut self) {
         let (resource, mut backoff) = (self.gauge.resource, Backoff::new(PAUSE, LONGEST_RETRY));

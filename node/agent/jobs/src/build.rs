@@ -9,14 +9,14 @@ use sandkeeper_builder::Log;
 use sandkeeper_proto::v1;
 
 use super::record::Record;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 
 /// What release 0.2.0 records as the result of a build that is still running.
 const UNFINISHED: &str = "the agent restarted during the build; start the build again";
 
 /// Runs a build unless it has finished before, and returns its result.
-pub async fn run<R: Runtime>(
-    runtime: &R,
+pub async fn run(
+    runtime: &dyn Tasks,
     sandbox: Arc<SandboxSpec>,
     task: v1::BuildTask,
     log: Log,

@@ -28,14 +28,14 @@ const WORKING_DIRS: [&str; 3] = ["", "~", "/tmp"];
 const STDIN_DIRS: [&str; 2] = ["/tmp", "/dev/shm"];
 
 /// The files of one job.
-pub(super) struct Files<'a, R> {
-    pub(super) runtime: &'a R,
+pub(super) struct Files<'a> {
+    pub(super) runtime: &'a dyn Runtime,
     pub(super) sandbox: &'a SandboxSpec,
     pub(super) job: &'a v1::JobTask,
     pub(super) working_dir: String,
 }
 
-impl<R: Runtime> Files<'_, R> {
+impl Files<'_> {
     /// Returns the file with standard input, if there is one. Afterwards the supervisor is running, so that its start
     /// does not count towards the limits.
     pub(super) async fn write(&mut self, inputs: &Arc<Inputs>) -> Result<Option<String>, String> {

@@ -37,6 +37,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use prost::Message as _;
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_images::cluster_client::ClusterClient;
@@ -87,15 +88,15 @@ impl Jobs {
     }
 
     /// Runs a job unless it has run before, and publishes its result.
-    pub async fn run<R: Runtime>(
+    pub async fn run(
         &self,
-        runtime: &R,
+        runtime: &dyn Runtime,
         sandbox: &SandboxSpec,
         task: v1::JobTask,
         publish: watch::Sender<Option<v1::TaskResult>>,
     ) {
         let (sandbox_id, is_plain) = (&sandbox.sandbox_id, task.run_memory_limit == 0);
-        let result = Box::pin(self.run_once(runtime, sandbox, task)).await;
+        let result = self.boxed_run_once(runtime, sandbox, task).await;
         let may_be_running = is_plain && result.as_ref().is_ok_and(|result| result.exit_code.is_none());
         let job = Some(result.unwrap_or_else(failed));
         publish.send_replace(Some(v1::TaskResult { job, ..v1::TaskResult::default() }));
@@ -107,10 +108,20 @@ impl Jobs {
         }
     }
 
+    /// Boxing compiles the future in this crate, and not in the caller's.
+    fn boxed_run_once<'a>(
+        &'a self,
+        runtime: &'a dyn Runtime,
+        sandbox: &'a SandboxSpec,
+        task: v1::JobTask,
+    ) -> BoxFuture<'a, Result<v1::JobResult, String>> {
+        Box::pin(self.run_once(runtime, sandbox, task))
+    }
+
     /// After an error, the command was not started.
-    async fn run_once<R: Runtime>(
+    async fn run_once(
         &self,
-        runtime: &R,
+        runtime: &dyn Runtime,
         sandbox: &SandboxSpec,
         task: v1::JobTask,
     ) -> Result<v1::JobResult, String> {
@@ -149,12 +160,7 @@ impl Jobs {
     }
 
     /// After an error, the command was not started.
-    async fn run_in_shim<R: Runtime>(
-        &self,
-        files: &mut Files<'_, R>,
-        dir: &Path,
-        lock: File,
-    ) -> Result<Ran, String> {
+    async fn run_in_shim(&self, files: &mut Files<'_>, dir: &Path, lock: File) -> Result<Ran, String> {
         let (runtime, sandbox, task) = (files.runtime, files.sandbox, files.job);
         let (id, cannot_reach) =
             (&sandbox.sandbox_id, |error| format!("cannot reach the shim of jobs: {error}"));

@@ -15,7 +15,7 @@ use sandkeeper_proto::v1;
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use crate::runtime::{Counters, Runtime};
+use crate::runtime::{Counters, Measurement};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// How many rounds a sandbox skips after a sample without CPU use, unless a caller uses it.
@@ -66,7 +66,7 @@ impl Histories {
     }
 
     /// Samples the sandboxes that are due, round after round.
-    pub async fn record<R: Runtime>(&self, runtime: &R) -> Infallible {
+    pub async fn record(&self, runtime: &dyn Measurement) -> Infallible {
         loop {
             sleep(INTERVAL).await;
             let due: Vec<_> = self.0.lock().values().filter(|history| history.is_due()).cloned().collect();

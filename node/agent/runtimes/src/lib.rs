@@ -2,7 +2,7 @@
 //!
 //! Internal to Sandkeeper: any release may change it. Programs use `sandkeeper-agent`.
 //!
-//! It owns the agent's settings, and the [`runtime::Runtime`] trait with its implementations. It touches shims, images,
+//! It owns the agent's settings, and the traits of a [`runtime::Runtime`] with their implementations. It touches shims, images,
 //! networks, volumes, containerd and QEMU. It does not decide which sandboxes exist.
 
 #![allow(

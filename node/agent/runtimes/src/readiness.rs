@@ -19,7 +19,7 @@ use sandkeeper_transport::http::get_status_over;
 use tokio::io::copy;
 use tokio::time::{sleep, timeout};
 
-use crate::runtime::Runtime;
+use crate::runtime::Tasks;
 use crate::runtime::exec::{Exec, ExecSpec};
 
 /// A sandbox that was ready is no longer so after this many failures in a row.
@@ -79,7 +79,7 @@ pub async fn wait_until_ready<F: Future<Output = Result<(), String>>>(
 }
 
 /// Makes one attempt. The caller bounds its duration.
-pub async fn check<R: Runtime>(runtime: &R, sandbox: &SandboxSpec, check: &Check) -> Result<(), String> {
+pub async fn check(runtime: &dyn Tasks, sandbox: &SandboxSpec, check: &Check) -> Result<(), String> {
     let dial = |port: u16| async move {
         let dialled = runtime.dial(sandbox, port).await;
         dialled.map_err(|error| format!("cannot connect to port {port}: {error}"))
@@ -101,7 +101,7 @@ pub async fn check<R: Runtime>(runtime: &R, sandbox: &SandboxSpec, check: &Check
 }
 
 /// Runs a command in the sandbox and returns its exit code. Its output is drained, so that it never blocks.
-async fn run<R: Runtime>(runtime: &R, sandbox_id: &str, command: &[String]) -> Result<i32, String> {
+async fn run(runtime: &dyn Tasks, sandbox_id: &str, command: &[String]) -> Result<i32, String> {
     let cannot_run = |reason: String| format!("cannot run {}: {reason}", command.join(" "));
     let Some(connection) =
         runtime.connect(sandbox_id).await.map_err(|error| cannot_run(error.to_string()))?
@@ -118,8 +118,8 @@ async fn run<R: Runtime>(runtime: &R, sandbox_id: &str, command: &[String]) -> R
     }
 }
 
-async fn run_without_supervisor<R: Runtime>(
-    runtime: &R,
+async fn run_without_supervisor(
+    runtime: &dyn Tasks,
     sandbox_id: &str,
     command: &[String],
 ) -> Result<i32, String> {

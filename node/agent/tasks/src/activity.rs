@@ -12,11 +12,11 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use super::{CHUNK, Failure, Up};
 use sandkeeper_agent_activity::Activity;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 
 pub(super) async fn send(
     up: &Up,
-    runtime: &impl Runtime,
+    runtime: &dyn Tasks,
     activity: &Activity,
     sandbox_id: &str,
     request: v1::ActivityRequest,

@@ -10,15 +10,15 @@ use sandkeeper_proto::v1::exec_task::Task;
 use tokio::time::timeout;
 
 use super::Failure;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 use sandkeeper_agent_runtimes::usage::InUse;
 
 /// How long a connection waits for the supervisor.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Does nothing once it has succeeded. A port must stay reachable without a supervisor, so a failure is only logged.
-pub(super) async fn deliver<R: Runtime>(
-    runtime: &R,
+pub(super) async fn deliver(
+    runtime: &dyn Tasks,
     sandbox: &SandboxSpec,
     in_use: &InUse,
     claim_envs: BTreeMap<String, String>,

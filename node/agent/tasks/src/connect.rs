@@ -19,7 +19,7 @@ use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Gone, Tunnel, Up};
 use sandkeeper_agent_activity::Recorder;
 use sandkeeper_agent_runtimes::duplex::Duplex;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The most bytes in one message to the caller.
@@ -39,8 +39,8 @@ impl From<Gone> for Broken {
 }
 
 /// Connects to a port.
-pub(super) async fn dial<R: Runtime>(
-    runtime: &R,
+pub(super) async fn dial(
+    runtime: &dyn Tasks,
     sandbox: &SandboxSpec,
     task: v1::ConnectTask,
 ) -> Result<Duplex, Failure> {

@@ -13,17 +13,17 @@ use tokio::sync::{mpsc, watch};
 use super::input::{InputBuffer, Space};
 use super::{Down, Failure, Tunnel, Up, legacy};
 use sandkeeper_agent_activity::{self as activity, Recorder, Recording};
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 use sandkeeper_agent_runtimes::runtime::supervisor::{Channel, Inputs, Outputs, Task};
 
 /// A message that waits for the supervisor.
 type Queued = (v1::ExecInput, Space);
 
 /// Runs a task until it ends or its caller is gone. The supervisor learns of that when the connection closes.
-pub(super) async fn run<R: Runtime>(
+pub(super) async fn run(
     tunnel: &mut Tunnel,
     buffer: &InputBuffer,
-    runtime: &R,
+    runtime: &dyn Tasks,
     sandbox_id: &str,
     task: v1::ExecTask,
     recorder: Option<Recorder>,

@@ -8,7 +8,7 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 
 use super::{Failure, Tunnel};
 use sandkeeper_agent_jobs::PendingResult;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 
 /// Waits for the result. The job goes on if the leader disconnects.
 pub(super) async fn run(tunnel: &mut Tunnel, mut result: PendingResult) -> Result<(), Failure> {
@@ -28,7 +28,7 @@ pub(super) async fn read_log(tunnel: &mut Tunnel, log: &Log, task: &v1::BuildLog
 /// The commit ends if its caller disconnects.
 pub(super) async fn commit(
     tunnel: &mut Tunnel,
-    runtime: &impl Runtime,
+    runtime: &dyn Tasks,
     sandbox_id: &str,
     namespace: &str,
 ) -> Result<(), Failure> {

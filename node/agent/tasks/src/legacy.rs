@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::input::{InputBuffer, Space};
 use super::{CHUNK, Down, Failure, Gone, Tunnel, Up};
 use sandkeeper_agent_runtimes::runtime::exec::{Exec, ExecRequest, ExecSpec, FilesTask, Size};
-use sandkeeper_agent_runtimes::runtime::{Runtime, needs_supervisor};
+use sandkeeper_agent_runtimes::runtime::{Tasks, needs_supervisor};
 
 /// A command's children may keep its output open after it exits. Reading stops after the drain timeout, or after more
 /// than any pipe holds (fs.pipe-max-size).
@@ -25,10 +25,10 @@ const MOST_OF_A_PIPE: usize = 1024 * 1024;
 const END_OF_TRANSMISSION: Bytes = Bytes::from_static(b"\x04");
 
 /// Starts the command, and relays its streams until it exits. It is stopped if the caller disconnects.
-pub(super) async fn run<R: Runtime>(
+pub(super) async fn run(
     tunnel: &mut Tunnel,
     buffer: &InputBuffer,
-    runtime: &R,
+    runtime: &dyn Tasks,
     sandbox_id: &str,
     task: v1::ExecTask,
 ) -> Result<(), Failure> {

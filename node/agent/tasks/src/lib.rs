@@ -31,6 +31,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use input::InputBuffer;
 pub use logs::Source;
@@ -69,29 +70,29 @@ pub fn pool(max_tunnels: usize) -> Pool {
 }
 
 /// What a tunnel is for.
-pub enum Purpose<R> {
+pub enum Purpose {
     /// The output of a sandbox, or why there is none.
     Logs(Result<Source, String>, v1::LogsRequest),
     /// A command in a sandbox, or files.
-    Exec(Arc<R>, String, Box<v1::ExecTask>, Option<Recorder>),
+    Exec(Arc<dyn Runtime>, String, Box<v1::ExecTask>, Option<Recorder>),
     /// A connection to a port of a sandbox, and the variables of the sandbox's claim.
-    Connect(Arc<R>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>, Option<Recorder>),
+    Connect(Arc<dyn Runtime>, Arc<SandboxSpec>, v1::ConnectTask, BTreeMap<String, String>, Option<Recorder>),
     /// A command, files or a connection that can be resumed.
-    Open(Arc<R>, Arc<SandboxSpec>, Box<v1::ExecTask>, Caller),
+    Open(Arc<dyn Runtime>, Arc<SandboxSpec>, Box<v1::ExecTask>, Caller),
     /// The resume of such a task, for an owner.
-    Resume(Arc<R>, v1::ResumeTask, String),
+    Resume(Arc<dyn Runtime>, v1::ResumeTask, String),
     /// The statistics of a sandbox, and its history if the caller wants it.
-    Stats(Arc<R>, Arc<SandboxSpec>, Option<Arc<History>>),
+    Stats(Arc<dyn Runtime>, Arc<SandboxSpec>, Option<Arc<History>>),
     /// The result of a job or a build.
     Job(PendingResult),
     /// A part of a build's log.
     BuildLog(sandkeeper_builder::Log, v1::BuildLogTask),
     /// What the proxy has decided about a sandbox.
-    EgressLog(Arc<R>, String),
+    EgressLog(Arc<dyn Runtime>, String),
     /// The activity of a sandbox, which may be gone.
-    Activity(Arc<R>, Activity, String, v1::ActivityRequest),
+    Activity(Arc<dyn Runtime>, Activity, String, v1::ActivityRequest),
     /// An image of a container's files, for this namespace.
-    Commit(Arc<R>, String, String),
+    Commit(Arc<dyn Runtime>, String, String),
     /// The pull of an image.
     Pull {
         /// The agent's images.
@@ -118,7 +119,7 @@ fn has_no_effect(task: &v1::ExecTask) -> bool {
     }
 }
 
-impl<R> Purpose<R> {
+impl Purpose {
     /// Whether the work may begin before the node has confirmed that its caller still waits.
     fn may_begin_early(&self) -> bool {
         match self {
@@ -132,7 +133,7 @@ impl<R> Purpose<R> {
 
     /// The purpose of the first request of a resumable task.
     pub fn of_resumable(
-        runtime: Arc<R>,
+        runtime: Arc<dyn Runtime>,
         sandbox: Option<&Sandbox>,
         request: Option<Message>,
         caller: Caller,
@@ -159,7 +160,7 @@ impl<R> Purpose<R> {
 
     /// Chooses who serves a task: the agent from outside, or the sandbox's supervisor.
     pub fn of_task(
-        runtime: Arc<R>,
+        runtime: Arc<dyn Runtime>,
         sandbox: Option<&Sandbox>,
         sandbox_id: String,
         task: v1::ExecTask,
@@ -278,11 +279,24 @@ impl Up {
 /// stops. A stop is reported to the caller, because a plain close would mean that the sandbox has ended.
 ///
 /// Returns `in_use` if the tunnel has left a task that waits for a resume.
-pub async fn run<R: Runtime>(
+pub fn run(
     server: SocketAddr,
     connections: &TunnelConnections,
     tunnel_id: String,
-    purpose: Result<Purpose<R>, Failure>,
+    purpose: Result<Purpose, Failure>,
+    buffer: InputBuffer,
+    in_use: Option<InUse>,
+    stop: CancellationToken,
+) -> BoxFuture<'_, Option<InUse>> {
+    // Boxing compiles the future in this crate, and not in the caller's.
+    Box::pin(dial_and_serve(server, connections, tunnel_id, purpose, buffer, in_use, stop))
+}
+
+async fn dial_and_serve(
+    server: SocketAddr,
+    connections: &TunnelConnections,
+    tunnel_id: String,
+    purpose: Result<Purpose, Failure>,
     buffer: InputBuffer,
     in_use: Option<InUse>,
     stop: CancellationToken,
@@ -300,7 +314,7 @@ pub async fn run<R: Runtime>(
     let mut is_waiting = false;
     let serving = async {
         if begins_early || is_joined.await == Ok(true) {
-            let work = work(&mut tunnel, purpose, buffer, in_use.as_ref(), &mut is_waiting);
+            let work = Box::pin(work(&mut tunnel, purpose, buffer, in_use.as_ref(), &mut is_waiting));
             let stopping =
                 || Err(Failure::new(TunnelFailureKind::Unspecified, "the sandbox's agent is shutting down"));
             let result = stop.run_until_cancelled(work).await.unwrap_or_else(stopping);
@@ -319,9 +333,9 @@ pub async fn run<R: Runtime>(
 }
 
 /// Serves a tunnel. If it leaves a task that waits for a resume, that task `is_waiting`.
-async fn work<R: Runtime>(
+async fn work(
     tunnel: &mut Tunnel,
-    purpose: Result<Purpose<R>, Failure>,
+    purpose: Result<Purpose, Failure>,
     buffer: InputBuffer,
     in_use: Option<&InUse>,
     is_waiting: &mut bool,

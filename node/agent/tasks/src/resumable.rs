@@ -14,14 +14,14 @@ use uuid::Uuid;
 
 use super::shim::{Caller, Open, Request, unknown_task};
 use super::{Failure, Tunnel, claim, connect};
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Tasks;
 use sandkeeper_agent_runtimes::runtime::supervisor::Frames;
 use sandkeeper_agent_runtimes::usage::InUse;
 use sandkeeper_agent_shared_shim::{is_gone, message, name_of, named};
 
 /// Returns the connection to the shim that has the new task. The task's id begins with the name of that shim.
-pub(super) async fn open<R: Runtime>(
-    runtime: &R,
+pub(super) async fn open(
+    runtime: &dyn Tasks,
     sandbox: &SandboxSpec,
     task: v1::ExecTask,
     caller: Caller,
@@ -56,8 +56,8 @@ pub(super) async fn open<R: Runtime>(
 }
 
 /// Returns the connection to the shim that the id names, which may be of an earlier release.
-pub(super) async fn resume<R: Runtime>(
-    runtime: &R,
+pub(super) async fn resume(
+    runtime: &dyn Tasks,
     resume: v1::ResumeTask,
     owner: String,
 ) -> Result<UnixStream, Failure> {

@@ -5,12 +5,12 @@ use sandkeeper_proto::v1;
 
 use super::{Failure, Up};
 use sandkeeper_agent_runtimes::history::History;
-use sandkeeper_agent_runtimes::runtime::Runtime;
+use sandkeeper_agent_runtimes::runtime::Measurement;
 
 /// Finishes the measurement even if the caller leaves, so that abandoned calls cannot pile up directory scans.
-pub(super) async fn run<R: Runtime>(
+pub(super) async fn run(
     up: &Up,
-    runtime: &R,
+    runtime: &dyn Measurement,
     sandbox: &SandboxSpec,
     history: Option<&History>,
 ) -> Result<(), Failure> {

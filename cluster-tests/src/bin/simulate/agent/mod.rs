@@ -132,7 +132,7 @@ impl Host {
         let Some((nodes, mut tasks)) = Box::pin(ControlNodes::start(&config, &stop)).await? else {
             return Ok(());
         };
-        let agent = Box::pin(drive(config, ledger, runtime, exited, nodes, stop.child_token()));
+        let agent = drive(config, ledger, Arc::new(runtime), exited, nodes, stop.child_token());
         Ok(supervise(&mut tasks, agent).await?)
     }
 

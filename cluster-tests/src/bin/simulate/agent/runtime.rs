@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use parking_lot::Mutex;
 use rand::RngExt;
 use sandkeeper_agent_base::boottime::BootTime;
@@ -16,7 +17,8 @@ use sandkeeper_agent_base::table::{Order, Phase};
 use sandkeeper_agent_jobs::run_recorded;
 use sandkeeper_agent_runtimes::config::{AgentConfig, SimulatedConfig};
 use sandkeeper_agent_runtimes::runtime::{
-    CreateError, Exited, Guards, Recovered, Runtime, RuntimeFault, SandboxVolumes,
+    CreateError, Exited, Guards, Lifecycle, Measurement, Recovered, Resources, RuntimeFault, SandboxVolumes,
+    Suspension, Tasks,
 };
 use sandkeeper_agent_shim::{Instructions, SandboxDir, VERSION};
 use sandkeeper_failpoints::{Mark, mark};
@@ -171,15 +173,7 @@ impl ModelRuntime {
     }
 }
 
-impl Runtime for ModelRuntime {
-    fn admit(&self, _spec: &SandboxSpec) -> Result<(), String> {
-        Ok(())
-    }
-
-    fn guards(&self) -> Option<&Guards> {
-        None
-    }
-
+impl Resources for ModelRuntime {
     fn features(&self) -> Vec<String> {
         ["jobs", "job-limits", "claim-namespace"].map(str::to_owned).into()
     }
@@ -189,8 +183,37 @@ impl Runtime for ModelRuntime {
         false
     }
 
+    fn guards(&self) -> Option<&Guards> {
+        None
+    }
+
+    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
+        Some(Arc::clone(&self.lease))
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.volumes
+    }
+
+    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
+        Some(self.dir.join(sandbox_id))
+    }
+}
+
+#[async_trait]
+impl Lifecycle for ModelRuntime {
+    fn admit(&self, _spec: &SandboxSpec) -> Result<(), String> {
+        Ok(())
+    }
+
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
         self.records.lock().values().map(|shim| self.recover_one(shim)).collect()
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        if !sandbox.volumes.is_empty() {
+            self.mounting.lock().entry(sandbox.sandbox_id.clone()).or_default();
+        }
     }
 
     async fn create(&self, order: Order) -> Result<(), CreateError> {
@@ -202,30 +225,8 @@ impl Runtime for ModelRuntime {
         self.start(order, images).await.inspect_err(|_| self.volumes.release(&id))
     }
 
-    fn announce(&self, sandbox: &SandboxSpec) {
-        if !sandbox.volumes.is_empty() {
-            self.mounting.lock().entry(sandbox.sandbox_id.clone()).or_default();
-        }
-    }
-
     fn give_up(&self, sandbox_id: &str) {
         self.mounting.lock().get(sandbox_id).inspect(|given_up| given_up.cancel());
-    }
-
-    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
-        let Some(handle) = self.handle(sandbox_id) else { return Ok(()) };
-        handle.wanted.lock().grace = grace;
-        handle.shim.dir.write_instructions(&handle.wanted.lock())?;
-        handle.shim.sigterm.notify_one();
-        Ok(())
-    }
-
-    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
-        self.end(sandbox_id, grace).await?;
-        if let Some(handle) = self.handle(sandbox_id) {
-            handle.reported.cancelled().await;
-        }
-        self.clear(sandbox_id)
     }
 
     fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
@@ -244,6 +245,34 @@ impl Runtime for ModelRuntime {
         Ok(())
     }
 
+    /// Every sandbox of a simulation already has its cluster's label.
+    async fn adopt(&self, _sandbox_id: &str, _cluster_id: &str) -> Result<(), RuntimeFault> {
+        Ok(())
+    }
+
+    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        let Some(handle) = self.handle(sandbox_id) else { return Ok(()) };
+        handle.wanted.lock().grace = grace;
+        handle.shim.dir.write_instructions(&handle.wanted.lock())?;
+        handle.shim.sigterm.notify_one();
+        Ok(())
+    }
+
+    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        self.end(sandbox_id, grace).await?;
+        if let Some(handle) = self.handle(sandbox_id) {
+            handle.reported.cancelled().await;
+        }
+        self.clear(sandbox_id)
+    }
+
+    async fn release(&self) {
+        self.released.cancel();
+    }
+}
+
+#[async_trait]
+impl Suspension for ModelRuntime {
     fn can_freeze(&self) -> bool {
         true
     }
@@ -262,9 +291,12 @@ impl Runtime for ModelRuntime {
         let handles = self.handles.lock();
         handles.iter().filter(|(_, handle)| *handle.shim.frozen.borrow()).map(|(id, _)| id.clone()).collect()
     }
+}
 
-    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
-        Some(self.dir.join(sandbox_id))
+#[async_trait]
+impl Tasks for ModelRuntime {
+    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {
+        Err("the simulator keeps no logs".to_owned())
     }
 
     async fn run_job(&self, sandbox_id: &str, task: &JobTask, lock: File) -> Result<JobResult, String> {
@@ -280,25 +312,6 @@ impl Runtime for ModelRuntime {
         }));
         response.await.map_err(|_| "the job's shim was killed".to_owned())?
     }
-
-    /// Every sandbox of a simulation already has its cluster's label.
-    async fn adopt(&self, _sandbox_id: &str, _cluster_id: &str) -> Result<(), RuntimeFault> {
-        Ok(())
-    }
-
-    fn lease(&self) -> Option<Arc<LeaseFlusher>> {
-        Some(Arc::clone(&self.lease))
-    }
-
-    fn volumes(&self) -> &SandboxVolumes {
-        &self.volumes
-    }
-
-    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {
-        Err("the simulator keeps no logs".to_owned())
-    }
-
-    async fn release(&self) {
-        self.released.cancel();
-    }
 }
+
+impl Measurement for ModelRuntime {}

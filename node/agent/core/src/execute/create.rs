@@ -16,8 +16,8 @@ use crate::plan::Input;
 const PROGRESS: Duration = Duration::from_secs(1);
 
 /// Reports changes in what a sandbox's start is waiting for.
-async fn report_progress<R: Runtime>(
-    runtime: &R,
+async fn report_progress(
+    runtime: &dyn Runtime,
     order: &Order,
     mailbox: &mpsc::Sender<Message>,
 ) -> std::convert::Infallible {
@@ -36,7 +36,7 @@ async fn report_progress<R: Runtime>(
     }
 }
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     pub(super) fn create(&self, mut order: Order) {
         if let Some(networks) = self.runtime.networks() {
             networks.add_authorities(&mut order.spec);

@@ -4,14 +4,13 @@ use std::sync::Arc;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
 use sandkeeper_agent_base::table::Phase;
-use sandkeeper_agent_runtimes::runtime::Runtime;
 use tokio::sync::oneshot;
 
 use super::Executor;
 use crate::mailbox::Resident;
 use crate::plan::Origin;
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     pub(crate) fn residents(&self) -> Vec<Resident> {
         let all = self.state.table.iter().filter_map(|(_, sandbox)| {
             let has_exited = match sandbox.phase {

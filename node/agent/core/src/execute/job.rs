@@ -21,7 +21,7 @@ pub(super) struct Job {
     _cancel: DropGuard,
 }
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     /// The result of a sandbox's job, which is started if necessary. `None`: the sandbox cannot start it now.
     /// The job's blobs are in `namespace`.
     pub(super) fn job(
@@ -62,7 +62,7 @@ impl<R: Runtime> Executor<R> {
     fn once<F: Future<Output = ()> + Send + 'static>(
         &mut self,
         sandbox_id: &str,
-        run: impl FnOnce(Arc<R>, Arc<SandboxSpec>, watch::Sender<Option<v1::TaskResult>>) -> F,
+        run: impl FnOnce(Arc<dyn Runtime>, Arc<SandboxSpec>, watch::Sender<Option<v1::TaskResult>>) -> F,
     ) -> Option<PendingResult> {
         if let Some(job) = self.jobs.get(sandbox_id) {
             return Some(job.result.clone());

@@ -22,11 +22,11 @@ pub(super) async fn update_marks(change: impl FnOnce() -> Result<(), FileFault> 
     }
 }
 
-async fn attempt<R: Runtime>(runtime: &R, spec: &SandboxSpec, check: &Check) -> Result<(), String> {
+async fn attempt(runtime: &dyn Runtime, spec: &SandboxSpec, check: &Check) -> Result<(), String> {
     if runtime.runs_workloads() { readiness::check(runtime, spec, check).await } else { Ok(()) }
 }
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     /// Probes a sandbox until it is ready, the deadline passes, or [`Self::end_probing`] is called.
     pub(super) fn probe(&mut self, order: &Order, until: Option<BootTime>) {
         let Some(probe) = order.spec.readiness.clone() else { return };

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_agent_base::table::Phase;
-use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_proto::v1;
 use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
@@ -17,7 +16,7 @@ use crate::wire;
 /// How long the report that a start has begun may wait. A start that finishes sooner needs one report instead of two.
 const REPORT_DELAY: Duration = Duration::from_millis(50);
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     /// Reports the current state of changed sandboxes to the leader, and publishes usage to sessions.
     pub(crate) fn flush(&mut self) {
         let agent_status = AgentStatus {

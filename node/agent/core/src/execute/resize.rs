@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use sandkeeper_agent_base::spec::SandboxSpec;
-use sandkeeper_agent_runtimes::runtime::Runtime;
 
 use super::Executor;
 use crate::plan::Input;
@@ -12,7 +11,7 @@ use crate::plan::Input;
 /// The pause after a failure. Under cgroup v1, the kernel refuses a limit if the sandbox has grown since the leader's check.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     pub(super) fn resize(&mut self, spec: Arc<SandboxSpec>) {
         let runtime = Arc::clone(&self.runtime);
         self.spawn(async move {

@@ -24,7 +24,7 @@ pub(super) struct Tracked {
     count: Option<DropGuard>,
 }
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     pub(super) fn set_frozen(&mut self, sandbox_id: String, generation: u64, frozen: bool) {
         let (runtime, gone) = (Arc::clone(&self.runtime), CancellationToken::new());
         self.freezes.insert(sandbox_id.clone(), gone.clone().drop_guard());
@@ -134,7 +134,7 @@ impl<R: Runtime> Executor<R> {
 }
 
 /// The CPU time of a running sandbox. Without control groups, only its statistics have that.
-async fn cpu_time(runtime: &impl Runtime, spec: &SandboxSpec) -> Option<Duration> {
+async fn cpu_time(runtime: &dyn Runtime, spec: &SandboxSpec) -> Option<Duration> {
     match runtime.counters(&spec.sandbox_id).await {
         Some(counters) => blocking(move || counters.cpu_time()).await,
         None => Box::pin(runtime.stats(spec)).await.ok()?.cpu_time?.try_into().ok(),

@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use sandkeeper_agent_base::table::Phase;
-use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_agent_tasks::{self as tunnel, Caller, Purpose, Source};
 use sandkeeper_proto::redaction::Redactor;
 use sandkeeper_proto::v1;
@@ -13,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Executor;
 
-impl<R: Runtime> Executor<R> {
+impl Executor {
     /// Tells the readers of a sandbox's log that it has ended.
     pub(super) fn end_reading(&mut self, sandbox_id: &str) {
         if let Some(ending) = self.endings.remove(sandbox_id) {

@@ -103,7 +103,7 @@ impl Sessions {
         mailbox: mpsc::Sender<Message>,
         connections: Arc<Connections>,
         directory: Directory,
-        runtime: &impl Runtime,
+        runtime: &dyn Runtime,
     ) -> Self {
         let volumes = runtime.volumes().manager();
         let disk_bytes = volumes.map_or(0, Volumes::capacity);

@@ -16,7 +16,7 @@ use sandkeeper_volumes::disk_space::Space;
 pub use self::growth::{Generation, Growth};
 pub use self::kernel_kills::KernelKills;
 pub use self::policy::{Demand, Resource, Shortage};
-use crate::runtime::{Footprint, Runtime};
+use crate::runtime::{Footprint, Measurement};
 use crate::supply::{self, Supply};
 
 /// Reads one resource of an agent.
@@ -32,7 +32,7 @@ pub struct Gauge {
 
 impl Gauge {
     /// The gauges of a runtime. One without workloads has none.
-    pub fn all(runtime: &impl Runtime) -> Vec<Self> {
+    pub fn all(runtime: &dyn Measurement) -> Vec<Self> {
         let Some(hierarchy) = runtime.hierarchy().cloned().map(Arc::new) else { return Vec::new() };
         let group = hierarchy.enclosing_memory_group();
         let places = [(Resource::Memory, group), (Resource::Disk, None), (Resource::Inodes, None)];
@@ -47,7 +47,7 @@ impl Gauge {
     }
 
     /// Finds the disk that it reads. False: the agent cannot see it now.
-    pub async fn locate(&mut self, runtime: &impl Runtime) -> bool {
+    pub async fn locate(&mut self, runtime: &dyn Measurement) -> bool {
         if self.resource == Resource::Memory {
             return true;
         }
@@ -94,7 +94,7 @@ impl Gauge {
     }
 
     /// Measures a sandbox. Its volumes are its reservation on the disk, and cannot be exceeded, so they are left out.
-    pub async fn demand(&self, runtime: &impl Runtime, sandbox: &SandboxSpec, has_exited: bool) -> Demand {
+    pub async fn demand(&self, runtime: &dyn Measurement, sandbox: &SandboxSpec, has_exited: bool) -> Demand {
         let (id, group) = (&sandbox.sandbox_id, self.group(sandbox));
         if self.resource != Resource::Memory {
             let holders = group.zip(self.place.clone());

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -16,7 +17,10 @@ use super::exec::ExecError;
 use super::shim_client::Guards;
 use super::supervisor::Channel;
 use super::waiting::Waiting;
-use super::{CreateError, Exited, RESIZE, Recovered, Runtime, RuntimeFault, SAVE_MEMORY, SandboxVolumes};
+use super::{
+    CreateError, Exited, Lifecycle, Measurement, RESIZE, Recovered, Resources, RuntimeFault, SAVE_MEMORY,
+    SandboxVolumes, Suspension, Tasks,
+};
 use crate::config::{SimulatedConfig, VolumesConfig};
 
 /// The feature of the agents that can restore what a simulated one saves.
@@ -71,17 +75,38 @@ impl Simulated {
     }
 }
 
-impl Runtime for Simulated {
-    fn admit(&self, _spec: &SandboxSpec) -> Result<(), String> {
-        Ok(())
-    }
-
+impl Resources for Simulated {
     fn features(&self) -> Vec<String> {
         [RESIZE, SAVE_MEMORY, MACHINE].map(str::to_owned).into()
     }
 
+    fn runs_workloads(&self) -> bool {
+        false
+    }
+
+    fn guards(&self) -> Option<&Guards> {
+        None
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.volumes
+    }
+}
+
+#[async_trait]
+impl Lifecycle for Simulated {
+    fn admit(&self, _spec: &SandboxSpec) -> Result<(), String> {
+        Ok(())
+    }
+
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
         Ok(Vec::new())
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        if !sandbox.volumes.is_empty() {
+            self.waiting.announce(sandbox);
+        }
     }
 
     async fn create(&self, order: Order) -> Result<(), CreateError> {
@@ -104,12 +129,6 @@ impl Runtime for Simulated {
         Ok(())
     }
 
-    fn announce(&self, sandbox: &SandboxSpec) {
-        if !sandbox.volumes.is_empty() {
-            self.waiting.announce(sandbox);
-        }
-    }
-
     fn give_up(&self, sandbox_id: &str) {
         self.waiting.give_up(sandbox_id);
     }
@@ -118,26 +137,13 @@ impl Runtime for Simulated {
         self.volumes.waits_for(sandbox_id)
     }
 
-    fn guards(&self) -> Option<&Guards> {
-        None
-    }
-
-    fn volumes(&self) -> &SandboxVolumes {
-        &self.volumes
-    }
-
-    fn runs_workloads(&self) -> bool {
-        false
+    /// No simulated sandbox predates its runtime.
+    async fn adopt(&self, _sandbox_id: &str, _cluster_id: &str) -> Result<(), RuntimeFault> {
+        Ok(())
     }
 
     async fn end(&self, sandbox_id: &str, _grace: Duration) -> Result<(), RuntimeFault> {
         self.exit(sandbox_id, None).await;
-        Ok(())
-    }
-
-    async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        tokio::time::sleep(self.start_time).await;
-        self.exit(sandbox_id, Some(SavedMemory { machine: MACHINE.to_owned(), key: [0; 32] })).await;
         Ok(())
     }
 
@@ -147,6 +153,11 @@ impl Runtime for Simulated {
         Ok(())
     }
 
+    async fn release(&self) {}
+}
+
+#[async_trait]
+impl Suspension for Simulated {
     fn can_freeze(&self) -> bool {
         true
     }
@@ -155,19 +166,23 @@ impl Runtime for Simulated {
         Ok(())
     }
 
-    /// No simulated sandbox predates its runtime.
-    async fn adopt(&self, _sandbox_id: &str, _cluster_id: &str) -> Result<(), RuntimeFault> {
+    async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        tokio::time::sleep(self.start_time).await;
+        self.exit(sandbox_id, Some(SavedMemory { machine: MACHINE.to_owned(), key: [0; 32] })).await;
         Ok(())
     }
+}
 
-    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {
-        Err("the simulated runtime keeps no logs".to_owned())
-    }
-
+#[async_trait]
+impl Tasks for Simulated {
     async fn connect(&self, _sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
         let reason = "the simulated runtime runs no processes, so it cannot run commands or copy files";
         Err(ExecError::NotSupported(reason.to_owned()))
     }
 
-    async fn release(&self) {}
+    fn log(&self, _sandbox_id: &str) -> Result<PathBuf, String> {
+        Err("the simulated runtime keeps no logs".to_owned())
+    }
 }
+
+impl Measurement for Simulated {}

@@ -134,13 +134,13 @@ impl Shims {
         self.guards.data_dir.join("work").join(sandbox_id)
     }
 
-    /// See [`super::Runtime::footprint`]. `directories`: those that the sandbox has elsewhere.
+    /// See [`super::Measurement::footprint`]. `directories`: those that the sandbox has elsewhere.
     pub(super) async fn footprint(&self, sandbox_id: &str, mut directories: Vec<PathBuf>) -> Footprint {
         directories.insert(0, self.work(sandbox_id));
         blocking(move || Footprint::below(directories, Footprint::TIME_LIMIT)).await
     }
 
-    /// See [`super::Runtime::discard_files`].
+    /// See [`super::Lifecycle::discard_files`].
     pub(super) async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
         let work = self.work(sandbox_id);
         Ok(blocking(move || files::remove(&work)).await?)
@@ -215,7 +215,7 @@ impl Shims {
         Ok(Subject { member, shim: Some((Arc::new(spec), shim)), marked: None })
     }
 
-    /// See [`super::Runtime::release`].
+    /// See [`super::Lifecycle::release`].
     pub(super) async fn release(self: &Arc<Self>) {
         self.guards.release().await;
         let shims = Arc::clone(self);

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::config::{AgentConfig, ContainerdConfig};
 use crate::runtime::shim_client::Guards;
-use crate::runtime::{Exited, Runtime};
+use crate::runtime::{Exited, Lifecycle as _, Runtime, Tasks as _};
 
 /// A runtime for containers with its images, in a temporary directory. Dropping it kills the containers.
 pub(in crate::runtime) trait Engine: Sized {

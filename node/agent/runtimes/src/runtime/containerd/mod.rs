@@ -30,6 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use containerd_api::Client;
 use containerd_api::services::containers::v1::{Container, GetContainerRequest, UpdateContainerRequest};
 use oci_spec::runtime::LinuxSeccomp;
@@ -60,7 +61,10 @@ use super::shim_client::{self, Guarded, Guards, Swept, Traces};
 use super::stats::{Counters, Scans, Subject};
 use super::supervisor::Channel;
 use super::waiting::Waiting;
-use super::{CreateError, Exited, Footprint, Recovered, Runtime, RuntimeFault, SandboxVolumes};
+use super::{
+    CreateError, Exited, Footprint, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
+    SandboxVolumes, Suspension, Tasks,
+};
 use crate::config::{AgentConfig, ContainerdConfig, DEFAULT_CLASS};
 use crate::duplex::Duplex;
 
@@ -243,7 +247,26 @@ impl Guarded for Shared {
     }
 }
 
-impl Runtime for ContainerdRuntime {
+impl Resources for ContainerdRuntime {
+    fn guards(&self) -> Option<&Guards> {
+        Some(&self.shared.guards)
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.shared.volumes
+    }
+
+    fn images(&self) -> Option<Images> {
+        Some(self.shared.images.clone())
+    }
+
+    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
+        Some(self.shared.guards.dir(sandbox_id).path().to_owned())
+    }
+}
+
+#[async_trait]
+impl Lifecycle for ContainerdRuntime {
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
         if spec.image.is_empty() {
             return Err("the containerd runtime requires an image; set --image".to_owned());
@@ -251,46 +274,6 @@ impl Runtime for ContainerdRuntime {
         self.shared.class(spec)?;
         self.shared.volumes.admit(spec)?;
         super::validate_command(spec)
-    }
-
-    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
-        self.shared.guards.networks.dial(sandbox, port).await.map(Duplex::Tcp)
-    }
-
-    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
-        self.shared.guards.networks.dial_inside(sandbox, port).await.map(Duplex::Tcp)
-    }
-
-    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
-        stats::stats(&self.shared, sandbox).await
-    }
-
-    fn hierarchy(&self) -> Option<&Hierarchy> {
-        Some(&self.shared.hierarchy)
-    }
-
-    async fn files_dir(&self) -> Option<PathBuf> {
-        self.images()?.snapshots_dir().await.ok()?
-    }
-
-    async fn footprint(&self, sandbox_id: &str) -> Footprint {
-        stats::footprint(&self.shared, sandbox_id).await.unwrap_or_default()
-    }
-
-    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        remove::discard_files(&self.shared, sandbox_id).await
-    }
-
-    async fn counters(&self, sandbox_id: &str) -> Option<Counters> {
-        Counters::find(sandbox_id, stats::subject(&self.shared, sandbox_id).await.ok()?).await
-    }
-
-    async fn subject(&self, sandbox_id: &str) -> Result<Subject, ExecError> {
-        stats::subject(&self.shared, sandbox_id).await
-    }
-
-    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
-        Some(self.shared.guards.dir(sandbox_id).path().to_owned())
     }
 
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
@@ -302,14 +285,14 @@ impl Runtime for ContainerdRuntime {
         Ok(recovered)
     }
 
+    fn announce(&self, sandbox: &SandboxSpec) {
+        self.shared.waiting.announce(sandbox);
+    }
+
     async fn create(&self, order: Order) -> Result<(), CreateError> {
         let id = order.spec.sandbox_id.clone();
         let _entry = self.shared.waiting.enter(&order.spec);
         self.shared.guards.claims.while_made(&id, Box::pin(create::create(&self.shared, order))).await
-    }
-
-    fn announce(&self, sandbox: &SandboxSpec) {
-        self.shared.waiting.announce(sandbox);
     }
 
     fn give_up(&self, sandbox_id: &str) {
@@ -319,33 +302,6 @@ impl Runtime for ContainerdRuntime {
     fn waits_for(&self, sandbox_id: &str) -> Option<String> {
         let Shared { volumes, waiting, images: store, .. } = &*self.shared;
         images::waits_for(volumes, waiting, store, sandbox_id)
-    }
-
-    fn guards(&self) -> Option<&Guards> {
-        Some(&self.shared.guards)
-    }
-
-    fn volumes(&self) -> &SandboxVolumes {
-        &self.shared.volumes
-    }
-
-    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
-        self.shared.guards.end(sandbox_id, grace).await
-    }
-
-    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
-        remove::remove(&self.shared, sandbox_id, grace).await?;
-        self.shared.guards.claims.release(sandbox_id);
-        Ok(())
-    }
-
-    fn can_freeze(&self) -> bool {
-        self.shared.hierarchy.has_freezer()
-    }
-
-    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
-        let change = freeze::set_frozen(&self.shared, sandbox_id, frozen);
-        self.shared.guards.set_frozen(sandbox_id, frozen, change).await
     }
 
     async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
@@ -365,6 +321,20 @@ impl Runtime for ContainerdRuntime {
         self.shared.label(sandbox_id, record::adoption(&self.shared.owner, cluster_id)).await
     }
 
+    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        self.shared.guards.end(sandbox_id, grace).await
+    }
+
+    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        remove::discard_files(&self.shared, sandbox_id).await
+    }
+
+    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        remove::remove(&self.shared, sandbox_id, grace).await?;
+        self.shared.guards.claims.release(sandbox_id);
+        Ok(())
+    }
+
     async fn sweep(&self) -> Result<Swept, RuntimeFault> {
         let mut swept = shim_client::sweep(&self.shared).await?;
         swept.add("containerd shim", leaked_shims::sweep(&self.shared, leaked_shims::EXIT_TIME).await?);
@@ -372,14 +342,27 @@ impl Runtime for ContainerdRuntime {
         Ok(swept)
     }
 
-    fn images(&self) -> Option<Images> {
-        Some(self.shared.images.clone())
+    async fn release(&self) {
+        self.shared.guards.release().await;
+        let shared = Arc::clone(&self.shared);
+        blocking(move || shared.hierarchy.leave()).await;
+    }
+}
+
+#[async_trait]
+impl Suspension for ContainerdRuntime {
+    fn can_freeze(&self) -> bool {
+        self.shared.hierarchy.has_freezer()
     }
 
-    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
-        Ok(self.shared.guards.log(sandbox_id))
+    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+        let change = freeze::set_frozen(&self.shared, sandbox_id, frozen);
+        self.shared.guards.set_frozen(sandbox_id, frozen, change).await
     }
+}
 
+#[async_trait]
+impl Tasks for ContainerdRuntime {
     async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
         exec::in_time(Box::pin(supervisor::connect(&self.shared, sandbox_id))).await
     }
@@ -392,10 +375,43 @@ impl Runtime for ContainerdRuntime {
         exec::copy(&self.shared, sandbox_id, files).await
     }
 
-    async fn release(&self) {
-        self.shared.guards.release().await;
-        let shared = Arc::clone(&self.shared);
-        blocking(move || shared.hierarchy.leave()).await;
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
+        self.shared.guards.networks.dial(sandbox, port).await.map(Duplex::Tcp)
+    }
+
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
+        self.shared.guards.networks.dial_inside(sandbox, port).await.map(Duplex::Tcp)
+    }
+
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+        Ok(self.shared.guards.log(sandbox_id))
+    }
+}
+
+#[async_trait]
+impl Measurement for ContainerdRuntime {
+    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
+        stats::stats(&self.shared, sandbox).await
+    }
+
+    async fn counters(&self, sandbox_id: &str) -> Option<Counters> {
+        Counters::find(sandbox_id, stats::subject(&self.shared, sandbox_id).await.ok()?).await
+    }
+
+    async fn subject(&self, sandbox_id: &str) -> Result<Subject, ExecError> {
+        stats::subject(&self.shared, sandbox_id).await
+    }
+
+    fn hierarchy(&self) -> Option<&Hierarchy> {
+        Some(&self.shared.hierarchy)
+    }
+
+    async fn files_dir(&self) -> Option<PathBuf> {
+        self.images()?.snapshots_dir().await.ok()?
+    }
+
+    async fn footprint(&self, sandbox_id: &str) -> Footprint {
+        stats::footprint(&self.shared, sandbox_id).await.unwrap_or_default()
     }
 }
 

@@ -95,7 +95,7 @@ async fn clear_container(shared: &Shared, sandbox_id: &str) -> Result<(), Runtim
     snapshot
 }
 
-/// See [`crate::runtime::Runtime::discard_files`].
+/// See [`crate::runtime::Lifecycle::discard_files`].
 pub(super) async fn discard_files(shared: &Shared, sandbox_id: &str) -> Result<(), RuntimeFault> {
     delete_task(shared, sandbox_id).await?;
     remove_snapshot(shared, sandbox_id).await

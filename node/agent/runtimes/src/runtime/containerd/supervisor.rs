@@ -103,7 +103,7 @@ pub(super) async fn sweep(shared: &Shared) -> Result<(), RuntimeFault> {
     Ok(blocking(move || copies.remove_unused(&used)).await?)
 }
 
-/// See [`crate::runtime::Runtime::connect`].
+/// See [`crate::runtime::Tasks::connect`].
 pub(super) async fn connect(shared: &Arc<Shared>, id: &str) -> Result<Option<Channel>, ExecError> {
     let liveness = shared.guards.handle(id).ok_or(ExecError::NotRunning)?.liveness();
     let mut host = shared.supervisors.first_processes.lock().get(id).copied();

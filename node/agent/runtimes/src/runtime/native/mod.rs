@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
 use sandkeeper_agent_base::table::Order;
@@ -29,7 +30,10 @@ use super::oci::{self, Containers};
 use super::shim_client::{self, Guards, Swept};
 use super::stats::{Counters, Subject};
 use super::supervisor::Channel;
-use super::{CreateError, Exited, Footprint, Recovered, Runtime, RuntimeFault, SandboxVolumes, images};
+use super::{
+    CreateError, Exited, Footprint, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
+    SandboxVolumes, Suspension, Tasks, images,
+};
 use crate::config::{AgentConfig, OciConfig, ProcessConfig};
 use crate::duplex::Duplex;
 
@@ -84,7 +88,30 @@ impl NativeRuntime {
     }
 }
 
-impl Runtime for NativeRuntime {
+impl Resources for NativeRuntime {
+    fn features(&self) -> Vec<String> {
+        self.containers.as_ref().map(|containers| containers.features()).unwrap_or_default()
+    }
+
+    fn guards(&self) -> Option<&Guards> {
+        Some(&self.shims.guards)
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.shims.volumes
+    }
+
+    fn images(&self) -> Option<Images> {
+        self.containers.as_ref().map(|containers| containers.images.clone())
+    }
+
+    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
+        Some(self.shims.guards.dir(sandbox_id).path().to_owned())
+    }
+}
+
+#[async_trait]
+impl Lifecycle for NativeRuntime {
     fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
         match self.kind(spec)? {
             Kind::Container(containers) => containers.admit(spec)?,
@@ -94,8 +121,104 @@ impl Runtime for NativeRuntime {
         super::validate_command(spec)
     }
 
-    fn features(&self) -> Vec<String> {
-        self.containers.as_ref().map(|containers| containers.features()).unwrap_or_default()
+    async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
+        child_workload::recover(&self.shims).await
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        self.shims.waiting.announce(sandbox);
+    }
+
+    async fn create(&self, order: Order) -> Result<(), CreateError> {
+        let id = order.spec.sandbox_id.clone();
+        let _entry = self.shims.waiting.enter(&order.spec);
+        let claims = &self.shims.guards.claims;
+        match self.kind(&order.spec).map_err(CreateError::Start)? {
+            Kind::Container(containers) => claims.while_made(&id, Box::pin(containers.create(order))).await,
+            Kind::Process(config) => {
+                claims.while_made(&id, process::create(&self.shims, config, order)).await
+            }
+        }
+    }
+
+    fn give_up(&self, sandbox_id: &str) {
+        self.shims.waiting.give_up(sandbox_id);
+    }
+
+    fn waits_for(&self, sandbox_id: &str) -> Option<String> {
+        let Shims { volumes, waiting, .. } = &*self.shims;
+        match self.images() {
+            Some(store) => images::waits_for(volumes, waiting, &store, sandbox_id),
+            None => volumes.waits_for(sandbox_id),
+        }
+    }
+
+    async fn resize(&self, sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
+        let Some(containers) = &self.containers else { return Ok(()) };
+        containers.resize(sandbox).await
+    }
+
+    async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
+        child_workload::label(&self.shims, sandbox_id, cluster_id).await
+    }
+
+    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        self.shims.guards.end(sandbox_id, grace).await
+    }
+
+    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.shims.discard_files(sandbox_id).await
+    }
+
+    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
+        child_workload::remove(&self.shims, sandbox_id, grace).await
+    }
+
+    async fn sweep(&self) -> Result<Swept, RuntimeFault> {
+        let swept = shim_client::sweep(&self.shims).await?;
+        if let Some(containers) = &self.containers {
+            containers.sweep().await?;
+        }
+        Ok(swept)
+    }
+
+    async fn release(&self) {
+        self.shims.release().await;
+    }
+}
+
+#[async_trait]
+impl Suspension for NativeRuntime {
+    fn can_freeze(&self) -> bool {
+        true
+    }
+
+    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
+        let _turn = freeze::take_turn(&self.shims, sandbox_id, frozen).await?;
+        let change = freeze::set_frozen(&self.shims, sandbox_id, frozen);
+        self.shims.guards.set_frozen(sandbox_id, frozen, change).await
+    }
+
+    async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        let (containers, id) = (self.containers.clone(), sandbox_id.to_owned());
+        let saved = match containers {
+            Some(containers) => containers.save(id).await,
+            None => Err(io::ErrorKind::Unsupported.into()),
+        };
+        saved.map_err(|error| RuntimeFault::Processes {
+            sandbox_id: sandbox_id.to_owned(),
+            what: error.to_string(),
+        })
+    }
+}
+
+#[async_trait]
+impl Tasks for NativeRuntime {
+    async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
+        if self.shims.is_container(sandbox_id) {
+            return oci::connect(&self.shims, sandbox_id).await.map(Some);
+        }
+        process::connect(&self.shims, sandbox_id).await.map(Some)
     }
 
     async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
@@ -114,34 +237,12 @@ impl Runtime for NativeRuntime {
         }
     }
 
-    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
-        stats::stats(&self.shims, sandbox).await
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+        Ok(self.shims.guards.log(sandbox_id))
     }
 
-    fn hierarchy(&self) -> Option<&Hierarchy> {
-        Some(&self.shims.hierarchy)
-    }
-
-    fn reserved_disk(&self, sandbox_id: &str) -> Footprint {
-        self.containers.as_ref().and_then(|containers| containers.build_limit(sandbox_id)).unwrap_or_default()
-    }
-
-    async fn footprint(&self, sandbox_id: &str) -> Footprint {
-        let of_build =
-            self.containers.as_ref().and_then(|containers| containers.build_directories(sandbox_id));
-        self.shims.footprint(sandbox_id, of_build.unwrap_or_default()).await
-    }
-
-    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        self.shims.discard_files(sandbox_id).await
-    }
-
-    async fn counters(&self, sandbox_id: &str) -> Option<Counters> {
-        Counters::find(sandbox_id, self.shims.subject(sandbox_id).await.ok()?).await
-    }
-
-    async fn subject(&self, sandbox_id: &str) -> Result<Subject, ExecError> {
-        self.shims.subject(sandbox_id).await
+    fn log_clock(&self, sandbox_id: &str) -> Option<Arc<Clock>> {
+        (!self.shims.is_container(sandbox_id)).then(|| Arc::clone(&self.shims.clock))
     }
 
     async fn runners(&self, sandbox_id: &str, user: &str) -> Result<oci::RunnersSpec, String> {
@@ -169,119 +270,34 @@ impl Runtime for NativeRuntime {
         let committed = containers.commit(sandbox_id, namespace).await;
         committed.map_err(|why| ExecError::CanNotStart(format!("cannot copy the sandbox's files: {why}")))
     }
+}
 
-    async fn resize(&self, sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
-        let Some(containers) = &self.containers else { return Ok(()) };
-        containers.resize(sandbox).await
+#[async_trait]
+impl Measurement for NativeRuntime {
+    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
+        stats::stats(&self.shims, sandbox).await
     }
 
-    async fn save(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        let (containers, id) = (self.containers.clone(), sandbox_id.to_owned());
-        let saved = match containers {
-            Some(containers) => containers.save(id).await,
-            None => Err(io::ErrorKind::Unsupported.into()),
-        };
-        saved.map_err(|error| RuntimeFault::Processes {
-            sandbox_id: sandbox_id.to_owned(),
-            what: error.to_string(),
-        })
+    async fn counters(&self, sandbox_id: &str) -> Option<Counters> {
+        Counters::find(sandbox_id, self.shims.subject(sandbox_id).await.ok()?).await
     }
 
-    fn directory(&self, sandbox_id: &str) -> Option<PathBuf> {
-        Some(self.shims.guards.dir(sandbox_id).path().to_owned())
+    async fn subject(&self, sandbox_id: &str) -> Result<Subject, ExecError> {
+        self.shims.subject(sandbox_id).await
     }
 
-    async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
-        child_workload::recover(&self.shims).await
+    fn hierarchy(&self) -> Option<&Hierarchy> {
+        Some(&self.shims.hierarchy)
     }
 
-    async fn create(&self, order: Order) -> Result<(), CreateError> {
-        let id = order.spec.sandbox_id.clone();
-        let _entry = self.shims.waiting.enter(&order.spec);
-        let claims = &self.shims.guards.claims;
-        match self.kind(&order.spec).map_err(CreateError::Start)? {
-            Kind::Container(containers) => claims.while_made(&id, Box::pin(containers.create(order))).await,
-            Kind::Process(config) => {
-                claims.while_made(&id, process::create(&self.shims, config, order)).await
-            }
-        }
+    fn reserved_disk(&self, sandbox_id: &str) -> Footprint {
+        self.containers.as_ref().and_then(|containers| containers.build_limit(sandbox_id)).unwrap_or_default()
     }
 
-    fn announce(&self, sandbox: &SandboxSpec) {
-        self.shims.waiting.announce(sandbox);
-    }
-
-    fn give_up(&self, sandbox_id: &str) {
-        self.shims.waiting.give_up(sandbox_id);
-    }
-
-    fn waits_for(&self, sandbox_id: &str) -> Option<String> {
-        let Shims { volumes, waiting, .. } = &*self.shims;
-        match self.images() {
-            Some(store) => images::waits_for(volumes, waiting, &store, sandbox_id),
-            None => volumes.waits_for(sandbox_id),
-        }
-    }
-
-    fn images(&self) -> Option<Images> {
-        self.containers.as_ref().map(|containers| containers.images.clone())
-    }
-
-    fn guards(&self) -> Option<&Guards> {
-        Some(&self.shims.guards)
-    }
-
-    fn volumes(&self) -> &SandboxVolumes {
-        &self.shims.volumes
-    }
-
-    async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
-        self.shims.guards.end(sandbox_id, grace).await
-    }
-
-    async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
-        child_workload::remove(&self.shims, sandbox_id, grace).await
-    }
-
-    fn can_freeze(&self) -> bool {
-        true
-    }
-
-    async fn set_frozen(&self, sandbox_id: &str, frozen: bool) -> Result<(), RuntimeFault> {
-        let _turn = freeze::take_turn(&self.shims, sandbox_id, frozen).await?;
-        let change = freeze::set_frozen(&self.shims, sandbox_id, frozen);
-        self.shims.guards.set_frozen(sandbox_id, frozen, change).await
-    }
-
-    async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
-        child_workload::label(&self.shims, sandbox_id, cluster_id).await
-    }
-
-    async fn sweep(&self) -> Result<Swept, RuntimeFault> {
-        let swept = shim_client::sweep(&self.shims).await?;
-        if let Some(containers) = &self.containers {
-            containers.sweep().await?;
-        }
-        Ok(swept)
-    }
-
-    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
-        Ok(self.shims.guards.log(sandbox_id))
-    }
-
-    async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
-        if self.shims.is_container(sandbox_id) {
-            return oci::connect(&self.shims, sandbox_id).await.map(Some);
-        }
-        process::connect(&self.shims, sandbox_id).await.map(Some)
-    }
-
-    fn log_clock(&self, sandbox_id: &str) -> Option<Arc<Clock>> {
-        (!self.shims.is_container(sandbox_id)).then(|| Arc::clone(&self.shims.clock))
-    }
-
-    async fn release(&self) {
-        self.shims.release().await;
+    async fn footprint(&self, sandbox_id: &str) -> Footprint {
+        let of_build =
+            self.containers.as_ref().and_then(|containers| containers.build_directories(sandbox_id));
+        self.shims.footprint(sandbox_id, of_build.unwrap_or_default()).await
     }
 }
 

@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::NativeRuntime;
 use crate::config::{AgentConfig, OciConfig};
-use crate::runtime::Runtime as _;
+use crate::runtime::Lifecycle as _;
 use sandkeeper_agent_network::spare_subnet;
 
 /// What has failed in a test.

@@ -37,7 +37,7 @@ struct Packed {
 }
 
 impl Containers {
-    /// See [`crate::runtime::Runtime::commit`].
+    /// See [`crate::runtime::Tasks::commit`].
     pub(in crate::runtime) async fn commit(
         &self,
         sandbox_id: &str,

@@ -48,7 +48,7 @@ fn opens_of(id: &str) -> Arc<Semaphore> {
     opens
 }
 
-/// See [`crate::runtime::Runtime::connect`].
+/// See [`crate::runtime::Tasks::connect`].
 pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, id: &str) -> Result<Channel, ExecError> {
     let liveness = shims.guards.handle(id).ok_or(ExecError::NotRunning)?.liveness();
     let (dir, counters) = (shims.guards.dir(id), oom_counters(&shims.hierarchy.memory_groups(id)));

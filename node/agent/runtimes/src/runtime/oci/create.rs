@@ -48,7 +48,7 @@ const ATTEMPTS: u32 = 3;
 const PUBLIC_ROOTFS: &str = "/run/sandkeeper-rootfs";
 
 impl Containers {
-    /// See [`crate::runtime::Runtime::create`].
+    /// See [`crate::runtime::Lifecycle::create`].
     pub(in crate::runtime) async fn create(&self, order: Order) -> Result<(), CreateError> {
         let instructions = self.shims.guards.first_instructions(&order).await?;
         // Only a version 1 group can be joined without the kernel's host-wide lock, and runc does not do that.

@@ -167,7 +167,7 @@ impl Containers {
         })
     }
 
-    /// See [`super::Runtime::features`].
+    /// See [`super::Resources::features`].
     pub(super) fn features(&self) -> Vec<String> {
         let resize = self.own_group.is_some().then(|| super::RESIZE.to_owned());
         resize.into_iter().chain(self.saver.iter().flat_map(memory::Saver::features)).collect()

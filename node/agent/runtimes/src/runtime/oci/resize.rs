@@ -15,7 +15,7 @@ use crate::runtime::RuntimeFault;
 const REPEATED_IN: [&str; 2] = [NESTED, "nested/init.scope"];
 
 impl Containers {
-    /// See [`crate::runtime::Runtime::resize`].
+    /// See [`crate::runtime::Lifecycle::resize`].
     pub(in crate::runtime) async fn resize(&self, sandbox: &SandboxSpec) -> Result<(), RuntimeFault> {
         let dir = self.shims.guards.dir(&sandbox.sandbox_id);
         let groups = self.shims.hierarchy.container_groups(sandbox, self.config.processes);

@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_trait::async_trait;
 use sandkeeper_agent_base::files::{self, FileFault};
 use sandkeeper_agent_base::logs::Clock;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec, VolumeKind};
@@ -41,7 +42,8 @@ use super::exec::ExecError;
 use super::shim_client::{self, Guards, Swept};
 use super::supervisor::{Channel, OomKills, cannot_reach};
 use super::{
-    CreateError, Exited, Footprint, Recovered, Runtime, RuntimeFault, SandboxVolumes, images, stats,
+    CreateError, Exited, Footprint, Lifecycle, Measurement, Recovered, Resources, RuntimeFault,
+    SandboxVolumes, Suspension, Tasks, images, stats,
 };
 use crate::config::{AgentConfig, QEMU_CLASS, QemuConfig};
 use crate::duplex::Duplex;
@@ -179,19 +181,38 @@ fn admit(spec: &SandboxSpec) -> Result<(), String> {
     super::validate_command(spec)
 }
 
-impl Runtime for QemuRuntime {
-    fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
-        admit(spec)?;
-        self.shims.volumes.admit_vm(spec)
-    }
-
+impl Resources for QemuRuntime {
     fn features(&self) -> Vec<String> {
         let accelerator = self.host.booted.machine.accelerator().name().to_owned();
         [accelerator].into_iter().chain(self.host.restored.iter().map(|kind| kind.feature.clone())).collect()
     }
 
+    fn guards(&self) -> Option<&Guards> {
+        Some(&self.shims.guards)
+    }
+
+    fn volumes(&self) -> &SandboxVolumes {
+        &self.shims.volumes
+    }
+
+    fn images(&self) -> Option<Images> {
+        Some(self.images.clone())
+    }
+}
+
+#[async_trait]
+impl Lifecycle for QemuRuntime {
+    fn admit(&self, spec: &SandboxSpec) -> Result<(), String> {
+        admit(spec)?;
+        self.shims.volumes.admit_vm(spec)
+    }
+
     async fn recover(&self) -> Result<Vec<Recovered>, RuntimeFault> {
         child_workload::recover(&self.shims).await
+    }
+
+    fn announce(&self, sandbox: &SandboxSpec) {
+        self.shims.waiting.announce(sandbox);
     }
 
     async fn create(&self, order: Order) -> Result<(), CreateError> {
@@ -204,61 +225,14 @@ impl Runtime for QemuRuntime {
         self.shims.waiting.give_up(sandbox_id);
     }
 
-    fn announce(&self, sandbox: &SandboxSpec) {
-        self.shims.waiting.announce(sandbox);
-    }
-
     fn waits_for(&self, sandbox_id: &str) -> Option<String> {
         let Shims { volumes, waiting, .. } = &*self.shims;
         let download = images::waits_for(volumes, waiting, &self.images, sandbox_id);
         download.or_else(|| waiting.step(sandbox_id).map(str::to_owned))
     }
 
-    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
-        if sandbox.network == NetworkMode::None {
-            return self.dial_loopback(&sandbox.sandbox_id, port).await;
-        }
-        self.shims.guards.networks.dial(sandbox, port).await.map(Duplex::Tcp)
-    }
-
-    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
-        match self.dial_loopback(&sandbox.sandbox_id, port).await {
-            Err(_) if sandbox.network == NetworkMode::Bridge => self.dial(sandbox, port).await,
-            dialled => dialled,
-        }
-    }
-
-    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
-        let subject = self.shims.subject(&sandbox.sandbox_id).await?;
-        let disks = async {
-            let dir = self.machine_dir(sandbox);
-            let scratch = blocking(move || machine_files::scratch_usage(&dir?)).await;
-            scratch.into_iter().chain(stats::volumes(&self.shims.volumes, sandbox).await).collect()
-        };
-        // The control groups include QEMU's own memory, and know nothing of the guest's processes.
-        let measured = stats::measure(sandbox, subject, disks).await?;
-        let memory_limit_bytes = Some(guest::host_memory_bytes(sandbox));
-        Ok(SandboxStats { memory_limit_bytes, tasks: None, oom_kills: None, ..measured })
-    }
-
-    fn hierarchy(&self) -> Option<&Hierarchy> {
-        Some(&self.shims.hierarchy)
-    }
-
-    fn reserved_memory(&self, sandbox: &SandboxSpec) -> u64 {
-        guest::host_memory_bytes(sandbox)
-    }
-
-    async fn footprint(&self, sandbox_id: &str) -> Footprint {
-        self.shims.footprint(sandbox_id, Vec::new()).await
-    }
-
-    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
-        self.shims.discard_files(sandbox_id).await
-    }
-
-    async fn counters(&self, sandbox_id: &str) -> Option<stats::Counters> {
-        stats::Counters::find(sandbox_id, self.shims.subject(sandbox_id).await.ok()?).await
+    async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
+        child_workload::label(&self.shims, sandbox_id, cluster_id).await
     }
 
     async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
@@ -266,11 +240,28 @@ impl Runtime for QemuRuntime {
         self.shims.guards.end(sandbox_id, grace).await
     }
 
+    async fn discard_files(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
+        self.shims.discard_files(sandbox_id).await
+    }
+
     async fn remove(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
         self.sync_before_stop(sandbox_id).await;
         child_workload::remove(&self.shims, sandbox_id, grace).await
     }
 
+    async fn sweep(&self) -> Result<Swept, RuntimeFault> {
+        let swept = shim_client::sweep(&self.shims).await?;
+        self.images.sweep().await?;
+        Ok(swept)
+    }
+
+    async fn release(&self) {
+        self.shims.release().await;
+    }
+}
+
+#[async_trait]
+impl Suspension for QemuRuntime {
     fn can_freeze(&self) -> bool {
         true
     }
@@ -298,37 +289,10 @@ impl Runtime for QemuRuntime {
         // The key reaches the leader with the exit, from the runner's record.
         runner(&self.shims, sandbox_id).save().await.map(drop).map_err(|error| fault(sandbox_id, &error))
     }
+}
 
-    async fn adopt(&self, sandbox_id: &str, cluster_id: &str) -> Result<(), RuntimeFault> {
-        child_workload::label(&self.shims, sandbox_id, cluster_id).await
-    }
-
-    async fn sweep(&self) -> Result<Swept, RuntimeFault> {
-        let swept = shim_client::sweep(&self.shims).await?;
-        self.images.sweep().await?;
-        Ok(swept)
-    }
-
-    fn guards(&self) -> Option<&Guards> {
-        Some(&self.shims.guards)
-    }
-
-    fn volumes(&self) -> &SandboxVolumes {
-        &self.shims.volumes
-    }
-
-    fn images(&self) -> Option<Images> {
-        Some(self.images.clone())
-    }
-
-    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
-        Ok(self.shims.guards.log(sandbox_id))
-    }
-
-    fn log_clock(&self, _sandbox_id: &str) -> Option<Arc<Clock>> {
-        Some(Arc::clone(&self.shims.clock))
-    }
-
+#[async_trait]
+impl Tasks for QemuRuntime {
     async fn connect(&self, sandbox_id: &str) -> Result<Option<Channel>, ExecError> {
         let handle = self.shims.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?;
         let socket = match runner(&self.shims, sandbox_id).task().await {
@@ -341,8 +305,58 @@ impl Runtime for QemuRuntime {
         Channel::direct(socket, handle.liveness(), OomKills::in_guest()).map(Some)
     }
 
-    async fn release(&self) {
-        self.shims.release().await;
+    async fn dial(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
+        if sandbox.network == NetworkMode::None {
+            return self.dial_loopback(&sandbox.sandbox_id, port).await;
+        }
+        self.shims.guards.networks.dial(sandbox, port).await.map(Duplex::Tcp)
+    }
+
+    async fn dial_inside(&self, sandbox: &SandboxSpec, port: u16) -> io::Result<Duplex> {
+        match self.dial_loopback(&sandbox.sandbox_id, port).await {
+            Err(_) if sandbox.network == NetworkMode::Bridge => self.dial(sandbox, port).await,
+            dialled => dialled,
+        }
+    }
+
+    fn log(&self, sandbox_id: &str) -> Result<PathBuf, String> {
+        Ok(self.shims.guards.log(sandbox_id))
+    }
+
+    fn log_clock(&self, _sandbox_id: &str) -> Option<Arc<Clock>> {
+        Some(Arc::clone(&self.shims.clock))
+    }
+}
+
+#[async_trait]
+impl Measurement for QemuRuntime {
+    async fn stats(&self, sandbox: &SandboxSpec) -> Result<SandboxStats, ExecError> {
+        let subject = self.shims.subject(&sandbox.sandbox_id).await?;
+        let disks = async {
+            let dir = self.machine_dir(sandbox);
+            let scratch = blocking(move || machine_files::scratch_usage(&dir?)).await;
+            scratch.into_iter().chain(stats::volumes(&self.shims.volumes, sandbox).await).collect()
+        };
+        // The control groups include QEMU's own memory, and know nothing of the guest's processes.
+        let measured = stats::measure(sandbox, subject, disks).await?;
+        let memory_limit_bytes = Some(guest::host_memory_bytes(sandbox));
+        Ok(SandboxStats { memory_limit_bytes, tasks: None, oom_kills: None, ..measured })
+    }
+
+    async fn counters(&self, sandbox_id: &str) -> Option<stats::Counters> {
+        stats::Counters::find(sandbox_id, self.shims.subject(sandbox_id).await.ok()?).await
+    }
+
+    fn hierarchy(&self) -> Option<&Hierarchy> {
+        Some(&self.shims.hierarchy)
+    }
+
+    fn reserved_memory(&self, sandbox: &SandboxSpec) -> u64 {
+        guest::host_memory_bytes(sandbox)
+    }
+
+    async fn footprint(&self, sandbox_id: &str) -> Footprint {
+        self.shims.footprint(sandbox_id, Vec::new()).await
     }
 }
 

@@ -32,7 +32,7 @@ impl Guards {
         }
     }
 
-    /// See [`crate::runtime::Runtime::frozen`].
+    /// See [`crate::runtime::Suspension::frozen`].
     pub(in crate::runtime) async fn frozen(&self) -> Vec<String> {
         let living: Vec<_> = self.living().into_iter().map(|id| (self.dir(&id), id)).collect();
         blocking(move || {

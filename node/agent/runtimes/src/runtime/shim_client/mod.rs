@@ -278,7 +278,7 @@ impl Guards {
         .await
     }
 
-    /// See [`super::Runtime::end`].
+    /// See [`super::Lifecycle::end`].
     pub(super) async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault> {
         let Some(handle) = self.handle(sandbox_id) else { return Ok(()) };
         handle.want(|wanted| wanted.grace = grace);
@@ -286,14 +286,14 @@ impl Guards {
         handle.deliver(Signal::SIGTERM).await
     }
 
-    /// See [`super::Runtime::instruct`].
+    /// See [`super::Lifecycle::instruct`].
     pub(super) fn instruct(&self, sandbox_id: &str, expires_at: Option<BootTime>, lease: Option<LeaseTerms>) {
         if let Some(handle) = self.handle(sandbox_id) {
             handle.want(|wanted| wanted.update(expires_at, lease));
         }
     }
 
-    /// See [`super::Runtime::deliver`].
+    /// See [`super::Lifecycle::deliver`].
     pub(super) async fn deliver(&self, sandbox_id: &str) -> Result<(), RuntimeFault> {
         let Some(handle) = self.handle(sandbox_id) else { return Ok(()) };
         // The acknowledgement preceded the lease, and the guard reads it as soon as it has the lease. If the write

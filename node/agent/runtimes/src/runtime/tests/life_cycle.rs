@@ -2,6 +2,8 @@
 
 use std::io::{Read as _, Write as _};
 
+use sandkeeper_agent_base::boottime::BootTime;
+
 use super::*;
 
 with_every_engine! {

@@ -26,7 +26,7 @@ mod volumes;
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use sandkeeper_agent_base::spec::NetworkMode;
 use serde_json::json;

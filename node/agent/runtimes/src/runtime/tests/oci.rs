@@ -1,7 +1,8 @@
 //! The runtime `oci` as an engine, and what only it has.
 
 use nix::sys::signal::Signal;
-use sandkeeper_agent_images::{ImagesConfig, Progress};
+use sandkeeper_agent_base::boottime::BootTime;
+use sandkeeper_agent_images::{Images, ImagesConfig, Progress};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_agent_shim::{Outcome, SandboxDir};
 use tokio::sync::mpsc;

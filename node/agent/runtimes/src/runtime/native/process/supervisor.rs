@@ -30,7 +30,7 @@ const KILL_PASSES: u32 = 200;
 /// Held while a socket is replaced, so that concurrent tasks start only one supervisor.
 static BINDING: Mutex<()> = Mutex::new(());
 
-/// See [`crate::runtime::Runtime::connect`].
+/// See [`crate::runtime::Tasks::connect`].
 pub(in crate::runtime) async fn connect(shims: &Arc<Shims>, sandbox_id: &str) -> Result<Channel, ExecError> {
     let handle = shims.guards.handle(sandbox_id).ok_or(ExecError::NotRunning)?;
     let (shims, dir, shim) = (Arc::clone(shims), shims.guards.dir(sandbox_id), handle.process());

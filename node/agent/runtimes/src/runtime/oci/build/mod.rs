@@ -70,7 +70,7 @@ fn resume(dir: &Path, log: &Log) -> io::Result<Journal> {
 }
 
 impl Containers {
-    /// See [`crate::runtime::Runtime::build`].
+    /// See [`crate::runtime::Tasks::build`].
     pub(in crate::runtime) async fn build(
         self: &Arc<Self>,
         sandbox: Arc<SandboxSpec>,

@@ -37,7 +37,7 @@ fn failed(fault: FileFault) -> io::Error {
 }
 
 impl Containers {
-    /// See [`crate::runtime::Runtime::save`].
+    /// See [`crate::runtime::Suspension::save`].
     pub(in crate::runtime) async fn save(self: Arc<Self>, sandbox_id: String) -> io::Result<()> {
         let turn = Arc::clone(&self.saver().map_err(io::Error::other)?.turns).acquire_owned().await;
         blocking(move || {

@@ -71,7 +71,7 @@ pub struct Runners {
 }
 
 impl Containers {
-    /// See [`crate::runtime::Runtime::runners`].
+    /// See [`crate::runtime::Tasks::runners`].
     pub(in crate::runtime) fn runners(&self, sandbox_id: &str, user: &str) -> io::Result<RunnersSpec> {
         let (dir, ended) = (self.shims.guards.dir(sandbox_id), || io::Error::other("the sandbox has ended"));
         let (spec, first) = dir.read_spec()?.zip(dir.read_first_process()?).ok_or_else(ended)?;
