@@ -41,6 +41,10 @@ jobs:
         run: |
           git config --system --add safe.directory "$GITHUB_WORKSPACE"
           echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
+      # Keeps the compiled dependencies between runs. The files of a release are built without a cache.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: .ci/run
 
   build:
