@@ -7,7 +7,7 @@ use cluster_tests::{Cluster, ClusterOptions, LONG, eventually, eventually_for};
 use sandkeeper_client::v1;
 use serde_json::{Value, json};
 
-use super::harness::{Gateways, Reply, Scripts};
+use super::harness::{Containers, Gateways, Reply, Scripts};
 
 /// Creates the template `gated`. Its sandboxes become ready when `gate` exists, so creates stay in flight until then.
 async fn create_gated_template(cluster: &Cluster, gate: &Path) {
@@ -137,6 +137,25 @@ async fn only_an_explicit_kill_overrides_the_expiry_of_a_template() {
     http.post(&format!("{path}/timeout"), &json!({ "timeout": 1 })).await.json(204);
     until_count(&cluster, 2).await;
     cluster.terminate_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, crun and bash-static"]
+async fn a_timeout_that_keeps_only_files_needs_a_snapshot_with_a_disk() {
+    let containers = Containers::start().await;
+    let http = containers.gateways.http(0);
+    for template in ["base", "disk"] {
+        let source =
+            http.post("/sandboxes", &json!({ "templateID": template, "timeout": 600 })).await.json(201);
+        let path = format!("/sandboxes/{}/snapshots", id_of(&source));
+        http.post(&path, &json!({ "name": format!("of-{template}") })).await.json(201);
+    }
+    let pausing = |snapshot: &str, keeps_memory: bool| json!({ "templateID": snapshot, "timeout": 600, "autoPause": true, "autoPauseMemory": keeps_memory });
+    let refusal = http.post("/sandboxes", &pausing("of-base", false)).await.json(400);
+    assert_eq!(refusal["reason"], "NO_DISK");
+    assert!(refusal["message"].as_str().unwrap().contains("template update base --disk"), "{refusal}");
+    http.post("/sandboxes", &pausing("of-base", true)).await.json(201);
+    http.post("/sandboxes", &pausing("of-disk", false)).await.json(201);
 }
 
 #[tokio::test(flavor = "multi_thread")]

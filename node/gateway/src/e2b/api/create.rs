@@ -296,6 +296,11 @@ async fn from_snapshot(
     if let Some((field, _)) = overrides.into_iter().find(|(_, set)| *set) {
         return Err(unsupported::option(field, "a sandbox from a snapshot has the settings of its source"));
     }
+    // A stop on expiry erases the files outside volumes.
+    if is_stopped_by_timeout(options.as_deref()) && !sandbox::has_disk(&snapshot) {
+        let problem = format!("cannot keep the files at the timeout: snapshot {template} has no disk");
+        return Err(sandbox::no_disk(&snapshot, &problem, "take a snapshot of a new sandbox"));
+    }
     labels.insert(sandbox::TEMPLATE_LABEL.to_owned(), template);
     labels.extend(sandbox::origin_label(&snapshot));
     let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };

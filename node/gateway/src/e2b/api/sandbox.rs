@@ -285,16 +285,19 @@ pub(super) fn require_disk(sandbox: &v1::Sandbox, action: &str) -> Result<(), Ap
     if has_disk(sandbox) {
         return Ok(());
     }
-    let template = Some(sandbox.template.as_str()).filter(|name| !name.is_empty()).unwrap_or("TEMPLATE");
+    let problem = format!("cannot {action} sandbox {}: it has no disk", sandbox.sandbox_id);
+    Err(no_disk(sandbox, &problem, "create a new sandbox"))
+}
+
+/// An error that says how the template of `sandbox` gets a disk. `next_step` is what to do after that.
+pub(super) fn no_disk(sandbox: &v1::Sandbox, problem: &str, next_step: &str) -> ApiError {
+    let template = origin(sandbox).map_or("TEMPLATE", String::as_str);
     let template =
         template.split_once('/').map_or(template.to_owned(), |(owner, name)| format!("{name} -n {owner}"));
-    let message = format!(
-        "cannot {action} sandbox {}: it has no disk; run `sandkeeper template update {template} --disk 10GiB`, and \
-         create a new sandbox",
-        sandbox.sandbox_id
-    );
+    let message =
+        format!("{problem}; run `sandkeeper template update {template} --disk 10GiB`, and {next_step}");
     // The SDKs take a 409 from a pause to mean that the sandbox is already paused.
-    Err(ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message))
+    ApiError::new(StatusCode::BAD_REQUEST, "NO_DISK", message)
 }
 
 /// Says how a template gets a disk, if the decider has found that the sandbox's agent cannot do without one.
