@@ -76,3 +76,14 @@ async fn one_label_changes_while_the_others_and_the_public_ports_stay() {
     let labels = serde_json::json!({"a": "2", "b": "1", "sandkeeper/public-ports": "80"});
     assert_eq!(serde_json::from_str::<serde_json::Value>(&printed).unwrap()["sandbox"]["labels"], labels);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_labels_warn_if_they_close_public_ports_unasked() {
+    let cluster = Cluster::start_with(ClusterOptions { nodes: 1, agents: 1, ..Default::default() }).await;
+    cluster.cli("create web --public-port 80 --mode strong -- sleep 600").await;
+    let warning = warning_of(&cluster, "update web -l a=1").await;
+    assert!(warning.contains("sandkeeper/public-ports=80") && warning.contains("--keep-labels"), "{warning}");
+    for flags in ["-l a=2", "-l a=3 --public-port 80", "-l a=4 --keep-labels", "-l a=5 --no-public-ports"] {
+        assert_eq!(warning_of(&cluster, &format!("update web {flags}")).await, "", "{flags}");
+    }
+}

@@ -173,6 +173,7 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     let preview_labels = args.preview_labels();
     let keeps_other_labels =
         args.keep_labels || (!preview_labels.is_empty() && !args.no_labels && args.labels.is_empty());
+    let replaces_labels = !args.keep_labels && !args.labels.is_empty();
     let mut request = request(args, secrets, context.namespace(), human::now_nanos())?;
     request.r#ref = Some(target.clone());
     if keeps_other_labels {
@@ -187,7 +188,9 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     }
     let mut before = None;
     let image = request.image.clone();
-    if sets_secrets || !image.is_empty() || !request.envs.is_empty() || !request.unset_envs.is_empty() {
+    let may_restart =
+        sets_secrets || !image.is_empty() || !request.envs.is_empty() || !request.unset_envs.is_empty();
+    if may_restart || replaces_labels {
         before =
             context.client.get(target, v1::ReadOptions::default()).await.ok().and_then(|found| found.sandbox);
     }
@@ -206,11 +209,14 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     let v1::UpdateSandboxResponse { header, sandbox, warning } = updated?;
     output::warning(&warning);
     if let (Some(before), Some(after)) = (&before, &sandbox) {
-        note(if image.is_empty() {
-            effect(before, after, sets_secrets)
-        } else {
-            image_effect(before, after)
-        });
+        if replaces_labels {
+            output::warning(&lost_preview_settings(before, after, &preview_labels).unwrap_or_default());
+        }
+        if !image.is_empty() {
+            note(image_effect(before, after));
+        } else if may_restart {
+            note(effect(before, after, sets_secrets));
+        }
     }
     let wait = wait && sandbox.as_ref().is_some_and(is_active);
     wait::print_started(header, sandbox, wait, context).await
@@ -219,6 +225,25 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
 /// Whether the sandbox is running, or will be without another command.
 fn is_active(sandbox: &v1::Sandbox) -> bool {
     matches!(sandbox.phase(), v1::Phase::Pending | v1::Phase::Allocated | v1::Phase::Running)
+}
+
+/// A warning if new labels have removed settings of previews, other than the `intended` ones.
+fn lost_preview_settings(before: &v1::Sandbox, after: &v1::Sandbox, intended: &[&str]) -> Option<String> {
+    let settings =
+        [public_ports::LABEL, public_ports::ALL_LABEL, preview_origins::LABEL, preview_origins::HOST_LABEL];
+    let lost: Vec<_> = settings
+        .into_iter()
+        .filter(|key| !intended.contains(key) && !after.labels.contains_key(*key))
+        .filter_map(|key| Some(format!("{key}={}", before.labels.get(key)?)))
+        .collect();
+    (!lost.is_empty()).then(|| {
+        format!(
+            "--label replaces all labels, so the previews of {} have lost {}; set that again, and use --keep-labels \
+             to change single labels",
+            after.name,
+            lost.join(" and ")
+        )
+    })
 }
 
 /// What a change of the image did to the sandbox.
