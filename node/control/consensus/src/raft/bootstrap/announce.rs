@@ -48,7 +48,7 @@ pub async fn announce_addresses(node: &RaftNode) -> Result<(), BootstrapError> {
         // The leader cannot reach this node at its old address, so this node may not know the leader and asks every member.
         // Another node at a member's address has no say.
         let others = others.iter().zip(answers).filter_map(|((id, member), answer)| {
-            expect_node(*id, answer).is_ok().then_some((*id, &member.peer_address))
+            expect_node(*id, &member.name, answer).is_ok().then_some((*id, &member.peer_address))
         });
         let others: Vec<_> = others.collect();
         // A leader, or the only node of a restored cluster, has to record the address itself.

@@ -90,7 +90,7 @@ fn check_not_a_copy(
 /// Reconnects to a member: at its recorded address if it responds there, or else at the one that it advertises.
 async fn find(node: &RaftNode, id: NodeId, member: &Member, claims: &Claims) -> Result<(), String> {
     let recorded = member.peer_address.as_str();
-    let Err(why) = expect_node(id, node.describe_peer(recorded).await) else {
+    let Err(why) = expect_node(id, &member.name, node.describe_peer(recorded).await) else {
         node.peers().reconnect(id, recorded, recorded);
         return Ok(());
     };
@@ -100,7 +100,7 @@ async fn find(node: &RaftNode, id: NodeId, member: &Member, claims: &Claims) -> 
         [] | [_] => return Err(why),
         _ => return Err(format!("copies of its data directory run at {}", claimed.join(" and "))),
     };
-    expect_node(id, node.describe_peer(address).await)
+    expect_node(id, &member.name, node.describe_peer(address).await)
         .map_err(|why| format!("it now advertises {address}: {why}"))?;
     mark(Mark::MemberFoundElsewhere);
     tracing::info!(node = %member, address, "found a member at a new address");

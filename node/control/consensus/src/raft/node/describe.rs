@@ -39,7 +39,7 @@ impl RaftNode {
 
     /// Asks a member over the shared connection. Fails if another node responds.
     pub async fn describe_member(&self, id: NodeId, member: &Member) -> Described {
-        expect_node(id, self.describe_at_address_of(id, member).await)
+        expect_node(id, &member.name, self.describe_at_address_of(id, member).await)
     }
 
     /// Asks whichever node has a member's address, over the shared connection.
@@ -49,9 +49,13 @@ impl RaftNode {
     }
 }
 
-/// Turns the response of another node than `id` into an error.
-pub(in crate::raft) fn expect_node(id: NodeId, described: Described) -> Described {
+/// Turns the response of another node than the member with this `id` and `name` into an error.
+pub(in crate::raft) fn expect_node(id: NodeId, name: &str, described: Described) -> Described {
     match described {
+        Ok(other) if other.node_id != id && other.name == name => {
+            Err("its address is used by a node with the same name but another ID, probably its replacement"
+                .to_owned())
+        }
         Ok(other) if other.node_id != id => Err(format!("its address is used by {}", other.name)),
         described => described,
     }
@@ -63,5 +67,21 @@ async fn describe(client: Result<PeerClient, InvalidAddress>) -> Described {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(reason(&status)),
         Err(_) => Err("timed out waiting for a response".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replacement_is_distinguished_from_another_node_at_the_address() {
+        let check = |node_id: NodeId, name: &str| {
+            let response = DescribeResponse { node_id, name: name.to_owned(), ..DescribeResponse::default() };
+            expect_node(1, "n0", Ok(response))
+        };
+        assert_eq!(check(1, "n0").unwrap().node_id, 1);
+        assert_eq!(check(2, "n1").unwrap_err(), "its address is used by n1");
+        assert!(check(2, "n0").unwrap_err().contains("its replacement"));
     }
 }
