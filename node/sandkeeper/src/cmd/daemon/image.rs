@@ -123,7 +123,7 @@ enum ImageCommand {
         #[command(flatten)]
         registries: RegistryArgs,
     },
-    /// Import images from a tar archive of an OCI layout or from `docker save` output, optionally gzipped
+    /// Import images from a tar archive of an OCI layout or from `docker save` output, optionally compressed with gzip or zstd
     #[command(after_help = "Examples:\n  docker save my-app:1 | sandkeeper agent image import -\n  \
         sandkeeper agent image import my-app.tar.gz --name my-app:1")]
     Import {
