@@ -13,6 +13,7 @@ mod options;
 pub mod rootless;
 pub mod saved;
 mod saved_programs;
+mod saved_speed;
 mod shown_limits;
 mod supervisor;
 
