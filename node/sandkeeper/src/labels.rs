@@ -26,18 +26,7 @@ pub fn to_set(flag: &str, texts: &[String]) -> Result<BTreeMap<String, String>, 
         }
         Ok((key, value))
     };
-    Ok(last_values(flag, texts.iter().map(read).collect::<Result<Vec<_>, CliError>>()?))
-}
-
-/// Collects labels. The last value of a key counts, with a warning.
-pub fn last_values(flag: &str, pairs: Vec<Pair>) -> BTreeMap<String, String> {
-    let mut labels = BTreeMap::new();
-    for (key, value) in pairs {
-        if let Some(other) = labels.insert(key.clone(), value.clone()).filter(|other| *other != value) {
-            note(format!("warning: {flag} gives `{key}` two values; `{value}` replaces `{other}`"));
-        }
-    }
-    labels
+    Ok(parse::last_values(flag, texts.iter().map(read).collect::<Result<Vec<_>, CliError>>()?))
 }
 
 fn invalid(flag: &str, text: &str, why: &str) -> CliError {

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 use std::io::{self, IsTerminal, Write};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use clap::ValueEnum;
@@ -16,7 +17,7 @@ use tokio::time::{interval, sleep};
 use crate::document::to_yaml;
 use crate::error::CliError;
 use crate::json::Shown;
-use crate::{logging, redact};
+use crate::redact;
 
 /// Progress is reported for work that takes longer than this.
 pub const PROGRESS_AFTER: Duration = Duration::from_secs(2);
@@ -24,6 +25,8 @@ pub const PROGRESS_AFTER: Duration = Duration::from_secs(2);
 pub const BAR_EVERY: Duration = Duration::from_millis(120);
 /// The interval between progress lines when standard error is not a terminal.
 pub const PROGRESS_EVERY: Duration = Duration::from_secs(30);
+
+static REDIRECTION: OnceLock<fn(Vec<u8>)> = OnceLock::new();
 
 /// The output format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -149,9 +152,23 @@ impl Pipe {
     }
 }
 
+/// Passes the lines for standard error to `write` from now on. Only the first call counts.
+pub fn redirect_messages(write: fn(Vec<u8>)) {
+    REDIRECTION.get_or_init(|| write);
+}
+
+/// Writes a line to standard error without escaping it. Write errors are ignored.
+pub fn write_line(text: &str) {
+    let line = format!("{text}\n").into_bytes();
+    match REDIRECTION.get() {
+        Some(write) => write(line),
+        None => drop(io::stderr().write_all(&line)),
+    }
+}
+
 /// Writes a message to standard error, ignoring write errors.
 pub fn note(message: impl AsRef<str>) {
-    logging::write_line(&escape(message.as_ref()));
+    write_line(&escape(message.as_ref()));
 }
 
 /// Prints a warning, such as that of a response, unless it is empty.

@@ -1,5 +1,6 @@
 //! Parsers for the values of flags, environment variables and files. Each error says how to write the value.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -10,12 +11,12 @@ use std::time::Duration;
 use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::error::ErrorKind;
 use clap::{Arg, Command, ValueEnum};
-use sandkeeper_agent::UpstreamProxy;
 pub use sandkeeper_client::parse_size as bytes;
 use sandkeeper_client::v1;
 use sandkeeper_egress_rules::Rule;
 use sandkeeper_transport::address::{Address, AddressError, Host};
 
+use crate::output::note;
 use crate::suggest;
 
 /// The smallest plausible amount of memory or disk space that is written as a number of bytes.
@@ -131,14 +132,29 @@ pub fn port_range(text: &str) -> Result<RangeInclusive<u16>, String> {
     }
 }
 
+/// Collects labels. The last value of a key counts, with a warning.
+pub fn last_values(flag: &str, pairs: Vec<(String, String)>) -> BTreeMap<String, String> {
+    let mut labels = BTreeMap::new();
+    for (key, value) in pairs {
+        if let Some(other) = labels.insert(key.clone(), value.clone()).filter(|other| *other != value) {
+            note(format!("warning: {flag} gives `{key}` two values; `{value}` replaces `{other}`"));
+        }
+    }
+    labels
+}
+
+/// What happens to an idle or expired sandbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum IdleAction {
+    /// Freeze its processes, and keep its memory
+    Suspend,
+    /// Stop it, and keep its volumes
+    Stop,
+}
+
 /// A destination of an egress rule. Returns its normal form.
 pub fn destination(text: &str) -> Result<String, String> {
     text.trim().parse::<Rule>().map(|rule| rule.to_string())
-}
-
-/// The URL of an upstream proxy. Returns it with its password, which no error contains.
-pub fn proxy(text: &str) -> Result<String, String> {
-    text.parse::<UpstreamProxy>().map(|_| text.to_owned())
 }
 
 /// The URL of a gateway.

@@ -9,11 +9,11 @@ mod ssh_requests;
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt;
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::panic::PanicHookInfo;
 use std::path::Path;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::thread;
 use std::time::Duration;
 
@@ -29,6 +29,7 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use self::audit::AuditFile;
 use self::queue::{Lane, Queue};
+use crate::output::{self, write_line};
 
 /// About 20,000 ordinary lines, in each lane.
 const QUEUE_BYTES: usize = 4 << 20;
@@ -41,7 +42,6 @@ const BRIEF_FLUSH: Duration = Duration::from_millis(200);
 static DROPPED: [&AtomicU64; 3] = [&DROPPED_LOG_LINES, &DROPPED_ACCESSES, &DROPPED_REFUSALS];
 static QUEUE: Queue<'static> = Queue::new(QUEUE_BYTES, DROPPED);
 static AUDIT_FILE_QUEUE: Queue<'static> = Queue::new(QUEUE_BYTES, DROPPED);
-static STARTED: AtomicBool = AtomicBool::new(false);
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// The format of log lines.
@@ -72,7 +72,7 @@ pub fn start(filter: EnvFilter, format: LogFormat) -> io::Result<()> {
     thread::Builder::new()
         .name("log-writer".to_owned())
         .spawn(move || QUEUE.write_to(io::stderr(), report))?;
-    STARTED.store(true, Ordering::Relaxed);
+    output::redirect_messages(|line| QUEUE.push(line));
     std::panic::set_hook(Box::new(log_panic));
     let (filter, handle) = reload::Layer::new(ssh_requests::admit(filter));
     FILTER.get_or_init(|| handle);
@@ -119,16 +119,6 @@ pub fn set_filter(filter: EnvFilter) {
 /// Like [`start`], for a command that prints messages but has no log.
 pub fn start_for_messages() -> io::Result<()> {
     start(EnvFilter::new(module_path!()), LogFormat::Text)
-}
-
-/// Writes a line to standard error, through the queue if it has been started. Write errors are ignored.
-pub fn write_line(text: &str) {
-    let line = format!("{text}\n").into_bytes();
-    if STARTED.load(Ordering::Relaxed) {
-        QUEUE.push(line);
-    } else {
-        let _ = io::stderr().write_all(&line);
-    }
 }
 
 /// Waits a bounded time for the queued lines to be written. Call it before the process exits.

@@ -6,6 +6,7 @@ use anyhow::anyhow;
 use sandkeeper_load::{Found, LoadError, Meter};
 use tokio::time::sleep;
 
+use super::failure::failure;
 use crate::cmd::daemon::dev::Cluster;
 use crate::error::CliError;
 
@@ -18,7 +19,7 @@ pub async fn metered(
     let pid = |name: &String| cluster.launcher.pid(name).map(|pid| pid.as_raw().cast_unsigned());
     let nodes = layout.nodes.iter().filter_map(|node| pid(&node.name));
     let meter = Meter::start(layout.root(), pid(&leader), nodes, layout.agents.first().and_then(pid));
-    let found = unless_one_ends(cluster, work).await??;
+    let found = unless_one_ends(cluster, work).await?.map_err(failure)?;
     Ok(Found { costs: meter.stop(found.done), ..found })
 }
 
@@ -37,7 +38,7 @@ pub async fn with_failover(
     let (found, killed) = tokio::join!(work, kill);
     let killed = killed?;
     cluster.restart_node(&killed).await?;
-    Ok((found?, killed))
+    Ok((found.map_err(failure)?, killed))
 }
 
 async fn unless_one_ends<T>(cluster: &mut Cluster, wait: impl Future<Output = T>) -> Result<T, CliError> {

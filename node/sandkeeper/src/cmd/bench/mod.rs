@@ -1,5 +1,6 @@
 //! `sandkeeper bench`: measures throughput and latency.
 
+mod failure;
 mod local_cluster;
 mod report;
 
@@ -7,8 +8,9 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_client::Client;
-use sandkeeper_load::{DEFAULT_BATCH, Found, Load, LoadError, Row, Target, Work, connections};
+use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Row, Target, Work, connections};
 
+use self::failure::failure;
 use super::daemon::dev;
 use crate::context::{Context, Globals};
 use crate::credentials::Credentials;
@@ -137,7 +139,7 @@ async fn measure(args: &BenchArgs, mut subjects: Vec<Subject<'_>>, output: Outpu
                     let found = subject.round(args, *work, *callers);
                     let found = interrupt.unless(Box::pin(with_progress(&what, found))).await;
                     // Clean up even if the round failed.
-                    let clean_up = subject.target.clean_up();
+                    let clean_up = async { subject.target.clean_up().await.map_err(failure) };
                     interrupt
                         .unless(with_progress("terminating the benchmark's sandboxes", Box::pin(clean_up)))
                         .await?;
@@ -165,8 +167,8 @@ impl<'a> Subject<'a> {
         let context = Context::new(globals)?;
         context.identify().await?;
         let target = Target::new(clients(args, &context)?, context.namespace());
-        let target = if args.plain_calls { target.with_plain_calls()? } else { target };
-        target.check().await?;
+        let target = if args.plain_calls { target.with_plain_calls().map_err(failure)? } else { target };
+        target.check().await.map_err(failure)?;
         Ok(Self { target, own, rows: Vec::new(), killed: Vec::new() })
     }
 
@@ -174,7 +176,7 @@ impl<'a> Subject<'a> {
         let load = Load { callers, duration: args.duration, rate: args.rate };
         let running = Box::pin(work.run(&self.target, load, args.batch));
         match self.own.as_deref_mut() {
-            None => Ok(running.await?),
+            None => running.await.map_err(failure),
             Some(cluster) if args.failover => {
                 let (found, leader) =
                     local_cluster::with_failover(cluster, running, args.duration / 2).await?;
@@ -189,16 +191,6 @@ impl<'a> Subject<'a> {
         match self.rows.iter_mut().find(|row| row.is(work.name(), callers)) {
             Some(row) => row.add(found),
             None => self.rows.push(Row::new(work.name(), callers, found)),
-        }
-    }
-}
-
-impl From<LoadError> for CliError {
-    fn from(error: LoadError) -> Self {
-        match error {
-            LoadError::Client(error) => Self::Client(error),
-            LoadError::Rate => Self::Usage(error.to_string()),
-            other => Self::Failed(other.into()),
         }
     }
 }

@@ -46,7 +46,7 @@ pub struct Download {
     #[arg(long, value_parser = Confidential(web_url))]
     pub url: Option<String>,
     /// With --url: HTTP proxy, as for `dev` [default: that of the installed agent]
-    #[arg(long, env = "SANDKEEPER_PROXY", value_name = "URL", value_parser = Confidential(parse::proxy), hide_env_values = true)]
+    #[arg(long, env = "SANDKEEPER_PROXY", value_name = "URL", value_parser = Confidential(agent::proxy), hide_env_values = true)]
     proxy: Option<String>,
     /// With --url: PEM file with private certificate authorities, as for `dev` [default: those of the installed agent]
     #[arg(long, value_name = "FILE", value_parser = parse::path(), requires = "url")]

@@ -7,6 +7,7 @@ use sandkeeper_client::{Client, v1};
 use tokio::time::{Instant, sleep};
 
 use super::agent_view;
+use crate::cmd::daemon::setup::is_empty;
 use crate::cmd::durations::proto_duration;
 use crate::cmd::target;
 use crate::context::Context;
@@ -101,11 +102,6 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
         sandboxes_are(left)
     ));
     Err(CliError::Shown)
-}
-
-/// Whether nothing is left on an agent.
-pub fn is_empty(agent: &v1::Agent) -> bool {
-    agent.allocated.unwrap_or_default().slots == 0 && agent.pinned_volumes == 0
 }
 
 /// Polls the agent until it is empty or `until` passes.

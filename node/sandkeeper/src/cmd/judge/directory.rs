@@ -7,16 +7,16 @@ use sandkeeper_client::v1;
 use sandkeeper_gateway::languages::Languages;
 
 use super::args::{JudgeArgs, Scores};
+use super::language::read_with_headers;
 use super::layout;
 use super::problem::{Jury, Problem, Test};
-use super::source::Source;
 
 pub fn read(args: &JudgeArgs, languages: &Languages) -> Result<Problem> {
     let (checking, directory) = (&args.checking, args.tests.clone().unwrap_or_default());
     let style = checking.checker_style.map(v1::CheckerStyle::from).unwrap_or_default().into();
     let jury = |path: &PathBuf| {
         let program = v1::JobProgram { style, ..Default::default() };
-        Source::read_with_headers(path, languages).map(|source| Jury { source, program })
+        read_with_headers(path, languages).map(|source| Jury { source, program })
     };
     let (checker, interactor) = (
         checking.checker.as_ref().map(jury).transpose()?,

@@ -10,6 +10,7 @@ mod expectation;
 mod grader;
 mod grading;
 mod jobs;
+mod language;
 mod layout;
 mod overview;
 mod package;

@@ -12,8 +12,9 @@ use sandkeeper_gateway::languages::{Language, Languages};
 use super::args::JudgeArgs;
 use super::expectation::{ACCEPTED, Expectation, Rule};
 use super::grading::Grading;
+use super::language::{PYPY, arrange, language_of};
 use super::problem::{DerivedTime, Jury, Problem, Solution};
-use super::source::{PYPY, PYTHON, Source};
+use super::source::{PYTHON, Source};
 use super::{data, directory, package};
 use crate::human;
 
@@ -107,7 +108,7 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
     let is_graded = problem.grading.is_some();
     let mut entries = Vec::new();
     for Solution { source, expected } in own {
-        let programs = match source.language(&languages) {
+        let programs = match language_of(&source, &languages) {
             Ok(_) => builder.programs(&source, &[]).map_err(|error| format!("{error:#}")),
             Err(_) => Err("its language is not supported, or is ambiguous".to_owned()),
         };
@@ -152,7 +153,7 @@ pub fn load(args: &JudgeArgs) -> Result<Plan> {
 fn given(args: &JudgeArgs, path: &Path, languages: &Languages) -> Result<Source> {
     let source =
         Source { language: args.language.clone(), main_file: args.main_file.clone(), ..Source::read(path)? };
-    source.language(languages)?;
+    language_of(&source, languages)?;
     Ok(source)
 }
 
@@ -229,7 +230,7 @@ impl Builder<'_> {
     }
 
     fn programs(&self, source: &Source, options: &[String]) -> Result<Programs> {
-        let language = source.language(self.languages)?;
+        let language = language_of(source, self.languages)?;
         let permitted = &self.problem.languages;
         ensure!(
             permitted.is_empty() || permitted.contains(&self.family(language).name),
@@ -255,7 +256,7 @@ impl Builder<'_> {
         let family = self.family(language);
         let all = &self.problem.included;
         let is_own = |other: &&Source| {
-            let own = other.language.as_ref().and_then(|_| other.language(self.languages).ok());
+            let own = other.language.as_ref().and_then(|_| language_of(other, self.languages).ok());
             own.is_some_and(|own| self.family(own) == family)
         };
         let included = all.iter().find(is_own).or_else(|| all.iter().find(|other| other.language.is_none()));
@@ -263,7 +264,7 @@ impl Builder<'_> {
         if language.extensions.is_empty() {
             language.extensions.clone_from(&family.extensions);
         }
-        let (files, language) = source.clone().arrange(&language, included)?;
+        let (files, language) = arrange(source.clone(), &language, included)?;
         let compile = language.compile_command(options);
         ensure!(
             compile.is_some() || options.is_empty(),
@@ -290,7 +291,7 @@ impl Builder<'_> {
                 vec!["./run".to_owned()],
             )
         } else {
-            let (files, language) = source.clone().arrange(source.language(self.languages)?, None)?;
+            let (files, language) = arrange(source.clone(), language_of(source, self.languages)?, None)?;
             (files, language.compile_command(&[]), language.run_command(memory_limit, &[]))
         };
         let compile = compile.map(|command| v1::JobCompile { time_limit: None, ..self.compile(command) });

@@ -8,7 +8,7 @@ use sandkeeper_client::v1::{self, probe::Check};
 
 use crate::cmd::durations::proto_duration;
 use crate::error::CliError;
-use crate::parse;
+use crate::parse::{self, IdleAction};
 
 /// The network, privilege, readiness, grace period, idle and expiry flags.
 #[derive(Args, Debug)]
@@ -104,15 +104,6 @@ pub struct LifecycleArgs {
     /// With --on-expiry suspend: commands, file calls and port forwards resume the suspended sandbox
     #[arg(long, help_heading = "Startup and shutdown")]
     auto_resume: bool,
-}
-
-/// What happens to an idle or expired sandbox.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum IdleAction {
-    /// Freeze its processes, and keep its memory
-    Suspend,
-    /// Stop it, and keep its volumes
-    Stop,
 }
 
 /// How a sandbox is connected.

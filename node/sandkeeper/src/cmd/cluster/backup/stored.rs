@@ -1,15 +1,14 @@
 //! Scheduled backups in an object store: `sandkeeper cluster list-backups`, and the download for a restore.
 
 use std::path::Path;
-use std::time::UNIX_EPOCH;
 
-use anyhow::Context as _;
-use sandkeeper_store::{BackupId, BackupStore, StoreUrl};
+use sandkeeper_store::{BackupId, StoreUrl};
 use serde::Serialize;
 use tempfile::NamedTempFile;
 
+use crate::cmd::daemon::setup::stored_backups::{all, fetch, time_of};
 use crate::error::CliError;
-use crate::output::{Output, note, with_progress};
+use crate::output::{Output, note};
 use crate::{human, output};
 
 #[derive(Serialize)]
@@ -24,23 +23,6 @@ struct Shown {
     revision: u64,
     bytes: u64,
     url: String,
-}
-
-/// The backups of all clusters in a store with their sizes, oldest first.
-pub async fn all(url: &StoreUrl) -> anyhow::Result<Vec<(BackupId, u64)>> {
-    let store = BackupStore::open(url).await?;
-    let mut found = Vec::new();
-    for cluster in store.clusters().await? {
-        found.extend(store.list(cluster).await?);
-    }
-    found.sort_unstable();
-    Ok(found)
-}
-
-/// When a backup began, for people.
-pub fn time_of(id: BackupId) -> String {
-    let nanos = id.time.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-    human::moment(i64::try_from(nanos).unwrap_or(i64::MAX))
 }
 
 /// Prints [`all`].
@@ -80,13 +62,4 @@ pub(super) async fn download(source: &Path) -> Result<Option<NamedTempFile>, Cli
         ))
     })?;
     Ok(Some(fetch(&url, id).await?))
-}
-
-/// Downloads a backup to a private temporary file.
-pub async fn fetch(url: &StoreUrl, id: BackupId) -> anyhow::Result<NamedTempFile> {
-    let store = BackupStore::open(url).await?;
-    let file = tempfile::Builder::new().prefix("sandkeeper-backup-").tempfile();
-    let file = file.context("cannot create a temporary file; TMPDIR sets the directory")?;
-    with_progress("downloading the backup", store.download(id, file.path())).await?;
-    Ok(file)
 }

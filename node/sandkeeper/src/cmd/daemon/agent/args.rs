@@ -8,9 +8,8 @@ use std::time::Duration;
 use clap::builder::BoolishValueParser;
 use clap::{Args, Subcommand, ValueEnum};
 use ipnet::Ipv4Net;
-use sandkeeper_agent::HostDir;
-use sandkeeper_agent::QemuConfig;
 use sandkeeper_agent::config::{AcceleratorChoice, CpuLevel, OnPressure, Reserve, StoreAccess};
+use sandkeeper_agent::{HostDir, QemuConfig, UpstreamProxy};
 
 use crate::cmd::daemon::image::{self, RegistryArgs};
 use crate::cmd::daemon::join_token::JoinTokenArgs;
@@ -149,7 +148,7 @@ pub struct AgentArgs {
     /// With --network-nat: HTTP proxy, as `http://[USER:PASSWORD@]HOST:PORT`, for ports 80 and 443 of
     /// builds, and for all TCP under egress rules with names or headers. The networks of --network-allow are reached
     /// directly [default: none]
-    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(parse::proxy), hide_env_values = true)]
+    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(proxy), hide_env_values = true)]
     pub(super) network_proxy: Option<String>,
     /// With --network-proxy: also use it for ports 80 and 443 of all other sandboxes
     #[arg(long, env = "SANDKEEPER_NETWORK_PROXY_ALL", value_name = "BOOL", value_parser = BoolishValueParser::new(), num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_env_values = true)]
@@ -363,7 +362,7 @@ impl AgentArgs {
         file.boolean(&mut self.network_nat, "network_nat");
         file.list(&mut self.network_dns, "network_dns", ipv4_address);
         file.list(&mut self.network_allow, "network_allow", subnet);
-        file.value(&mut self.network_proxy, "network_proxy", parse::proxy);
+        file.value(&mut self.network_proxy, "network_proxy", proxy);
         file.boolean(&mut self.network_proxy_all, "network_proxy_all");
         file.path(&mut self.network_ca, "network_ca");
         file.boolean(&mut self.network_open_firewall, "network_open_firewall");
@@ -422,4 +421,9 @@ fn ip_address(text: &str) -> Result<IpAddr, String> {
 /// An IPv4 network in CIDR notation.
 pub fn subnet(text: &str) -> Result<Ipv4Net, String> {
     parse::typed(text, "an IPv4 subnet, such as 10.1.2.0/24, or 10.1.2.3/32 for one host")
+}
+
+/// The URL of an upstream proxy. Returns it with its password, which no error contains.
+pub fn proxy(text: &str) -> Result<String, String> {
+    text.parse::<UpstreamProxy>().map(|_| text.to_owned())
 }

@@ -23,7 +23,7 @@ use sandkeeper_agent::{
 use sandkeeper_transport::address::Host;
 
 use self::args::AgentCommand;
-pub use self::args::{AgentArgs, QemuArgs, Runtime, host_dir, subnet};
+pub use self::args::{AgentArgs, QemuArgs, Runtime, host_dir, proxy, subnet};
 pub use self::extra::{ExtraSettings, name_settings};
 use super::reload::{Loaded, Reload};
 use super::settings::{self, Origins};
@@ -31,7 +31,7 @@ use super::{image, service};
 use crate::context::Globals;
 use crate::error::CliError;
 use crate::machine;
-use crate::parse::Entry;
+use crate::parse::{Entry, last_values};
 
 /// Reads the settings, and returns the future that runs the agent until it receives a signal, or runs the subcommand.
 ///
@@ -152,7 +152,7 @@ fn resolve(mut args: AgentArgs, globals: &Globals) -> Result<(AgentConfig, Loade
         cpu_millis: args.cpu.unwrap_or_else(machine::cpu_millis),
         memory_bytes: settings::required(args.memory.or_else(machine::memory_bytes), "memory")?,
     };
-    let labels = crate::labels::last_values("--label", args.labels.into_iter().flatten().collect());
+    let labels = last_values("--label", args.labels.into_iter().flatten().collect());
     let authorities = args.network_ca.as_deref().map(authorities::read).transpose();
     let network = NetworkConfig {
         authorities: authorities.map_err(|error| origins.error("network_ca", format!("{error:#}")))?,

@@ -1,15 +1,27 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::Parser;
+use clap::{Parser, Subcommand};
 
 use super::*;
-use crate::cli::{Cli, Command};
+
+#[derive(Parser)]
+struct Line {
+    #[command(flatten)]
+    globals: Globals,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    Agent(AgentArgs),
+}
 
 fn resolved(line: &[&str]) -> Result<AgentConfig, CliError> {
-    let cli = Cli::try_parse_from([&["sandkeeper", "agent"], line].concat()).unwrap();
-    let Command::Agent(args) = cli.command else { panic!("not an agent") };
-    resolve(args, &cli.globals).map(|(config, _)| config)
+    let Line { globals, command: Command::Agent(args) } =
+        Line::try_parse_from([&["sandkeeper", "agent"], line].concat()).unwrap();
+    resolve(args, &globals).map(|(config, _)| config)
 }
 
 #[test]

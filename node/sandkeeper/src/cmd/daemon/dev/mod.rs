@@ -35,7 +35,7 @@ pub use self::cluster::Cluster;
 use self::layout::Layout;
 use self::transcript::Transcript;
 use self::volumes::VolumeSettings;
-use super::agent::{QemuArgs, Runtime, subnet};
+use super::agent::{QemuArgs, Runtime, proxy, subnet};
 use super::gateway::{Judge0Args, SshArgs};
 use super::settings::Origins;
 use super::site::{Site, SiteArgs};
@@ -113,7 +113,7 @@ pub struct DevArgs {
     network_allow: Vec<Ipv4Net>,
     /// With --network-nat: like --proxy, but only for builds and for egress rules with names or headers
     /// (sets the agents' --network-proxy)
-    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(crate::parse::proxy), requires = "network_nat", hide_env_values = true)]
+    #[arg(long, env = "SANDKEEPER_NETWORK_PROXY", value_name = "URL", value_parser = Confidential(proxy), requires = "network_nat", hide_env_values = true)]
     network_proxy: Option<String>,
     /// Keep the cluster's data in this directory [default: a temporary directory, removed on exit]
     #[arg(long, value_name = "DIR", value_parser = crate::parse::path())]

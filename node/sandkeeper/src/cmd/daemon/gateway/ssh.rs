@@ -10,9 +10,9 @@ use sandkeeper_client::v1;
 use sandkeeper_gateway::{HostKey, SshConfig};
 
 use crate::cmd::daemon::settings::{Origins, SettingsFile};
-use crate::cmd::spec::lifecycle::IdleAction;
 use crate::error::CliError;
-use crate::{parse, text_file};
+use crate::parse::{self, IdleAction};
+use crate::text_file;
 
 const DEFAULT_LISTEN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 7604);
 const DEFAULT_SIGNUP_BOXES: u64 = 3;

@@ -2,11 +2,15 @@ use clap::Parser;
 use sandkeeper_control::storage::identity::NodeIdentity;
 
 use super::*;
-use crate::cli::{Cli, Command};
+
+#[derive(Parser)]
+struct Line {
+    #[command(flatten)]
+    args: ServerArgs,
+}
 
 fn resolved(line: &[&str]) -> Result<Config, CliError> {
-    let cli = Cli::try_parse_from([&["sandkeeper", "server"], line].concat()).unwrap();
-    let Command::Server(args) = cli.command else { panic!("not a server") };
+    let Line { args } = Line::try_parse_from([&["server"], line].concat()).unwrap();
     resolve(args).map(|(config, ..)| config)
 }
 

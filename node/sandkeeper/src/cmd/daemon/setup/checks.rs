@@ -6,6 +6,7 @@ use std::{env, fs};
 
 use anyhow::{Context as _, Result};
 use sandkeeper_agent::UpstreamProxy;
+use sandkeeper_proto::PRODUCT_VERSION;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -54,7 +55,7 @@ pub async fn problems(choices: &Choices, facts: &Facts, plan: &Plan) -> Vec<Stri
     }
     if !facts.has_package
         && let Ok(installed) = systemd::run(LOCAL_PROGRAM, &["-V"]).await
-        && version(&installed) > version(env!("CARGO_PKG_VERSION"))
+        && version(&installed) > version(PRODUCT_VERSION)
     {
         problems.push(format!("the installed program is newer than this one; run {LOCAL_PROGRAM} setup"));
     }

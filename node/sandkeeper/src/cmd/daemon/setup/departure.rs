@@ -15,7 +15,6 @@ use super::facts::read;
 use super::layout::{RECORD, Service};
 use super::{cluster, sandboxes, systemd};
 use crate::cmd::durations::proto_duration;
-use crate::cmd::fleet::drain::is_empty;
 use crate::error::CliError;
 use crate::human;
 use crate::output::note;
@@ -113,4 +112,9 @@ pub async fn at_shutdown(step: ShutdownStep) -> Result<(), CliError> {
             departure.report_shutdown(record.is_some_and(|choices| choices.ephemeral)).await
         }
     }
+}
+
+/// Whether nothing is left on an agent.
+pub fn is_empty(agent: &v1::Agent) -> bool {
+    agent.allocated.unwrap_or_default().slots == 0 && agent.pinned_volumes == 0
 }

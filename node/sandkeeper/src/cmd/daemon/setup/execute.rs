@@ -8,12 +8,12 @@ use sandkeeper_client::{Client, v1};
 use super::args::SetupArgs;
 use super::choices::{Choices, MOVE_STORE, Role};
 use super::credentials::{self, Issuer};
+use super::departure::is_empty;
 use super::facts::{Facts, has_certificate, read};
 use super::layout::{AGENT_DATA, CLIENT_ENV, DRAIN_UNIT, NODE_TLS, PKI, REFRESH_TIMER, Service};
 use super::plan::{File, Plan};
 use super::restore::{self, Prepared};
 use super::{backups, checks, cluster, harden, install, invitations, recover, report, sandboxes, systemd};
-use crate::cmd::fleet::drain::is_empty;
 use crate::error::CliError;
 use crate::output;
 

@@ -29,6 +29,7 @@ mod report;
 mod restore;
 mod sandboxes;
 mod settings;
+pub mod stored_backups;
 mod systemd;
 #[cfg(test)]
 mod tests;
@@ -42,6 +43,7 @@ use sandkeeper_enrolment::TokenSource;
 pub use self::args::SetupArgs;
 use self::choices::Choices;
 use self::credentials::Issuer;
+pub use self::departure::is_empty;
 use self::execute::Run;
 use self::facts::{Facts, read};
 use self::layout::{ADMIN, AGENT_PRESET, STORE_ENV, Service};

@@ -18,10 +18,10 @@ use super::choices::{BackupSetting, Choices, Restore, Role};
 use super::credentials::{self, NodeKeys};
 use super::facts::{Facts, has_certificate};
 use super::layout::{AGENT_DATA, LOCAL_BACKUPS, NODE_DATA, NODE_TLS, PKI, Service};
+use super::stored_backups;
 use super::{cluster, install, removal, systemd};
 use crate::cmd::access::tls::layout::CaDirectory;
 use crate::cmd::blocking::blocking;
-use crate::cmd::cluster::backup::stored;
 use crate::error::CliError;
 use crate::output::{note, with_progress};
 use crate::{human, output};
@@ -111,14 +111,14 @@ impl Source {
         let store = backup.map_or_else(|| text.parse::<StoreUrl>(), |(store, _)| Ok(store));
         let store =
             store.map_err(|error| anyhow!("--restore is neither a file nor a store: {}", error.reason()))?;
-        let all: Vec<_> = stored::all(&store).await?.into_iter().map(|(id, _)| id).collect();
+        let all: Vec<_> = stored_backups::all(&store).await?.into_iter().map(|(id, _)| id).collect();
         let id = match exact {
             Some(id) => id,
             None => newest(&all, cluster).with_context(|| format!("cannot choose a backup in {store}"))?,
         };
         let previous = all.iter().rfind(|other| other.cluster == id.cluster && **other < id);
         let previous = previous.map(|previous| previous.url(&store));
-        let download = stored::fetch(&store, id).await?;
+        let download = stored_backups::fetch(&store, id).await?;
         let path = download.path().to_owned();
         Ok(Self { name: id.url(&store), path, _download: Some(download), store: Some(store), previous })
     }
@@ -152,8 +152,9 @@ fn newest(all: &[BackupId], cluster: Option<Uuid>) -> Result<BackupId> {
     }
     let mut latest: Vec<_> = latest.into_values().collect();
     latest.sort_unstable();
-    let rows =
-        latest.iter().map(|id| vec![id.cluster.to_string(), stored::time_of(*id), id.revision.to_string()]);
+    let rows = latest
+        .iter()
+        .map(|id| vec![id.cluster.to_string(), stored_backups::time_of(*id), id.revision.to_string()]);
     bail!(
         "choose one of these clusters with --cluster ID. Every restore, recovery and drill has an ID of its own.\n{}",
         output::table(&["CLUSTER", "NEWEST BACKUP", "REVISION"], rows)
