@@ -1,7 +1,9 @@
 //! Dependencies between crates run one way, as `docs/develop/architecture.md` shows:
 //!
 //! ```text
-//! sandkeeper -> control, agent, gateway, mcp, client, load, archive, proto
+//! sandkeeper -> setup, daemons, problems, cli-base, mcp, load, archive
+//! setup      -> daemons -> control, agent, gateway, cli-base
+//! problems   -> cli-base -> client
 //! control    -> statemachine, store, proto
 //! agent      -> archive, containerd-api, supervisor, volumes, store, proto
 //! supervisor -> archive, proto
@@ -20,7 +22,7 @@ use cargo_metadata::{DependencyKind, Package};
 use crate::workspace::{directory, is_test_crate, package, packages, read, root};
 
 /// Each product crate, and the product crates that it may depend on. Names omit the prefix `sandkeeper-`.
-const ARROWS: [(&str, &[&str]); 27] = [
+const ARROWS: [(&str, &[&str]); 31] = [
     (
         "agent",
         &[
@@ -44,6 +46,7 @@ const ARROWS: [(&str, &[&str]); 27] = [
     ("archive", &[]),
     ("async", &[]),
     ("builder", &["archive", "proto"]),
+    ("cli-base", &["async", "client", "egress-rules", "proto", "transport"]),
     ("client", &["pki", "proto", "transport"]),
     ("containerd-api", &[]),
     (
@@ -61,6 +64,23 @@ const ARROWS: [(&str, &[&str]); 27] = [
             "transport",
         ],
     ),
+    (
+        "daemons",
+        &[
+            "agent",
+            "async",
+            "cli-base",
+            "client",
+            "control",
+            "enrolment",
+            "failpoints",
+            "gateway",
+            "pki",
+            "store",
+            "telemetry",
+            "transport",
+        ],
+    ),
     ("egress", &["egress-rules", "proto", "transport"]),
     ("egress-rules", &["proto"]),
     ("enrolment", &["async", "pki", "proto", "transport"]),
@@ -72,6 +92,7 @@ const ARROWS: [(&str, &[&str]); 27] = [
     ("macros", &[]),
     ("mcp", &["client", "egress-rules"]),
     ("pki", &[]),
+    ("problems", &["cli-base", "client"]),
     ("proto", &["transport"]),
     (
         "sandkeeper",
@@ -82,20 +103,39 @@ const ARROWS: [(&str, &[&str]); 27] = [
             "archive",
             "async",
             "builder",
+            "cli-base",
             "client",
             "control",
+            "daemons",
             "egress-rules",
-            "enrolment",
-            "failpoints",
             "gateway",
             "load",
             "macros",
             "mcp",
             "pki",
+            "problems",
             "proto",
+            "setup",
             "store",
             "supervisor",
             "telemetry",
+            "transport",
+        ],
+    ),
+    (
+        "setup",
+        &[
+            "agent",
+            "agent-shim",
+            "async",
+            "cli-base",
+            "client",
+            "control",
+            "daemons",
+            "enrolment",
+            "pki",
+            "proto",
+            "store",
             "transport",
         ],
     ),
@@ -244,7 +284,8 @@ fn only_the_lowest_parts_of_control_know_consensus_and_storage() {
 
 #[test]
 fn parts_say_that_they_are_internal() {
-    for part in PARTS.iter().flat_map(|(_, parts)| *parts) {
+    let command_line = ["cli-base", "daemons", "problems", "setup"];
+    for part in PARTS.iter().flat_map(|(_, parts)| *parts).chain(&command_line) {
         let package = package(&format!("sandkeeper-{part}"));
         let texts =
             [package.description.clone().unwrap_or_default(), read(&directory(package).join("src/lib.rs"))];

@@ -99,14 +99,16 @@ fn only_the_feature_planted_bugs_enables_failpoints() {
         for (feature, enables) in &package.features {
             let plants = enables.iter().any(|other| other.contains("planted"));
             let allowed =
-                matches!(package.name.as_str(), "sandkeeper" | "cluster-tests") && feature == "planted-bugs";
+                matches!(package.name.as_str(), "sandkeeper" | "sandkeeper-daemons" | "cluster-tests")
+                    && feature == "planted-bugs";
             assert!(!plants || allowed, "the feature {feature} of {} enables failpoints", package.name);
         }
         for dependency in package.dependencies.iter().filter(|found| found.name == "sandkeeper-failpoints") {
             assert!(dependency.features.is_empty(), "{} enables failpoints in every build", package.name);
         }
     }
-    assert_eq!(package("sandkeeper").features["planted-bugs"], ["sandkeeper-failpoints/planted"]);
+    assert_eq!(package("sandkeeper").features["planted-bugs"], ["sandkeeper-daemons/planted-bugs"]);
+    assert_eq!(package("sandkeeper-daemons").features["planted-bugs"], ["sandkeeper-failpoints/planted"]);
     let library = read(&directory(package("sandkeeper-failpoints")).join("src/lib.rs"));
     let guard = "#[cfg(all(feature = \"planted\", not(debug_assertions)))]\ncompile_error!";
     assert!(library.contains(guard), "a release build with failpoints must not compile");

@@ -34,7 +34,7 @@ const ALLOWED: &[&str] = &[
     "sandkeeper_agent_runtimes::runtime::containerd::exec",
     "sandkeeper_agent_runtimes::runtime::images::start_error",
     "sandkeeper_agent_shim::container::restore",
-    "sandkeeper::document::json",
+    "sandkeeper_cli_base::document::json",
     "sandkeeper_gateway::ssh::channels::end_of_write",
     // The released `ServerFailure`, and the runners that outlive an upgrade, have no field for the cause.
     "sandkeeper_client::error",

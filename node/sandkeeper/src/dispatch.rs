@@ -4,14 +4,21 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches};
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Fatal;
+use sandkeeper_cli_base::output::{self, Format, note};
+use sandkeeper_cli_base::redact;
 use sandkeeper_client::{ClientError, Code};
 use sandkeeper_control::runtime_builder;
+use sandkeeper_daemons::{agent, gateway, logging, server};
+use sandkeeper_setup::{self as setup, self_test};
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::SignalKind;
 
 use crate::cli::{self, Cli, Command, summary};
 use crate::cmd::access::{contexts, login, ssh_key, tls, token, whoami};
-use crate::cmd::daemon::{agent, dev, gateway, self_test, server, setup};
+use crate::cmd::dev;
 use crate::cmd::events::{history, watch};
 use crate::cmd::fleet::{agents, capacity};
 use crate::cmd::namespace::{self, quota, usage};
@@ -24,11 +31,7 @@ use crate::cmd::workload::{
     activity, attach, cp, exec, files, logs, port_forward, preview, process, run, stats,
 };
 use crate::cmd::{bench, cluster, completion, egress, image, inspect, judge, template, version, volume};
-use crate::context::{Context, Globals};
-use crate::error::CliError;
-use crate::interrupt::Fatal;
-use crate::output::{self, Format, note};
-use crate::{logging, redact, terminal};
+use crate::terminal;
 
 /// Parses the command line, runs the subcommand and returns the exit code.
 pub fn run() -> ExitCode {

@@ -5,11 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::parse;
 use sandkeeper_control::selector::{Selector, Term, Test};
-
-use crate::error::CliError;
-use crate::output::note;
-use crate::parse;
 
 type Pair = (String, String);
 

@@ -1,41 +1,23 @@
-//! The `sandkeeper` command line: control node, agent, gateway, local cluster and client. Internal to Sandkeeper: any
-//! release may change it.
+//! The `sandkeeper` command line: its command tree, the clients' commands and the local cluster. Internal to Sandkeeper:
+//! any release may change it.
 //!
-//! It owns arguments, settings files, logging and output, and leaves all other work to the other crates. It is a library
-//! so that cargo compiles it beside them: a binary waits for their machine code.
+//! It is a library so that cargo compiles it beside the other crates: a binary waits for their machine code.
 //!
-//! `cli` defines the command tree, `dispatch` runs it, and each subcommand is a file in `cmd`.
+//! `cli` defines the command tree, `dispatch` runs it, and each subcommand is a file in `cmd`. `server`, `agent` and
+//! `gateway` are in `sandkeeper-daemons`, and `setup` is in `sandkeeper-setup`.
 
 mod cli;
 mod cmd;
-mod context;
-mod contexts;
-mod credentials;
 mod dispatch;
-mod document;
-mod error;
-#[cfg(feature = "planted-bugs")]
-mod failpoints;
-mod human;
 mod input;
-mod interrupt;
-mod json;
 mod labels;
-mod logging;
-mod machine;
 #[cfg(test)]
 mod manual;
-mod output;
-mod parse;
 mod preview_origins;
 mod public_ports;
-mod redact;
 #[cfg(test)]
 mod reference;
-mod suggest;
 mod terminal;
-mod text_file;
-mod token_file;
 
 use std::process::ExitCode;
 
@@ -45,7 +27,7 @@ use sandkeeper_agent_shim::small_program;
 pub fn run(commit: &'static str) -> ExitCode {
     // A shim has no log. Its agent has reported a wrong name.
     #[cfg(feature = "planted-bugs")]
-    drop(failpoints::from_environment());
+    drop(sandkeeper_daemons::failpoints::from_environment());
     // Every process sandbox has a shim, so the shim starts before anything that costs memory or threads.
     if let Some(code) = sandkeeper_agent::shim::run(std::env::args_os()) {
         return code;

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv6Addr;
 
-pub use sandkeeper_gateway::PREVIEW_HOST_LABEL as HOST_LABEL;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse;
 
-use crate::error::CliError;
-use crate::parse;
+pub use sandkeeper_gateway::PREVIEW_HOST_LABEL as HOST_LABEL;
 
 /// The label that lists the origins, separated by commas.
 pub const LABEL: &str = "sandkeeper/preview-origins";

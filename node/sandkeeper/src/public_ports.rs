@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::error::CliError;
-use crate::parse;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse;
 
 /// The label that lists the public ports, separated by commas.
 pub const LABEL: &str = "sandkeeper/public-ports";

@@ -7,7 +7,7 @@ use clap::{Arg, Command};
 
 /// If this variable is set, the test rewrites the file.
 const UPDATE: &str = "UPDATE_CLI_REFERENCE";
-/// The help heading of [`crate::context::Globals`].
+/// The help heading of [`sandkeeper_cli_base::context::Globals`].
 const GLOBAL: &str = "Global options";
 
 fn reference() -> String {

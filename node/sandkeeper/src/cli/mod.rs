@@ -8,10 +8,10 @@ use std::ffi::OsStr;
 use std::sync::LazyLock;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use sandkeeper_cli_base::context::Globals;
+use sandkeeper_cli_base::credentials::Credentials;
 
 use crate::cmd;
-use crate::context::Globals;
-use crate::credentials::Credentials;
 
 /// A control plane for sandboxes: control nodes replicate state with Raft, and agents run the workloads.
 #[derive(Debug, Parser)]
@@ -112,11 +112,11 @@ pub fn hint(error: &clap::Error, line: &[String]) -> Option<String> {
 /// The subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    Dev(cmd::daemon::dev::DevArgs),
-    Setup(cmd::daemon::setup::SetupArgs),
-    Server(cmd::daemon::server::ServerArgs),
-    Agent(cmd::daemon::agent::AgentArgs),
-    Gateway(cmd::daemon::gateway::GatewayArgs),
+    Dev(cmd::dev::DevArgs),
+    Setup(sandkeeper_setup::SetupArgs),
+    Server(sandkeeper_daemons::server::ServerArgs),
+    Agent(sandkeeper_daemons::agent::AgentArgs),
+    Gateway(sandkeeper_daemons::gateway::GatewayArgs),
     Create(cmd::sandbox::create::CreateArgs),
     Run(cmd::workload::run::RunArgs),
     #[command(alias = "describe")]
@@ -189,7 +189,7 @@ mod tests {
     use clap::FromArgMatches;
 
     use super::*;
-    use crate::output::Format;
+    use sandkeeper_cli_base::output::Format;
 
     #[test]
     fn the_libraries_report_the_version_of_the_binary() {

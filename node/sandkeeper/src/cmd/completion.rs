@@ -2,9 +2,8 @@
 
 use clap::{Args, Command};
 use clap_complete::{Shell, generate};
-
-use crate::error::CliError;
-use crate::output;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output;
 
 /// Print a shell completion script
 #[derive(Args, Debug)]

@@ -7,8 +7,7 @@ use anyhow::Context as _;
 use clap::{Args, Command};
 use clap_mangen::Man;
 use clap_mangen::roff::{Roff, bold, roman};
-
-use crate::error::CliError;
+use sandkeeper_cli_base::error::CliError;
 
 /// Write a man page for every command
 #[derive(Args, Debug)]

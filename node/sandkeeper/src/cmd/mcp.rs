@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::parse::{self, Confidential};
 use sandkeeper_client::v1;
 use sandkeeper_egress_rules::HeaderRule;
 use sandkeeper_mcp::{Config, serve_stdio};
 
 use super::version_check::{explain_no_access_service, explain_no_templates};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::parse::{self, Confidential};
 
 /// Offer sandboxes to an AI model, as a Model Context Protocol server on standard input and output
 ///

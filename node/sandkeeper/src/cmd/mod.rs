@@ -2,13 +2,11 @@
 
 pub mod access;
 pub mod bench;
-mod blocking;
 pub mod cluster;
 pub mod completion;
-pub mod daemon;
 mod destination;
+pub mod dev;
 pub mod doctor;
-mod durations;
 pub mod egress;
 pub mod events;
 pub mod fleet;
@@ -18,7 +16,6 @@ pub mod judge;
 pub mod man;
 pub mod mcp;
 pub mod namespace;
-mod node_name;
 mod nodes;
 mod prompt;
 pub mod sandbox;

@@ -3,10 +3,10 @@
 use std::io;
 
 use anyhow::{anyhow, ensure};
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::Pipe;
 
-use super::blocking::blocking;
-use crate::error::CliError;
-use crate::output::Pipe;
 use crate::terminal::TerminalMode;
 
 /// Linux silently cuts a line that is typed or pasted to this length, including its line break.

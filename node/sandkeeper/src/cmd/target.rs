@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::{Code, v1};
 use uuid::Uuid;
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output;
 
 /// A sandbox, by its name (in `--namespace`) or by its id.
 #[derive(Args, Clone, Debug)]

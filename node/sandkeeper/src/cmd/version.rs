@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use clap::Args;
 use sandkeeper_agent_shim::small_program::COMMIT;
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{self, Output};
 use sandkeeper_control::config::CLUSTER_VERSION;
 use serde::Serialize;
-
-use crate::context::{Context, Globals};
-use crate::error::CliError;
-use crate::output::{self, Output};
 
 /// How long to wait for a control node, unless `--deadline` is set.
 const DEADLINE: Duration = Duration::from_secs(1);

@@ -1,10 +1,9 @@
 //! Explains the errors of a control node that predates a command.
 
 use anyhow::anyhow;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::versions::{BOXES, EGRESS_NAMES, SECURITY, TASKS, TEMPLATES, VOLUMES};
 use sandkeeper_client::{ClientError, Code};
-
-use crate::error::CliError;
 
 /// Replaces the bare UNIMPLEMENTED of a node that predates `command`.
 pub fn explain_unimplemented(command: &str, error: CliError) -> CliError {

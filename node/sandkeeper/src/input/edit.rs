@@ -1,11 +1,11 @@
 //! Changes single fields of a create request. The protobuf descriptors drive this, so a new field needs no code here.
 
 use prost_reflect::{DynamicMessage, MapKey, ReflectMessage, Value as Wire};
+use sandkeeper_cli_base::document::Key;
+use sandkeeper_cli_base::json::descriptor;
 use sandkeeper_proto::v1;
 
 use super::keys;
-use crate::document::Key;
-use crate::json::descriptor;
 
 /// The messages whose fields have flags of their own. Any other message is replaced as a whole.
 const MERGED: [&str; 5] = ["Resources", "Probe", "OwnedVolume", "IdlePolicy", "SandboxOptions"];

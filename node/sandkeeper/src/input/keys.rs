@@ -1,12 +1,13 @@
 //! The keys of a sandbox file: the fields of the API's messages, and the flags of `create` as aliases for them.
 
 use prost_reflect::MessageDescriptor;
+use sandkeeper_cli_base::document::{Error, Key, Node, Value};
+use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::suggest::{did_you_mean, nearest};
 use sandkeeper_egress_rules::HeaderRule;
 
 use super::scalars::{boolean, integer};
-use crate::document::{Error, Key, Node, Value};
-use crate::suggest::{did_you_mean, nearest};
-use crate::{parse, preview_origins, public_ports};
+use crate::{preview_origins, public_ports};
 
 /// Rewrites a value from the form of a flag to the form of its field.
 type Convert = fn(&Node) -> Result<Node, Error>;

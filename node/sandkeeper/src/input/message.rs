@@ -5,12 +5,12 @@ use std::collections::HashMap;
 use prost_reflect::{
     DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value as Wire,
 };
+use sandkeeper_cli_base::document::{Error, Key, Node, Value};
+use sandkeeper_cli_base::json::descriptor;
+use sandkeeper_cli_base::parse;
 use sandkeeper_proto::v1;
 
 use super::{keys, scalars};
-use crate::document::{Error, Key, Node, Value};
-use crate::json::descriptor;
-use crate::parse;
 
 /// Reads the mapping that describes one sandbox.
 pub fn create(node: &Node) -> Result<v1::CreateSandboxRequest, Error> {

@@ -8,10 +8,10 @@ mod scalars;
 #[cfg(test)]
 mod tests;
 
+use sandkeeper_cli_base::document::{self, Error, Node, Value};
 use sandkeeper_proto::v1;
 
 pub use self::edit::{overlay, unset};
-use crate::document::{self, Error, Node, Value};
 
 /// The most sandboxes that the server accepts in one batch.
 const MAX_BATCH: usize = 1000;
@@ -79,8 +79,8 @@ fn entry(node: &Node) -> Result<Entry, Error> {
         None => (message::create(node)?, Vec::new()),
     };
     if create.template.contains('/') && create.template_namespace.is_empty() {
-        let split =
-            crate::parse::template(&create.template).map_err(|why| node.error(format!("template: {why}")));
+        let split = sandkeeper_cli_base::parse::template(&create.template)
+            .map_err(|why| node.error(format!("template: {why}")));
         (create.template_namespace, create.template) = split?;
     }
     Ok(Entry { line: node.line, create, warnings })

@@ -1,11 +1,11 @@
 //! Turns the output of `get`, `list` and `create` back into specifications.
 
+use sandkeeper_cli_base::document::{Error, Key, Node, Value};
+use sandkeeper_cli_base::json::descriptor;
 use sandkeeper_proto::v1;
 
 use super::keys::snake_case;
 use super::scalars::boolean;
-use crate::document::{Error, Key, Node, Value};
-use crate::json::descriptor;
 
 /// The keys of a response that hold its sandboxes.
 const CONTENT: [&str; 2] = ["sandbox", "sandboxes"];

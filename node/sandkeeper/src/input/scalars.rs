@@ -1,10 +1,9 @@
 //! Converts the text of a scalar to the type of the field that receives it.
 
 use prost_reflect::{DynamicMessage, EnumDescriptor, FieldDescriptor, Kind, Value};
-
-use crate::document::{Error, Node};
-use crate::parse;
-use crate::suggest::nearest;
+use sandkeeper_cli_base::document::{Error, Node};
+use sandkeeper_cli_base::parse;
+use sandkeeper_cli_base::suggest::nearest;
 
 /// The full name of the message that a file writes as a scalar.
 pub const DURATION: &str = "google.protobuf.Duration";

@@ -1,8 +1,8 @@
+use sandkeeper_cli_base::document::to_yaml;
+use sandkeeper_cli_base::json::Shown;
 use serde_json::json;
 
 use super::*;
-use crate::document::to_yaml;
-use crate::json::Shown;
 
 fn creates(text: &str) -> Vec<v1::CreateSandboxRequest> {
     batch(text).unwrap_or_else(|error| panic!("{error}")).into_iter().map(|entry| entry.create).collect()

@@ -1,13 +1,12 @@
 //! `sandkeeper context`.
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Globals;
+use sandkeeper_cli_base::contexts::Contexts;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, Output};
 use serde::Serialize;
-
-use crate::context::Globals;
-use crate::contexts::Contexts;
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, Output};
 
 /// List, switch and remove the contexts that `login` has saved
 ///

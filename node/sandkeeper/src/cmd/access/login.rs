@@ -6,18 +6,17 @@ use std::io::{self, IsTerminal};
 use anyhow::ensure;
 use clap::Args;
 use reqwest::Url;
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::contexts::{Contexts, Saved};
+use sandkeeper_cli_base::credentials::is_token;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{Output, warning};
+use sandkeeper_cli_base::{parse, roles};
 use sandkeeper_client::{ClientError, Code, v1};
 
-use super::roles;
-use crate::cmd::blocking::blocking;
 use crate::cmd::prompt;
-use crate::context::{Context, Globals};
-use crate::contexts::{Contexts, Saved};
-use crate::credentials::is_token;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{Output, warning};
-use crate::parse;
 
 const DEFAULT_NAME: &str = "default";
 const MAX_NAME: usize = 63;

@@ -2,7 +2,6 @@
 
 pub mod contexts;
 pub mod login;
-pub mod roles;
 pub mod ssh_key;
 mod ssh_signature;
 pub mod tls;

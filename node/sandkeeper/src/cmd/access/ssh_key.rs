@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, bail};
 use clap::{Args, Subcommand};
 use sandkeeper_async::try_blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{self, note};
+use sandkeeper_cli_base::{human, roles, text_file};
 use sandkeeper_client::{Code, v1};
 use sandkeeper_control::ssh_key::{SshKeyId, check_format, id_of_fingerprint, parse};
 
-use super::{roles, ssh_signature};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::{human, output, text_file};
+use super::ssh_signature;
 
 /// The largest key file, which holds more keys than a namespace may have.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;

@@ -1,12 +1,10 @@
 //! `sandkeeper whoami`.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output, roles};
 use sandkeeper_client::v1;
-
-use super::roles;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// Show the name, role and namespace that the cluster sees in your credentials
 #[derive(Args, Debug)]

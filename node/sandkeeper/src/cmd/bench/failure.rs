@@ -1,8 +1,7 @@
 //! Gives the errors of the load generator their exit codes.
 
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_load::LoadError;
-
-use crate::error::CliError;
 
 pub fn failure(error: LoadError) -> CliError {
     match error {

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use anyhow::anyhow;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_load::{Found, LoadError, Meter};
 use tokio::time::sleep;
 
 use super::failure::failure;
-use crate::cmd::daemon::dev::Cluster;
-use crate::error::CliError;
+use crate::cmd::dev::Cluster;
 
 /// Runs `work` and adds the resource usage of each process to its result.
 pub async fn metered(

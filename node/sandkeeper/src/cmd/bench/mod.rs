@@ -7,17 +7,17 @@ mod report;
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::credentials::Credentials;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{Output, note, with_progress};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::Client;
 use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Row, Target, Work, connections};
 
 use self::failure::failure;
-use super::daemon::dev;
-use crate::context::{Context, Globals};
-use crate::credentials::Credentials;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{Output, note, with_progress};
-use crate::parse;
+use crate::cmd::dev;
 
 /// Measure a cluster's throughput and latency
 ///

@@ -1,11 +1,10 @@
 //! The result tables of `bench`.
 
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, Output, note, text};
 use sandkeeper_load::{Row, Summary};
 use serde::Serialize;
-
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, Output, note, text};
 
 /// The JSON form of a comparison.
 #[derive(Serialize)]

@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, with_progress};
 use sandkeeper_client::v1::{self, RestoreMode};
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, with_progress};
 
 /// The node asks the agents about every sandbox.
 const DEADLINE: Duration = Duration::from_mins(2);

@@ -4,11 +4,11 @@
 //! majority follows a leader.
 
 use futures::future::join_all;
+use sandkeeper_cli_base::human;
 use sandkeeper_client::{Client, v1};
 
 use crate::cmd::nodes::problem::{Kind, Problem};
 use crate::cmd::nodes::{self, NodeResponse, Responder, Survey};
-use crate::human;
 
 /// One node's status.
 pub type Status = NodeResponse<v1::GetStatusResponse>;

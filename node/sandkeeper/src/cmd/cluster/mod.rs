@@ -13,13 +13,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, with_progress};
 use sandkeeper_client::v1;
 
 use super::version_check::explain_no_access_service;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::with_progress;
-use crate::{human, output};
 
 /// A new node must catch up before it can vote.
 const MEMBERSHIP_DEADLINE: Duration = Duration::from_mins(2);
@@ -56,7 +56,7 @@ enum ClusterCommand {
     #[command(after_help = "Examples:\n  sandkeeper cluster add 10.0.0.4:7601")]
     Add {
         /// Peer address of the new node, which must already be running
-        #[arg(value_name = "HOST:PORT", value_parser = crate::parse::address)]
+        #[arg(value_name = "HOST:PORT", value_parser = sandkeeper_cli_base::parse::address)]
         peer_address: String,
     },
     /// Remove a control node
@@ -118,7 +118,7 @@ enum ClusterCommand {
         /// The backup: a file, a pipe, - for standard input, or a URL from `cluster list-backups`
         file: PathBuf,
         /// Data directory to create, which must be empty or not exist
-        #[arg(long, value_name = "DIR", value_parser = crate::parse::path())]
+        #[arg(long, value_name = "DIR", value_parser = sandkeeper_cli_base::parse::path())]
         data_dir: PathBuf,
         /// Name of the node that will use the data directory [default: the host name]
         #[arg(long)]

@@ -6,15 +6,14 @@ use std::path::PathBuf;
 use anyhow::{Error, anyhow};
 use clap::Args;
 use sandkeeper_async::try_blocking;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{self, Output, note, with_progress};
+use sandkeeper_cli_base::{human, parse};
 use sandkeeper_control::recover::{self, RecoverError, Recovered, Recovery, Survivor};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{Output, note, with_progress};
-use crate::{human, output, parse};
 
 const NEXT_STEPS: &str = "Next (see docs/operate/recovery.md):\n  \
     1. Start this node with its usual settings.\n  \

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::credentials::is_token;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1;
 
 use super::health::Status;
 use crate::cmd::nodes::problem::{Kind, Problem};
-use crate::context::Context;
-use crate::credentials::is_token;
-use crate::error::CliError;
-use crate::human;
-use crate::output::note;
 
 /// A certificate that expires within this time gets a warning.
 const EXPIRY_WARNING: Duration = Duration::from_hours(7 * 24);

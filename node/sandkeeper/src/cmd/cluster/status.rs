@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::{CliError, UNAVAILABLE};
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 use serde::Serialize;
 
@@ -11,9 +14,6 @@ use super::health::{Health, Status};
 use super::security;
 use crate::cmd::nodes::problem::{self, Kind, Problem};
 use crate::cmd::nodes::{self, ShownResponse, Survey};
-use crate::context::Context;
-use crate::error::{CliError, UNAVAILABLE};
-use crate::{human, output};
 
 /// The JSON form of `cluster status`.
 #[derive(Serialize)]

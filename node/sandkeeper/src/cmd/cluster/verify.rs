@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::json::Shown;
+use sandkeeper_cli_base::output::{self, with_progress};
 use sandkeeper_client::v1;
 use serde::Serialize;
 
 use crate::cmd::cluster::comparison::{Comparison, Digests, Verdict};
 use crate::cmd::nodes::Given;
 use crate::cmd::nodes::problem::{self, Kind, Problem};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::json::Shown;
-use crate::output::with_progress;
-use crate::{human, output};
 
 /// Under heavy writes, several revisions are tried until all nodes report digests for the same one.
 const DEADLINE: Duration = Duration::from_mins(1);

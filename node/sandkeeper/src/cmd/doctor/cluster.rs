@@ -2,8 +2,12 @@
 
 use std::path::Path;
 
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::error::{CliError, advice};
+use sandkeeper_cli_base::human;
 use sandkeeper_client::{ClientError, Code, v1};
 use sandkeeper_pki::files::{CA, CERTIFICATE, KEY};
+use sandkeeper_setup::layout::ADMIN;
 
 use super::finding::{Finding, QUORUM, Status, reason};
 use super::probe::Prober;
@@ -11,12 +15,8 @@ use super::services::Installation;
 use crate::cmd::cluster::backup::schedule;
 use crate::cmd::cluster::health::Health;
 use crate::cmd::cluster::{security, status};
-use crate::cmd::daemon::setup::layout::ADMIN;
 use crate::cmd::nodes::Survey;
 use crate::cmd::nodes::problem::{Kind, Problem};
-use crate::context::{Context, Globals};
-use crate::error::{CliError, advice};
-use crate::human;
 
 const BACKUPS: &str = "backups";
 /// The threshold of the alert on clock skew.

@@ -3,11 +3,11 @@
 use nix::unistd::geteuid;
 use sandkeeper_agent::RuntimeConfig;
 use sandkeeper_agent::internal::apparmor;
+use sandkeeper_setup::self_test::{self, ContainerTest, Download, Failure};
 
 use super::finding::{Finding, Status};
 use super::probe::Prober;
 use super::services::Installation;
-use crate::cmd::daemon::self_test::{self, ContainerTest, Download, Failure};
 
 const CONTAINER: &str = "container";
 /// The check of `--url`. The user has asked for it, so its failure is always an error.

@@ -1,9 +1,8 @@
 //! The results of the checks, their text and the exit code.
 
+use sandkeeper_cli_base::error::{CliError, UNAVAILABLE};
+use sandkeeper_cli_base::{human, redact};
 use serde::Serialize;
-
-use crate::error::{CliError, UNAVAILABLE};
-use crate::{human, redact};
 
 /// The check whose error means that the cluster is unreachable or has no quorum.
 pub const QUORUM: &str = "quorum";

@@ -12,13 +12,13 @@ use nix::unistd::geteuid;
 use rustix::thread::{CapabilitySet, capabilities};
 use sandkeeper_agent::host::{self, Blockage, Firewall, Remaining};
 use sandkeeper_agent::{AgentConfig, ContainerSupport, RuntimeConfig, check_containers, missing_for_qemu};
+use sandkeeper_cli_base::human;
+use sandkeeper_setup::self_test::Download;
 
 use super::container;
 use super::finding::{Finding, Status};
 use super::probe::{Probed, Prober};
 use super::services::Installation;
-use crate::cmd::daemon::self_test::Download;
-use crate::human;
 
 /// Each connection takes a file, and a node serves thousands by default.
 const ENOUGH_FILES: u64 = 16_384;

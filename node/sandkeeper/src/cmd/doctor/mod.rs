@@ -12,15 +12,15 @@ use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
 use sandkeeper_async::blocking;
+use sandkeeper_cli_base::context::Globals;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{self, Output};
 use sandkeeper_client::DEFAULT_DEADLINE;
+use sandkeeper_setup::self_test::Download;
 
 use self::finding::Report;
 use self::probe::Prober;
 use self::services::Installation;
-use crate::cmd::daemon::self_test::Download;
-use crate::context::Globals;
-use crate::error::CliError;
-use crate::output::{self, Output};
 
 /// Check this machine and the cluster, and show how to fix each problem
 ///

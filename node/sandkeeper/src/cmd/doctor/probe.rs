@@ -8,10 +8,9 @@ use std::{fs, thread};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use sandkeeper_async::blocking;
+use sandkeeper_cli_base::human;
 use tokio::net::TcpStream;
 use tokio::process::Command;
-
-use crate::human;
 
 /// A probe may start its next program when one is killed, so [`kill_hung_programs`] looks again.
 const KILL_ROUNDS: usize = 10;

@@ -9,16 +9,16 @@ use std::time::{Duration, SystemTime};
 use futures::future::join_all;
 use nix::unistd::geteuid;
 use sandkeeper_agent::AgentConfig;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_daemons::settings::arguments;
+use sandkeeper_daemons::{agent, gateway, server};
 use sandkeeper_pki::CertificateInfo;
 use sandkeeper_pki::files::CERTIFICATE;
+use sandkeeper_setup::layout::ADMIN;
 
 use super::finding::{Finding, Status, reason};
 use super::probe::{Probed, Prober};
-use crate::cmd::daemon::settings::arguments;
-use crate::cmd::daemon::setup::layout::ADMIN;
-use crate::cmd::daemon::{agent, gateway, server};
-use crate::error::CliError;
-use crate::human;
 
 const ROLES: [&str; 3] = ["server", "agent", "gateway"];
 const PROPERTIES: &str = "--property=ActiveState,SubState,UnitFileState,ExecStart,LimitNOFILE";

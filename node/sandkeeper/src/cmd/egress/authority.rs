@@ -1,12 +1,11 @@
 //! `sandkeeper egress authority`.
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output;
 use sandkeeper_client::v1;
 use sandkeeper_pki::CertificateInfo;
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output;
 
 /// The most sandboxes that a row names.
 const NAMED: usize = 5;

@@ -1,13 +1,13 @@
 //! `sandkeeper egress log`.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_client::v1::{self, EgressOutcome};
 
 use crate::cmd::target::Target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::{human, output};
 
 /// Show the connections and DNS queries of a sandbox that were allowed or refused, or have failed
 ///

@@ -7,9 +7,8 @@ pub mod secret;
 mod secrets_key;
 
 use clap::{Args, Subcommand};
-
-use crate::context::Context;
-use crate::error::CliError;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 
 /// Show what a sandbox has tried to reach, and manage the egress policies of namespaces
 ///

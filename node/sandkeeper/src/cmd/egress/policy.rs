@@ -2,12 +2,12 @@
 
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 
 use crate::cmd::spec::egress::{CONFIRMATION_DEADLINE, EgressArgs};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// Set, show and delete the egress policies of namespaces
 ///

@@ -5,19 +5,19 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::parse::Confidential;
+use sandkeeper_cli_base::{human, output, text_file};
 use sandkeeper_client::v1;
 use sandkeeper_egress_rules::{check_secret_name, check_secret_value};
 
 use super::secrets_key;
-use crate::cmd::blocking::blocking;
 use crate::cmd::prompt;
 use crate::cmd::spec::egress::CONFIRMATION_DEADLINE;
 use crate::cmd::target::RequestId;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::parse::Confidential;
-use crate::{human, output, text_file};
 
 /// The largest file, which has room for the largest secret in UTF-16.
 const MAX_FILE_BYTES: u64 = 32 * 1024;

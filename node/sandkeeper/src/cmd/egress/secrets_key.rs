@@ -2,11 +2,10 @@
 
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// The most calls of one run. Each moves 256 KiB or 1,000 records.
 const MAX_CALLS: usize = 10_000;

@@ -1,14 +1,14 @@
 //! `sandkeeper history`.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_client::{v1, versions};
 
 use super::text::EventDescriber;
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::{human, output};
 
 const ACCESS_EVENTS: [v1::EventType; 6] = [
     v1::EventType::ClusterSecured,

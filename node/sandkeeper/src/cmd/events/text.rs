@@ -2,10 +2,10 @@
 
 use std::collections::HashMap;
 
+use sandkeeper_cli_base::human;
 use sandkeeper_client::v1::{self, EventType};
 
 use super::volume_text;
-use crate::human;
 
 /// Describes events in order, oldest first. A description depends on the earlier events.
 #[derive(Debug, Default)]

@@ -1,8 +1,7 @@
 //! One-line descriptions of the events of volumes and snapshots.
 
+use sandkeeper_cli_base::human;
 use sandkeeper_client::v1::{self, EventType};
-
-use crate::human;
 
 /// Describes an event without its reason. Returns `None` if it is not about a volume or a snapshot.
 pub fn describe(event: &v1::Event) -> Option<String> {

@@ -1,15 +1,15 @@
 //! `sandkeeper watch`.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::text::escape_line;
 use sandkeeper_client::v1;
 
 use super::text::reason;
 use super::volume_text;
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// Stream events as they happen, without gaps, even if a control node fails
 ///

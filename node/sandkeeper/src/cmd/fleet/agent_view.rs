@@ -1,8 +1,7 @@
 //! How agents are displayed.
 
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
-
-use crate::{human, output};
 
 /// Begins the feature that names the kind of virtual machine that an agent runs.
 const MACHINE: &str = "machine=";

@@ -1,12 +1,12 @@
 //! `sandkeeper agents`.
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::{Client, ClientError, Code, v1};
 
 use super::agent_view::{details, rows};
 use super::{drain, unknown};
-use crate::context::Context;
-use crate::error::CliError;
 
 /// List, inspect, cordon, drain and remove agents
 #[derive(Args, Debug)]

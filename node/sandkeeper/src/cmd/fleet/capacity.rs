@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::{CliError, UNAVAILABLE};
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_client::{Client, v1};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -11,10 +15,6 @@ use super::agent_view;
 use crate::cmd::cluster::comparison::{Comparison, Digests, Verdict};
 use crate::cmd::nodes::problem::{self, Kind, Problem};
 use crate::cmd::nodes::{self, NodeResponse, ShownResponse, Survey};
-use crate::context::Context;
-use crate::error::{CliError, UNAVAILABLE};
-use crate::output::note;
-use crate::{human, output};
 
 /// Digests are comparable only at one revision, so the nodes of a busy cluster are queried up to this many times.
 const ROUNDS: usize = 10;

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::{Client, v1};
+use sandkeeper_setup::is_empty;
 use tokio::time::{Instant, sleep};
 
 use super::agent_view;
-use crate::cmd::daemon::setup::is_empty;
-use crate::cmd::durations::proto_duration;
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::note;
 
 /// The interval between checks of the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,10 +1,9 @@
 //! `sandkeeper agents unknown` and `agents adopt`: sandboxes that agents run, but that are not in the cluster's state.
 
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output;
 use sandkeeper_client::v1;
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output;
 
 /// Lists unknown sandboxes. An empty `agent_id` selects all agents.
 pub async fn list(agent_id: String, context: &Context) -> Result<(), CliError> {

@@ -3,14 +3,14 @@
 use anyhow::anyhow;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1;
 use uuid::Uuid;
 
 use super::build::session;
 use super::view;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
 
 #[derive(Debug, Subcommand)]
 pub enum BuildsCommand {

@@ -3,11 +3,10 @@
 use std::collections::HashSet;
 
 use anyhow::{Context as _, anyhow};
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::{BlobDownload, Client, Code, v1};
 use serde::Deserialize;
 use serde_json::Value;
-
-use crate::error::CliError;
 
 /// The largest manifest, index or configuration that a cluster can use.
 pub const MAX_DOCUMENT_BYTES: u64 = 4 * 1024 * 1024;

@@ -7,19 +7,19 @@ use std::path::Path;
 
 use anyhow::anyhow;
 use sandkeeper_agent::images::ImageName;
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::with_bar;
 use sandkeeper_client::{BlobDownload, Client, v1};
 use serde_json::{Value, json};
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt as _;
 
 use super::documents::{self, Descriptor, Document, MAX_DOCUMENT_BYTES};
-use crate::cmd::blocking::blocking;
 use crate::cmd::destination::Destination;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::interrupt::Interrupt;
-use crate::output::with_bar;
 
 /// The block size of tar.
 const BLOCK: usize = 512;

@@ -4,13 +4,13 @@ use std::io::{self, IsTerminal as _};
 use std::path::{Path, PathBuf};
 
 use sandkeeper_agent::images::{Progress, SavedImages, Stage};
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{warning, with_bar};
+use sandkeeper_cli_base::text_file;
 use sandkeeper_client::{Client, v1, versions};
 
 use super::upload::upload;
-use crate::cmd::blocking::blocking;
-use crate::error::CliError;
-use crate::output::{warning, with_bar};
-use crate::text_file;
 
 /// Verifies an archive, uploads its blobs, and then names its images.
 pub async fn import(

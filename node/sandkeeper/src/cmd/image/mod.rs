@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, parse};
 use sandkeeper_client::v1;
 
-use super::durations::proto_duration;
 use super::target::RequestId;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, parse};
 
 /// Build, import and manage the cluster's images
 ///

@@ -8,11 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use sandkeeper_agent::images::SavedBlob;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::with_bar;
 use sandkeeper_client::{Bytes, Client, UploadError, v1};
 use tokio::task::spawn_blocking;
-
-use crate::error::CliError;
-use crate::output::with_bar;
 
 /// How many blobs are uploaded at once.
 const PARALLEL_UPLOADS: usize = 4;

@@ -1,9 +1,9 @@
 //! Images, builds and build logs as text.
 
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1::{self, BuildLogKind};
 
 use crate::cmd::sandbox::get::fields_that_are_set;
-use crate::{human, output};
 
 /// A table whose first column, the namespace, is optional.
 fn table<const N: usize>(

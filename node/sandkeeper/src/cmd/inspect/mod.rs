@@ -6,6 +6,11 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Globals;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::json::Shown;
+use sandkeeper_cli_base::output::{self, Output, note, with_progress};
+use sandkeeper_cli_base::{human, parse};
 use sandkeeper_control::inspect::{InspectError, InspectedSnapshot, Inspection, inspect};
 use sandkeeper_proto::v1;
 use serde::Serialize;
@@ -15,11 +20,6 @@ use tokio_util::sync::CancellationToken;
 use super::fleet::capacity;
 use super::target;
 use super::volume::view;
-use crate::context::Globals;
-use crate::error::CliError;
-use crate::json::Shown;
-use crate::output::{Output, note, with_progress};
-use crate::{human, output, parse};
 
 /// Show the state in a stopped control node's data directory, optionally at an earlier revision
 ///

@@ -3,16 +3,15 @@
 use std::path::Path;
 
 use anyhow::anyhow;
+use sandkeeper_cli_base::context::Globals;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{self, Output, with_bar};
 use sandkeeper_control::inspect::{InspectError, Verification, VerifiedFiles, VerifyProgress, verify};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
-
-use crate::context::Globals;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{Output, with_bar};
-use crate::{human, output};
 
 /// Reads the whole data directory, and prints what it checked and any problems.
 pub async fn run(data_dir: &Path, globals: &Globals) -> Result<(), CliError> {

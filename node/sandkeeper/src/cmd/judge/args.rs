@@ -5,9 +5,8 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
-
-use crate::parse;
 
 /// Judge solutions against a problem package or a directory of tests
 ///

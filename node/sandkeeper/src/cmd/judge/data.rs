@@ -14,12 +14,11 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use aws_lc_rs::digest::SHA256;
 use sandkeeper_agent::images::SavedBlob;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1;
-
-use super::problem::Problem;
-use super::text;
-use crate::human;
-use crate::output::note;
+use sandkeeper_problems::problem::Problem;
+use sandkeeper_problems::text;
 
 /// Tests of this size in all fit into a request, and need no volume store.
 const INLINE_BYTES: u64 = 384 << 10;
@@ -172,7 +171,7 @@ fn digest(file: &File, range: Range<u64>) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cmd::judge::problem::Test;
+    use sandkeeper_problems::problem::Test;
 
     #[test]
     fn a_test_is_stored_once_and_runs_once_for_the_same_flags() {

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use anyhow::{Result, ensure};
 use sandkeeper_client::v1;
 use sandkeeper_gateway::languages::Languages;
+use sandkeeper_problems::layout;
+use sandkeeper_problems::problem::{Jury, Problem, Test};
 
 use super::args::{JudgeArgs, Scores};
 use super::language::read_with_headers;
-use super::layout;
-use super::problem::{Jury, Problem, Test};
 
 pub fn read(args: &JudgeArgs, languages: &Languages) -> Result<Problem> {
     let (checking, directory) = (&args.checking, args.tests.clone().unwrap_or_default());

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
+use sandkeeper_problems::grading::{Answers, Grade, Stop};
+use sandkeeper_problems::problem::MAX_TESTS;
 
-use super::grading::{Answers, Grade, Stop};
 use super::plan::Plan;
-use super::problem::MAX_TESTS;
 use super::{jobs, view};
-use crate::context::Context;
-use crate::error::CliError;
 
 /// All cases of a job have one command, so the first line of each input has the grader's arguments.
 const WITH_ARGUMENTS: [&str; 4] = ["sh", "-c", r#"set -f; read -r flags; exec "$@" $flags"#, "sh"];

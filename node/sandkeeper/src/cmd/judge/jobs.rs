@@ -5,16 +5,16 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use futures::{StreamExt as _, stream};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{note, warning, with_steps};
 use sandkeeper_client::v1::{self, JobStatus};
 use sandkeeper_client::{Client, Code};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::plan::{self, Plan};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{note, warning, with_steps};
 
 /// How many jobs are submitted at once.
 const PARALLEL_JOBS: usize = 8;

@@ -5,12 +5,11 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use sandkeeper_cli_base::output::warning;
 use sandkeeper_client::v1;
 use sandkeeper_gateway::languages::{Language, Languages};
-
-use super::source::{HEADER_EXTENSIONS, MAX_FILES, Source};
-use super::tree::{self, base_name, extension};
-use crate::output::warning;
+use sandkeeper_problems::source::{HEADER_EXTENSIONS, MAX_FILES, Source};
+use sandkeeper_problems::tree::{self, base_name, extension};
 
 /// The most header files beside a checker or an interactor.
 const MAX_HEADERS: usize = 63;

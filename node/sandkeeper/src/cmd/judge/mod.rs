@@ -1,25 +1,17 @@
 //! `sandkeeper judge`.
 //!
-//! A [`package`] or a [`directory`] of tests becomes a [`problem`], and that becomes a [`plan`] with one job for each
-//! solution. The agents compare and score, except that a legacy package has its own [`grading`].
+//! A package or a [`directory`] of tests becomes a problem (`sandkeeper-problems`), and that becomes a [`plan`] with one
+//! job for each solution. The agents compare and score, except that a legacy package has its own grading.
 
 mod args;
 mod data;
 mod directory;
-mod expectation;
 mod grader;
-mod grading;
 mod jobs;
 mod language;
-mod layout;
 mod overview;
-mod package;
 mod plan;
-mod problem;
 mod pypy;
-mod source;
-mod text;
-mod tree;
 mod view;
 
 use std::collections::BTreeMap;
@@ -27,15 +19,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 pub use args::JudgeArgs;
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{note, with_progress};
 use sandkeeper_client::{v1, versions};
+use sandkeeper_problems::problem::DerivedTime;
 
 use self::plan::{Entry, Plan, TimeLimit};
-use self::problem::DerivedTime;
-use super::blocking::blocking;
 use super::image::upload::upload;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{note, with_progress};
 
 /// The CPU time of the solutions from which a limit is derived.
 const MEASURING_TIME: Duration = Duration::from_mins(1);

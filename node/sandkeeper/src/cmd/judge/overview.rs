@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::json::Shown;
+use sandkeeper_cli_base::output::{self, Output, note};
 use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
 use serde::Serialize;
 
 use super::plan::Entry;
 use super::view;
-use crate::error::CliError;
-use crate::json::Shown;
-use crate::output::{self, Output, note};
 
 #[derive(Serialize)]
 struct Report<'a> {

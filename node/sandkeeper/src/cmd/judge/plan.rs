@@ -6,17 +6,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use sandkeeper_agent::images::SavedBlob;
+use sandkeeper_cli_base::human;
 use sandkeeper_client::v1;
 use sandkeeper_gateway::languages::{Language, Languages};
+use sandkeeper_problems::expectation::{ACCEPTED, Expectation, Rule};
+use sandkeeper_problems::grading::Grading;
+use sandkeeper_problems::package;
+use sandkeeper_problems::problem::{DerivedTime, Jury, Problem, Solution};
+use sandkeeper_problems::source::{PYTHON, Source};
 
 use super::args::JudgeArgs;
-use super::expectation::{ACCEPTED, Expectation, Rule};
-use super::grading::Grading;
 use super::language::{PYPY, arrange, language_of};
-use super::problem::{DerivedTime, Jury, Problem, Solution};
-use super::source::{PYTHON, Source};
-use super::{data, directory, package};
-use crate::human;
+use super::{data, directory};
 
 const DEFAULT_CPU_TIME: Duration = Duration::from_secs(2);
 pub const DEFAULT_MEMORY: u64 = 256 << 20;

@@ -1,12 +1,12 @@
 //! Falls back to CPython if a package's judge uses PyPy, and the image lacks it.
 
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::warning;
 use sandkeeper_client::v1::{self, CaseStatus};
 
 use super::jobs;
 use super::plan::{DEFAULT_MEMORY, Plan};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::warning;
 
 pub async fn choose(context: &Context, plan: &mut Plan) -> Result<(), CliError> {
     let Some(probe) = plan.pypy_probe.take() else { return Ok(()) };

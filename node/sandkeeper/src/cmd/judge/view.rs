@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::json::Shown;
+use sandkeeper_cli_base::output::{self, Output, note};
 use sandkeeper_client::v1::{self, CaseStatus, JobStatus};
 use serde::Serialize;
-
-use crate::error::CliError;
-use crate::human;
-use crate::json::Shown;
-use crate::output::{self, Output, note};
 
 #[derive(Serialize)]
 struct Report<'a> {

@@ -1,11 +1,11 @@
 //! `sandkeeper namespace`.
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::v1;
 
 use super::view;
-use crate::context::Context;
-use crate::error::CliError;
 
 /// List the namespaces in use
 #[derive(Args, Debug)]

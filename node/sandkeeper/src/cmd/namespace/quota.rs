@@ -3,12 +3,12 @@
 use anyhow::anyhow;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand, ValueEnum};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{output, parse};
 use sandkeeper_client::v1;
 
 use super::view;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{output, parse};
 
 const RULES: &str = "Rules for each sandbox";
 

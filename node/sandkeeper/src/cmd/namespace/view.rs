@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
-
-use crate::{human, output};
 
 const TOTALS: [&str; 6] = ["NAMESPACE", "SANDBOXES", "CPU", "MEMORY", "STORAGE", "INHERITED"];
 const RULES: [&str; 7] = ["NAMESPACE", "EACH SANDBOX", "CPU", "MEMORY", "DISK", "TTL", "RUNTIME CLASS"];

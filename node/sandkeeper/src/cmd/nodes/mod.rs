@@ -7,6 +7,8 @@ mod survey;
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::json::Shown;
 use sandkeeper_client::{Client, ClientError, v1};
 use serde::Serialize;
 use tokio::time::sleep;
@@ -14,8 +16,6 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::probe::{Given, Responder, reason};
 pub use self::survey::{NodeResponse, Survey};
-use crate::error::CliError;
-use crate::json::Shown;
 
 /// A balancer may send each call to another node, so a call is repeated up to this many times to reach the right one.
 const BALANCER_TRIES: usize = 10;

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use futures::future::join_all;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
 use sandkeeper_client::{Client, ClientError, ConfigError, v1};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::problem::{Kind, Problem};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
 
 /// The shortest time that a node gets to respond, unless `--deadline` is shorter still.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,12 +6,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::{ClientError, v1};
 
 use super::probe::{self, Given, Probe, Responder};
 use super::problem::{Kind, Problem};
-use crate::context::Context;
-use crate::error::CliError;
 
 /// Advertised addresses are asked in this many rounds, because the first round may reveal a newer membership.
 const ROUNDS: usize = 2;

@@ -3,6 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::lifetime::home_deletion_time;
 use sandkeeper_client::v1;
 
@@ -14,9 +17,6 @@ use crate::cmd::spec::secret_env::SecretArgs;
 use crate::cmd::spec::{Mode, STRONG_DEADLINE, SpecArgs, given, origin, request};
 use crate::cmd::target;
 use crate::cmd::volume::transfers;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
 
 /// Create one or more sandboxes
 ///
@@ -131,7 +131,7 @@ pub async fn run(args: CreateArgs, context: &Context) -> Result<(), CliError> {
     if let Some(time) = answer.sandbox.as_ref().filter(|_| !chose_expiry).and_then(home_deletion_time) {
         note(format!(
             "warning: the sandbox and its home will be deleted at {}, because its quota or template sets a lifetime",
-            crate::human::moment(time)
+            sandkeeper_cli_base::human::moment(time)
         ));
     }
     context.output.response(&answer, |answer| target::row_or_none(answer.sandbox.as_ref()))

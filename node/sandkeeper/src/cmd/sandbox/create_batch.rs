@@ -5,16 +5,16 @@ use std::path::Path;
 
 use prost::Message as _;
 use sandkeeper_async::try_blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{note, with_progress};
+use sandkeeper_cli_base::text_file;
 use sandkeeper_client::v1;
 use sandkeeper_proto::MAX_MESSAGE_BYTES;
 
 use super::fit;
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::CliError;
 use crate::input::{self, Entry};
-use crate::output::{note, with_progress};
-use crate::text_file;
 
 /// The largest file in bytes. The largest request fits even as indented JSON in UTF-16.
 const MAX_FILE: u64 = 32 * 1024 * 1024;

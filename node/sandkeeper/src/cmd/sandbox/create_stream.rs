@@ -5,16 +5,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::{BROKEN_PIPE, CliError};
+use sandkeeper_cli_base::output::{Pipe, note};
+use sandkeeper_cli_base::text_file::{self, Lines};
 use sandkeeper_client::{ClientError, CreateAnswer, CreateSender, Refusal, v1};
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior, interval_at};
 
 use crate::cmd::spec::{DEFAULT_CAPACITY_TIMEOUT, STRONG_DEADLINE};
-use crate::context::Context;
-use crate::error::{BROKEN_PIPE, CliError};
 use crate::input::{self, Entry};
-use crate::output::{Pipe, note};
-use crate::text_file::{self, Lines};
 
 /// The longest line of a stream in bytes: several times the limit of an encoded create.
 const MAX_LINE: u64 = 4 * 1024 * 1024;

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1::{self, Phase};
-
-use crate::context::Context;
-use crate::output::note;
 
 /// A lookup only improves a message, so it must not delay its command for long.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,13 +1,13 @@
 //! `sandkeeper explain`.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::text::escape_line;
 use sandkeeper_client::v1;
 
 use crate::cmd::target::Target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// Explain a sandbox's current state and suggest what to do
 ///

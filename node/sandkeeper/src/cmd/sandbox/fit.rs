@@ -1,8 +1,7 @@
 //! `create --require-fit`: sends a request without its wait first, because the refusal tells whether waiting can help.
 
+use sandkeeper_cli_base::error::{missing_capability, never_fits};
 use sandkeeper_client::{Client, ClientError, Refusal, v1};
-
-use crate::error::{missing_capability, never_fits};
 
 /// The same request, which fails instead of waiting for capacity.
 pub fn without_wait(request: &v1::CreateSandboxRequest) -> v1::CreateSandboxRequest {

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::warning;
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
 
 use super::wait;
-use crate::cmd::durations::proto_duration;
 use crate::cmd::target;
 use crate::cmd::volume::{checkpoints, transfers};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::warning;
-use crate::parse;
 
 /// Create a sandbox from the files of another one
 ///

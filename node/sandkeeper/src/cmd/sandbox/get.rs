@@ -4,13 +4,13 @@ use std::mem::take;
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 
 use crate::cmd::target::Target;
 use crate::cmd::volume::transfers;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// Show a sandbox's details
 #[derive(Args, Debug)]
@@ -142,7 +142,7 @@ pub(in crate::cmd) fn specification(
         ("when idle", sandbox.idle.map_or_else(String::new, idle)),
         ("init", if sandbox.no_init { "none (the command is process 1)".to_owned() } else { String::new() }),
         ("setuid", if sandbox.allow_setuid { "allowed".to_owned() } else { String::new() }),
-        ("options", crate::json::set_fields(&options)),
+        ("options", sandkeeper_cli_base::json::set_fields(&options)),
         ("root", if sandbox.read_only_root { "read-only".to_owned() } else { String::new() }),
         ("volumes", sandbox.volumes.iter().map(|one| mount(one, volumes)).collect::<Vec<_>>().join("\n")),
         ("cpu", amount(resources.cpu_millis, human::cpu)),

@@ -1,14 +1,14 @@
 //! `sandkeeper list`.
 
 use clap::{Args, ValueEnum};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output;
 use sandkeeper_client::{Client, Code, v1};
 use sandkeeper_control::selector::{Selector, Test};
 
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::CliError;
 use crate::labels::Readings;
-use crate::output;
 
 /// List sandboxes
 ///

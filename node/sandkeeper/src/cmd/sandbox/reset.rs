@@ -1,12 +1,12 @@
 //! `sandkeeper reset`.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::v1;
 
 use super::discards;
 use crate::cmd::target::{self, ChangeArgs, Target};
-use crate::context::Context;
-use crate::error::CliError;
 
 /// Restart a sandbox as its next generation, possibly on another agent
 ///

@@ -1,12 +1,12 @@
 //! `sandkeeper start`.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::v1;
 
 use super::{discards, wait};
 use crate::cmd::target::{ChangeArgs, Target};
-use crate::context::Context;
-use crate::error::CliError;
 
 /// Start a stopped or exited sandbox as its next generation, with its volumes and kept files
 ///

@@ -2,6 +2,10 @@
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{note, with_progress};
 use sandkeeper_client::{Code, v1};
 use tokio::time::{Instant, sleep};
 
@@ -10,10 +14,6 @@ use super::terminate::{self, Ended, Selection};
 use crate::cmd::target;
 use crate::cmd::volume::checkpoints::{self, Obstacle, POLL_INTERVAL};
 use crate::cmd::volume::transfers;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::{note, with_progress};
 
 /// Stop sandboxes that have volumes, and terminate those that have none
 ///

@@ -4,6 +4,9 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{self, with_progress};
 use sandkeeper_client::v1::{self, Phase, Suspension};
 use tokio::time::{Instant, sleep};
 
@@ -11,9 +14,6 @@ use super::targets::Targets;
 use super::wait;
 use crate::cmd::target::{ChangeArgs, by_id};
 use crate::cmd::version_check::explain_no_suspend;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{self, with_progress};
 
 /// The interval between queries while a sandbox is being saved.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

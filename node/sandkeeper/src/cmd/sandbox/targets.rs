@@ -1,12 +1,12 @@
 //! Commands that change several sandboxes, one at a time.
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output;
 use sandkeeper_client::{ClientError, v1};
 
 use crate::cmd::target::{self, ChangeArgs};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output;
 
 /// Sandboxes by their names or IDs, or one sandbox by its ID.
 #[derive(Args, Debug)]

@@ -3,17 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{self, note, with_progress};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
 
 use super::discards;
 use super::targets::Targets;
-use crate::cmd::durations::proto_duration;
 use crate::cmd::target::{self, ChangeArgs};
 use crate::cmd::volume::transfers;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{self, note, with_progress};
-use crate::parse;
 
 /// How long `--wait` waits beyond the grace period.
 const GONE_DEADLINE: Duration = Duration::from_mins(2);

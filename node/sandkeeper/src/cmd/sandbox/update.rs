@@ -6,19 +6,20 @@ use std::time::Duration;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, ValueEnum};
 use jiff::Timestamp;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::durations::whole_seconds;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{self, note};
+use sandkeeper_cli_base::{human, parse};
 use sandkeeper_client::v1;
 use sandkeeper_control::config::MAX_DURATION_NANOS;
 
 use super::wait;
-use crate::cmd::durations::whole_seconds;
 use crate::cmd::spec::FailurePolicy;
 use crate::cmd::spec::egress::{CONFIRMATION_DEADLINE, EgressArgs};
 use crate::cmd::spec::secret_env::SecretArgs;
 use crate::cmd::target::{ChangeArgs, Target};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{self, note};
-use crate::{human, parse, preview_origins, public_ports};
+use crate::{preview_origins, public_ports};
 
 /// Change a sandbox's image, size, expiry, labels, ports, failure policy, environment or egress rules
 ///

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::{Client, ClientError, Code, v1};
 
 use super::list::Phase;
 use crate::cmd::target::{self, Target};
 use crate::cmd::volume::transfers;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::note;
 
 /// The timeout if `--deadline` is not set.
 pub const DEADLINE: Duration = Duration::from_mins(5);

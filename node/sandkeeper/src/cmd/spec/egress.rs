@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::parse::{self, Confidential};
 use sandkeeper_client::v1;
 use sandkeeper_egress_rules::HeaderRule;
-
-use crate::output::note;
-use crate::parse::{self, Confidential};
 
 /// The default deadline of a change that returns only when agents enforce it.
 pub const CONFIRMATION_DEADLINE: Duration = Duration::from_secs(30);

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse::{self, IdleAction};
 use sandkeeper_client::v1::{self, probe::Check};
-
-use crate::cmd::durations::proto_duration;
-use crate::error::CliError;
-use crate::parse::{self, IdleAction};
 
 /// The network, privilege, readiness, grace period, idle and expiry flags.
 #[derive(Args, Debug)]

@@ -11,12 +11,13 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use sandkeeper_client::v1;
 
-use super::durations::{proto_duration, whole_seconds};
-use crate::error::CliError;
-use crate::{parse, preview_origins, public_ports};
+use crate::{preview_origins, public_ports};
 use egress::EgressArgs;
 use lifecycle::LifecycleArgs;
 use mounts::MountArgs;
+use sandkeeper_cli_base::durations::{proto_duration, whole_seconds};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse;
 
 /// A STRONG create waits for the workload to start, which may include pulling an image.
 pub const STRONG_DEADLINE: Duration = Duration::from_mins(2);

@@ -4,10 +4,9 @@ use std::time::Duration;
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::{Client, ClientError, v1};
 use tokio::time::Instant;
-
-use crate::parse;
 
 /// How long a create waits for terminating sandboxes to release its volumes.
 const RELEASE_TIMEOUT: Duration = Duration::from_mins(2);

@@ -6,10 +6,9 @@ use std::{env, fmt};
 
 use clap::Args;
 use sandkeeper_async::try_blocking;
-
-use crate::error::CliError;
-use crate::output::note;
-use crate::{parse, text_file};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::{parse, text_file};
 
 /// The largest file in bytes: many times the limit for a sandbox's secrets.
 const MAX_FILE: u64 = 1024 * 1024;

@@ -3,15 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::{Client, ClientError, Code, v1};
 
 use crate::cmd::image::build::flags::BuildFlags;
 use crate::cmd::image::build::recipe::RecipeArgs;
 use crate::cmd::image::build::report::{Detail, Report};
 use crate::cmd::image::build::session;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::parse;
 
 #[derive(Args, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Build")]

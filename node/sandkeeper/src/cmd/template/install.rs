@@ -6,17 +6,17 @@ use std::path::PathBuf;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use clap::builder::{NonEmptyStringValueParser, PossibleValue, PossibleValuesParser};
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::text::escape;
 use sandkeeper_client::{Client, v1};
 use sandkeeper_gateway::builtin;
 
 use super::build::find;
-use crate::cmd::blocking::blocking;
 use crate::cmd::image::build::flags::BuildFlags;
 use crate::cmd::image::build::report::{Detail, Report};
 use crate::cmd::image::build::session::{self, Failure};
 use crate::cmd::image::import::import;
-use crate::error::CliError;
 
 /// The name of an image that `--base-image` imports.
 const IMPORTED_BASE: &str = "template-base";

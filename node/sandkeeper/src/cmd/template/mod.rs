@@ -7,6 +7,10 @@ mod view;
 
 use anyhow::anyhow;
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::json::Shown;
+use sandkeeper_cli_base::{human, parse};
 use sandkeeper_client::v1;
 use serde::Serialize;
 
@@ -16,10 +20,6 @@ use super::spec::mounts::MountArgs;
 use super::spec::secret_env::SecretArgs;
 use super::spec::{self, SpecArgs};
 use super::target::RequestId;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::json::Shown;
-use crate::{human, parse};
 
 /// The flags of `create` that a template does not take.
 const NOT_FOR_TEMPLATES: [&str; 4] = ["template", "volume", "wait-for-capacity", "capacity-timeout"];

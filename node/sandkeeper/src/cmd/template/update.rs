@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
 use sandkeeper_client::v1;
 
 use super::build::{self, TemplateBuildArgs};
@@ -12,8 +14,6 @@ use crate::cmd::spec::lifecycle::LifecycleArgs;
 use crate::cmd::spec::mounts::MountArgs;
 use crate::cmd::spec::secret_env::SecretArgs;
 use crate::cmd::spec::{self, SpecArgs};
-use crate::context::Context;
-use crate::error::CliError;
 use crate::input;
 
 /// How long a new specification waits for its warm instances, unless `--deadline` is set.

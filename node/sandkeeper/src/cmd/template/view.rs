@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1::{self, create_sandbox_request::Expiry};
 
 use crate::cmd::sandbox::get;
-use crate::{human, output};
 
 /// A table of templates as one namespace names them, or else with their namespaces.
 pub fn rows(templates: &[v1::Template], namespace: Option<&str>, now: i64) -> String {

@@ -4,13 +4,13 @@ use std::fmt;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
 use sandkeeper_client::{ClientError, DEFAULT_UPLOAD_DEADLINE, v1};
 use tokio::time::{Instant, sleep};
 
 use super::transfers;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
 
 /// The interval between checks of the volumes.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -9,13 +9,13 @@ pub(super) mod view;
 use anyhow::anyhow;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::{human, parse};
 use sandkeeper_client::v1;
 
 use super::target::RequestId;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::{human, parse};
 
 /// Manage volumes and their snapshots
 ///

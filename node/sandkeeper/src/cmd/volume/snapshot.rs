@@ -1,15 +1,15 @@
 //! `sandkeeper volume snapshot`.
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1;
 
 use super::view;
 use crate::cmd::target::RequestId;
 use crate::cmd::volume::checkpoints;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::note;
 
 /// Create, list and delete volume snapshots
 ///

@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::convert::Infallible;
 use std::time::Duration;
 
+use sandkeeper_cli_base::output::with_steps;
 use sandkeeper_client::{Client, ClientError, v1};
 use tokio::time::sleep;
-
-use crate::output::with_steps;
 
 /// The interval between queries. A wait that is shorter than this makes none.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

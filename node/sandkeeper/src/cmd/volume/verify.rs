@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 
 use anyhow::anyhow;
 use clap::{ArgGroup, Args};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, note, with_steps};
 use sandkeeper_client::VolumeResultStream;
 use sandkeeper_client::v1::{self, CheckpointHealth};
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, note, with_steps};
 
 /// Check that the volume store has the data of volumes, snapshots and images
 ///

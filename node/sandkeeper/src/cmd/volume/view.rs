@@ -1,9 +1,9 @@
 //! How volumes and snapshots are displayed.
 
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 
 use crate::cmd::volume::transfers;
-use crate::{human, output};
 
 /// A table with the volume of a response.
 pub fn row(volume: Option<&v1::Volume>) -> String {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, note, warning};
 use sandkeeper_client::v1::{self, ActivityKind, ActivityStatus};
 
 use crate::cmd::target::Target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, note, warning};
 
 /// How much of a subject, and how many lines of a failure's output, are shown without `--full`.
 const SUBJECT_CHARS: usize = 100;

@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_client::v1::{self, Phase};
 use sandkeeper_proto::legacy_reasons::sandbox_cause;
 
@@ -10,10 +14,6 @@ use super::logs::{copy, since_when};
 use crate::cmd::sandbox::wait;
 use crate::cmd::target::Target;
 use crate::cmd::volume::transfers;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, note};
 
 /// How long to wait for the sandbox to start, unless `--deadline` is set.
 pub const START: Duration = Duration::from_mins(5);

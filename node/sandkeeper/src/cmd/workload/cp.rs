@@ -7,16 +7,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use clap::Args;
 use sandkeeper_archive::{Owner, Place, UnpackOptions, pack, top_level_name, unpack_with};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{Pipe, with_bar};
 use sandkeeper_client::{Bytes, Exec, ExecEvent, ExecOutput, ExecTask, v1};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 
 use super::sandbox_path::SandboxPath;
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{Pipe, with_bar};
 
 /// The size of a stream's chunks, in bytes.
 const PIECE: usize = 64 * 1024;

@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::{ClientError, ExecTask, v1};
 
 use super::process_io::interact::{Streams, allocate_terminal};
 use super::process_io::{exit_with, report_exit};
 use crate::cmd::target::{Target, resolve};
 use crate::cmd::version_check::explain_no_tasks;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::parse;
 
 /// The terminal of a detached process that is started without one, until somebody attaches.
 const DEFAULT_SIZE: v1::TerminalSize = v1::TerminalSize { rows: 24, columns: 80 };

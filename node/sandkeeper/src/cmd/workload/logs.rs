@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{Pipe, note};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::{LogStream, v1};
 
 use crate::cmd::target::Target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{Pipe, note};
-use crate::parse;
 
 /// Show a sandbox's standard output and standard error
 ///

@@ -7,6 +7,11 @@ use anyhow::{Context as _, anyhow};
 use clap::Args;
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt as _, StreamExt as _};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{self, note};
 use sandkeeper_client::{Bytes, Client, ClientError, Code, PortReader, PortWriter, v1};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -15,11 +20,6 @@ use tokio::time::sleep;
 
 use crate::cmd::target::{by_id, named};
 use crate::cmd::version_check::explain_no_tasks;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
-use crate::interrupt::Interrupt;
-use crate::output::{self, note};
 
 /// The most bytes that are read from a connection at once.
 const CHUNK: usize = 64 * 1024;
@@ -71,7 +71,7 @@ fn mapping(text: &str) -> Result<(u16, u16), String> {
 pub async fn run(args: &PortForwardArgs, context: &Context) -> Result<(), CliError> {
     let sandbox = by_id(&find(args, context).await?);
     let mut interrupt = Interrupt::listen()?;
-    crate::cmd::daemon::service::allow_open_files();
+    sandkeeper_daemons::service::allow_open_files();
     let (mut listeners, mut forwarded) = (Vec::new(), Vec::new());
     for &(local, remote_port) in &args.ports {
         let address = SocketAddr::new(args.address, local);

@@ -8,14 +8,14 @@ use clap::Args;
 use reqwest::header::CONTENT_TYPE;
 use reqwest::redirect::Policy;
 use reqwest::{Certificate, Url};
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::credentials::Credentials;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{output, parse};
 use sandkeeper_client::DEFAULT_DEADLINE;
 use serde::{Deserialize, Serialize};
 
 use crate::cmd::target;
-use crate::context::{Context, Globals};
-use crate::credentials::Credentials;
-use crate::error::CliError;
-use crate::{output, parse};
 
 /// The largest response of a gateway.
 const MAX_BYTES: usize = 1 << 20;

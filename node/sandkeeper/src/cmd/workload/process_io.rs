@@ -7,13 +7,12 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 
 use sandkeeper_async::try_blocking;
+use sandkeeper_cli_base::error::{BROKEN_PIPE, CliError};
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::json::Shown;
+use sandkeeper_cli_base::output::{self, Output, Pipe, note};
 use sandkeeper_client::{Bytes, ExecEvent, ExecOutput, v1};
 use tokio::sync::mpsc;
-
-use crate::error::{BROKEN_PIPE, CliError};
-use crate::human;
-use crate::json::Shown;
-use crate::output::{self, Output, Pipe, note};
 
 /// The most bytes that are read from standard input at once.
 const CHUNK: usize = 64 * 1024;

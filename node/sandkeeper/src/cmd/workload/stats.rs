@@ -4,14 +4,14 @@ use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output, parse};
 use sandkeeper_client::{text, v1};
 use tokio::time::sleep;
 
 use super::process_io::stopwatch;
 use crate::cmd::target::Target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output, parse};
 
 /// Moves the cursor to the top left corner, and clears the screen.
 const CLEAR_SCREEN: &str = "\x1b[H\x1b[J";

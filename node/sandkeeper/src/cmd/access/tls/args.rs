@@ -4,8 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-
-use crate::parse;
+use sandkeeper_cli_base::parse;
 
 /// Create, inspect, rotate and revoke certificates
 ///

@@ -1,7 +1,6 @@
 //! `sandkeeper tls`.
 
 mod args;
-pub mod layout;
 mod readiness;
 mod show;
 
@@ -9,18 +8,18 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, Output};
 use sandkeeper_client::v1;
 use sandkeeper_pki::{Identity, Profile, files};
+use sandkeeper_setup::ca_directory::{CLIENT_ENV, CaDirectory, relative_dir};
 use serde_json::json;
 
 pub use self::args::TlsArgs;
 use self::args::{InitArgs, IssueArgs, Step, TlsCommand};
-use self::layout::{CLIENT_ENV, CaDirectory, relative_dir};
 use self::readiness::{Needs, not_ready};
-use crate::context::{Context, Globals};
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, Output};
 
 /// Runs the subcommand. Those that work on files do not read the client's credentials, which may not exist yet.
 pub async fn run(args: TlsArgs, globals: Globals) -> Result<(), CliError> {

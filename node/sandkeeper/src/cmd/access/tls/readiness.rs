@@ -7,15 +7,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::credentials::Credentials;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::{ClientError, v1};
 use sandkeeper_pki::{CertificateInfo, Profile, files};
+use sandkeeper_setup::ca_directory::CaDirectory;
 
-use super::layout::CaDirectory;
 use crate::cmd::nodes::{Survey, reason};
-use crate::context::{Context, Globals};
-use crate::credentials::Credentials;
-use crate::error::CliError;
-use crate::output::note;
 
 const IDENTITY: &str = "viewer/tls-rotate";
 const LIFETIME: Duration = Duration::from_hours(1);

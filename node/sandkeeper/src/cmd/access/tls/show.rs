@@ -4,13 +4,12 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use anyhow::{Result, ensure};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, Output};
 use sandkeeper_pki::{Authority, CertificateInfo, certificates_from_pem, files, parse_secrets_keys};
 use sandkeeper_transport::tls::Credentials;
 use serde::Serialize;
-
-use crate::error::CliError;
-use crate::human;
-use crate::output::{self, Output};
 
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]

@@ -3,14 +3,11 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use sandkeeper_cli_base::context::{Context, Globals};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::{durations, human, parse, roles};
 use sandkeeper_client::{text, v1};
-
-use crate::cmd::access::roles;
-use crate::cmd::durations;
-use crate::context::{Context, Globals};
-use crate::error::CliError;
-use crate::output::note;
-use crate::{human, parse};
 
 /// Create a token, and print its secret
 ///

@@ -6,9 +6,8 @@ use std::os::unix::fs::{MetadataExt as _, fchown};
 use std::path::{self, Path, PathBuf};
 
 use anyhow::{Context as _, Result, ensure};
+use sandkeeper_cli_base::credentials::{is_token, read_token};
 use tempfile::NamedTempFile;
-
-use crate::credentials::{is_token, read_token};
 
 /// A token file and its replacement. Dropping it leaves the file unchanged.
 pub struct TokenFile {

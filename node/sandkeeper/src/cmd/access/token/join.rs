@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::{durations, human, parse};
 use sandkeeper_client::v1;
 use uuid::Uuid;
-
-use crate::cmd::durations;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::{human, parse};
 
 /// Create a join token, with which a new agent or control node gets its certificate
 ///

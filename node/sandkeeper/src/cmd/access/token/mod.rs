@@ -6,14 +6,13 @@ mod join;
 mod rotate;
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::credentials::is_token;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output, roles};
 use sandkeeper_client::v1;
 
-use super::roles;
 use crate::cmd::target::RequestId;
-use crate::context::Context;
-use crate::credentials::is_token;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// Create, list, rotate and revoke tokens
 ///

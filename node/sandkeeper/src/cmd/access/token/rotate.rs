@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::{human, parse};
 use sandkeeper_client::{text, v1};
 
 use super::file::TokenFile;
-use crate::cmd::blocking::blocking;
-use crate::cmd::durations::proto_duration;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::note;
-use crate::{human, parse};
 
 /// Give a token a new secret, and print it
 ///

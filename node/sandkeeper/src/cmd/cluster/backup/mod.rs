@@ -6,19 +6,19 @@ pub mod stored;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Error, anyhow};
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{self, Output, with_progress};
 use sandkeeper_client::{BackupStream, Client};
 use sandkeeper_control::backup::{self, BackupInfo, RestoredInfo};
+use sandkeeper_daemons::node_name::new_node_name;
 use serde::Serialize;
 use tokio::io::AsyncWriteExt as _;
 
 pub use self::stored::list;
-use crate::cmd::blocking::blocking;
 use crate::cmd::destination::Destination;
-use crate::cmd::node_name::new_node_name;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::{Output, with_progress};
-use crate::{human, output};
 
 /// A backup's summary, for table and JSON output.
 #[derive(Serialize)]

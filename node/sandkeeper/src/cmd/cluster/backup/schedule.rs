@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output, parse};
 use sandkeeper_client::{v1, versions};
 
 use crate::cmd::cluster::health::Status;
-use crate::cmd::durations::proto_duration;
 use crate::cmd::nodes::problem::{Kind, Problem};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output, parse};
 
 /// Show or change where and how often the cluster stores backups
 ///

@@ -2,14 +2,13 @@
 
 use std::path::Path;
 
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
+use sandkeeper_cli_base::output::{self, Output, note};
+use sandkeeper_setup::stored_backups::{all, fetch, time_of};
 use sandkeeper_store::{BackupId, StoreUrl};
 use serde::Serialize;
 use tempfile::NamedTempFile;
-
-use crate::cmd::daemon::setup::stored_backups::{all, fetch, time_of};
-use crate::error::CliError;
-use crate::output::{Output, note};
-use crate::{human, output};
 
 #[derive(Serialize)]
 struct ShownList {

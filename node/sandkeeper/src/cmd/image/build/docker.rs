@@ -2,10 +2,9 @@
 //! are refused with the alternative.
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
-
-use crate::error::CliError;
-use crate::output::warning;
-use crate::parse;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::warning;
+use sandkeeper_cli_base::parse;
 
 enum Handling {
     /// A build does this anyway.

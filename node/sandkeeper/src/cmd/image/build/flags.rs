@@ -3,16 +3,17 @@
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::durations::proto_duration;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::{Client, v1};
 use uuid::Uuid;
 
 use super::{options, secrets};
-use crate::cmd::durations::proto_duration;
 use crate::cmd::spec::egress::EgressArgs;
 use crate::cmd::spec::lifecycle::{self, Network};
 use crate::cmd::spec::resources;
-use crate::error::CliError;
-use crate::{labels, parse};
+use crate::labels;
 
 /// The flags that have the prefix `build-` only in commands where the plain name means something else.
 const PREFIXED: [&str; 12] = [

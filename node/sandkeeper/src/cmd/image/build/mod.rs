@@ -15,6 +15,10 @@ use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::Args;
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output;
 use sandkeeper_client::v1;
 
 use self::docker::DockerFlags;
@@ -22,10 +26,6 @@ use self::flags::BuildFlags;
 use self::recipe::RecipeArgs;
 use self::report::{Detail, Report};
 use super::view;
-use crate::cmd::blocking::blocking;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output;
 
 #[derive(Args, Debug)]
 pub struct BuildArgs {

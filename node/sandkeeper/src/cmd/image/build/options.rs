@@ -3,9 +3,8 @@
 use std::net::IpAddr;
 
 use clap::{Args, ValueEnum};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
-
-use crate::parse;
 
 #[derive(Args, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Build")]

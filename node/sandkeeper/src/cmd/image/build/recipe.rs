@@ -7,18 +7,18 @@ use std::sync::Arc;
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use sandkeeper_agent::images::SavedBlob;
+use sandkeeper_cli_base::blocking::blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::with_bar;
+use sandkeeper_cli_base::{parse, text_file};
 use sandkeeper_client::{v1, versions};
 
 use super::flags::BuildFlags;
 use super::options::OptionFlags;
 use super::source::{NO_TEMPORARY, Source};
 use super::{packed, secrets};
-use crate::cmd::blocking::blocking;
 use crate::cmd::image::upload::upload;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::with_bar;
-use crate::{parse, text_file};
 
 #[derive(Args, Debug, Default, PartialEq)]
 #[command(next_help_heading = "Build")]

@@ -4,12 +4,12 @@ use std::convert::Infallible;
 
 use indicatif::{ProgressBar, ProgressStyle};
 use parking_lot::Mutex;
+use sandkeeper_cli_base::output::{BAR_EVERY, PROGRESS_AFTER, PROGRESS_EVERY, note};
 use sandkeeper_client::text::escape_line;
 use sandkeeper_client::v1::{BuildLogEntry, BuildLogKind};
 use tokio::time::{Instant, sleep};
 
 use crate::cmd::image::view;
-use crate::output::{BAR_EVERY, PROGRESS_AFTER, PROGRESS_EVERY, note};
 
 /// The most characters in a line of progress.
 const STATUS_WIDTH: usize = 120;

@@ -8,11 +8,10 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use sandkeeper_agent::images::{ImageName, stored_login};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::note;
+use sandkeeper_cli_base::text_file;
 use sandkeeper_client::{Client, v1, versions};
-
-use crate::error::CliError;
-use crate::output::note;
-use crate::text_file;
 
 /// The cluster's limit for all secrets of a build.
 const MAX_BYTES: u64 = 64 * 1024;

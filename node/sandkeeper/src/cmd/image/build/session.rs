@@ -3,14 +3,14 @@
 use std::fmt;
 
 use anyhow::anyhow;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1::{self, BuildStatus};
 use sandkeeper_client::{Client, ClientError};
 
 use super::report::{Detail, Report};
 use crate::cmd::image::view;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::note;
 
 /// The error of a build that has run and failed.
 #[derive(Debug)]

@@ -9,10 +9,10 @@ use anyhow::{Context as _, Result, bail, ensure};
 use sandkeeper_builder::{
     context_fingerprint, digest_of_archive, pack_context, pack_context_except, read_from_archive,
 };
+use sandkeeper_cli_base::text_file;
 use tempfile::{NamedTempFile, TempDir};
 
 use super::git::Repository;
-use crate::text_file;
 
 /// The cluster's limit for a Dockerfile.
 const MAX_DOCKERFILE_BYTES: u64 = 512 * 1024;

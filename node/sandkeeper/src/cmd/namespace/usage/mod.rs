@@ -5,11 +5,10 @@ mod report;
 
 use clap::{Args, ValueEnum};
 use jiff::Timestamp;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{self, Format};
 use sandkeeper_client::v1;
-
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{self, Format};
 
 /// Show the sandbox, CPU, memory and storage time of namespaces
 ///

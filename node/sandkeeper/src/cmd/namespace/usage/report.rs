@@ -1,9 +1,8 @@
 //! Usage as a table and as CSV.
 
 use jiff::Timestamp;
+use sandkeeper_cli_base::output;
 use sandkeeper_client::v1;
-
-use crate::output;
 
 const GIB: f64 = 1024.0 * 1024.0 * 1024.0;
 const MONTHS: &str = "january february march april may june july august september october november december";

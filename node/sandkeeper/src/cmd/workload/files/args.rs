@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use sandkeeper_cli_base::parse;
 
 use crate::cmd::workload::sandbox_path::SandboxPath;
-use crate::parse;
 
 /// Read, change and watch the files of a running sandbox
 ///

@@ -10,6 +10,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use sandkeeper_async::try_blocking;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::{Pipe, note};
 use sandkeeper_client::{Bytes, ClientError, v1};
 use tokio::task::spawn_blocking;
 
@@ -17,9 +20,6 @@ pub use self::args::FilesArgs;
 use self::args::FilesCommand;
 use super::sandbox_path::SandboxPath;
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::output::{Pipe, note};
 
 /// The default deadline of a move or a removal, which may have a large tree to process.
 const TREE_DEADLINE: Duration = Duration::from_mins(10);

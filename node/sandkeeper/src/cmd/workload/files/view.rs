@@ -1,8 +1,7 @@
 //! Files and file events as text.
 
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1::{self, FileEventType, FileType};
-
-use crate::{human, output};
 
 /// A table like that of `ls -l`.
 pub(super) fn rows(files: &[v1::FileInfo], with_paths: bool) -> String {

@@ -6,6 +6,10 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::v1::process_ref::Process;
 use sandkeeper_client::{ClientError, Code, ExecInput, ExecOutput, v1};
 use tokio::signal::unix::{SignalKind, signal};
@@ -14,10 +18,6 @@ use tokio::time::{Instant, sleep};
 use super::Selected;
 use super::detach_keys::DetachKeys;
 use crate::cmd::workload::process_io::{Typed, read_input, report_exit, show};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::interrupt::Interrupt;
-use crate::output::note;
 use crate::terminal::{self, TerminalMode};
 
 /// How long a broken stream is resumed without progress. An agent takes seconds to restart.

@@ -5,15 +5,15 @@ mod detach_keys;
 
 use clap::{Args, Subcommand};
 use nix::sys::signal::Signal;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::{human, output};
 use sandkeeper_client::v1;
 use sandkeeper_client::v1::process_ref::Process;
 
 use super::process_io::{exit_with, stopwatch};
 use crate::cmd::target::{Target, resolve};
 use crate::cmd::version_check::explain_no_tasks;
-use crate::context::Context;
-use crate::error::CliError;
-use crate::{human, output};
 
 /// The most characters of a command in the table.
 const COMMAND_WIDTH: usize = 60;

@@ -1,12 +1,12 @@
 //! Connects a command in a sandbox to this program's standard streams, terminal and signals, for `exec` and `run`.
 
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::interrupt::Hangup;
+use sandkeeper_cli_base::output::note;
 use sandkeeper_client::{ClientError, Exec, ExecInput, v1};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::{Typed, read_input, show};
-use crate::error::CliError;
-use crate::interrupt::Hangup;
-use crate::output::note;
 use crate::terminal::{self, TerminalMode};
 
 /// This program exits at this many stop signals, because the command may ignore them or the connection may hang.

@@ -6,15 +6,15 @@ use std::mem::take;
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::human;
 use sandkeeper_client::{ExecTask, v1};
 use tokio::time::sleep;
 
 use crate::cmd::target;
 use crate::cmd::workload::process_io::interact::{Streams, allocate_terminal, explain_lost_connection};
 use crate::cmd::workload::process_io::{exit_with, report_exit, show};
-use crate::context::Context;
-use crate::error::CliError;
-use crate::human;
 
 /// How long a sandbox without a TTL outlives a `run` that was killed.
 const ABANDONED_AFTER: Duration = Duration::from_hours(1);

@@ -5,6 +5,10 @@ mod beside;
 use std::time::Duration;
 
 use clap::Args;
+use sandkeeper_cli_base::context::Context;
+use sandkeeper_cli_base::error::{BROKEN_PIPE, CliError};
+use sandkeeper_cli_base::interrupt::Interrupt;
+use sandkeeper_cli_base::output::{note, with_progress};
 use sandkeeper_client::{Client, ClientError, Code, v1};
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -16,10 +20,6 @@ use crate::cmd::spec::mounts::{MountArgs, create_when_released};
 use crate::cmd::spec::secret_env::SecretArgs;
 use crate::cmd::spec::{self, Mode, SpecArgs};
 use crate::cmd::target;
-use crate::context::Context;
-use crate::error::{BROKEN_PIPE, CliError};
-use crate::interrupt::Interrupt;
-use crate::output::{note, with_progress};
 
 /// The interval at which an interrupted `run` looks for the sandbox that it created.
 const LOOKUP_INTERVAL: Duration = Duration::from_millis(100);

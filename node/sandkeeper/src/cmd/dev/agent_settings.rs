@@ -1,0 +1,80 @@
+//! Combines the flags of `dev` with --agent-config, where `dev` itself must know the result.
+
+use std::net::Ipv4Addr;
+
+use ipnet::Ipv4Net;
+use sandkeeper_agent::host::{Blockage, Firewall};
+use sandkeeper_cli_base::error::CliError;
+use sandkeeper_cli_base::output::warning;
+use sandkeeper_daemons::agent::ExtraSettings;
+
+use super::DevArgs;
+
+const DEFAULT_SLOTS: u64 = 4;
+const DEFAULT_SUBNET: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 213, 0, 0), 16);
+
+impl DevArgs {
+    /// The slots of each agent.
+    pub(super) fn slots(&self) -> u64 {
+        self.slots.unwrap_or(DEFAULT_SLOTS)
+    }
+
+    /// The subnet that the agents share.
+    pub(super) fn subnet(&self) -> Ipv4Net {
+        self.network_subnet.unwrap_or(DEFAULT_SUBNET)
+    }
+
+    /// Whether --agent-config has this setting, which a flag for the agents would override.
+    pub(super) fn file_sets(&self, key: &str) -> bool {
+        self.site.agent.contains_key(key)
+    }
+
+    /// Reads the files that the flags name. Blocks.
+    pub(super) fn read_site(&mut self) -> Result<(), CliError> {
+        let extra = self.site_flags.agent_settings()?;
+        self.site_flags.apply(extra.as_ref(), &mut self.site)?;
+        if !self.site.proxy.is_empty() {
+            self.network_proxy.get_or_insert_with(|| self.site.proxy.clone());
+        }
+        let Some(ExtraSettings { path, args, .. }) = extra else { return Ok(()) };
+        if self.agents > 1 && self.file_sets("listen_http") {
+            return Err(CliError::Usage(
+                "agents cannot share `listen_http` of --agent-config; add --agents 1".to_owned(),
+            ));
+        }
+        self.agent_file = Some(path);
+        self.runtime = self.runtime.or(args.runtime);
+        self.slots = self.slots.or(args.slots);
+        self.network_nat |= args.network_nat.unwrap_or_default();
+        self.network_subnet = self.network_subnet.or(args.network_subnet);
+        self.containerd_address = self.containerd_address.take().or(args.containerd_address);
+        if self.runtime_classes.is_empty() {
+            self.runtime_classes.extend(args.runtime_classes.into_iter().flatten());
+        }
+        let machines = &mut self.virtual_machines;
+        machines.qemu = machines.qemu.take().or(args.virtual_machines.qemu);
+        machines.vm_kernel = machines.vm_kernel.take().or(args.virtual_machines.vm_kernel);
+        Ok(())
+    }
+
+    /// Prints the remedy if sandboxes will not get the egress that --network-nat asks for. Blocks.
+    pub(super) fn warn_of_blocked_egress(&self) {
+        if !self.network_nat {
+            return;
+        }
+        if self.network_proxy.is_none() {
+            self.site.warn_of_unused_proxy();
+        }
+        // Without root, no packet is forwarded.
+        if !nix::unistd::geteuid().is_root() || self.site.agent_flag("network_open_firewall") == Some(true) {
+            return;
+        }
+        for Blockage { by, command, .. } in
+            Firewall::read().iter().flat_map(|rules| rules.blocking_egress(self.subnet()))
+        {
+            warning(&format!(
+                "sandboxes have no egress, because {by} drops forwarded packets; as root, run `{command}`"
+            ));
+        }
+    }
+}
