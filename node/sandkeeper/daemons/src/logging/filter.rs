@@ -34,7 +34,14 @@ const PARTS: [(&str, &[&str]); 2] = [
 ];
 
 /// The modules that have moved since a release, with their current paths. Filters may name either.
-const MOVED: [(&str, &str); 10] = [
+const MOVED: [(&str, &str); 17] = [
+    ("sandkeeper::cmd::daemon::dev", "sandkeeper::cmd::dev"),
+    ("sandkeeper::cmd::daemon::gateway", "sandkeeper_daemons::gateway"),
+    ("sandkeeper::cmd::daemon::reload", "sandkeeper_daemons::reload"),
+    ("sandkeeper::cmd::daemon::service", "sandkeeper_daemons::service"),
+    ("sandkeeper::failpoints", "sandkeeper_daemons::failpoints"),
+    ("sandkeeper::logging", "sandkeeper_daemons::logging"),
+    ("sandkeeper::token_file", "sandkeeper_cli_base::token_file"),
     ("sandkeeper_agent_images::images", "sandkeeper_agent_images"),
     ("sandkeeper_agent_runtimes::activity", "sandkeeper_agent_activity"),
     ("sandkeeper_agent_runtimes::job", "sandkeeper_agent_jobs"),
@@ -65,8 +72,12 @@ pub fn parse(text: &str, source: &str) -> Result<EnvFilter> {
     if !has_level && let Some(directive) = directives.iter().find(is_misspelled) {
         bail!("{source}: `{directive}` names no module, so nothing would be logged; {EXPECTED}");
     }
-    let directives: Vec<_> = directives.into_iter().flat_map(with_parts).flat_map(with_moved).collect();
-    EnvFilter::try_new(directives.join(","))
+    let directives: Vec<_> = directives.into_iter().flat_map(with_parts).collect();
+    // Of two directives for one module, the later counts.
+    let mut broadest_first: Vec<_> = directives.iter().map(|directive| split_target(directive)).collect();
+    broadest_first.sort_by_key(|(target, _)| target.len());
+    let moved: Vec<_> = broadest_first.into_iter().flat_map(for_moved).collect();
+    EnvFilter::try_new([moved, directives].concat().join(","))
         .map_err(|_| anyhow!("{source}: `{text}` is not a log filter; {EXPECTED}"))
 }
 
@@ -85,17 +96,18 @@ fn with_parts(directive: &str) -> Vec<String> {
     all
 }
 
-/// Makes a directive for a module that has moved, or for the crate that it has left, apply at the module's current path.
-fn with_moved(directive: String) -> Vec<String> {
-    let (target, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
+fn split_target(directive: &str) -> (&str, &str) {
+    directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
+}
+
+/// Repeats a directive for the current path of each module that it selected before that module moved.
+fn for_moved((target, rest): (&str, &str)) -> Vec<String> {
     let current = |(old, new): (&str, &str)| {
-        let has_left = old.split("::").next() == Some(target) && !new.starts_with(target);
+        let has_left = old.starts_with(target) && !new.starts_with(target);
         let below = if has_left { "" } else { target.strip_prefix(old)? };
         (below.is_empty() || below.starts_with("::")).then(|| format!("{new}{below}{rest}"))
     };
-    let mut all: Vec<_> = MOVED.into_iter().filter_map(current).collect();
-    all.push(directive);
-    all
+    MOVED.into_iter().filter_map(current).collect()
 }
 
 fn names_module(directive: &str) -> bool {
@@ -153,6 +165,19 @@ mod tests {
             assert!(enabled!(target: "sandkeeper_agent_jobs::shim", Level::INFO));
             assert!(enabled!(target: "sandkeeper_control_api::services::runner", Level::DEBUG));
             assert!(!enabled!(target: "sandkeeper_control_api::agents", Level::INFO));
+        });
+    }
+
+    #[test]
+    fn the_narrowest_former_parent_sets_the_level_of_a_moved_module() {
+        let text =
+            "error,sandkeeper::cmd::daemon::reload=warn,sandkeeper::cmd::daemon=debug,sandkeeper::cmd=off";
+        let filter = parse(text, "RUST_LOG").unwrap();
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(filter), || {
+            assert!(enabled!(target: "sandkeeper_daemons::gateway::rotation", Level::DEBUG));
+            assert!(enabled!(target: "sandkeeper_daemons::reload", Level::WARN));
+            assert!(!enabled!(target: "sandkeeper_daemons::reload", Level::INFO));
+            assert!(!enabled!(target: "sandkeeper_daemons::logging", Level::WARN));
         });
     }
 
