@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, anyhow};
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::{note, warning};
-use sandkeeper_client::{Client, Code, v1, versions};
+use sandkeeper_client::{Client, Code, v1};
 use tokio::time::sleep;
 
 use crate::args::RemovalArgs;
@@ -153,14 +153,7 @@ async fn revoke_control_node(admin: &Client, name: &str) -> Result<(), CliError>
     ));
     admin.revoke_certificates(format!("node/{name}")).await?;
     revoke_if_there(admin, &gateway_token(name)).await?;
-    if admin.has_version(versions::DEPARTURES).await? {
-        admin.retire_certificates(format!("admin/{name}")).await?;
-    } else {
-        warning(&format!(
-            "the cluster is not upgraded, so this removes any SSH keys that admin/{name} has added"
-        ));
-        admin.revoke_certificates(format!("admin/{name}")).await?;
-    }
+    admin.revoke_certificates(format!("admin/{name}")).await?;
     Ok(())
 }
 
