@@ -55,8 +55,6 @@ pub const ACTIVITY_CONTROLS: u64 = 18;
 pub const KEPT_FILES: u64 = 18;
 /// The cluster's schedule of backups.
 pub const BACKUP_SCHEDULE: u64 = 18;
-/// Agents that report their shutdown, or leave by themselves, and revocations that keep SSH keys.
-pub const DEPARTURES: u64 = 18;
 /// Changing the image of a sandbox, and SSH keys that share their boxes.
 pub const PERSONAL_BOXES: u64 = 18;
 /// Processes that start with their sandbox.

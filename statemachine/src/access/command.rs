@@ -86,8 +86,6 @@ pub enum AccessCommand {
     },
     /// Replace encrypted values by the same values under another key. A record that has changed since is skipped.
     Reencrypt(Vec<Reencryption>),
-    /// Like [`Self::RevokeCertificates`], but the SSH keys that the identity has added stay.
-    RetireCertificates(SmolStr),
 }
 
 /// What happened to access.
@@ -158,8 +156,6 @@ pub enum AccessEvent {
     },
     /// Records have their values under another key. Nothing else about them changes, not even their revisions.
     Reencrypted(Vec<Reencryption>),
-    /// Like [`Self::CertificatesRevoked`], but no SSH key is removed.
-    CertificatesRetired(SmolStr),
 }
 
 impl AccessCommand {
@@ -178,7 +174,6 @@ impl AccessCommand {
             Self::ChangeQuota { .. } | Self::RotateToken { .. } | Self::SetSigningKey { .. } => TEAMS_SINCE,
             Self::Ssh(SshCommand::AddSigned { .. }) => DERIVED_ACCESS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
-            Self::RetireCertificates(_) => DISPOSABLE_AGENTS_SINCE,
             Self::Reencrypt(_) => KEY_ROTATION_SINCE,
             Self::Egress(command) => command.min_cluster_version(),
             _ => SECURITY_SINCE,
@@ -197,7 +192,6 @@ impl AccessEvent {
         match self {
             Self::QuotaChanged { .. } | Self::TokenRotated { .. } | Self::SigningKeySet { .. } => TEAMS_SINCE,
             Self::Ssh(_) => BOXES_SINCE,
-            Self::CertificatesRetired(_) => DISPOSABLE_AGENTS_SINCE,
             Self::Reencrypted(_) => KEY_ROTATION_SINCE,
             Self::Egress(event) => event.min_cluster_version(),
             _ => SECURITY_SINCE,

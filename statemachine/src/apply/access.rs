@@ -43,7 +43,6 @@ impl State {
                 self.remove_ssh_keys(Some(&SshKeyOrigin::Certificate(identity.clone())));
                 AccessRecord::Revocation(identity.clone(), time)
             }
-            AccessEvent::CertificatesRetired(identity) => AccessRecord::Revocation(identity.clone(), time),
             AccessEvent::Secured { kept } => {
                 for name in self.tokens_other_than(kept) {
                     self.take_token(&name);

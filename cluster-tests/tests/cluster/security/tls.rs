@@ -167,10 +167,7 @@ async fn a_voter_that_the_quorum_needs_is_not_revoked() {
     let (leader, down) = (cluster.wait_leader().await, cluster.follower().await);
     block_in_place(|| cluster.stop_node(down));
     let identity = format!("node/{}", cluster.nodes[leader].name);
-    let refused = cluster
-        .raw(leader)
-        .access()
-        .revoke_certificates(v1::RevokeCertificatesRequest { identity, keep_ssh_keys: false })
-        .await;
+    let refused =
+        cluster.raw(leader).access().revoke_certificates(v1::RevokeCertificatesRequest { identity }).await;
     assert!(refused.unwrap_err().message().contains("without a quorum"));
 }

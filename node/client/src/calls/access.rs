@@ -5,7 +5,7 @@ use sandkeeper_proto::v1;
 use super::change;
 use crate::client::{Client, Kind, Retry};
 use crate::error::ClientError;
-use crate::versions::{BUILD_DISK, DEPARTURES, NESTING, STOP_ON_EXPIRY, TEAMS};
+use crate::versions::{BUILD_DISK, NESTING, STOP_ON_EXPIRY, TEAMS};
 
 /// A mutation without a request ID that has the same effect when it is repeated.
 pub(super) const IDEMPOTENT: Kind = Kind { retry: Retry::SameId, ..Kind::SHORT };
@@ -88,21 +88,8 @@ impl Client {
         &self,
         identity: impl Into<String>,
     ) -> Result<v1::RevokeCertificatesResponse, ClientError> {
-        let request = v1::RevokeCertificatesRequest { identity: identity.into(), keep_ssh_keys: false };
+        let request = v1::RevokeCertificatesRequest { identity: identity.into() };
         self.unary(IDEMPOTENT, &request).await
-    }
-
-    /// Like [`Self::revoke_certificates`], but keeps the SSH keys that the identity has added.
-    pub async fn retire_certificates(
-        &self,
-        identity: impl Into<String>,
-    ) -> Result<v1::RevokeCertificatesResponse, ClientError> {
-        self.require_version(DEPARTURES, "keep_ssh_keys").await?;
-        self.unary(
-            IDEMPOTENT,
-            &v1::RevokeCertificatesRequest { identity: identity.into(), keep_ssh_keys: true },
-        )
-        .await
     }
 
     /// Lists the identities whose certificates were revoked.

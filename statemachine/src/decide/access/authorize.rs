@@ -88,7 +88,6 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
             | AccessCommand::RotateToken { .. }
             | AccessCommand::RevokeToken(_)
             | AccessCommand::RevokeCertificates { .. }
-            | AccessCommand::RetireCertificates(_)
             | AccessCommand::Reencrypt(_)
             | AccessCommand::Egress(EgressCommand::RotateAuthority(_))
             | AccessCommand::Secure { .. } => Needs::Admin,

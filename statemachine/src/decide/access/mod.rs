@@ -34,7 +34,6 @@ impl Draft {
             AccessCommand::RevokeToken(name) => self.revoke_token(cause, name),
             AccessCommand::Join { id, key, is_member } => self.join(cause, id, *key, *is_member),
             AccessCommand::RevokeCertificates { identity } => self.revoke_certificates(cause, identity),
-            AccessCommand::RetireCertificates(identity) => self.retire_certificates(cause, identity),
             AccessCommand::Secure { keep } => self.secure(cause, keep),
             AccessCommand::SetQuota { namespace, change } => self.set_quota(cause, namespace, *change),
             AccessCommand::ChangeQuota { namespace, change } => {
@@ -77,13 +76,6 @@ impl Draft {
             )));
         }
         Ok(())
-    }
-
-    fn retire_certificates(&mut self, cause: &mut Cause, identity: &SmolStr) -> Result<Outcome, Rejection> {
-        self.check_revocation(identity)?;
-        let event = AccessEvent::CertificatesRetired(identity.clone());
-        self.push_access(cause, event, format!("certificates of {identity}"));
-        Ok(Outcome::Done)
     }
 
     pub(super) fn revoke_certificates(

@@ -180,9 +180,6 @@ fn a_key_is_removed_with_its_credential_unless_an_admin_added_it() {
     let entry = world.run(&Request { actor: Actor::Leader, id: None, command }).1;
     assert_eq!(entry.events[0].header.reason, "token a, SSH keys removed: 2");
     world.must(access(AccessCommand::RevokeToken(label("root"))));
-    let before = working(&world);
-    world.must(access(AccessCommand::RetireCertificates("user/a/ada".into())));
-    assert!(before.len() > 1 && working(&world) == before && world.state.is_revoked("user/a/ada", START));
     world.must(access(AccessCommand::RevokeCertificates { identity: "user/a/ada".into() }));
     assert_eq!(working(&world), [0]);
     assert_eq!(world.resolve(&key(0)).unwrap().grants, Grants::ALL);

@@ -373,9 +373,7 @@ fn kind_of(command: &Command) -> &'static str {
             AccessCommand::CreateToken { .. } => "create_token",
             AccessCommand::RevokeToken(_) => "revoke_token",
             AccessCommand::Join { .. } => "join",
-            AccessCommand::RevokeCertificates { .. } | AccessCommand::RetireCertificates(_) => {
-                "revoke_certificates"
-            }
+            AccessCommand::RevokeCertificates { .. } => "revoke_certificates",
             AccessCommand::Secure { .. } => "secure_cluster",
             AccessCommand::SetQuota { .. } => "set_quota",
             AccessCommand::Ssh(SshCommand::Add { .. } | SshCommand::AddSigned { .. }) => "add_ssh_key",

@@ -183,11 +183,7 @@ impl AccessService for Api {
         if identity.kind == Kind::Node {
             self.check_quorum_without(&identity.id).await?;
         }
-        let command = if request.get_ref().keep_ssh_keys {
-            AccessCommand::RetireCertificates(identity.path().into())
-        } else {
-            AccessCommand::RevokeCertificates { identity: identity.path().into() }
-        };
+        let command = AccessCommand::RevokeCertificates { identity: identity.path().into() };
         let (_, read) = self.change_access(&call, None, command).await?;
         Ok(Response::new(v1::RevokeCertificatesResponse { header: Some(self.header(&read)) }))
     }

@@ -198,9 +198,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             AccessEvent::TokenCreated { .. } => v1::EventType::TokenCreated,
             AccessEvent::TokenRevoked(_) => v1::EventType::TokenRevoked,
             AccessEvent::JoinTokenUsed { .. } => v1::EventType::JoinTokenUsed,
-            AccessEvent::CertificatesRevoked { .. } | AccessEvent::CertificatesRetired(_) => {
-                v1::EventType::CertificatesRevoked
-            }
+            AccessEvent::CertificatesRevoked { .. } => v1::EventType::CertificatesRevoked,
             AccessEvent::TokenRotated { .. } => v1::EventType::TokenRotated,
             AccessEvent::Reencrypted(_) => v1::EventType::SecretsReencrypted,
             AccessEvent::SigningKeySet { .. } => v1::EventType::SigningKeySet,
