@@ -83,9 +83,7 @@ pub use job::{
     Blob, JobCallback, JobEvent, JobFile, JobInput, JobNeeds, JobNote, JobOptions, JobResult, Payload,
     RunMemory, Verdict,
 };
-pub use limits::job_limits::{
-    MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job,
-};
+pub use limits::job::{MAX_JOB_BYTES, MAX_JOB_FILES, MAX_JOB_INPUT_BYTES, MAX_JOB_OUTPUT_BYTES, check_job};
 pub use placement::{Shortage, VolumeShortage};
 pub use rejection::Rejection;
 pub use resources::{Capacity, Resources};

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use crate::access::SshKeyId;
 use crate::ids::{AgentId, Label, RequestId, Revision, SandboxId, SandboxName};
 use crate::image_name::BlobDigest;
-use crate::limits::job_limits::MAX_JOBS;
+use crate::limits::job::MAX_JOBS;
 use crate::limits::{
     MAX_AGENTS, MAX_KEPT_BYTES, MAX_STREAM_CLIENTS, MAX_WAITING, MAX_WAITING_SHAPES, STREAM_WINDOW, Violation,
 };

@@ -9,7 +9,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::{Label, SandboxId, SandboxName, Timestamp};
 use crate::job::{JobEvent, JobInput, JobNeeds, JobResult, RunMemory, Verdict};
-use crate::limits::job_limits::{MAX_JOB_BLOB_BYTES, MAX_JOB_BYTES, MAX_JOBS, check_job};
+use crate::limits::job::{MAX_JOB_BLOB_BYTES, MAX_JOB_BYTES, MAX_JOBS, check_job};
 use crate::limits::{MAX_BULK_BYTES, MAX_DURATION_NANOS};
 use crate::rejection::Rejection;
 use crate::spec::shared_spec::SharedSpec;

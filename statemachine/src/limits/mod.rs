@@ -1,6 +1,6 @@
 //! Limits on requests, each with its rationale. All are checked before anything is decided.
 
-pub(crate) mod job_limits;
+pub(crate) mod job;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
