@@ -9,10 +9,10 @@ use sandkeeper_agent_core::control_nodes::ControlNodes;
 use sandkeeper_agent_core::error::AgentError;
 use sandkeeper_agent_core::essential::supervise;
 use sandkeeper_agent_runtimes::config::{AgentConfig, RuntimeConfig};
+use sandkeeper_agent_runtimes::runtime::Runtime;
 use sandkeeper_agent_runtimes::runtime::containerd::ContainerdRuntime;
 use sandkeeper_agent_runtimes::runtime::native::NativeRuntime;
 use sandkeeper_agent_runtimes::runtime::qemu::QemuRuntime;
-use sandkeeper_agent_runtimes::runtime::{Exited, Runtime};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 

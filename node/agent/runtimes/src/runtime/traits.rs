@@ -1,4 +1,4 @@
-//! What the agent asks of a runtime. A caller takes the narrowest trait that it needs.
+//! What the agent asks of a runtime. The traits group the methods by subject, and [`Runtime`] combines them.
 //!
 //! The traits are used through `dyn`, so the agent is compiled once, and not once for each runtime.
 
@@ -129,7 +129,8 @@ pub trait Lifecycle: Resources {
     /// be called again with a shorter `grace`, and during `remove`.
     async fn end(&self, sandbox_id: &str, grace: Duration) -> Result<(), RuntimeFault>;
 
-    /// Deletes those files of an exited sandbox. Its record and log stay. `remove` is not called meanwhile.
+    /// Deletes the files that an exited sandbox has outside volumes. Its record and log stay. `remove` is not called
+    /// meanwhile.
     async fn discard_files(&self, _sandbox_id: &str) -> Result<(), RuntimeFault> {
         Ok(())
     }
