@@ -1,7 +1,7 @@
 //! The gRPC messages and services generated from the .proto files in `sandkeeper/`, and their codec.
 //!
 //! Architecture invariant: this crate does not interpret messages. The control node converts them to the state
-//! machine's types (`api/convert/`).
+//! machine's types (`services/convert/`).
 
 mod codec;
 mod hash;

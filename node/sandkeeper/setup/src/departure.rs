@@ -58,7 +58,7 @@ impl Departure {
             let step = Step::Drain(Drain { terminate_after: terminate_after.take() });
             let agent = match self.client.depart_agent(&self.config.agent_id, step).await {
                 Err(error) if error.code() == Some(Code::NotFound) => return Ok(None),
-                response => response?.agent.filter(|agent| !is_empty(agent)),
+                response => response?.agent.filter(|agent| !agent_is_empty(agent)),
             };
             let Some(left) = agent.as_ref().filter(|_| began.elapsed() < timeout) else { return Ok(agent) };
             if reported != what_is_left(left) {
@@ -115,6 +115,6 @@ pub async fn at_shutdown(step: ShutdownStep) -> Result<(), CliError> {
 }
 
 /// Whether nothing is left on an agent.
-pub fn is_empty(agent: &v1::Agent) -> bool {
+pub fn agent_is_empty(agent: &v1::Agent) -> bool {
     agent.allocated.unwrap_or_default().slots == 0 && agent.pinned_volumes == 0
 }

@@ -10,7 +10,7 @@ use sandkeeper_client::{Client, v1};
 use crate::args::SetupArgs;
 use crate::choices::{Choices, MOVE_STORE, Role};
 use crate::credentials::{self, Issuer};
-use crate::departure::is_empty;
+use crate::departure::agent_is_empty;
 use crate::facts::{Facts, has_certificate, read};
 use crate::layout::{AGENT_DATA, CLIENT_ENV, DRAIN_UNIT, NODE_TLS, PKI, REFRESH_TIMER, Service};
 use crate::plan::{File, Plan};
@@ -197,7 +197,8 @@ impl Run<'_> {
 
     async fn start_own_agent(&self, issuer: &Issuer, admin: &Client) -> Result<(), CliError> {
         let name = &self.choices.name;
-        let is_in_use = |other: &v1::Agent| other.status() == v1::AgentStatus::Ready || !is_empty(other);
+        let is_in_use =
+            |other: &v1::Agent| other.status() == v1::AgentStatus::Ready || !agent_is_empty(other);
         if !Path::new(AGENT_DATA).join("ledger").exists()
             && cluster::agent(admin, name).await?.is_some_and(|it| is_in_use(&it))
         {

@@ -8,7 +8,7 @@
 //!
 //! It runs on the main thread, outside the runtime's workers, so it may block on files.
 //!
-//! The public modules are the steps that `dev`, `doctor`, `tls` and `cluster restore` also take.
+//! The other public items are the steps that `dev`, `doctor`, `tls`, `agents drain` and `cluster restore` also take.
 
 #![allow(missing_docs, clippy::missing_panics_doc, reason = "only the command line uses this crate")]
 
@@ -58,7 +58,7 @@ use sandkeeper_enrolment::TokenSource;
 pub use self::args::SetupArgs;
 use self::choices::Choices;
 use self::credentials::Issuer;
-pub use self::departure::is_empty;
+pub use self::departure::agent_is_empty;
 use self::execute::Run;
 use self::facts::{Facts, read};
 use self::layout::{ADMIN, AGENT_PRESET, STORE_ENV, Service};

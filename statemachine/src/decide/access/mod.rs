@@ -65,7 +65,11 @@ impl Draft {
         Outcome::Done
     }
 
-    fn check_revocation(&self, identity: &SmolStr) -> Result<(), Rejection> {
+    pub(super) fn revoke_certificates(
+        &mut self,
+        cause: &mut Cause,
+        identity: &SmolStr,
+    ) -> Result<Outcome, Rejection> {
         if identity.is_empty() || identity.len() > MAX_IDENTITY_BYTES {
             return Err(Rejection::invalid("identity", format!("must have 1 to {MAX_IDENTITY_BYTES} bytes")));
         }
@@ -75,15 +79,6 @@ impl Draft {
                 "the limit of {MAX_REVOCATIONS} revoked identities is reached; rotate the CA instead"
             )));
         }
-        Ok(())
-    }
-
-    pub(super) fn revoke_certificates(
-        &mut self,
-        cause: &mut Cause,
-        identity: &SmolStr,
-    ) -> Result<Outcome, Rejection> {
-        self.check_revocation(identity)?;
         let event = AccessEvent::CertificatesRevoked { identity: identity.clone() };
         let keys = self.ssh_keys_removed_with(Some(&SshKeyOrigin::Certificate(identity.clone())));
         self.push_access(cause, event, format!("certificates of {identity}{keys}"));

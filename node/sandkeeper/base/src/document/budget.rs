@@ -70,6 +70,6 @@ impl Budget {
 }
 
 /// The error for nesting beyond [`MAX_DEPTH`].
-pub fn too_deep(line: usize) -> Error {
+pub(super) fn too_deep(line: usize) -> Error {
     Error::new(line, format!("the input exceeds the nesting depth limit of {MAX_DEPTH} levels"))
 }

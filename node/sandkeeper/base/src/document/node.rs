@@ -76,7 +76,7 @@ impl Node {
 }
 
 /// Fails if a key occurs twice.
-pub fn check_unique(entries: &[(Key, Node)]) -> Result<(), Error> {
+pub(super) fn check_unique(entries: &[(Key, Node)]) -> Result<(), Error> {
     let mut lines = HashMap::with_capacity(entries.len());
     for (Key { line, text }, _) in entries {
         if let Some(first) = lines.insert(text, line) {

@@ -9,7 +9,7 @@ use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::human;
 use sandkeeper_cli_base::output::note;
 use sandkeeper_client::{Client, v1};
-use sandkeeper_setup::is_empty;
+use sandkeeper_setup::agent_is_empty;
 use tokio::time::{Instant, sleep};
 
 use super::agent_view;
@@ -75,7 +75,7 @@ pub async fn run(args: DrainArgs, context: &Context) -> Result<(), CliError> {
                 deadline => deadline,
             };
             let agent = wait(&client, agent, timeout.map(|timeout| began + timeout)).await?;
-            is_empty(answer.agent.insert(agent))
+            agent_is_empty(answer.agent.insert(agent))
         }
         agent => {
             answer.agent = agent;
@@ -109,7 +109,7 @@ async fn wait(client: &Client, mut agent: v1::Agent, until: Option<Instant>) -> 
     let mut told = String::new();
     loop {
         let left = agent.allocated.unwrap_or_default().slots;
-        if is_empty(&agent) {
+        if agent_is_empty(&agent) {
             return Ok(agent);
         }
         if agent.drain.is_none() {

@@ -137,7 +137,7 @@ fn from_template(fields: &mut Fields, wire: &v1::CreateSandboxRequest) -> Option
     }))
 }
 
-/// Decodes secrets that `api/seal.rs` has sealed.
+/// Decodes secrets that `services/seal.rs` has sealed.
 pub(super) fn sealed(fields: &mut Fields, secrets: BTreeMap<String, String>) -> Option<TextMap> {
     // A handler that forgets to seal must not put values into the log.
     fields.require(
