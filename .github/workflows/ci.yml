@@ -97,6 +97,12 @@ jobs:
           for build in build-*; do cp "$build"/* release; done
           sort --key 2 build-*/SHA256SUMS | uniq >release/SHA256SUMS
           cd release && sha256sum --check SHA256SUMS
+      # A fault in the images must show before anything is published.
+      - name: Rehearse the index of the images
+        run: |
+          buildah manifest create index
+          for image in release/*.oci.tar; do buildah manifest add index "oci-archive:$image"; done
+          buildah manifest push --all index oci:index
       - uses: actions/upload-artifact@v4
         with:
           name: release
