@@ -165,6 +165,30 @@ async fn concurrent_pulls_make_containerd_unpack_a_common_layer_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root and containerd"]
+async fn a_writer_succeeds_if_another_commits_its_blob_first() {
+    let containerd = Containerd::new();
+    let images = open(&containerd, Vec::new());
+    let (store, _lease) = images.0.store.leased(jiff::SignedDuration::from_mins(5)).await.unwrap();
+    let expected = store::Expected { digest: digest(b"abc"), size: 3 };
+    let writer = async |reference| match store.writer(reference, expected.clone()).await.unwrap() {
+        store::Opened::Writer(writer) => writer,
+        _ => panic!("{reference} cannot write"),
+    };
+    let mut slow = writer("slow").await;
+    let mut fast = writer("fast").await;
+    fast.write(b"abc").await.unwrap();
+    fast.commit().await.unwrap();
+
+    for piece in [b"a", b"b", b"c"] {
+        slow.write(piece).await.unwrap();
+        slow.flush().await.unwrap();
+    }
+    assert_eq!(slow.offset(), 3);
+    assert_eq!(slow.commit().await.unwrap(), store::Committed::As(expected.digest));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and containerd"]
 async fn mirrors_are_tried_in_order_before_the_origin() {
     let containerd = Containerd::new();
     let origin = Blobs::of("origin").serve().await;

@@ -25,6 +25,8 @@ pub(crate) struct Writer {
     hash: Option<Context>,
     offset: u64,
     gathered: BytesMut,
+    /// Another writer has committed the blob, so containerd has ended the call.
+    overtaken: bool,
 }
 
 fn failed() -> impl FnOnce(Status) -> ContainerdFault {
@@ -76,6 +78,7 @@ impl Writer {
                     hash,
                     offset,
                     gathered,
+                    overtaken: false,
                 })))
             }
             Err(status) if status.code() == Code::AlreadyExists => {
@@ -122,7 +125,11 @@ impl Writer {
         }
         let data = self.gathered.split().freeze();
         let length = data.len() as u64;
-        self.ask(WriteAction::Write, data).await.map_err(failed())?;
+        match self.ask(WriteAction::Write, data).await {
+            Ok(_) => {}
+            Err(status) if status.code() == Code::AlreadyExists => self.overtaken = true,
+            Err(status) => return Err(failed()(status)),
+        }
         self.offset += length;
         Ok(())
     }
@@ -157,6 +164,9 @@ impl Writer {
     }
 
     async fn ask(&mut self, action: WriteAction, data: Bytes) -> Result<WriteContentResponse, Status> {
+        if self.overtaken {
+            return Err(Status::already_exists("another writer has committed the blob"));
+        }
         let request = WriteContentRequest {
             action: action.into(),
             total: self.expected.size.cast_signed(),
