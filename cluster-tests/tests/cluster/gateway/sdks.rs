@@ -29,6 +29,7 @@ const RUN_ELSEWHERE: &[&str] = &[
     "test_console_images.py",
     "test_templates.py",
     "test_base_template.py",
+    "ssh.test.mjs",
     "templates.test.mjs",
 ];
 
