@@ -317,10 +317,13 @@ async fn a_node_that_has_moved_and_cannot_lead_is_found() {
 /// No original responds at a recorded address, so only `--join` can reveal the copy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_is_not_followed_when_all_nodes_move() {
-    let (mut sites, nodes) = cluster(3, |_| {}).await;
+    let (mut sites, mut nodes) = cluster(3, |_| {}).await;
     let written = write(&nodes, 5).await;
     all_equal(&nodes, written).await;
     let ids: Vec<_> = nodes.iter().map(|running| running.node.local().node_id).collect();
+    // cn-1 has the shorter log, so cn-2 must lead.
+    nodes.remove(1).crash().await;
+    all_equal(&nodes, write(&nodes, 1).await).await;
     for node in nodes {
         node.crash().await;
     }
@@ -341,11 +344,15 @@ async fn a_copy_is_not_followed_when_all_nodes_move() {
     let error = stopped.unwrap().to_string();
     assert!(error.contains(&format!("cn-0 is already running at {}", join[0])), "{error}");
     let address_of = |at: usize| nodes[1].node.peers().current_address(ids[at], &old[at]);
+    let reconnected = async {
+        write(&nodes, 1).await;
+        eventually("cn-1 finds cn-2", || async { (address_of(2) == join[2]).then_some(()) }).await;
+    };
     tokio::select! {
         error = locate_members(&nodes[1].node, &join) => panic!("{error}"),
-        _ = write(&nodes, 1) => {}
+        error = locate_members(&nodes[2].node, &join) => panic!("{error}"),
+        () = reconnected => {}
     }
-    assert_eq!(address_of(2), join[2]);
     assert_eq!(address_of(0), old[0], "neither process of cn-0 is followed");
 }
 
