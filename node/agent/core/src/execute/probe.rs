@@ -46,7 +46,7 @@ impl Executor {
                 }
             };
             let attempt = || attempt(&*runtime, &spec, &probe.check);
-            let ready = readiness::wait_until_ready(&probe, until, attempt, report);
+            let ready = Box::pin(readiness::wait_until_ready(&probe, until, attempt, report));
             let result = stop.run_until_cancelled(ready).await?;
             if result.is_ok() {
                 let id = sandbox_id.clone();
