@@ -34,7 +34,9 @@ enum Progress {
 /// request was decided, which for a retry is later than its creation.
 fn progress(state: &State, made: &Sandbox, key: &RequestKey) -> Option<Progress> {
     if made.status.ever_ran {
-        return Some(Progress::Ran);
+        // The leader may be ahead, and the response comes from this state.
+        let has_caught_up = state.sandbox(&made.id).is_none_or(|sandbox| sandbox.status.ever_ran);
+        return has_caught_up.then_some(Progress::Ran);
     }
     let Some(sandbox) = state.sandbox(&made.id) else {
         return Some(match state.remembered_result(key) {
@@ -207,6 +209,8 @@ mod tests {
         ran.report(&id, ReportedState::Running { endpoints: vec![], lease_revision: 0 });
         assert_eq!(progress(&ran.state, &made, &key), Some(Progress::Ran));
         let asked_again = ran.state.sandbox(&id).unwrap().clone();
+        assert_eq!(progress(&world.state, &asked_again, &key), None, "a retry waits for a lagging replica");
+        assert_eq!(progress(&ran.state, &asked_again, &key), Some(Progress::Ran));
         ran.report(
             &id,
             ReportedState::Exited {
