@@ -41,7 +41,7 @@ fn all_tests_share_one_set_of_features() {
             };
             assert!(
                 shared.dependencies.iter().any(covers),
-                "add {} to cluster-tests/features/Cargo.toml, as {} has it",
+                "add {} to cluster-tests/support/features/Cargo.toml, as {} has it",
                 used.name,
                 package.name
             );

@@ -1,10 +1,10 @@
-//! Runs the shell functions in `cluster-tests/nesting/` and `cluster-tests/containers/`.
+//! Runs the shell functions in `cluster-tests/tests/scripts/nesting/` and `cluster-tests/tests/scripts/containers/`.
 
 use cluster_tests::Cluster;
 use tokio::process::Command;
 
 /// The directory that the paths of scripts are relative to.
-pub const SCRIPTS: &str = env!("CARGO_MANIFEST_DIR");
+pub const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts");
 
 /// Calls a function of a script with an admin's credentials, and asserts that it succeeds. `call` has the function's name
 /// and arguments.

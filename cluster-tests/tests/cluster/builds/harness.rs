@@ -90,7 +90,7 @@ pub fn debian_root(work: &Path, packages: &str) -> PathBuf {
 /// A cached Debian 13 root with Docker, Compose, podman and Redis. The first call needs the host's network, so call this
 /// before `alone`.
 pub fn docker_root() -> PathBuf {
-    cached("nesting/root.sh")
+    cached("fixtures/debian/docker-root.sh")
 }
 
 /// Runs a script of this package that fills the image cache, and returns the path that it prints.

@@ -11,7 +11,7 @@ use test_networks::alone;
 use super::rig::{HEADER, KEY, Rig, create, exec};
 use super::world::World;
 
-const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/egress/parity");
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/egress/parity");
 /// The image of [`super::clients`], which is cached.
 const TOOLS: [&str; 5] = ["curl", "git", "python", "pip", "node"];
 const ALLOW: &str = "--egress-allow api.test";

@@ -49,7 +49,7 @@ pub const NAME_SERVER: &str = "198.51.100.53";
 pub const PRIVATE: &str = "10.99.0.2";
 pub const UPSTREAM_PROXY: &str = "198.51.100.8:3128";
 
-const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/egress");
+const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/fixtures/egress");
 
 /// Something that the servers have received.
 #[derive(Clone, Debug, Default, Deserialize)]

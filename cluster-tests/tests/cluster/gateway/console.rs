@@ -1,4 +1,4 @@
-//! The console in headless Chromium. The checks are in `cluster-tests/gateway/python/test_console*.py`.
+//! The console in headless Chromium. The checks are in `cluster-tests/tests/scripts/gateway/python/test_console*.py`.
 
 use cluster_tests::{Cluster, ClusterOptions, Security};
 

@@ -1,6 +1,6 @@
 //! Agent frameworks: the examples of their guides, the wheel's adapters, and Harbor during failovers.
 //!
-//! `SANDKEEPER_TEST_FRAMEWORKS` names the directory that `cluster-tests/gateway/frameworks/install.sh` has filled.
+//! `SANDKEEPER_TEST_FRAMEWORKS` names the directory that `cluster-tests/tests/scripts/gateway/frameworks/install.sh` has filled.
 
 use std::fs;
 use std::path::Path;

@@ -141,8 +141,8 @@ fn base_and_docker_work_with_their_defaults() {
         options.agent_flags.push("--allow-nesting".to_owned());
         let cluster = start(options).await;
         for (template, script) in [
-            ("base", include_str!("../../../templates/tools.sh")),
-            ("docker", include_str!("../../../templates/compose.sh")),
+            ("base", include_str!("../../scripts/templates/tools.sh")),
+            ("docker", include_str!("../../scripts/templates/compose.sh")),
         ] {
             upstream.install(&cluster, template, &[]);
             run(&mut cluster.admin_command(&format!("run --deadline 10m --template {template} -- {script}")));

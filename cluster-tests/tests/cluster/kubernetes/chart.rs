@@ -47,7 +47,7 @@ async fn agents_avoid_the_kubelets_eviction_by_default() {
 #[tokio::test]
 #[ignore = "needs helm"]
 async fn the_chart_takes_all_options_and_names_bad_values() {
-    let linted = helm("lint --strict -f cluster-tests/kubernetes/all-options.yaml").await;
+    let linted = helm("lint --strict -f cluster-tests/tests/scripts/kubernetes/all-options.yaml").await;
     assert_eq!(linted.code, Some(0), "{linted:#?}");
     for (values, error) in [
         ("server.replicas=2", "replicas"),

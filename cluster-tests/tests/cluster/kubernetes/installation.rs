@@ -1,4 +1,4 @@
-//! Follows `docs/operate/kubernetes.md` on a real kubelet. The steps are in `cluster-tests/kubernetes/steps`.
+//! Follows `docs/operate/kubernetes.md` on a real kubelet. The steps are in `cluster-tests/tests/scripts/kubernetes/steps`.
 
 use std::process::Command;
 
@@ -10,6 +10,6 @@ use crate::builds::harness::run;
 #[test]
 #[ignore = "needs root, cgroup v1, a loop device, kubelet, helm, buildah, debootstrap, minio and Python"]
 fn the_manual_works_on_a_kubelet() {
-    let script = repository().join("cluster-tests/kubernetes/run");
+    let script = repository().join("cluster-tests/tests/scripts/kubernetes/run");
     run(Command::new(script).env("SANDKEEPER_TEST_BINARY", binary()));
 }

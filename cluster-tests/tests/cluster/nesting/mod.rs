@@ -1,4 +1,4 @@
-//! Containers with `--nesting`. Most checks are shell functions in `cluster-tests/nesting/`.
+//! Containers with `--nesting`. Most checks are shell functions in `cluster-tests/tests/scripts/nesting/`.
 
 mod basics;
 mod docker;

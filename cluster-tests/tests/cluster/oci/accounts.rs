@@ -1,4 +1,4 @@
-//! Homes, login shells and `exec --autostart`. The checks are in `cluster-tests/containers/accounts.sh`.
+//! Homes, login shells and `exec --autostart`. The checks are in `cluster-tests/tests/scripts/containers/accounts.sh`.
 
 use test_networks::alone;
 

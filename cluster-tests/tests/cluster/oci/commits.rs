@@ -1,4 +1,4 @@
-//! The commit of a container's files. The checks are shell functions in `cluster-tests/containers/commits.sh`.
+//! The commit of a container's files. The checks are shell functions in `cluster-tests/tests/scripts/containers/commits.sh`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;

@@ -1,4 +1,4 @@
-//! Forks of containers without a disk. The checks are shell functions in `cluster-tests/containers/forks.sh`.
+//! Forks of containers without a disk. The checks are shell functions in `cluster-tests/tests/scripts/containers/forks.sh`.
 
 use test_containerd::Archive;
 use test_networks::alone;

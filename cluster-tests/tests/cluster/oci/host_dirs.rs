@@ -1,4 +1,4 @@
-//! Host directories. The checks are shell functions in `cluster-tests/containers/host_dirs.sh`.
+//! Host directories. The checks are shell functions in `cluster-tests/tests/scripts/containers/host_dirs.sh`.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};

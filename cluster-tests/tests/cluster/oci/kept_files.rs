@@ -1,4 +1,4 @@
-//! `stop --keep-files`, and the files of saved containers. Most checks are in `cluster-tests/containers/kept.sh`.
+//! `stop --keep-files`, and the files of saved containers. Most checks are in `cluster-tests/tests/scripts/containers/kept.sh`.
 
 use std::time::Duration;
 

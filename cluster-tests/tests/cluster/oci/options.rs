@@ -1,4 +1,4 @@
-//! Resizes, mounted images and `--idle-cpu`. The checks are shell functions in `cluster-tests/containers/options.sh`.
+//! Resizes, mounted images and `--idle-cpu`. The checks are shell functions in `cluster-tests/tests/scripts/containers/options.sh`.
 
 use cluster_tests::{Cluster, ClusterOptions};
 use test_networks::alone;

@@ -1,4 +1,4 @@
-//! Containers with `--save-memory`. Most checks are shell functions in `cluster-tests/containers/memory.sh`.
+//! Containers with `--save-memory`. Most checks are shell functions in `cluster-tests/tests/scripts/containers/memory.sh`.
 
 use std::time::Duration;
 

@@ -56,7 +56,9 @@ async fn docker_compose_podman_and_fuse_work_with_default_settings() {
     let flags = format!("--image {DEBIAN} --memory 1GiB --port {}:8080 --grace 0s", address.port());
     slowly(&cluster, &format!("create box {flags} -- sleep 3600")).await;
     slowly(&cluster, "wait box --for running --deadline 10m").await;
-    cluster.cli(concat!("cp ", env!("CARGO_MANIFEST_DIR"), "/nesting/engines.sh box:/engines.sh")).await;
+    cluster
+        .cli(concat!("cp ", env!("CARGO_MANIFEST_DIR"), "/tests/scripts/nesting/engines.sh box:/engines.sh"))
+        .await;
     slowly(&cluster, "exec box -- bash /engines.sh docker compose podman fuse").await;
     let mut curl = tokio::process::Command::new("curl");
     let page = curl.args(["-sS", "--max-time", "60"]).arg(address.to_string()).output().await.unwrap();

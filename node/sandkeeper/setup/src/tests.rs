@@ -1,4 +1,4 @@
-//! Tests of the planning. `cluster-tests/setup/run` tests the rest under systemd.
+//! Tests of the planning. `cluster-tests/tests/scripts/setup/run` tests the rest under systemd.
 
 use std::collections::BTreeMap;
 

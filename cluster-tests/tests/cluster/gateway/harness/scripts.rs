@@ -1,4 +1,4 @@
-//! Runs the Python and JavaScript tests in `cluster-tests/gateway/` against gateways.
+//! Runs the Python and JavaScript tests in `cluster-tests/tests/scripts/gateway/` against gateways.
 //!
 //! `SANDKEEPER_TEST_PYTHON` names the interpreter. The default is `python3`.
 
@@ -50,11 +50,11 @@ impl Scripts {
         Self { time_limit, ..self }
     }
 
-    /// `cluster-tests/gateway/`.
+    /// `cluster-tests/tests/scripts/gateway/`.
     pub fn root() -> PathBuf {
         let package =
             std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-        Path::new(&package).join("gateway")
+        Path::new(&package).join("tests/scripts/gateway")
     }
 
     /// Runs pytest in `python/`, and asserts that it passes.

@@ -1,4 +1,4 @@
-//! skopeo and buildah against a secured cluster. The checks are in `cluster-tests/gateway/python/test_registry.py`.
+//! skopeo and buildah against a secured cluster. The checks are in `cluster-tests/tests/scripts/gateway/python/test_registry.py`.
 
 use sandkeeper_client::v1::Role;
 use test_containerd::Archive;
