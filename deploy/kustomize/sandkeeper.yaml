@@ -326,7 +326,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: agent
-          image: "sandkeeper:0.4.0"
+          image: "sandkeeper:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -454,7 +454,7 @@ spec:
               app.kubernetes.io/component: gateway
       containers:
         - name: gateway
-          image: "sandkeeper:0.4.0"
+          image: "sandkeeper:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -572,7 +572,7 @@ spec:
         # Builds a TLS directory of links. They follow changes of the Secret, and the node can replace the one to its
         # certificate when it renews that.
         - name: link-certificates
-          image: "sandkeeper:0.4.0"
+          image: "sandkeeper:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -607,7 +607,7 @@ spec:
             - { name: tls, mountPath: /etc/sandkeeper/tls }
       containers:
         - name: server
-          image: "sandkeeper:0.4.0"
+          image: "sandkeeper:0.5.0"
           imagePullPolicy: IfNotPresent
           terminationMessagePolicy: FallbackToLogsOnError
           resources:
@@ -722,7 +722,7 @@ spec:
           restartPolicy: Never
           containers:
             - name: renew
-              image: "sandkeeper:0.4.0"
+              image: "sandkeeper:0.5.0"
               imagePullPolicy: IfNotPresent
               terminationMessagePolicy: FallbackToLogsOnError
               resources:

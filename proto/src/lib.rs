@@ -49,7 +49,7 @@ pub mod encoded {
 }
 
 /// The version of the product, which nodes, agents and gateways report. The library crates have a version of their own.
-pub const PRODUCT_VERSION: &str = "0.4.0";
+pub const PRODUCT_VERSION: &str = "0.5.0";
 
 /// The encoded `FileDescriptorSet` of all .proto files, for gRPC reflection.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
