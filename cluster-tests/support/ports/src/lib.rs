@@ -1,7 +1,9 @@
 //! Reserves TCP ports for a test. This is a separate crate so that every crate's tests can use it.
 
-use std::fs::{self, File};
+use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{self as unix, UnixDatagram};
 
 use socket2::{Domain, Socket, Type};
 
@@ -10,20 +12,20 @@ const RANGE: std::ops::Range<u16> = 10_000..32_000;
 
 /// Ports that are reserved until this is dropped.
 ///
-/// Tests run in parallel, and the ports of a killed node look free to other tests. Each port therefore has a lock file,
+/// Tests run in parallel, and the ports of a killed node look free to other tests. Each port therefore has a lock,
 /// which excludes both threads and processes.
 #[derive(Debug)]
 pub struct Ports {
     numbers: Vec<u16>,
     /// Held, never read.
-    _locks: Vec<File>,
+    _locks: Vec<UnixDatagram>,
 }
 
 impl Ports {
     /// Reserves free ports.
     ///
     /// # Panics
-    /// If too few are free, or the temporary directory is not writable.
+    /// If too few are free.
     pub fn take(count: usize) -> Self {
         Self::scan(count, false)
     }
@@ -37,16 +39,16 @@ impl Ports {
     }
 
     fn scan(count: usize, consecutive: bool) -> Self {
-        let folder = std::env::temp_dir().join("sandkeeper-test-ports");
-        fs::create_dir_all(&folder).expect("the folder for temporary files is writable");
-        let (mut numbers, mut locks) = (Vec::new(), Vec::new());
+        let mut numbers = Vec::new();
+        let mut locks = Vec::new();
         for port in RANGE {
             if numbers.len() == count {
                 break;
             }
-            let lock = File::create(folder.join(port.to_string())).expect("a lock file can be made");
             // Other programs use ports too.
-            if lock.try_lock().is_ok() && nobody_listens_at(port) {
+            if let Some(lock) = lock(port)
+                && nobody_listens_at(port)
+            {
                 numbers.push(port);
                 locks.push(lock);
             } else if consecutive {
@@ -74,6 +76,18 @@ impl Ports {
     /// `127.0.0.1:port` for each port.
     pub fn addresses(&self) -> Vec<String> {
         (0..self.numbers.len()).map(|index| self.socket(index).to_string()).collect()
+    }
+}
+
+/// Locks a port by binding an abstract socket. Unlike a lock file, that has no owner and leaves nothing behind, so all users
+/// of a machine can share it. Like the port, it belongs to a network namespace.
+fn lock(port: u16) -> Option<UnixDatagram> {
+    let name = format!("sandkeeper-test-port-{port}");
+    let address = unix::SocketAddr::from_abstract_name(name).expect("the name is short enough");
+    match UnixDatagram::bind_addr(&address) {
+        Ok(lock) => Some(lock),
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => None,
+        Err(error) => panic!("cannot lock port {port}: {error}"),
     }
 }
 
