@@ -1,7 +1,4 @@
 //! Real programs in a Debian container.
-//!
-//! The root file system comes from `debootstrap`, unless `SANDKEEPER_TEST_DEBIAN_ROOT` names a directory that has
-//! [`PACKAGES`].
 #![allow(clippy::print_stdout, reason = "a manual test shows what the programs printed")]
 
 use std::fs::{self, Permissions};
@@ -16,8 +13,9 @@ use test_containerd::Containerd;
 use crate::builds::harness::{debian_root, run};
 
 const IMAGE: &str = "sandkeeper.test/debian:latest";
-/// debootstrap does not resolve virtual packages, so Chromium's session bus is named.
-const PACKAGES: &str = "python3,gcc,libc6-dev,git,chromium,dbus-x11,sudo,iputils-ping";
+/// The default provider of Chromium's session bus would bring systemd, so another one is named.
+const PACKAGES: &[&str] =
+    &["python3", "gcc", "libc6-dev", "git", "chromium", "dbus-x11", "sudo", "iputils-ping"];
 /// Includes unpacking the image.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
@@ -70,16 +68,12 @@ const WORKLOADS: [(&str, &str, &str); 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long form: needs root, containerd, crun, runsc, and debootstrap or a Debian root"]
+#[ignore = "long form: needs root, containerd, crun, runsc and debootstrap"]
 async fn manual_real_workloads_run_in_a_debian_container() {
     let (containerd, work) = (Containerd::new(), tempfile::tempdir().unwrap());
     // Container root must reach containerd's state directory.
     fs::set_permissions(containerd.folder(), Permissions::from_mode(0o711)).unwrap();
-    run(Command::new("sh")
-        .args(["-ec", PACK])
-        .arg(debian_root(work.path(), PACKAGES))
-        .arg(IMAGE)
-        .current_dir(&work));
+    run(Command::new("sh").args(["-ec", PACK]).arg(debian_root(PACKAGES)).arg(IMAGE).current_dir(&work));
     containerd.import(&work.path().join("image.tar"));
     let archive = work.path().join("image.tar");
     let address = format!("--containerd-address={}", containerd.address().display());

@@ -77,27 +77,24 @@ pub fn run(command: &mut Command) {
     assert!(command.status().unwrap().success(), "{command:?} failed");
 }
 
-/// The directory in `SANDKEEPER_TEST_DEBIAN_ROOT`, or else a new Debian root in `work` that has `packages`.
-pub fn debian_root(work: &Path, packages: &str) -> PathBuf {
-    if let Some(root) = std::env::var_os("SANDKEEPER_TEST_DEBIAN_ROOT") {
-        return fs::canonicalize(root).unwrap();
-    }
-    let (root, include) = (work.join("root"), format!("--include={packages}"));
-    run(Command::new("debootstrap").args(["--variant=minbase", &include, "bookworm"]).arg(&root));
-    root
+/// A cached Debian 12 root with these packages, which the caller must not change. The first call needs the host's network,
+/// so call this before `alone`.
+pub fn debian_root(packages: &[&str]) -> PathBuf {
+    cached("fixtures/debian/root.sh", &[&["bookworm"], packages].concat())
 }
 
 /// A cached Debian 13 root with Docker, Compose, podman and Redis. The first call needs the host's network, so call this
 /// before `alone`.
 pub fn docker_root() -> PathBuf {
-    cached("fixtures/debian/docker-root.sh")
+    cached("fixtures/debian/docker-root.sh", &[])
 }
 
 /// Runs a script of this package that fills the image cache, and returns the path that it prints.
-pub fn cached(script: &str) -> PathBuf {
+pub fn cached(script: &str, arguments: &[&str]) -> PathBuf {
     let cache =
         std::env::var_os("SANDKEEPER_TEST_IMAGE_CACHE").unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
-    let ended = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join(script)).arg(cache).output().unwrap();
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(script);
+    let ended = Command::new(script).arg(cache).args(arguments).output().unwrap();
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
     String::from_utf8(ended.stdout).unwrap().trim_end().into()
 }
@@ -105,7 +102,7 @@ pub fn cached(script: &str) -> PathBuf {
 /// Writes an archive of the image [`DEBIAN`], which has Python and pip. debootstrap needs the host's network, so call
 /// this before `alone`.
 pub fn debian_archive(work: &Path) -> PathBuf {
-    pack(&debian_root(work, "python3,python3-pip"), work)
+    pack(&debian_root(&["python3", "python3-pip"]), work)
 }
 
 /// Writes an archive of the image [`DEBIAN`] in `work`.

@@ -36,7 +36,7 @@ async fn slowly(cluster: &Cluster, line: &str) -> (String, String) {
 }
 
 #[test]
-#[ignore = "needs root, crun, nft, iproute2, busybox, python3, and debootstrap or a Debian root"]
+#[ignore = "needs root, crun, nft, iproute2, busybox, python3 and debootstrap"]
 fn an_image_with_apt_and_pip_runs_on_two_agents_and_rebuilds_only_its_last_step() {
     let work = tempfile::tempdir().unwrap();
     let debian = debian_archive(work.path());

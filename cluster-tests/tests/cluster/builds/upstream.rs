@@ -39,7 +39,7 @@ pub struct DefaultBase(PathBuf);
 impl DefaultBase {
     /// The first call needs the host's network, so call this before `alone`.
     pub fn download() -> Self {
-        Self(cached("fixtures/debian/slim-image.sh"))
+        Self(cached("fixtures/debian/slim-image.sh", &[]))
     }
 
     /// Starts the mirror and the relays. Call this inside `alone`.

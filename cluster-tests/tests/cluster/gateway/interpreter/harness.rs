@@ -52,7 +52,7 @@ impl Packages {
             fs::write(work.join("requirements.txt"), REQUIREMENTS).unwrap();
             run(Command::new("sh")
                 .args(["-ec", DOWNLOAD])
-                .arg(debian_root(work, "python3"))
+                .arg(debian_root(&["python3", "python3-pip"]))
                 .current_dir(work));
             let archive = pack(&work.join("base"), work);
             run(Command::new("cp").arg("-R").arg(work.join("simple")).arg(&packages.directory));

@@ -15,10 +15,10 @@ use crate::builds::harness::{DEBIAN, context, debian_root, options, pack, run, s
 const SCENARIOS: Duration = Duration::from_mins(6);
 
 #[test]
-#[ignore = "needs root, crun, nft, iproute2, busybox, OpenSSH, Node.js, and debootstrap or a Debian root"]
+#[ignore = "needs root, crun, nft, iproute2, busybox, OpenSSH, Node.js and debootstrap"]
 fn a_box_forwards_as_sshd_does_and_survives_the_leader() {
     let work = tempfile::tempdir().unwrap();
-    let debian = pack(&debian_root(work.path(), "openssh-server,git"), work.path());
+    let debian = pack(&debian_root(&["openssh-server", "git"]), work.path());
     alone(async move || {
         let mut cluster = start(options(3, 1)).await;
         let mut gateways = Gateways::prepare(&cluster, 1).await;
