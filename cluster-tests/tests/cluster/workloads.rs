@@ -1,5 +1,5 @@
 //! Real programs in a Debian container.
-#![allow(clippy::print_stdout, reason = "a manual test shows what the programs printed")]
+#![allow(clippy::print_stdout, reason = "the test shows what the programs printed")]
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
@@ -68,8 +68,8 @@ const WORKLOADS: [(&str, &str, &str); 9] = [
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "long form: needs root, containerd, crun, runsc and debootstrap"]
-async fn manual_real_workloads_run_in_a_debian_container() {
+#[ignore = "needs root, containerd, crun, runsc and debootstrap"]
+async fn real_workloads_run_in_a_debian_container() {
     let (containerd, work) = (Containerd::new(), tempfile::tempdir().unwrap());
     // Container root must reach containerd's state directory.
     fs::set_permissions(containerd.folder(), Permissions::from_mode(0o711)).unwrap();

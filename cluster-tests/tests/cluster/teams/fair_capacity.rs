@@ -34,7 +34,7 @@ async fn a_job_overtakes_the_waiting_jobs_of_another_namespace() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "the long form"]
-async fn manual_a_job_overtakes_5000_waiting_jobs_of_another_namespace() {
+async fn a_job_overtakes_5000_waiting_jobs_of_another_namespace() {
     overtake(5_000).await;
 }
 

@@ -251,7 +251,7 @@ async fn the_recovery_page_brings_back_all_that_the_survivor_had() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs strace"]
-async fn manual_a_recovery_that_is_killed_at_any_rename_or_fsync_can_be_rerun() {
+async fn a_recovery_that_is_killed_at_any_rename_or_fsync_can_be_rerun() {
     let mut cluster = Cluster::start().await;
     runs(&cluster, "web").await;
     cluster.terminate_all().await;

@@ -181,6 +181,6 @@ async fn a_restore_finishes_when_its_agent_is_stopped_killed_or_lost_at_each_ste
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, loop devices, containerd, busybox and QEMU, and minutes"]
-async fn manual_many_kills_during_suspends_and_resumes() {
+async fn many_kills_during_suspends_and_resumes() {
     campaign(20, rand::random()).await;
 }

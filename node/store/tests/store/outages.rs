@@ -50,7 +50,7 @@ async fn a_missing_identity_is_reported_as_missing_credentials() {
 
 #[tokio::test]
 #[ignore = "waits 20 s for the deadline"]
-async fn manual_a_hung_store_is_unavailable() {
+async fn a_hung_store_is_unavailable() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let store = open("volumes", listener.local_addr().unwrap(), unknown_credentials()).await.unwrap();
     assert_unavailable(store.check().await, "did not finish within 20 s");

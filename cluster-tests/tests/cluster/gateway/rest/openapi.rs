@@ -24,13 +24,13 @@ async fn generated_requests_get_documented_responses() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python with schemathesis, and minutes"]
-async fn manual_many_generated_requests() {
+async fn many_generated_requests() {
     against_simulated_agents("long").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, crun, bash-static, Python with schemathesis, and minutes"]
-async fn manual_generated_commands_and_files() {
+async fn generated_commands_and_files() {
     let containers = Containers::start().await;
     let limits = "--network none --memory 128MiB --cpu 0.5";
     containers.cluster.cli(&format!("create web --image {IMAGE} {limits} -- exec sleep 86400")).await;

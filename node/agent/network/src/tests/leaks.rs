@@ -22,7 +22,7 @@ fn an_agent_that_is_killed_at_any_point_leaks_nothing() {
         let mut found = 0;
         for _ in 0..kills {
             let mut victim = Command::new(std::env::current_exe().unwrap())
-                .args(["tests::leaks::manual_victim", "--exact", "--ignored", "--nocapture"])
+                .args(["tests::leaks::child_victim", "--exact", "--ignored", "--nocapture"])
                 .env(DATA_DIR_VARIABLE, dir.path())
                 .stdout(Stdio::null())
                 .spawn()
@@ -48,7 +48,7 @@ fn an_agent_that_is_killed_at_any_point_leaks_nothing() {
 /// Connects and disconnects sandboxes until it is killed.
 #[test]
 #[ignore = "a child process of an_agent_that_is_killed_at_any_point_leaks_nothing"]
-fn manual_victim() {
+fn child_victim() {
     let dir = std::env::var_os(DATA_DIR_VARIABLE).expect("the parent test sets this variable");
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {

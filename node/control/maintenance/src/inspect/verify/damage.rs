@@ -132,7 +132,7 @@ fn read_by_a_process(dir: &Path) -> Result<String, String> {
     let mut child = Command::new("sh")
         .args(["-c", &script])
         .arg(std::env::current_exe().unwrap())
-        .args(["inspect::verify::damage::reading::manual_reader", "--exact", "--ignored", "--nocapture"])
+        .args(["inspect::verify::damage::reading::child_reader", "--exact", "--ignored", "--nocapture"])
         .env(reading::DIRECTORY, dir)
         .env("RUST_BACKTRACE", "0")
         .stdout(Stdio::from(fs::File::create(&out).unwrap()))

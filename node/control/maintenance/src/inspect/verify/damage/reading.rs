@@ -29,7 +29,7 @@ fn print_line(what: &str, value: impl std::fmt::Display) {
 
 #[test]
 #[ignore = "it is started by the test beside it"]
-fn manual_reader() {
+fn child_reader() {
     let directory = std::env::var_os(DIRECTORY).expect("only the damage test may start this test");
     let directory = Path::new(&directory);
     // Verify first, because a start modifies the directory.

@@ -69,7 +69,7 @@ impl Life {
         let words = wrapper.iter().map(std::ffi::OsString::from).chain([program]);
         let mut words = words.collect::<VecDeque<_>>();
         let mut command = Command::new(words.pop_front().unwrap());
-        let test = "storage::log::tests::power_cut::victim::manual_victim";
+        let test = "storage::log::tests::power_cut::victim::child_victim";
         command.args(words).args([test, "--exact", "--ignored", "--nocapture"]);
         command.env(DIRECTORY, directory).env(SEED, self.seed.to_string());
         command.env(OPERATIONS, self.operations.to_string()).env(DIES_AT, self.dies_at.to_string());
@@ -109,7 +109,7 @@ fn print_line(line: &Line) {
 
 #[test]
 #[ignore = "it is started by the tests of power cuts"]
-fn manual_victim() {
+fn child_victim() {
     let directory = std::env::var_os(DIRECTORY).expect("only the power cut tests may start this test");
     let life = Life::from_environment();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
