@@ -41,12 +41,7 @@ fn build_plain() -> PathBuf {
 pub(crate) fn build(arguments: &[&str], name: &str) -> PathBuf {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     cargo.args(arguments).args(["--message-format", "json-render-diagnostics"]);
-    // Some build scripts rerun when these variables change, so the test's own values must not leak.
-    for (name, _) in std::env::vars_os() {
-        if ["CARGO_MANIFEST_", "CARGO_PKG_"].iter().any(|ours| name.to_string_lossy().starts_with(ours)) {
-            cargo.env_remove(name);
-        }
-    }
+    forget_package(&mut cargo);
     let output = cargo.stderr(Stdio::inherit()).output().expect("cargo runs, as it runs this test");
     assert!(output.status.success(), "{name} does not build");
     // `cargo_metadata` would add a feature to `serde_json`, and the benchmarks could not reuse the release build.
@@ -55,4 +50,13 @@ pub(crate) fn build(arguments: &[&str], name: &str) -> PathBuf {
         .filter(|message| message["target"]["name"] == name)
         .find_map(|artifact| artifact["executable"].as_str().map(PathBuf::from))
         .expect("cargo names the program that it built")
+}
+
+/// Removes the variables that cargo sets for a test. Some build scripts rerun when they change.
+pub(crate) fn forget_package(command: &mut Command) {
+    for (name, _) in std::env::vars_os() {
+        if ["CARGO_MANIFEST_", "CARGO_PKG_"].iter().any(|ours| name.to_string_lossy().starts_with(ours)) {
+            command.env_remove(name);
+        }
+    }
 }

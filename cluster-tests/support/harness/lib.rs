@@ -22,6 +22,7 @@ mod quantile;
 mod raw;
 mod requests;
 mod scrape;
+pub mod scripts;
 pub mod soak;
 mod status;
 pub mod store_objects;

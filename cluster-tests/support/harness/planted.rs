@@ -20,6 +20,10 @@ use serde::{Deserialize, Serialize};
 use crate::binary::{BINARY, build};
 use crate::chaos::violation::Invariant;
 
+/// The bugs in code that the simulator does not run: the freeze of a real file system, and tasks.
+pub const ONLY_IN_CAMPAIGNS: [Bug; 3] =
+    [Bug::CheckpointWithoutFreeze, Bug::TaskStartedTwice, Bug::TaskByteLost];
+
 /// The length of a campaign. After that, a new seed finds a bug sooner.
 const CAMPAIGN: Duration = Duration::from_secs(90);
 /// A campaign that overruns by this much is hung.
@@ -147,10 +151,11 @@ pub fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
 /// # Errors
 /// If a program can't be built or started.
 pub fn hunt(options: &Options, tell: impl Fn(&Hunt)) -> anyhow::Result<Vec<Hunt>> {
-    let keep = options.keep.clone();
-    let programs = match &options.programs {
-        Some(built) => Programs { broken: built.join("sandkeeper"), campaign: built.join("campaign"), keep },
-        None => Programs::build(keep),
+    let built = options.programs.clone().unwrap_or_else(build_programs);
+    let programs = Programs {
+        broken: built.join("sandkeeper"),
+        campaign: built.join("campaign"),
+        keep: options.keep.clone(),
     };
     let mut hunts = Vec::new();
     let mut done = |hunt: Hunt| {
@@ -166,6 +171,15 @@ pub fn hunt(options: &Options, tell: impl Fn(&Hunt)) -> anyhow::Result<Vec<Hunt>
     Ok(hunts)
 }
 
+/// Builds `sandkeeper`, `campaign`, `simulate` and `planted-bugs` with the planted bugs, and returns their directory.
+pub fn build_programs() -> PathBuf {
+    let arguments = "build --locked --profile planted --package sandkeeper --package cluster-tests --package test-features \
+        --features sandkeeper/planted-bugs,cluster-tests/planted-bugs";
+    let mut directory = build(&arguments.split(' ').collect::<Vec<_>>(), "sandkeeper");
+    directory.pop();
+    directory
+}
+
 /// The binaries to run.
 struct Programs {
     /// The binary with the planted bugs.
@@ -175,15 +189,6 @@ struct Programs {
 }
 
 impl Programs {
-    fn build(keep: Option<PathBuf>) -> Self {
-        let of_package =
-            |package: &'static str, bin: &'static str| ["build", "--package", package, "--bin", bin];
-        let mut broken = of_package("sandkeeper", "sandkeeper").to_vec();
-        broken.extend(["--features", "planted-bugs", "--profile", "planted"]);
-        let campaign = of_package("cluster-tests", "campaign");
-        Self { broken: build(&broken, "sandkeeper"), campaign: build(&campaign, "campaign"), keep }
-    }
-
     /// Runs campaigns until one finds a violation or the budget is spent.
     fn hunt(&self, bug: Option<Bug>, options: &Options, budget: Duration) -> anyhow::Result<Hunt> {
         let began = Instant::now();

@@ -2,7 +2,7 @@
 //! violation.
 //!
 //! ```text
-//! cargo run -p cluster-tests --features tools --bin planted-bugs -- --bugs no-fence,sync-taken-out --budget 4m
+//! cargo run -p cluster-tests --profile planted --features planted-bugs --bin planted-bugs -- --bugs no-fence,sync-taken-out --budget 4m
 //! ```
 #![allow(clippy::print_stdout, reason = "the program prints a report")]
 

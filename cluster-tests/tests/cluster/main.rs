@@ -1,13 +1,14 @@
 //! End-to-end tests: control nodes and agents run as real processes.
 //!
-//! All modules share one process and run in parallel. A test must use its own cluster, ports and directories, and must
-//! not change the environment, working directory or limits of the process.
+//! Tests run in parallel, so each must use its own cluster, ports and directories. Under `cargo test` they also share one
+//! process, so only ignored tests, which nextest runs in processes of their own, may change its limits or environment.
 #![allow(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod agents;
 mod bad_input;
 mod bad_start;
 mod builds;
+mod chaos;
 mod clocks;
 mod cluster_images;
 mod conformance;
@@ -25,6 +26,7 @@ mod health;
 mod history;
 mod identity;
 mod images;
+mod installation;
 mod interleavings;
 mod inventories;
 mod kubernetes;
@@ -39,6 +41,7 @@ mod networks;
 mod oci;
 mod ports;
 mod pressure;
+mod proxies;
 mod python;
 mod recovery;
 mod registries;

@@ -8,8 +8,7 @@ use cluster_tests::{Cluster, run_program};
 
 /// Returns the interpreter, and panics if it lacks a package that the client imports.
 async fn python() -> PathBuf {
-    let python =
-        PathBuf::from(std::env::var_os("SANDKEEPER_TEST_PYTHON").unwrap_or_else(|| "python3".into()));
+    let python = cluster_tests::scripts::python();
     let imports =
         run_program(&python, ["-c", "import grpc, grpc_reflection, grpc_health, google.protobuf"]).await;
     assert!(

@@ -6,11 +6,12 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, ClusterOptions, shell};
 use sandkeeper_client::v1;
 use test_containerd::Containerd;
 
-use crate::builds::harness::{debian_root, run};
+use crate::builds::harness::debian_root;
 
 const IMAGE: &str = "sandkeeper.test/debian:latest";
 /// The default provider of Chromium's session bus would bring systemd, so another one is named.

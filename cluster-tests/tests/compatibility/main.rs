@@ -9,6 +9,7 @@ mod catalog_data;
 mod catalog_fixture;
 mod cli;
 mod cluster_version;
+mod day_two;
 mod fixture;
 mod fixture_writer;
 mod history;

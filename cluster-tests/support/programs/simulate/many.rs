@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::available_parallelism;
 
 use anyhow::ensure;
-use cluster_tests::planted::signs_of;
+use cluster_tests::planted::{ONLY_IN_CAMPAIGNS, signs_of};
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use sandkeeper_failpoints::Bug;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -17,8 +17,6 @@ use crate::faults::Fault;
 use crate::options::{Load, Options, Run};
 use crate::report::{Report, Totals};
 
-/// The planted bugs in code that the simulator does not run: the freeze of a real file system, and tasks.
-const OUT_OF_REACH: [Bug; 3] = [Bug::CheckpointWithoutFreeze, Bug::TaskStartedTwice, Bug::TaskByteLost];
 const SEEDS_FOR_A_BUG: u64 = 300;
 
 async fn in_child(run: &Run) -> anyhow::Result<Report> {
@@ -127,7 +125,7 @@ fn focus(run: Run, bug: Bug) -> Run {
 pub async fn find_planted_bugs(options: &Options) -> anyhow::Result<bool> {
     let bugs = Bug::ALL.iter().copied().filter(|bug| options.run.bug.is_none_or(|only| only == *bug));
     let mut searches = in_parallel(options, bugs, async |bug| {
-        if OUT_OF_REACH.contains(&bug) {
+        if ONLY_IN_CAMPAIGNS.contains(&bug) {
             return Ok((bug, Some("out of reach".to_owned())));
         }
         let mut seconds = 0.0;

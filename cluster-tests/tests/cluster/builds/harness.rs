@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_tests::scripts::{image_cache, printed_path, run, script};
 use cluster_tests::{Cluster, ClusterOptions, Ended, Security, VolumeOptions};
 use test_containerd::Archive;
 
@@ -72,31 +73,21 @@ pub async fn build(cluster: &Cluster, flags: &str, steps: &str) -> Ended {
     cluster.try_cli(&format!("image build {flags} {}", dir.display())).await
 }
 
-/// Runs a program on the host, and asserts that it succeeds.
-pub fn run(command: &mut Command) {
-    assert!(command.status().unwrap().success(), "{command:?} failed");
-}
-
 /// A cached Debian 12 root with these packages, which the caller must not change. The first call needs the host's network,
 /// so call this before `alone`.
 pub fn debian_root(packages: &[&str]) -> PathBuf {
-    cached("fixtures/debian/root.sh", &[&["bookworm"], packages].concat())
+    cached("root.sh", &[&["bookworm"], packages].concat())
 }
 
 /// A cached Debian 13 root with Docker, Compose, podman and Redis. The first call needs the host's network, so call this
 /// before `alone`.
 pub fn docker_root() -> PathBuf {
-    cached("fixtures/debian/docker-root.sh", &[])
+    cached("docker-root.sh", &[])
 }
 
-/// Runs a script of this package that fills the image cache, and returns the path that it prints.
-pub fn cached(script: &str, arguments: &[&str]) -> PathBuf {
-    let cache =
-        std::env::var_os("SANDKEEPER_TEST_IMAGE_CACHE").unwrap_or_else(|| env!("CARGO_TARGET_TMPDIR").into());
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join(script);
-    let ended = Command::new(script).arg(cache).args(arguments).output().unwrap();
-    assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
-    String::from_utf8(ended.stdout).unwrap().trim_end().into()
+/// Runs a script of `fixtures/debian/` that fills the image cache, and returns the path that it prints.
+pub fn cached(name: &str, arguments: &[&str]) -> PathBuf {
+    printed_path(script(&format!("cluster-tests/fixtures/debian/{name}")).arg(image_cache()).args(arguments))
 }
 
 /// Writes an archive of the image [`DEBIAN`], which has Python and pip. debootstrap needs the host's network, so call

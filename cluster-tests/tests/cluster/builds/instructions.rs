@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::UNIX_EPOCH;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, eventually};
 use sandkeeper_client::blob_digest;
 use sandkeeper_proto::v1;
@@ -14,7 +15,7 @@ use test_containerd::Archive;
 use test_networks::alone;
 
 use super::comparison::world_with_repositories;
-use super::harness::{BASE, build, context, import, options, run, start};
+use super::harness::{BASE, build, context, import, options, start};
 use crate::conformance::network::{ALLOWED, World};
 
 /// Builds the image `app`. Returns its digest, and the numbers of the steps that did not come from the cache.

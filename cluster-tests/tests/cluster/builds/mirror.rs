@@ -2,9 +2,10 @@
 
 use std::process::Command;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{ClusterOptions, eventually};
 
-use super::harness::{options, run};
+use super::harness::options;
 use crate::conformance::network::{ALLOWED, World, page};
 
 const FILL: &str = include_str!("fill-mirror.sh");

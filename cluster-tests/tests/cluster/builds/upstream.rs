@@ -9,13 +9,14 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::process::Command;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, ClusterOptions};
 use nix::sched::{CloneFlags, setns};
 use test_containerd::Registry;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::oneshot;
 
-use super::harness::{cached, options, run};
+use super::harness::{cached, options};
 
 const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 /// The name and port of each package registry, and its address in the test's network.
@@ -39,7 +40,7 @@ pub struct DefaultBase(PathBuf);
 impl DefaultBase {
     /// The first call needs the host's network, so call this before `alone`.
     pub fn download() -> Self {
-        Self(cached("fixtures/debian/slim-image.sh", &[]))
+        Self(cached("slim-image.sh", &[]))
     }
 
     /// Starts the mirror and the relays. Call this inside `alone`.

@@ -4,11 +4,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, ClusterOptions, eventually};
 use serde_json::{Value, json};
 use test_containerd::{Archive, Containerd, Registry};
 
-use crate::builds::harness::{import, options, run, start};
+use crate::builds::harness::{import, options, start};
 use crate::vms::harness::qemu_flags;
 
 fn image(name: &str, note: &str) -> Archive {

@@ -4,11 +4,11 @@ use std::net::UdpSocket;
 use std::process::Command;
 use std::{fs, thread};
 
+use cluster_tests::scripts::run;
 use test_networks::alone;
 
 use super::rig::{CURL, NO_NAME, REACHED, Rig, create, curl, enter};
 use super::world::{NAME_SERVER, SERVER};
-use crate::builds::harness::run;
 
 /// Passes queries on to the world's name server, until the test's process ends.
 fn serve_on_loopback() {

@@ -34,11 +34,12 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, Process, binary, command_of, eventually};
 use serde::Deserialize;
 use tempfile::TempDir;
 
-use crate::builds::harness::{pack, run};
+use crate::builds::harness::pack;
 
 /// The address of the test's own namespace.
 pub const HOST: &str = "198.51.100.1";

@@ -4,15 +4,17 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
+use cluster_tests::scripts::{python, repository, run};
 use cluster_tests::{Cluster, ClusterOptions, eventually_for};
 use sandkeeper_client::v1;
 use test_networks::alone;
 
 use super::harness::{Gateways, Scripts};
 use super::interpreter::harness::Packages;
-use crate::builds::harness::{BASE, docker_root, options, pack, run, start};
+use crate::builds::harness::{BASE, docker_root, options, pack, start};
 use crate::builds::mirror::Mirror;
 use crate::conformance::network::{ALLOWED, FORBIDDEN, World};
 
@@ -109,4 +111,17 @@ fn harbor_solves_twenty_tasks_while_leaders_are_killed() {
             () = kill_leaders(&mut cluster, &request) => {}
         }
     });
+}
+
+#[test]
+#[ignore = "needs Python with the pinned packages and the frameworks"]
+fn the_adapters_match_the_types_of_harbor_and_inspect() {
+    let frameworks =
+        std::env::var_os("SANDKEEPER_TEST_FRAMEWORKS").expect("SANDKEEPER_TEST_FRAMEWORKS is set");
+    let mut mypy = Command::new(python());
+    // Harbor has type annotations, but does not declare them.
+    mypy.args(["-m", "mypy", "--strict", "--follow-untyped-imports", "--python-version", "3.12"]);
+    mypy.arg("--cache-dir").arg(Path::new(&frameworks).join("mypy"));
+    mypy.arg("--python-executable").arg(Path::new(&frameworks).join("common/bin/python"));
+    run(mypy.arg("deploy/python/sandkeeper").current_dir(repository()));
 }

@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::process::Command;
 use std::time::Duration;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, ClusterOptions, Process, command_of, eventually, eventually_for};
 use sandkeeper_client::v1;
 use serde_json::json;
@@ -13,7 +14,7 @@ use test_networks::alone;
 use test_ports::Ports;
 
 use super::harness::{Gateways, Scripts};
-use crate::builds::harness::{BASE, DEBIAN, debian_archive, options, run, start};
+use crate::builds::harness::{BASE, DEBIAN, debian_archive, options, start};
 use crate::builds::mirror::Mirror;
 use crate::builds::upstream::DefaultBase;
 use crate::conformance::network::{ALLOWED, World};

@@ -3,9 +3,9 @@
 use std::process::Command;
 
 use cluster_tests::binary;
+use cluster_tests::scripts::run;
 
 use super::repository;
-use crate::builds::harness::run;
 
 #[test]
 #[ignore = "needs root, cgroup v1, a loop device, kubelet, helm, buildah, debootstrap, minio and Python"]

@@ -4,13 +4,14 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::process::Command;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, ClusterOptions};
 use serde_json::json;
 use test_containerd::Archive;
 use test_networks::alone;
 
 use super::rootless::Dev;
-use crate::builds::harness::{BASE, import, options, run};
+use crate::builds::harness::{BASE, import, options};
 use crate::steps::step;
 
 const SCRIPT: &str = "containers/host_dirs.sh";

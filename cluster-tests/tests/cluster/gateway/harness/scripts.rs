@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use std::time::Duration;
 
+use cluster_tests::scripts::python;
 use cluster_tests::{Cluster, Process, command_of, eventually_for};
 
 use super::containers::IMAGE;
@@ -59,9 +60,8 @@ impl Scripts {
 
     /// Runs pytest in `python/`, and asserts that it passes.
     pub async fn pytest(&self, arguments: &[&str]) {
-        let python = std::env::var_os("SANDKEEPER_TEST_PYTHON").unwrap_or_else(|| "python3".into());
         let pytest = ["-B", "-m", "pytest", "-q", "-p", "no:cacheprovider"];
-        self.run(Path::new(&python), "python", &[&pytest[..], arguments].concat()).await;
+        self.run(&python(), "python", &[&pytest[..], arguments].concat()).await;
     }
 
     /// Runs `node --test` in `javascript/`, and asserts that it passes.

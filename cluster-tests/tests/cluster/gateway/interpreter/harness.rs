@@ -6,9 +6,10 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{Cluster, eventually};
 
-use crate::builds::harness::{debian_root, pack, run};
+use crate::builds::harness::{debian_root, pack};
 use crate::conformance::network::{ALLOWED, World, page};
 
 pub const TEMPLATE: &str = "code-interpreter-v1";

@@ -7,13 +7,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use cluster_tests::Cluster;
+use cluster_tests::scripts::run;
 use sandkeeper_client::v1;
 use serde_json::json;
 use test_networks::alone;
 
 use self::harness::{Packages, TEMPLATE};
 use super::harness::{Gateways, Scripts};
-use crate::builds::harness::{BASE, run, start};
+use crate::builds::harness::{BASE, start};
 use crate::builds::upstream::{DefaultBase, Upstream};
 use crate::conformance::network::World;
 use crate::mcp::session::Session;
@@ -125,8 +126,7 @@ fn an_ordinary_user_gets_a_chart_from_dev() {
             assert!(variables.iter().any(|(name, _)| *name == needed), "{banner}");
         }
         let example = GUIDE.split("```python\n").nth(1).unwrap().split("```").next().unwrap();
-        let mut python =
-            Command::new(std::env::var_os("SANDKEEPER_TEST_PYTHON").unwrap_or_else(|| "python3".into()));
+        let mut python = Command::new(cluster_tests::scripts::python());
         run(python.args(["-c", example]).envs(variables).current_dir(&folder));
         assert!(fs::read(folder.join("chart.png")).unwrap().starts_with(b"\x89PNG"));
         let template = dev.cluster.cli(&format!("template get {TEMPLATE}")).await;

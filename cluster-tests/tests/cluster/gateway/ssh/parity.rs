@@ -3,13 +3,14 @@
 use std::fs;
 use std::time::Duration;
 
+use cluster_tests::scripts::run;
 use cluster_tests::{eventually, eventually_for};
 use sandkeeper_client::v1;
 use test_networks::alone;
 
 use super::super::harness::{Gateways, Scripts};
 use super::harness::{Person, read};
-use crate::builds::harness::{DEBIAN, context, debian_root, options, pack, run, start};
+use crate::builds::harness::{DEBIAN, context, debian_root, options, pack, start};
 
 /// The time for the scenarios before the last one.
 const SCENARIOS: Duration = Duration::from_mins(6);
