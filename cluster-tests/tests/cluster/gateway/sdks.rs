@@ -1,63 +1,70 @@
-//! The Python and JavaScript tests that can share one cluster of containers.
-//!
-//! `SANDKEEPER_TEST_SCRIPTS` selects the files whose names contain its value.
+//! E2B's Python and JavaScript SDKs against a cluster of containers.
+
+use std::fs;
+use std::path::Path;
 
 use cluster_tests::ClusterOptions;
 
 use super::harness::{Containers, Scripts};
 
-/// The files that another test runs, against a cluster that it prepares or disturbs.
-const RUN_ELSEWHERE: &[&str] = &[
-    "test_failover.py",
-    "test_console.py",
-    "test_console_jobs.py",
-    "test_console_sandbox.py",
-    "test_continuity.py",
-    "test_dev_servers.py",
-    "test_egress.py",
-    "test_grants.py",
-    "test_interpreter.py",
-    "test_interpreter_libraries.py",
-    "test_saved_commands.py",
-    "test_saved_interpreter.py",
-    "test_judge0.py",
-    "test_laptop.py",
-    "test_previews.py",
-    "test_ssh.py",
-    "test_teams.py",
-    "test_registry.py",
-    "test_console_images.py",
-    "test_templates.py",
-    "test_base_template.py",
-    "ssh.test.mjs",
-    "templates.test.mjs",
-];
-
-/// The selected files of a directory.
-fn files(directory: &str, is_test: impl Fn(&str) -> bool) -> Vec<String> {
-    let selected = std::env::var("SANDKEEPER_TEST_SCRIPTS").unwrap_or_default();
-    let entries = std::fs::read_dir(Scripts::root().join(directory)).into_iter().flatten();
-    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    let mut names: Vec<_> = names
-        .filter(|name| is_test(name) && name.contains(&selected) && !RUN_ELSEWHERE.contains(&name.as_str()))
-        .collect();
-    names.sort();
-    names
+async fn start() -> (Containers, Scripts) {
+    let options = ClusterOptions { nodes: 1, slots: 64, ..ClusterOptions::default() };
+    let containers = Containers::start_with(options, 2).await;
+    let scripts = Scripts::new(&containers.cluster, &containers.gateways);
+    (containers, scripts)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs root, loop devices, crun, bash-static, Python and Node.js with the pinned packages"]
-async fn the_sdks_work_against_containers() {
-    let python = files("python", |name| name.starts_with("test_"));
-    let javascript = files("javascript", |name| name.contains(".test."));
-    assert!(!python.is_empty() || !javascript.is_empty(), "no file is selected");
-    let containers =
-        Containers::start_with(ClusterOptions { nodes: 1, slots: 64, ..ClusterOptions::default() }, 2).await;
-    let scripts = Scripts::new(&containers.cluster, &containers.gateways);
-    if !python.is_empty() {
-        scripts.pytest(&python.iter().map(String::as_str).collect::<Vec<_>>()).await;
-    }
-    for file in &javascript {
+#[ignore = "needs root, loop devices, crun, bash-static and Python with the pinned packages"]
+async fn python_runs_commands() {
+    let (_containers, scripts) = start().await;
+    scripts.pytest(&["test_commands.py", "test_variables.py"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, crun, bash-static and Python with the pinned packages"]
+async fn python_reads_and_writes_files() {
+    let (_containers, scripts) = start().await;
+    scripts.pytest(&["test_files.py"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, crun, bash-static and Python with the pinned packages"]
+async fn python_manages_sandboxes() {
+    let (_containers, scripts) = start().await;
+    scripts.pytest(&["test_sandboxes.py", "test_logs_and_metrics.py", "test_volume_holders.py"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, loop devices, crun, bash-static and Node.js with the pinned packages"]
+async fn javascript_uses_sandboxes_commands_and_files() {
+    let (_containers, scripts) = start().await;
+    for file in ["sandboxes.test.mjs", "commands.test.mjs", "files.test.mjs"] {
         scripts.node_test(&[file]).await;
+    }
+}
+
+/// The text of all Rust files below a directory.
+fn rust_sources(directory: &Path) -> String {
+    let paths = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
+    let texts = paths.map(|path| match path.extension() {
+        _ if path.is_dir() => rust_sources(&path),
+        Some(extension) if extension == "rs" => fs::read_to_string(path).unwrap(),
+        _ => String::new(),
+    });
+    texts.collect()
+}
+
+/// A file of tests runs only if a Rust test names it.
+#[test]
+fn every_python_and_javascript_test_is_run() {
+    let sources = rust_sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/cluster"));
+    for directory in ["python", "frameworks", "javascript"] {
+        for entry in fs::read_dir(Scripts::root().join(directory)).unwrap() {
+            let name = entry.unwrap().file_name().into_string().unwrap();
+            let is_test = name.starts_with("test_") || name.contains(".test.");
+            let is_named = sources.contains(&format!("{name}\"")) || sources.contains(&format!("{name}::"));
+            assert!(!is_test || is_named, "no Rust test runs {directory}/{name}");
+        }
     }
 }
