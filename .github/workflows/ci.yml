@@ -1,4 +1,4 @@
-# Checks every change, and publishes a release for a tag. See "Release" in docs/develop/contributing.md.
+# Checks every change, runs all tests each night, and publishes a release for a tag. See "Release" in docs/develop/contributing.md.
 name: CI
 
 on:
@@ -6,7 +6,9 @@ on:
   push:
     branches: [main]
     tags: ["v[0-9]*"]
-  # A rehearsal: builds and checks the files of a release, and publishes nothing.
+  # A rehearsal: runs all tests, builds and checks the files of a release, and publishes nothing.
+  schedule:
+    - cron: "43 1 * * *"
   workflow_dispatch:
 
 permissions:
@@ -21,34 +23,67 @@ defaults:
     shell: bash
 
 jobs:
+  # Lists the arguments of `.ci/run`: none for a change, and also each part at night and for a release.
+  plan:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v7
+        with:
+          persist-credentials: false
+      - id: list
+        env:
+          ALL: ${{ github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}
+        run: |
+          parts=$(.ci/run --list | jq -Rnc '[""] + [inputs | split(" ")[0] | select(env.ALL == "true")]')
+          echo "parts=$parts" >>"$GITHUB_OUTPUT"
+
   test:
+    name: .ci/run ${{ matrix.part }}
+    needs: plan
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.plan.outputs.parts) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 180
-    container:
+    container: &privileged
       image: rust:1.95-bookworm
       # The tests create namespaces, control groups, loop devices and overlays, which cannot be on the container's own overlay.
       options: --privileged --init --cgroupns host --volume /dev:/dev --volume /tmp
     steps:
-      - uses: actions/checkout@v5
+      - &checkout-with-history
+        uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: ./.github/actions/test-machine
+      # The runners have cgroup v2, and the kubelet's test needs v1.
+      - run: .ci/run --allow-skip kubelet ${PART:+"$PART"}
+        env:
+          PART: ${{ matrix.part }}
+
+  # The README's test command, as an ordinary user with only what the README names.
+  readme:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    container:
+      image: rust:1.95-slim-bookworm
+      options: --init
+    steps:
+      - run: apt-get update && apt-get install -y --no-install-recommends curl
+      - uses: actions/checkout@v7
         with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - name: Trust the checkout, and allow user namespaces
-        run: |
-          git config --system --add safe.directory "$GITHUB_WORKSPACE"
-          echo 0 >/proc/sys/kernel/apparmor_restrict_unprivileged_userns
-      # Keeps the compiled dependencies between runs. The files of a release are built without a cache.
-      - uses: Swatinem/rust-cache@v2
-        with:
-          save-if: ${{ github.ref == 'refs/heads/main' }}
-      - run: .ci/run
+          persist-credentials: false
+      - run: |
+          useradd --create-home user
+          chown --recursive user .
+          setpriv --reuid user --regid user --clear-groups env HOME=/home/user CARGO_HOME=/home/user/.cargo cargo test --workspace
 
   build:
-    if: github.ref_type == 'tag' || github.event_name == 'workflow_dispatch'
+    if: github.ref_type == 'tag' || github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     strategy:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
@@ -59,7 +94,7 @@ jobs:
       image: rust:1.95-bookworm
       options: --privileged --init --cgroupns host --volume /tmp
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - name: Trust the checkout, and allow user namespaces
@@ -75,19 +110,34 @@ jobs:
         env:
           TAG: ${{ github.ref_type == 'tag' && github.ref_name || '' }}
       - run: .ci/install-check wheel uvx archive deb image
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: build-${{ runner.arch }}
           path: target/artifacts
           compression-level: 0
           if-no-files-found: error
 
+  # The one test that needs a file from another machine.
+  arm64:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    container: *privileged
+    steps:
+      - *checkout-with-history
+      - uses: ./.github/actions/test-machine
+      - uses: actions/download-artifact@v8
+        with:
+          name: build-ARM64
+          path: /tmp/arm64
+      - run: SANDKEEPER_TEST_ARM64_WHEEL=$(echo /tmp/arm64/*.whl) .ci/run guests --only arm64
+
   merge:
     needs: build
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           pattern: build-*
       # Both builds have a THIRD-PARTY.txt. The check fails if they differ.
@@ -103,7 +153,7 @@ jobs:
           buildah manifest create index
           for image in release/*.oci.tar; do buildah manifest add index "oci-archive:$image"; done
           buildah manifest push --all index oci:index
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: release
@@ -113,13 +163,13 @@ jobs:
   # Each destination has its own job, with only its own permission. A failed job can be repeated alone.
   github:
     if: github.event_name == 'push' && github.ref_type == 'tag'
-    needs: [test, merge]
+    needs: [test, readme, arm64, merge]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: release
       - name: Create the release
@@ -139,7 +189,7 @@ jobs:
     permissions:
       packages: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: release
       - name: Push the images under one index
@@ -159,7 +209,7 @@ jobs:
     permissions:
       id-token: write
     steps:
-      - uses: actions/download-artifact@v5
+      - uses: actions/download-artifact@v8
         with:
           name: release
       - run: mkdir dist && mv ./*.whl dist
