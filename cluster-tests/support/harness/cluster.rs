@@ -8,8 +8,9 @@ mod security;
 mod start;
 mod volumes;
 
+use std::future::ready;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use sandkeeper_client::{Client, v1};
@@ -17,6 +18,7 @@ use sandkeeper_transport::tls::Dialer;
 use tempfile::TempDir;
 use test_disks::Leftovers;
 use test_ports::Ports;
+use test_wait::eventually;
 
 pub use self::certificates::CLUSTER_NAME;
 use self::certificates::Certificates;
@@ -24,8 +26,10 @@ pub use self::options::{AgentOptions, ClusterOptions, Security, VolumeOptions, V
 pub use self::processes::{AgentProcess, NodeProcess};
 pub(crate) use self::start::log_of_agent;
 use crate::leftovers::remove_leftovers;
-use crate::wait::{CLIENT_DEADLINE, LONG, eventually};
 use crate::{Api, Cut, Links, Proxy, by_id, get};
+
+/// The deadline of the clients that a cluster hands out.
+const CLIENT_DEADLINE: Duration = Duration::from_secs(20);
 
 /// How long an agent may take to clean up at the end of a test.
 const AGENTS_GRACE: Duration = Duration::from_secs(2);
@@ -150,11 +154,8 @@ impl Cluster {
     /// Waits until a control node exits. Returns its exit code and its log since the last start.
     pub async fn wait_ended(&mut self, index: usize) -> (Option<i32>, String) {
         let mut process = self.nodes[index].process.take().expect("a node that runs can end");
-        let deadline = Instant::now() + LONG;
-        while !process.has_ended() {
-            assert!(Instant::now() < deadline, "n{index} runs on: {}", self.log_of(index));
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        let has_ended = || ready(if process.has_ended() { Ok(()) } else { Err(self.log_of(index)) });
+        eventually(&format!("n{index} exits"), has_ended).await;
         let log = self.log_of(index);
         let begun = log.rfind(": started ").unwrap_or(0);
         (process.wait(), log[begun..].to_owned())

@@ -1,10 +1,10 @@
 //! Removes the sandboxes and mounts that outlive a cluster's agents.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use test_containerd::kill_and_thaw;
 use test_disks::Leftovers;
+use test_wait::blocking::try_for;
 
 use crate::{LONG, alive};
 
@@ -20,9 +20,8 @@ pub(crate) fn remove_leftovers(folder: &Path) {
 /// for tasks, jobs and egress, which name its data directory.
 fn kill_shims(folder: &Path) {
     let folder = folder.to_string_lossy().into_owned();
-    let started = Instant::now();
-    while started.elapsed() < LONG {
-        let Ok(processes) = std::fs::read_dir("/proc") else { return };
+    let _ = try_for(LONG, || {
+        let Ok(processes) = std::fs::read_dir("/proc") else { return true };
         let left = processes
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse::<i32>().ok())
             .filter(|pid| {
@@ -32,7 +31,7 @@ fn kill_shims(folder: &Path) {
             });
         let left: Vec<_> = left.collect();
         if left.is_empty() {
-            return;
+            return true;
         }
         // A container names no such path, and outlives its shim.
         let children = |pid: &i32| {
@@ -42,8 +41,8 @@ fn kill_shims(folder: &Path) {
         left.into_iter()
             .chain(children.split_whitespace().filter_map(|pid| pid.parse().ok()))
             .for_each(kill_and_thaw);
-        std::thread::sleep(Duration::from_millis(20));
-    }
+        false
+    });
 }
 
 fn own_pid() -> i32 {

@@ -16,6 +16,7 @@ use nix::unistd::Pid;
 pub use sandkeeper_failpoints::Bug;
 use sandkeeper_failpoints::VARIABLE;
 use serde::{Deserialize, Serialize};
+use test_wait::blocking::try_for;
 
 use crate::binary::{BINARY, build};
 use crate::chaos::violation::Invariant;
@@ -32,8 +33,6 @@ const HANGS: Duration = Duration::from_secs(300);
 const WITHIN: &str = "20s";
 /// The time limit for a campaign to stop on request.
 const ENDS: Duration = Duration::from_secs(30);
-/// The polling interval for a campaign.
-const LOOK: Duration = Duration::from_millis(100);
 /// How many characters of a violation the table shows.
 const SHOWN: usize = 110;
 
@@ -263,20 +262,13 @@ impl Programs {
 
 /// Waits until the campaign exits. `None` if it had to be killed, with its children.
 fn wait(child: &mut Child, limit: Duration) -> anyhow::Result<Option<ExitStatus>> {
-    let deadline = Instant::now() + limit;
-    while Instant::now() < deadline {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
-        }
-        std::thread::sleep(LOOK);
+    if let Ok(status) = try_for(limit, || child.try_wait().transpose()) {
+        return Ok(Some(status?));
     }
     // Let it stop its children, if it still can.
     let group = Pid::from_raw(child.id().cast_signed());
     kill(group, Signal::SIGTERM)?;
-    let deadline = Instant::now() + ENDS;
-    while Instant::now() < deadline && child.try_wait()?.is_none() {
-        std::thread::sleep(LOOK);
-    }
+    let _ = try_for(ENDS, || child.try_wait().transpose());
     // The group may be empty by now.
     let _ = killpg(group, Signal::SIGKILL);
     child.wait()?;

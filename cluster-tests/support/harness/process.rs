@@ -3,10 +3,11 @@
 use std::fs;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_wait::blocking::try_for;
 
 /// A child process that is killed when it is dropped.
 #[derive(Debug)]
@@ -55,10 +56,7 @@ impl Process {
         }
         self.signal(Signal::SIGCONT);
         self.signal(Signal::SIGTERM);
-        let asked = Instant::now();
-        while !self.has_ended() && asked.elapsed() < grace {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        let _ = try_for(grace, || self.has_ended());
     }
 
     /// Waits until the process exits. Returns its exit code.

@@ -4,8 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::wait::eventually;
-use crate::{Process, alive};
+use crate::{Process, alive, eventually};
 
 /// Fails or delays a process's system calls until dropped.
 #[derive(Debug)]

@@ -180,7 +180,7 @@ const PARTS: [(&str, &[&str]); 2] = [
 
 /// Each test crate, and the product crates that it may depend on. The cluster tests see the product only from outside.
 /// They use the state machine's types to forge a forwarded command.
-const TEST_ARROWS: [(&str, &[&str]); 10] = [
+const TEST_ARROWS: [(&str, &[&str]); 11] = [
     (
         "cluster-tests",
         &[
@@ -212,6 +212,7 @@ const TEST_ARROWS: [(&str, &[&str]); 10] = [
     ("test-minio", &[]),
     ("test-networks", &[]),
     ("test-ports", &[]),
+    ("test-wait", &[]),
 ];
 
 /// Crates that would give the state machine a runtime, a clock, randomness or I/O.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use cluster_tests::{Cluster, ClusterOptions, LONG, by_id, children_of, eventually, get, scrape, shell};
+use cluster_tests::blocking::eventually_every;
+use cluster_tests::{Cluster, ClusterOptions, by_id, children_of, eventually, get, scrape, shell};
 use futures::future::join_all;
 use sandkeeper_client::v1::create_sandbox_request::Expiry;
 use sandkeeper_client::{Client, ClientError, v1};
-use tokio::time::{sleep, timeout};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_kill_neither_loses_nor_duplicates_creates_in_flight() {
@@ -38,12 +38,9 @@ async fn a_leader_kill_neither_loses_nor_duplicates_creates_in_flight() {
         });
         let creates = tokio::spawn(join_all(creates));
         // Kill it when some creates are acknowledged and all clients have one in flight.
-        let in_the_middle = async {
-            while acknowledged.load(Ordering::SeqCst) < 32 {
-                sleep(Duration::from_millis(1)).await;
-            }
-        };
-        timeout(LONG, in_the_middle).await.expect("creates are answered");
+        eventually_every(Duration::from_millis(1), "creates are answered", || {
+            acknowledged.load(Ordering::SeqCst) >= 32
+        });
         cluster.kill_node(leader);
         killed.store(true, Ordering::SeqCst);
         let mut ids = creates.await.unwrap().concat();

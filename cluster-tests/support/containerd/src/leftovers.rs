@@ -1,29 +1,21 @@
 //! Removes the containers and shims that a killed containerd leaves.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use procfs::process::{Process, all_processes};
-
-/// Far longer than processes take to die of SIGKILL.
-const LONG: Duration = Duration::from_secs(60);
+use test_wait::LONG;
+use test_wait::blocking::try_for;
 
 /// Kills every process of the containerd in this directory, which releases their mounts.
 pub(super) fn clear(folder: &Path) {
-    let begun = Instant::now();
-    loop {
+    let _ = try_for(LONG, || {
         // A container survives its shim, so kill the containers first.
         let left = processes(folder);
-        if left.is_empty() || begun.elapsed() > LONG {
-            break;
-        }
-        for pid in left {
-            kill_and_thaw(pid);
-        }
-        std::thread::sleep(Duration::from_millis(5));
-    }
+        left.iter().copied().for_each(kill_and_thaw);
+        left.is_empty()
+    });
 }
 
 /// Kills a process that a test has left. On cgroup v1, a suspended sandbox dies only when it is thawed.

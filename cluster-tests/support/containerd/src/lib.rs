@@ -15,17 +15,15 @@ use std::io::Write as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use tempfile::TempDir;
+use test_wait::blocking::eventually;
 
 pub use archive::Archive;
 pub use leftovers::kill_and_thaw;
 pub use registry::{LOGIN, Registry};
 
-/// Far longer than containerd takes to start (30 ms), also on a busy machine.
-const LONG: Duration = Duration::from_secs(60);
 /// The namespace of containerd that Sandkeeper uses.
 pub const NAMESPACE: &str = "sandkeeper";
 /// The name of [`Archive::busybox`].
@@ -141,12 +139,14 @@ impl Containerd {
             .stderr(log.expect("the folder is writable"))
             .spawn();
         self.child = Some(child.expect("containerd can be started"));
-        let begun = Instant::now();
-        while UnixStream::connect(self.address()).is_err() || self.try_ctr(&["version"]).is_err() {
+        eventually("containerd responds", || {
+            if UnixStream::connect(self.address()).is_ok() && self.try_ctr(&["version"]).is_ok() {
+                return Ok(());
+            }
             let ended = self.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
-            assert!(ended.is_none() && begun.elapsed() < LONG, "no answer of containerd:\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(5));
-        }
+            assert!(ended.is_none(), "containerd has exited:\n{}", self.log());
+            Err(self.log())
+        });
     }
 
     /// Restarts it so that it sees later mounts under `dir`, such as an agent's volumes. `dir` is a shared mount until this

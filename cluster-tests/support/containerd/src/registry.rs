@@ -5,15 +5,13 @@ use std::io::Write as _;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 use test_ports::Ports;
+use test_wait::blocking::eventually;
 
 use crate::{Archive, Containerd};
 
-/// Far longer than it takes to start.
-const LONG: Duration = Duration::from_secs(60);
 /// The login that [`Registry::authenticated`] requires: a name and a password.
 pub const LOGIN: (&str, &str) = ("tester", "secret");
 /// The password's bcrypt hash, at the lowest cost.
@@ -60,16 +58,14 @@ impl Registry {
             .spawn()
             .expect("docker-registry can be started");
         let mut registry = Self { child, login, port, folder };
-        let begun = Instant::now();
-        while TcpStream::connect(registry.port.socket(0)).is_err() {
+        eventually("the registry listens", || {
+            if TcpStream::connect(registry.port.socket(0)).is_ok() {
+                return Ok(());
+            }
             let ended = registry.child.try_wait().expect("a child can be asked");
-            assert!(
-                ended.is_none() && begun.elapsed() < LONG,
-                "no answer of the registry:\n{}",
-                registry.log()
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
+            assert!(ended.is_none(), "the registry has exited:\n{}", registry.log());
+            Err(registry.log())
+        });
         registry
     }
 

@@ -127,9 +127,10 @@ fn succeeds(command: &mut Command) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use test_wait::blocking::eventually_for;
+
     use super::*;
-    use crate::tests::wait_until;
-    use crate::{FileSystem, LoopDisk, run};
+    use crate::{DISK_TIMEOUT, FileSystem, LoopDisk, run};
 
     #[test]
     #[ignore = "needs root and loop devices"]
@@ -147,6 +148,6 @@ mod tests {
         run(Command::new("umount").arg("--lazy").arg(disk.path()));
         assert_eq!(Leftovers::under(directory).loop_devices, found.loop_devices);
         Leftovers::clear(directory);
-        wait_until(|| Leftovers::under(directory).is_empty());
+        eventually_for(DISK_TIMEOUT, "nothing is left", || Leftovers::under(directory).is_empty());
     }
 }

@@ -17,12 +17,14 @@ use std::time::{Duration, Instant};
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::statvfs::statvfs;
 use tempfile::TempDir;
+use test_wait::LONG;
+use test_wait::blocking::eventually_for;
 
 pub use crate::leftovers::{Leftovers, LoopDevice, Mount};
 use crate::leftovers::{mounts, thaw};
 
 /// Far longer than an unmounted file system takes to be released.
-const LONG: Duration = Duration::from_secs(120);
+const DISK_TIMEOUT: Duration = LONG.saturating_mul(2);
 /// The unit of writes that fill a disk.
 static BLOCK: [u8; 64 << 10] = [0x5a; 64 << 10];
 
@@ -101,11 +103,7 @@ impl LoopDisk {
         run(Command::new("umount").arg(&self.mount));
         if let Some(before) = before.filter(|device| is_held(device)) {
             // Writes in flight belong before the copy.
-            let start = Instant::now();
-            while is_busy(&before) {
-                assert!(start.elapsed() < LONG, "{} does not come to rest", before.display());
-                std::thread::sleep(Duration::from_millis(1));
-            }
+            eventually_for(DISK_TIMEOUT, &format!("{} is idle", before.display()), || !is_busy(&before));
             let copy = self.image.with_extension("copy");
             run(Command::new("cp").arg("--sparse=always").args([&self.image, &copy]));
             fs::rename(&copy, &self.image).expect("a temporary folder is writable");
@@ -174,7 +172,11 @@ impl LoopDisk {
                 if self.free() < BLOCK.len() as u64 * 2 {
                     return;
                 }
-                assert!(start.elapsed() < LONG, "writes fail although {} bytes are free", self.free());
+                assert!(
+                    start.elapsed() < DISK_TIMEOUT,
+                    "writes fail although {} bytes are free",
+                    self.free()
+                );
             }
         }
     }
@@ -253,7 +255,7 @@ mod tests {
             let child = command.spawn().expect("util-linux is installed");
             let bystander = Self(child);
             // Once it has become `sleep`, its namespace exists.
-            wait_until(|| {
+            eventually_for(DISK_TIMEOUT, "the namespace exists", || {
                 let name = fs::read_to_string(format!("/proc/{}/comm", bystander.0.id()));
                 name.is_ok_and(|name| name.trim() == "sleep")
             });
@@ -267,14 +269,6 @@ mod tests {
         fn drop(&mut self) {
             self.0.kill().unwrap();
             self.0.wait().unwrap();
-        }
-    }
-
-    pub(crate) fn wait_until(holds: impl Fn() -> bool) {
-        let start = Instant::now();
-        while !holds() {
-            assert!(start.elapsed() < LONG);
-            std::thread::sleep(Duration::from_millis(1));
         }
     }
 
@@ -305,7 +299,7 @@ mod tests {
         write("after");
         syncfs(File::open(&folder).unwrap()).unwrap();
         drop(bystander);
-        wait_until(|| !is_held(&before));
+        eventually_for(DISK_TIMEOUT, "the device is released", || !is_held(&before));
 
         // Force reads from the disk.
         disk.remount();

@@ -7,9 +7,8 @@ use sandkeeper_pki::{Authority, files};
 use sandkeeper_transport::tls::Dialer;
 use tonic::transport::Channel;
 
-use super::Cluster;
 use super::certificates::Certificates;
-use crate::wait::CLIENT_DEADLINE;
+use super::{CLIENT_DEADLINE, Cluster};
 use crate::{Api, Raw};
 
 impl Cluster {

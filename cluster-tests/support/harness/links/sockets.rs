@@ -83,7 +83,8 @@ pub(super) fn held_by(pid: u32) -> Vec<u64> {
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};
-    use std::time::{Duration, Instant};
+
+    use test_wait::blocking::eventually;
 
     use super::*;
 
@@ -99,10 +100,6 @@ mod tests {
         assert_ne!(sockets.inode(to, from).unwrap(), Some(inode), "the other end is another socket");
         drop((stream, accepted));
         // A child that another test has just forked holds copies of both sockets until it calls exec.
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while sockets.inode(from, to).unwrap().is_some() {
-            assert!(Instant::now() < deadline, "the closed socket is still found");
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        eventually("the closed socket is gone", || sockets.inode(from, to).unwrap().is_none());
     }
 }

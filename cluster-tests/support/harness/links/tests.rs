@@ -1,8 +1,9 @@
 use std::process::id;
 
+use test_wait::eventually;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use super::*;
 
@@ -96,18 +97,8 @@ async fn the_listener_closes_while_its_node_is_down() {
     let node = TcpListener::bind(ports.socket(0)).await.unwrap();
     let address = links.door(0, &ports.socket(0).to_string()).await;
     drop(node);
-    let refused = async {
-        while TcpStream::connect(&address).await.is_ok() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(Duration::from_secs(30), refused).await.expect("the listener closes");
+    eventually("the listener closes", async || TcpStream::connect(&address).await.is_err()).await;
     let node = TcpListener::bind(ports.socket(0)).await.unwrap();
-    let open = async {
-        while TcpStream::connect(&address).await.is_err() {
-            sleep(Duration::from_millis(5)).await;
-        }
-    };
-    timeout(Duration::from_secs(30), open).await.expect("the listener opens");
+    eventually("the listener opens", async || TcpStream::connect(&address).await.is_ok()).await;
     assert!(timeout(Duration::from_secs(30), node.accept()).await.is_ok());
 }

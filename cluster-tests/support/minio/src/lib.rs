@@ -6,15 +6,15 @@ use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tempfile::TempDir;
 use test_ports::Ports;
+use test_wait::blocking::eventually;
 
 const BUCKET: &str = "volumes";
 const ACCESS_KEY: &str = "sandkeeper-test";
 const SECRET_KEY: &str = "sandkeeper-test-secret";
-const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A MinIO server. Dropping it kills the server and deletes its data.
 #[derive(Debug)]
@@ -95,16 +95,14 @@ impl Minio {
             .spawn()
             .expect("MinIO starts; install it in PATH, or set SANDKEEPER_TEST_MINIO to its binary");
         let process = self.process.insert(process);
-        let deadline = Instant::now() + START_TIMEOUT;
-        while !is_ready(address).unwrap_or(false) {
-            let running = matches!(process.try_wait(), Ok(None));
-            assert!(
-                running && Instant::now() < deadline,
-                "MinIO did not start:\n{}",
-                fs::read_to_string(&log_path).unwrap_or_default()
-            );
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        let log = || fs::read_to_string(&log_path).unwrap_or_default();
+        eventually("MinIO is ready", || {
+            if is_ready(address).unwrap_or(false) {
+                return Ok(());
+            }
+            assert!(matches!(process.try_wait(), Ok(None)), "MinIO has exited:\n{}", log());
+            Err(log())
+        });
     }
 }
 

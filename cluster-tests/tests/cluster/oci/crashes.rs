@@ -3,9 +3,10 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use cluster_tests::{Cluster, ClusterOptions, LONG, eventually, shell};
+use cluster_tests::blocking::eventually_every;
+use cluster_tests::{Cluster, ClusterOptions, eventually, shell};
 use sandkeeper_client::v1;
 use test_containerd::{Archive, Containerd, Registry};
 use test_networks::alone;
@@ -56,11 +57,9 @@ fn an_agent_that_is_killed_at_each_step_leaves_nothing() {
                 ..shell("a", "exec sleep 600")
             };
             let id = cluster.client().create(request).await.unwrap().sandbox.unwrap().sandbox_id;
-            let began = Instant::now();
-            while !exists(&dir, step) && !exists(&dir, STARTED) {
-                assert!(began.elapsed() < LONG, "{step} does not appear");
-                std::thread::sleep(Duration::from_micros(50));
-            }
+            eventually_every(Duration::from_micros(50), &format!("{step} appears"), || {
+                exists(&dir, step) || exists(&dir, STARTED)
+            });
             cluster.kill_agent(0);
             cluster.start_agent(0);
             cluster.wait_phase(&id, v1::Phase::Running).await;

@@ -4,6 +4,7 @@
 
 use std::time::Duration;
 
+use cluster_tests::blocking::eventually_every;
 use cluster_tests::{Cluster, ClusterOptions, eventually, run_command};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -156,11 +157,10 @@ async fn a_restore_finishes_when_its_agent_is_stopped_killed_or_lost_at_each_ste
             if dir.exists() { Err(String::new()) } else { Ok(()) }
         })
         .await;
-        let (resume, began) = (tokio::spawn(run_command(cluster.command("resume box"))), Instant::now());
-        while !std::fs::read_to_string(dir.join(file)).is_ok_and(|found| found.contains(text)) {
-            assert!(began.elapsed() < cluster_tests::LONG, "{file} does not appear");
-            sleep(Duration::from_millis(1)).await;
-        }
+        let resume = tokio::spawn(run_command(cluster.command("resume box")));
+        eventually_every(Duration::from_millis(1), &format!("{file} appears"), || {
+            std::fs::read_to_string(dir.join(file)).is_ok_and(|found| found.contains(text))
+        });
         println!("{fault} at {file} {text}");
         if fault == "stop" {
             cluster.stop_agent(0)
