@@ -1,4 +1,0 @@
-//! Leak detection for the `soak` program.
-
-pub mod report;
-pub mod tables;
