@@ -93,8 +93,8 @@ fn memory(number: u64, acknowledged_below: u64) -> RequestMemory {
 }
 
 #[test]
-#[ignore = "prints how much memory records take; some seconds and some hundred megabytes"]
-fn manual_memory_per_record() {
+#[ignore = "a measurement"]
+fn measure_memory_per_record() {
     #[expect(clippy::disallowed_methods, reason = "how many is asked for")]
     let count: u64 = std::env::var("SANDKEEPER_RECORDS").map_or(20_000, |text| text.parse().unwrap());
     let uuid = |number: u64| {

@@ -1,4 +1,4 @@
-//! The cost of the proxy, beside plain NAT. Run it with a release build in `SANDKEEPER_TEST_BINARY`.
+//! The cost of the proxy, beside plain NAT.
 
 use cluster_tests::{quantile, resident_bytes};
 use test_networks::alone;
@@ -28,7 +28,7 @@ fn measures() -> [(&'static str, String, &'static str, f64); 4] {
 
 #[test]
 #[ignore = "a measurement"]
-fn manual_the_proxy_beside_plain_nat() {
+fn measure_the_proxy_beside_plain_nat() {
     alone(async || {
         let rig = Rig::start(&["curl"]).await;
         let names = ["nat", "names", "header"];

@@ -27,8 +27,8 @@ fn peak_memory(pid: u32) -> String {
 
 /// `SANDKEEPER_TEST_UPLOAD_MIB` sets another size than 1 GiB.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement, which needs root, loop devices, crun and bash-static"]
-async fn manual_a_large_file_passes_the_gateway_in_bounded_memory() {
+#[ignore = "a measurement"]
+async fn measure_a_large_file_passes_the_gateway_in_bounded_memory() {
     let blocks: usize =
         std::env::var("SANDKEEPER_TEST_UPLOAD_MIB").map_or(1024, |text| text.parse().unwrap());
     let containers = Containers::start().await;

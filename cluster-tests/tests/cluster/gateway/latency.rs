@@ -1,4 +1,4 @@
-//! Measures the gateway's latency. Run it with a release build and `--nocapture`.
+//! Measures the gateway's latency.
 
 #![expect(clippy::print_stdout, reason = "a benchmark prints its results")]
 
@@ -20,8 +20,8 @@ const WARMUP: usize = 20;
 const ROUNDS: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measurement: needs root, loop devices, crun, bash-static and Python with the pinned packages"]
-async fn manual_gateway_latency() {
+#[ignore = "a measurement"]
+async fn measure_gateway_latency() {
     let containers =
         Containers::start_with(ClusterOptions { slots: 64, ..ClusterOptions::default() }, 1).await;
     create_and_run(&containers).await;
@@ -50,8 +50,8 @@ async fn manual_gateway_latency() {
 }
 
 #[test]
-#[ignore = "measurement: needs root, crun, debootstrap and Python with the pinned packages"]
-fn manual_first_cell_latency() {
+#[ignore = "a measurement"]
+fn measure_first_cell_latency() {
     let packages = Packages::download();
     alone(move || async move {
         let world = World::start();
@@ -73,10 +73,10 @@ fn manual_first_cell_latency() {
     });
 }
 
-/// Runs a test of `manual_latency.py`.
+/// Runs a test of `measure_latency.py`.
 async fn samples_of(cluster: &Cluster, scripts: Scripts, test: &str) -> Vec<(f64, f64)> {
     let file = cluster.folder().join("samples.json");
-    scripts.env("SANDKEEPER_TEST_SAMPLES", &file).pytest(&[&format!("manual_latency.py::{test}")]).await;
+    scripts.env("SANDKEEPER_TEST_SAMPLES", &file).pytest(&[&format!("measure_latency.py::{test}")]).await;
     serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap()
 }
 

@@ -43,8 +43,8 @@ fn the_sdks_build_templates() {
 }
 
 #[test]
-#[ignore = "builds and starts 1,000 templates, or SANDKEEPER_TEST_TEMPLATES"]
-fn manual_a_namespace_holds_a_thousand_built_templates() {
+#[ignore = "a measurement"]
+fn measure_a_namespace_holds_a_thousand_built_templates() {
     alone(|| async {
         let count = std::env::var("SANDKEEPER_TEST_TEMPLATES").unwrap_or_else(|_| "1000".to_owned());
         let cluster = start(ClusterOptions { slots: 32, ..options(1, 1) }).await;

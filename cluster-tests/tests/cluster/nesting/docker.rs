@@ -70,8 +70,8 @@ fn the_installed_template_runs_docker() {
 }
 
 #[test]
-#[ignore = "measurement: needs root, loop devices, crun, nft, iproute2, busybox, openssl, Node.js, zstd, docker-registry and debootstrap"]
-fn manual_docker_start_latency() {
+#[ignore = "a measurement"]
+fn measure_docker_start_latency() {
     let root = docker_root();
     alone(async move || {
         let installed = Installed::start(&root).await;

@@ -1,4 +1,4 @@
-//! Measures saves and resumes of containers. Run it with a release build and `--nocapture`.
+//! Measures saves and resumes of containers.
 
 use cluster_tests::{Cluster, eventually};
 use sandkeeper_client::v1;
@@ -11,8 +11,8 @@ use crate::gateway::latency::{report, seconds};
 const ROUNDS: usize = 7;
 
 #[test]
-#[ignore = "measurement: needs root, loop devices, criu, crun, nft, iproute2 and busybox"]
-fn manual_save_and_resume_latency() {
+#[ignore = "a measurement"]
+fn measure_save_and_resume_latency() {
     alone(async || {
         let cluster = start(options(1, 2)).await;
         for mebibytes in [1, 512] {

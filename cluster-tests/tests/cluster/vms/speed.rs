@@ -1,5 +1,4 @@
-//! Compares a resume with bare QEMU's restore, and a start from a golden snapshot with a boot. Run it with a release build
-//! and `--nocapture`.
+//! Compares a resume with bare QEMU's restore, and a start from a golden snapshot with a boot.
 
 use std::fs;
 use std::path::PathBuf;
@@ -80,8 +79,8 @@ async fn until_ready(qemu: &mut Child) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measurement: needs root, loop devices, containerd, busybox and QEMU"]
-async fn manual_vm_start_latency() {
+#[ignore = "a measurement"]
+async fn measure_vm_start_latency() {
     let cluster = VmCluster::start(options(1)).await;
     let bare = BareQemu::saved_in(cluster.folder().join("bare")).await;
     let spec = format!("{VM} --home-size 64MiB --grace 0s");

@@ -1,4 +1,4 @@
-//! Compares a login to a container box with one to a local sshd. Run it with a release build and `--nocapture`.
+//! Compares a login to a container box with one to a local sshd.
 
 use std::process::Command;
 
@@ -13,8 +13,8 @@ use super::harness::{Person, generate_key};
 const ROUNDS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "measurement: needs root, loop devices, containerd, bash-static, OpenSSH and sshd (SANDKEEPER_TEST_SSHD)"]
-async fn manual_ssh_login_latency() {
+#[ignore = "a measurement"]
+async fn measure_ssh_login_latency() {
     let mut containers =
         Containers::start_with(ClusterOptions { slots: 8, ..ClusterOptions::default() }, 1).await;
     let Containers { cluster, gateways, .. } = &mut containers;
@@ -25,6 +25,8 @@ async fn manual_ssh_login_latency() {
     cluster.cli(&format!("{template} -- exec sleep 86400")).await;
     let ada = Person::registered(cluster, gateways, "ada").await;
 
+    // sshd needs this directory, which its service would create.
+    std::fs::create_dir_all("/run/sshd").unwrap();
     let ports = Ports::take(1);
     let mut sshd = Command::new(std::env::var_os("SANDKEEPER_TEST_SSHD").unwrap_or("/usr/sbin/sshd".into()));
     sshd.args([

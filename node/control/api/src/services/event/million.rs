@@ -141,8 +141,8 @@ async fn measure(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "it measures, and takes minutes"]
-async fn manual_history_lookup_in_a_million_events() {
+#[ignore = "a measurement"]
+async fn measure_history_lookup_in_a_million_events() {
     let dir = tempfile::tempdir().unwrap();
     let (log, sections) = (dir.path().join("log"), dir.path().join("index"));
     let store = LogStore::open(&log, LogOptions::default()).unwrap();

@@ -16,8 +16,9 @@ use sandkeeper_control_log::storage::log::{HistoryStart, LogOptions, LogStore};
 use sandkeeper_statemachine::Revision;
 use test_lives::filler::bytes_in;
 use test_lives::{Lives, Population, TERM};
+use test_wait::eventually;
 
-use super::rig::{Running, Site, cluster, eventually, fill_log, leader};
+use super::rig::{Running, Site, cluster, fill_log, leader};
 
 const SNAPSHOTS: usize = 5;
 
@@ -137,8 +138,8 @@ async fn purge(directory: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "it measures, and takes minutes"]
-async fn manual_a_start_with_a_million_entries() {
+#[ignore = "a measurement"]
+async fn measure_a_start_with_a_million_entries() {
     let (sites, mut nodes) = cluster(1, |_| {}).await;
     let site = &sites[0];
     nodes.remove(0).stop().await;
