@@ -1,26 +1,24 @@
 //! Measures failover: kills the leader with SIGKILL and times the next acknowledged create. The cluster recovers fully
 //! between kills.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin failover -- --kills 100 --writers 16
-//! ```
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Context, ensure};
-use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, by_id, eventually, quantile, scrape, shell};
+use cluster_tests::{Cluster, ClusterOptions, shell};
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use futures::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressStyle};
-use sandkeeper_client::{Client, v1};
+use indicatif::ProgressBar;
+use sandkeeper_client::Client;
 use serde::Serialize;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
+
+use crate::common::{
+    create, millis_since, new_table, print_report, progress_bar, rank, simulated_agents, terminate,
+    wait_for_agents, words,
+};
 
 /// Slots for the creates that are timed.
 const SPARE_SLOTS: u64 = 16;
@@ -30,9 +28,9 @@ const WRITER_SLOTS: u64 = 64;
 const CONCURRENCY: usize = 64;
 
 /// Kill the leader repeatedly and measure the time to the next acknowledged create
-#[derive(Debug, Parser)]
-#[command(name = "failover")]
-struct Args {
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: cargo measure failover --kills 100 --writers 16")]
+pub struct Args {
     /// Number of kills
     #[arg(long, default_value_t = 20)]
     kills: usize,
@@ -91,27 +89,23 @@ struct Writers {
     tasks: JoinSet<anyhow::Result<u64>>,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.kills > 0, "--kills must be at least 1");
     ensure!(
         args.nodes >= 3,
         "--nodes must be at least 3: a smaller cluster loses its quorum with the leader"
     );
     ensure!(args.agents > 0, "--agents must be at least 1");
-    let words = |flags: &str| flags.split_whitespace().map(str::to_owned).collect();
     let options = ClusterOptions {
         nodes: args.nodes,
         agents: 1,
         slots: (args.sandboxes + args.writers * WRITER_SLOTS).div_ceil(args.agents) + SPARE_SLOTS,
         election_ms: None,
         server_flags: words(&args.server_flags),
-        agent_flags: words(&format!("--runtime simulated --count {}", args.agents)),
+        agent_flags: simulated_agents(args.agents),
         ..ClusterOptions::default()
     };
-    let bar = progress(args.kills as u64);
-    bar.set_message("starting a cluster");
+    let bar = progress_bar(args.kills as u64);
     let mut cluster = Cluster::start_with(options).await;
     fill(&cluster, &args, &bar).await?;
     let mut kills = Vec::new();
@@ -128,44 +122,19 @@ async fn main() -> anyhow::Result<()> {
     }
     bar.finish_and_clear();
     let report = Report::new(&args, kills);
-    if args.json {
-        println!("{}", serde_json::to_string_pretty(&report)?);
-    } else {
-        println!("{}", report.table());
-    }
-    Ok(())
-}
-
-fn progress(steps: u64) -> ProgressBar {
-    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {elapsed} {msg}")
-        .expect("the template is a constant that is well-formed");
-    ProgressBar::new(steps).with_style(style)
+    print_report(args.json, &report, report.table())
 }
 
 /// Creates the sandboxes that run throughout.
 async fn fill(cluster: &Cluster, args: &Args, bar: &ProgressBar) -> anyhow::Result<()> {
-    whole(cluster, args).await;
+    cluster.wait_ready().await;
+    wait_for_agents(cluster, args.agents).await;
     bar.set_message(format!("creating {} sandboxes", args.sandboxes));
     let client = &cluster.client();
     let creates = stream::iter(0..args.sandboxes)
         .map(|index| async move { client.create(shell(&format!("stays-{index}"), "sleep 600")).await });
     creates.buffer_unordered(CONCURRENCY).try_collect::<Vec<_>>().await?;
     Ok(())
-}
-
-/// Waits until all nodes follow one leader, and have sessions with all agents.
-async fn whole(cluster: &Cluster, args: &Args) {
-    cluster.wait_ready().await;
-    eventually("all agents have sessions with all nodes", || async {
-        for node in &cluster.nodes {
-            let sessions = scrape(&node.http).await?.get("sandkeeper_agent_sessions").copied();
-            if sessions.map(|count| count as u64) != Some(args.agents) {
-                return Err(format!("{} has {sessions:?} of {}", node.name, args.agents));
-            }
-        }
-        Ok(())
-    })
-    .await;
 }
 
 async fn kill_leader(
@@ -175,7 +144,8 @@ async fn kill_leader(
     bar: &ProgressBar,
 ) -> anyhow::Result<Kill> {
     bar.set_message("waiting for the cluster to recover");
-    whole(cluster, args).await;
+    cluster.wait_ready().await;
+    wait_for_agents(cluster, args.agents).await;
     cluster.wait_identical().await;
     let leader = cluster.wait_leader().await;
     // A new client connects to the leader or to a follower, alternately.
@@ -188,17 +158,16 @@ async fn kill_leader(
     let began = Instant::now();
     cluster.kill_node(leader);
     let name = format!("after-{number}");
-    let created = client.create(shell(&name, "sleep 600")).await.context("after the kill")?;
-    let took = began.elapsed();
-    let sandbox = created.sandbox.context("the create response has no sandbox")?;
-    end(&client, &sandbox.sandbox_id).await?;
+    let id = create(&client, shell(&name, "sleep 600")).await.context("after the kill")?;
+    let millis = millis_since(began);
+    terminate(&client, &id).await?;
     let written = writers.stop().await?;
     cluster.start_node(leader);
     Ok(Kill {
         number,
         leader: cluster.nodes[leader].name.clone(),
         client_of: cluster.nodes[order[0]].name.clone(),
-        millis: millis(took),
+        millis,
         written,
     })
 }
@@ -246,47 +215,30 @@ impl Writers {
 }
 
 async fn create_and_terminate(client: &Client, name: String) -> anyhow::Result<()> {
-    let created = client.create(shell(&name, "sleep 600")).await?;
-    let sandbox = created.sandbox.context("the create response has no sandbox")?;
-    end(client, &sandbox.sandbox_id).await
-}
-
-async fn end(client: &Client, sandbox_id: &str) -> anyhow::Result<()> {
-    let request = v1::TerminateSandboxRequest {
-        r#ref: Some(by_id(sandbox_id)),
-        ..v1::TerminateSandboxRequest::default()
-    };
-    client.terminate(request).await?;
-    Ok(())
-}
-
-fn millis(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1000.0
+    let id = create(client, shell(&name, "sleep 600")).await?;
+    terminate(client, &id).await
 }
 
 impl Report {
     fn new(args: &Args, kills: Vec<Kill>) -> Self {
-        let mut sorted: Vec<f64> = kills.iter().map(|kill| kill.millis).collect();
-        sorted.sort_by(f64::total_cmp);
+        let mut times: Vec<f64> = kills.iter().map(|kill| kill.millis).collect();
         Self {
             nodes: args.nodes,
             sandboxes: args.sandboxes,
             writers: args.writers,
             agents: args.agents,
             server_flags: args.server_flags.clone(),
-            min_millis: quantile(&sorted, 0.0),
-            median_millis: quantile(&sorted, 0.5),
-            p90_millis: quantile(&sorted, 0.9),
-            p99_millis: quantile(&sorted, 0.99),
-            max_millis: quantile(&sorted, 1.0),
+            min_millis: rank(&mut times, 0.0),
+            median_millis: rank(&mut times, 0.5),
+            p90_millis: rank(&mut times, 0.9),
+            p99_millis: rank(&mut times, 0.99),
+            max_millis: rank(&mut times, 1.0),
             kills,
         }
     }
 
     fn table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
-        table.set_header(["leader kills", "min", "median", "p90", "p99", "max"]);
+        let mut table = new_table(["leader kills", "min", "median", "p90", "p99", "max"]);
         let text = |millis: f64| format!("{millis:.0} ms");
         table.add_row([
             self.kills.len().to_string(),

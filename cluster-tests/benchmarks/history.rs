@@ -1,27 +1,21 @@
 //! Measures history lookups in a long event log, before and after a restart. Exits with 1 if a lookup exceeds the limit.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin history -- --events 1000000
-//! ```
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 
-use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, by_id, bytes_in, eventually_for, resident_bytes, shell};
+use cluster_tests::{Cluster, ClusterOptions, bytes_in, eventually_for, quantile, resident_bytes, shell};
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom as _;
 use sandkeeper_client::{Client, v1};
 use serde::Serialize;
 
+use crate::common::{millis_since, new_table, simulated_agents, terminate};
+
 /// Simulated agents, in one process.
-const AGENTS: usize = 20;
+const AGENTS: u64 = 20;
 /// One in this many sandboxes is not terminated.
 const ONE_STAYS: u64 = 40;
 /// One in this many sandboxes reuses a name.
@@ -30,9 +24,12 @@ const ONE_AGAIN: u64 = 10;
 const NAMES_AGAIN: u64 = 500;
 
 /// Measure how long it takes to read the history of one sandbox, name or agent
-#[derive(Debug, Parser)]
-#[command(name = "history")]
-struct Args {
+///
+/// Generates events with simulated agents, and then queries live and removed sandboxes, reused names and agents. Repeats
+/// the queries after a restart. Fails if the query for one sandbox takes longer than --at-most-ms.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: cargo measure history --events 200000 --at-most-ms 1000")]
+pub struct Args {
     /// Number of events to generate
     #[arg(long, default_value_t = 1_000_000)]
     events: u64,
@@ -79,9 +76,7 @@ struct Report {
     measured: Vec<Measured>,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<ExitCode> {
-    let args = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure!(
         args.events > 0 && args.concurrency > 0 && args.samples > 0,
         "--events, --concurrency and --samples must be at least 1"
@@ -90,7 +85,7 @@ async fn main() -> anyhow::Result<ExitCode> {
         nodes: 1,
         agents: 1,
         slots: 4096,
-        agent_flags: format!("--runtime simulated --count {AGENTS}").split(' ').map(str::to_owned).collect(),
+        agent_flags: simulated_agents(AGENTS),
         ..ClusterOptions::default()
     };
     let mut cluster = Cluster::start_with(options).await;
@@ -125,7 +120,8 @@ async fn main() -> anyhow::Result<ExitCode> {
         );
     }
     let slow = report.measured.iter().any(|kind| kind.bounded && kind.max_ms > args.at_most_ms);
-    Ok(if slow { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    ensure!(!slow, "the history of one sandbox took longer than {} ms", args.at_most_ms);
+    Ok(())
 }
 
 /// Creates and terminates sandboxes until there are enough events.
@@ -148,11 +144,7 @@ async fn make(client: &Client, args: &Args) -> anyhow::Result<Created> {
                 eprintln!("{at} events");
             }
             if !stays {
-                let target = v1::TerminateSandboxRequest {
-                    r#ref: Some(by_id(&sandbox.sandbox_id)),
-                    ..v1::TerminateSandboxRequest::default()
-                };
-                client.terminate(target).await?;
+                terminate(client, &sandbox.sandbox_id).await?;
             }
             let mut made = made.lock();
             if stays { &mut made.live } else { &mut made.gone }.push(sandbox);
@@ -210,9 +202,9 @@ async fn measure(
     Ok(measured)
 }
 
-/// The sorted lookup times, and the mean number of events per lookup.
+/// The sorted lookup times in milliseconds, and the mean number of events per lookup.
 struct Asked {
-    took: Vec<Duration>,
+    took: Vec<f64>,
     events: f64,
 }
 
@@ -232,29 +224,26 @@ async fn ask(
         let request = v1::ListEventsRequest { filter: Some(filter), read: Some(local), ..Default::default() };
         let began = Instant::now();
         let answer = client.events(request).await?;
-        took.push(began.elapsed());
+        took.push(millis_since(began));
         events += answer.events.len();
         let first = answer.events.first().map(v1::Event::r#type);
         let created = first == Some(v1::EventType::SandboxCreated);
         ensure!(!whole || (created && !answer.truncated), "the history of {} is incomplete", sandbox.name);
     }
-    took.sort_unstable();
+    took.sort_by(f64::total_cmp);
     Ok(Asked { took, events: events as f64 / samples as f64 })
 }
 
 impl Asked {
     fn measured(&self, when: &'static str, whose: &'static str, bounded: bool) -> Measured {
-        let at = |share: f64| self.took[((self.took.len() - 1) as f64 * share) as usize].as_secs_f64() * 1e3;
-        let (p50_ms, p99_ms, max_ms) = (at(0.5), at(0.99), at(1.0));
+        let [p50_ms, p99_ms, max_ms] = [0.5, 0.99, 1.0].map(|share| quantile(&self.took, share));
         Measured { when, whose, events: self.events, p50_ms, p99_ms, max_ms, bounded }
     }
 }
 
 impl Report {
     fn table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
-        table.set_header(["node", "history of", "events", "p50 ms", "p99 ms", "max ms"]);
+        let mut table = new_table(["node", "history of", "events", "p50 ms", "p99 ms", "max ms"]);
         for Measured { when, whose, events, p50_ms, p99_ms, max_ms, .. } in &self.measured {
             let ms = |value: &f64| format!("{value:.2}");
             table.add_row([

@@ -1,28 +1,23 @@
 //! Kills, pauses and partitions agents, and checks that two generations of a sandbox never run at once. The sandboxes log
 //! when they run. Exits with 1 if two runs overlap.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin recovery -- --rounds 100
-//! ```
-#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use clap::{Parser, ValueEnum};
+use clap::ValueEnum;
 use cluster_tests::{Cluster, ClusterOptions, Cut, liveness_log};
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use nix::sys::signal::Signal;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use sandkeeper_client::{Client, v1};
 use serde::Serialize;
+
+use crate::common::{new_table, progress_bar, rank};
 
 /// The polling interval.
 const LOOK: Duration = Duration::from_millis(50);
@@ -30,9 +25,15 @@ const LOOK: Duration = Duration::from_millis(50);
 const STUCK: Duration = Duration::from_mins(3);
 
 /// Fail agents that run AUTO_RECREATE sandboxes and check that generations never overlap
-#[derive(Debug, Parser)]
-#[command(name = "recovery")]
-struct Args {
+///
+/// Kills, pauses and partitions agents, and kills leaders. Prints the time until the sandboxes run elsewhere. Needs no
+/// root. Run it in a shell that stays open, or with setsid: when a process group loses its shell, the kernel resumes its
+/// paused processes.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  cargo measure recovery --rounds 100\n  cargo measure recovery --faults killed"
+)]
+pub struct Args {
     /// Number of faults to inject
     #[arg(long, default_value_t = 20)]
     rounds: usize,
@@ -125,9 +126,7 @@ struct Report {
     overlaps: Vec<Overlap>,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<ExitCode> {
-    let args = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure!(args.rounds > 0 && args.sandboxes > 0, "--rounds and --sandboxes must be at least 1");
     ensure!(args.agents >= 3, "--agents must be at least 3: fewer than half are down at a time");
     let mut campaign = Campaign::start(&args).await?;
@@ -145,10 +144,10 @@ async fn main() -> anyhow::Result<ExitCode> {
         }
     }
     if report.overlaps.is_empty() {
-        return Ok(ExitCode::SUCCESS);
+        return Ok(());
     }
     campaign.cluster.keep();
-    Ok(ExitCode::FAILURE)
+    bail!("two generations of a sandbox ran at once")
 }
 
 struct Campaign {
@@ -166,12 +165,11 @@ struct Campaign {
 
 impl Campaign {
     async fn start(args: &Args) -> anyhow::Result<Self> {
-        let style = ProgressStyle::with_template("{bar:30} {human_pos}/{human_len} {elapsed} {msg}")?;
-        let bar = ProgressBar::new(args.rounds as u64).with_style(style);
-        bar.set_message("starting a cluster");
+        let bar = progress_bar(args.rounds as u64);
         let options = ClusterOptions {
             agents: args.agents,
             slots: args.sandboxes as u64,
+            // The nodes then advertise unused addresses, so an agent cannot bypass a cut proxy.
             proxies: true,
             election_ms: None,
             server_flags: vec!["--lost-after".into(), format!("{}s", args.lost_after)],
@@ -330,19 +328,15 @@ impl Campaign {
             }));
         }
         let mut times = self.recovered_after.clone();
-        times.sort_by(f64::total_cmp);
-        let at =
-            |part: f64| times.get(((times.len() as f64 * part) as usize).min(times.len().saturating_sub(1)));
-        let at = |part| at(part).copied().unwrap_or_default();
         Ok(Report {
             rounds: args.rounds,
             faults: self.faults.clone(),
             leaders_killed: self.leaders_killed,
             recoveries: times.len(),
             lives: count,
-            median_seconds: at(0.5),
-            p99_seconds: at(0.99),
-            max_seconds: at(1.0),
+            median_seconds: rank(&mut times, 0.5),
+            p99_seconds: rank(&mut times, 0.99),
+            max_seconds: rank(&mut times, 1.0),
             overlaps,
         })
     }
@@ -354,9 +348,7 @@ fn path_of(cluster: &Cluster, name: &str) -> PathBuf {
 
 impl Report {
     fn table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
-        table.set_header([
+        let mut table = new_table([
             "agents",
             "leaders killed",
             "recovered",
@@ -369,7 +361,7 @@ impl Report {
         let faults = self.faults.iter().map(|(fault, count)| format!("{count} {}", fault.name()));
         let seconds = |seconds: f64| format!("{seconds:.1} s");
         table.add_row([
-            faults.collect::<Vec<_>>().join("\n"),
+            faults.collect::<Vec<_>>().join(", "),
             self.leaders_killed.to_string(),
             self.recoveries.to_string(),
             self.lives.to_string(),

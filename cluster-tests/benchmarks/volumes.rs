@@ -1,20 +1,14 @@
 //! Measures starts and checkpoints of a home, beside `cp --sparse` and `tar` of the same data. Needs root.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin volume-bench
-//! ```
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, by_name, peak_resident_bytes, quantile};
-use comfy_table::Table;
-use comfy_table::presets::ASCII_MARKDOWN;
+use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, by_name, peak_resident_bytes};
 use sandkeeper_client::{Client, v1};
 use tokio::process::Command;
+
+use crate::common::{millis_since, new_table, rank};
 
 const MIB: u64 = 1 << 20;
 /// The data is written in files of this size.
@@ -23,9 +17,11 @@ const FILE_MIB: u64 = 1;
 const TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Measure starts and checkpoints of a home, beside cp and tar of the same data
-#[derive(Debug, Parser)]
-#[command(name = "volume-bench")]
-struct Args {
+///
+/// Needs root. The default size needs about 25 GiB in TMPDIR.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: cargo measure volumes --data-mib 100 --scale 2")]
+pub struct Args {
     /// Binary to measure [default: one built in this program's profile]
     #[arg(long, value_name = "PATH")]
     binary: Option<PathBuf>,
@@ -46,17 +42,14 @@ struct Args {
 /// Labeled figures, in the order of the report.
 type Figures = Vec<(&'static str, f64)>;
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure!(nix::unistd::geteuid().is_root(), "volumes need root; run this program with sudo");
     ensure!(args.change_mib <= args.data_mib, "--change-mib must not exceed --data-mib");
     let sizes = [args.data_mib, args.data_mib * args.scale];
     let (small, large) = (measure(&args, sizes[0]).await?, measure(&args, sizes[1]).await?);
 
-    let mut table = Table::new();
     let [first, second] = sizes.map(|size| format!("{size} MiB"));
-    table.load_style(ASCII_MARKDOWN).set_header(["Measurement", &first, &second, "Ratio"]);
+    let mut table = new_table(["Measurement", &first, &second, "Ratio"]);
     for ((label, small), (_, large)) in small.into_iter().zip(large) {
         let ratio = if small > 0.0 { format!("{:.1}", large / small) } else { String::new() };
         table.add_row([label.to_owned(), format!("{small:.0}"), format!("{large:.0}"), ratio]);
@@ -223,15 +216,6 @@ fn frozen_millis(log: &str) -> anyhow::Result<f64> {
     let (_, rest) =
         log.rsplit_once("frozen_ms=").context("the agent did not log how long the home was frozen")?;
     Ok(rest.split_whitespace().next().unwrap_or_default().parse()?)
-}
-
-fn rank(values: &mut [f64], share: f64) -> f64 {
-    values.sort_by(f64::total_cmp);
-    quantile(values, share)
-}
-
-fn millis_since(began: Instant) -> f64 {
-    began.elapsed().as_secs_f64() * 1e3
 }
 
 fn mebibytes(bytes: u64) -> f64 {

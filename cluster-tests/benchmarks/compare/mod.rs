@@ -1,12 +1,5 @@
 //! Benchmarks Sandkeeper against etcd and Nomad on one machine, and prints the results as Markdown. `docs/reference/benchmarks.md`
 //! has a selection.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features etcd --bin compare -- creates watch
-//! ```
-//!
-//! Building needs `protobuf-compiler` and `libprotobuf-dev`.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints its results")]
 
 mod args;
 mod certificates;
@@ -22,23 +15,18 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use anyhow::Context;
-use clap::{Parser, ValueEnum};
+use clap::ValueEnum;
 
-use crate::args::Args;
-use crate::parts::Part;
-use crate::progress::Progress;
-
-/// The allocator of `sandkeeper bench`. The clients of all systems and the etcd scheduler use it.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use self::args::Args;
+use self::parts::Part;
+use self::progress::Progress;
 
 /// Benchmark Sandkeeper against etcd and Nomad
 ///
 /// The variables ETCD and NOMAD name those programs if they are not in PATH. Only the part `comparison` needs Nomad.
-/// SANDKEEPER_TEST_BINARY names a `sandkeeper` binary to measure; without it, one is built.
-#[derive(Debug, Parser)]
-#[command(name = "compare")]
-struct Cli {
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: cargo measure-etcd compare creates watch")]
+pub struct Cli {
     /// Parts to measure [default: all]
     #[arg(value_enum)]
     parts: Vec<Part>,
@@ -49,9 +37,7 @@ struct Cli {
     images: Option<PathBuf>,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let cli = Cli::parse();
+pub async fn run(cli: Cli) -> anyhow::Result<()> {
     let parts = if cli.parts.is_empty() { Part::value_variants() } else { &cli.parts };
     let etcd = version(&etcd::program())
         .context("cannot run etcd; install it (Debian: etcd-server), or set ETCD to its path")?;

@@ -15,9 +15,9 @@ use test_ports::Ports;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use crate::args::warm_up;
-use crate::certificates::Certificates;
-use crate::system::{ATTEMPT, NODES, System, retry};
+use super::args::warm_up;
+use super::certificates::Certificates;
+use super::system::{ATTEMPT, NODES, System, retry};
 
 /// The timeout for an election, and for a request.
 const TIMEOUT: Duration = Duration::from_secs(60);

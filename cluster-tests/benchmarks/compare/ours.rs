@@ -11,7 +11,7 @@ use sandkeeper_client::{Client, v1};
 use sandkeeper_load::{DEFAULT_BATCH, Load, Target, Work, connections};
 use tonic::transport::Channel;
 
-use crate::system::System;
+use super::system::System;
 
 /// The number of agents that creates are spread over, in both systems.
 pub const AGENTS: u64 = 100;

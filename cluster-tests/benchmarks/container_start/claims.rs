@@ -6,7 +6,8 @@ use anyhow::{Context, ensure};
 use cluster_tests::{by_id, eventually};
 use sandkeeper_client::{Client, ExecEvent, ExecTask, v1};
 
-use super::{WARM_UP, idle, remove};
+use super::{WARM_UP, idle};
+use crate::common::remove;
 
 pub const TEMPLATE: &str = "warm";
 const POOL_SIZE: u32 = 2;
@@ -58,7 +59,7 @@ pub async fn measure(client: &Client, rounds: usize) -> anyhow::Result<(Vec<Dura
         outputs.push(began.elapsed());
         ensure!(sandbox.claimed, "{} started cold, although the pool was full", sandbox.name);
         ensure!(matches!(first, ExecEvent::Stdout(_)), "the first event is {first:?}");
-        remove(client, by_id(&sandbox.sandbox_id)).await?;
+        remove(client, &sandbox.sandbox_id).await?;
     }
     client
         .delete_template(v1::DeleteTemplateRequest { r#ref: Some(template()), ..Default::default() })

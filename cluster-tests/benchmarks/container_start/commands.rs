@@ -11,7 +11,8 @@ use test_containerd::{BUSYBOX, Containerd, NAMESPACE};
 
 use super::bare::Bundle;
 use super::bursts::CALLERS;
-use super::{WARM_UP, start_idle, until_gone};
+use super::{WARM_UP, start_idle};
+use crate::common::until_gone;
 
 /// The pause before a cold job, in which the kernel finishes the removal of the previous one.
 pub const REST: Duration = Duration::from_millis(100);

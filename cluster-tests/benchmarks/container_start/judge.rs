@@ -9,7 +9,8 @@ use test_containerd::BUSYBOX;
 
 use super::bare::Bundle;
 use super::commands::{REST, time};
-use super::{WARM_UP, claims, idle, percentiles, until_gone};
+use super::{WARM_UP, claims, idle, percentiles};
+use crate::common::until_gone;
 
 /// Enough for a job with cases to claim a warm instance.
 const TEMPLATE_MEMORY: i64 = 1 << 30;

@@ -1,9 +1,4 @@
 //! Measures container latency as users see it, alternating with containerd's client `ctr`, crun and bubblewrap.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin container-start
-//! ```
-#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 mod bare;
 mod bursts;
@@ -14,24 +9,26 @@ mod usage;
 
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
-use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, LONG, Security, by_id, quantile, shell};
-use comfy_table::Table;
-use comfy_table::presets::ASCII_MARKDOWN;
+use anyhow::ensure;
+use cluster_tests::{Cluster, ClusterOptions, LONG, Security, by_id, shell};
 use sandkeeper_client::{Client, ExecEvent, ExecTask, v1};
 use test_containerd::{Archive, BUSYBOX, Containerd};
 
 use self::commands::{Programs, STREAM_MIB};
+use crate::common::{create, new_table, rank};
 
 /// The rounds that do not count, because they fill caches.
 const WARM_UP: usize = 2;
 
-/// Measure a cold job, exec, streaming, a warm claim, bursts and idle containers, in turns with other programs.
-/// Needs root, containerd, crun and bubblewrap
-#[derive(Debug, Parser)]
-#[command(name = "container-start")]
-struct Args {
+/// Measure containers against ctr, crun and bubblewrap
+///
+/// Measures a cold job, exec, streaming, a warm claim, bursts and idle containers, in turns with the other programs.
+/// Needs root, containerd, crun and bubblewrap.
+#[derive(Debug, clap::Args)]
+#[command(
+    after_help = "Examples:\n  cargo measure container-start\n  cargo measure container-start --judge --rounds 10"
+)]
+pub struct Args {
     /// Rounds of each latency measurement. Streaming, bursts and jobs with many cases take a tenth as many
     #[arg(long, default_value_t = 50)]
     rounds: usize,
@@ -49,9 +46,8 @@ struct Args {
     judge: bool,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let Args { rounds, secured, runtime, containers, judge } = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
+    let Args { rounds, secured, runtime, containers, judge } = args;
     ensure!(rounds > 0, "--rounds must be at least 1");
     let containerd = (!judge).then(Containerd::busybox);
     let mut agent_flags = vec![format!("--runtime={runtime}")];
@@ -77,9 +73,7 @@ async fn main() -> anyhow::Result<()> {
     }
     let execs = programs.execs(rounds)?;
     let streams = programs.streams(rounds.div_ceil(10))?;
-    let mut table = Table::new();
-    table.load_style(ASCII_MARKDOWN);
-    table.set_header(["Command", "p50 ms", "p90 ms", "ctr p50 ms", "ctr p90 ms", "Speedup at p50"]);
+    let mut table = new_table(["Command", "p50 ms", "p90 ms", "ctr p50 ms", "ctr p90 ms", "Speedup at p50"]);
     let streaming = format!("Streaming {STREAM_MIB} MiB");
     for (name, (ours, theirs)) in [("Exec", execs), (streaming.as_str(), streams)] {
         let (ours, theirs) = (percentiles(&ours), percentiles(&theirs));
@@ -108,16 +102,14 @@ async fn main() -> anyhow::Result<()> {
         speedups.push(speedup);
         cluster.terminate_all().await;
     }
-    speedups.sort_unstable_by(f64::total_cmp);
-    println!("The median speedup of a burst is {:.2}.", quantile(&speedups, 0.5));
+    println!("The median speedup of a burst is {:.2}.", rank(&mut speedups, 0.5));
     bursts::scale(&mut cluster, containers.into()).await
 }
 
 /// The 50th and 90th percentiles in milliseconds, without the warm-up.
 fn percentiles(times: &[Duration]) -> [f64; 2] {
     let mut millis: Vec<_> = times[WARM_UP..].iter().map(|time| time.as_secs_f64() * 1e3).collect();
-    millis.sort_unstable_by(f64::total_cmp);
-    [0.5, 0.9].map(|share| quantile(&millis, share))
+    [0.5, 0.9].map(|share| rank(&mut millis, share))
 }
 
 /// A container that only sleeps.
@@ -127,9 +119,7 @@ fn idle(name: &str) -> v1::CreateSandboxRequest {
 
 /// Starts an [`idle`] container, and returns its id once it runs.
 async fn start_idle(client: &Client, name: &str) -> anyhow::Result<String> {
-    let created =
-        client.create(v1::CreateSandboxRequest { mode: v1::Mode::Strong.into(), ..idle(name) }).await?;
-    Ok(created.sandbox.context("the create response has no sandbox")?.sandbox_id)
+    create(client, v1::CreateSandboxRequest { mode: v1::Mode::Strong.into(), ..idle(name) }).await
 }
 
 /// Runs a command that does nothing.
@@ -138,19 +128,4 @@ async fn run_true(client: &Client, id: &str) -> anyhow::Result<()> {
     let (_input, mut output) = client.exec(by_id(id), ExecTask::Command(command)).await?.split();
     ensure!(output.next().await? == ExecEvent::Exited(0), "a command failed in sandbox {id}");
     Ok(())
-}
-
-/// Removes a sandbox, and waits until it is gone.
-async fn remove(client: &Client, target: v1::SandboxRef) -> anyhow::Result<()> {
-    client
-        .terminate(v1::TerminateSandboxRequest { r#ref: Some(target.clone()), ..Default::default() })
-        .await?;
-    until_gone(client, target).await
-}
-
-async fn until_gone(client: &Client, target: v1::SandboxRef) -> anyhow::Result<()> {
-    match client.wait(target, [v1::Phase::Gone]).await {
-        Err(error) if error.reason() != Some("SANDBOX_NOT_FOUND") => Err(error.into()),
-        _ => Ok(()),
-    }
 }

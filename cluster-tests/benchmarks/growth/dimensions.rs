@@ -5,7 +5,7 @@ use std::time::Duration;
 use cluster_tests::scrape;
 use sandkeeper_client::v1;
 
-use crate::operations::{Operation, PAGE, TEAM, plain};
+use super::operations::{Operation, PAGE, TEAM, plain};
 
 const BRIEFLY: Duration = Duration::from_secs(1);
 /// An agent samples a new sandbox twice before it counts as idle, and a new stream has more heartbeats.

@@ -1,5 +1,4 @@
 //! Measures the servers' CPU time for each repeated operation, at a usual size and at ten times that.
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report and progress")]
 
 mod dimensions;
 mod operations;
@@ -7,11 +6,8 @@ mod operations;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use cluster_tests::{AgentOptions, Cluster, ClusterOptions, Security, VolumeOptions};
-use comfy_table::Table;
-use comfy_table::presets::ASCII_MARKDOWN;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use nix::time::clock_getcpuclockid;
 use nix::unistd::Pid;
@@ -19,6 +15,7 @@ use test_containerd::{Archive, BUSYBOX};
 
 use self::dimensions::{DIMENSIONS, Dimension, EVERYWHERE};
 use self::operations::{OWN_POOL, Operation, Rig};
+use crate::common::{new_table, simulated_agents, words};
 
 /// Concurrent calls while a dimension grows.
 const CALLERS: usize = 32;
@@ -30,9 +27,23 @@ const LONGEST: Duration = Duration::from_secs(2);
 const IDLE: Duration = Duration::from_secs(8);
 
 /// Measure the servers' CPU time per operation at a usual size and at ten times that
-#[derive(Debug, Parser)]
-#[command(name = "growth", after_help = "Examples:\n  growth\n  growth sandboxes mounts --containers")]
-struct Args {
+///
+/// Grows one dimension of a secured one-node cluster at a time. A ratio near 1 means that an operation's cost does not
+/// depend on the size. Only the node and the agents count, not shims or workloads. Every dimension also measures an idle
+/// second, a plain create and a scrape of the metrics.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Dimensions:
+  sandboxes, mounts                  The sandboxes on one agent, without and with a disk
+  images, blobs, volumes, templates  Those of one namespace
+  jobs, waiting-disks                The jobs, or sandboxes with a disk, that wait for one slot
+  streams, watches                   Open log streams, and watches of other namespaces
+  namespaces                         Namespaces, each with a token, a quota and ten sandboxes
+
+Examples:
+  cargo measure growth
+  cargo measure growth sandboxes mounts --containers")]
+pub struct Args {
     /// What to grow [default: all, one after the other]
     #[arg(value_parser = PossibleValuesParser::new(DIMENSIONS.iter().map(|dimension| dimension.name)))]
     dimensions: Vec<String>,
@@ -44,12 +55,8 @@ struct Args {
     containers: bool,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
-    let mut table = Table::new();
-    table.load_style(ASCII_MARKDOWN);
-    table.set_header(["Dimension", "Usual size", "Operation", "CPU µs", "At ten times", "Ratio"]);
+pub async fn run(args: Args) -> anyhow::Result<()> {
+    let mut table = new_table(["Dimension", "Usual size", "Operation", "CPU µs", "At ten times", "Ratio"]);
     for dimension in DIMENSIONS {
         if args.dimensions.is_empty() || args.dimensions.iter().any(|name| name == dimension.name) {
             table.add_rows(Box::pin(rows(dimension, &args)).await.context(dimension.name)?);
@@ -96,7 +103,6 @@ async fn rows(dimension: &Dimension, args: &Args) -> anyhow::Result<Vec<Vec<Stri
 
 /// One secured control node, simulated agents, and the dimension's own agent.
 fn options(dimension: &Dimension, containers: bool) -> ClusterOptions {
-    let words = |line: &str| line.split(' ').map(str::to_owned).collect();
     let own = dimension.agent.map(|(runtime, slots)| {
         let runtime = if containers { "oci" } else { runtime };
         let flags = format!(
@@ -108,7 +114,7 @@ fn options(dimension: &Dimension, containers: bool) -> ClusterOptions {
         nodes: 1,
         agents: 1,
         slots: 4_096,
-        agent_flags: words("--runtime=simulated --count=8"),
+        agent_flags: simulated_agents(8),
         server_flags: words("--user-create-rate=0 --user-request-rate=0"),
         fleet: own.into_iter().collect(),
         volumes: Some(VolumeOptions::default()),

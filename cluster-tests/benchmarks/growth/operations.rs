@@ -11,6 +11,8 @@ use sandkeeper_client::{Client, ExecEvent, ExecTask};
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
+use crate::common::remove;
+
 /// The namespace of the measured user.
 pub const TEAM: &str = "default";
 /// The pool of a dimension's own agent.
@@ -80,18 +82,8 @@ impl Rig {
         Box::pin(self.user.create(create)).await?.sandbox.context("the response has no sandbox")
     }
 
-    async fn remove(&self, id: &str) -> Result<()> {
-        self.user
-            .terminate(v1::TerminateSandboxRequest { r#ref: Some(by_id(id)), ..Default::default() })
-            .await?;
-        match self.user.wait(by_id(id), [v1::Phase::Gone]).await {
-            Err(error) if error.reason() != Some("SANDBOX_NOT_FOUND") => Err(error.into()),
-            _ => Ok(()),
-        }
-    }
-
     pub async fn cycle(&self, create: Create) -> Result<()> {
-        Box::pin(self.remove(&self.create(create).await?.sandbox_id)).await
+        Box::pin(remove(&self.user, &self.create(create).await?.sandbox_id)).await
     }
 
     async fn target(&self) -> Result<v1::SandboxRef> {
@@ -203,7 +195,7 @@ impl Rig {
         add.await?;
         let (_, id) = self.queue.borrow_mut().pop_first().context("the queue is empty")?;
         self.user.wait(by_id(&id), [v1::Phase::Running]).await?;
-        Box::pin(self.remove(&id)).await
+        Box::pin(remove(&self.user, &id)).await
     }
 
     /// Adds a namespace with a token, a quota and sandboxes.

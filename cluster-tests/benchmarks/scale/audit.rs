@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::ensure;
 use sandkeeper_client::v1;
 
-use crate::report::Report;
-use crate::rig::{Rig, TIMEOUT};
+use super::report::Report;
+use super::rig::{Rig, TIMEOUT};
 
 /// The largest page of sandboxes.
 const PAGE: u32 = 5_000;

@@ -10,10 +10,10 @@ use sandkeeper_client::v1;
 use sandkeeper_load::{DEFAULT_BATCH, Load, Target, Work, connections};
 use tokio::time::sleep;
 
-use crate::measurement::Measurement;
-use crate::report::Report;
-use crate::rig::{NAMESPACE, Rig, TIMEOUT};
-use crate::watcher::Watcher;
+use super::measurement::Measurement;
+use super::report::Report;
+use super::rig::{NAMESPACE, Rig, TIMEOUT};
+use super::watcher::Watcher;
 
 /// The number of concurrent life cycles.
 const CALLERS: u16 = 256;
@@ -43,7 +43,7 @@ pub async fn register(rig: &mut Rig, report: &mut Report, processes: u64) -> any
 pub async fn fill(rig: &mut Rig, report: &mut Report) -> anyhow::Result<()> {
     let name = format!("{} sandboxes start", rig.sandboxes() - rig.filled);
     let measurement = Measurement::start_flood(rig).await?;
-    crate::fill::create_missing(rig).await?;
+    super::fill::create_missing(rig).await?;
     rig.wait_whole().await;
     measurement.record_and_audit(rig, report, &name).await.map(drop)
 }
@@ -92,7 +92,7 @@ pub async fn cut_off(rig: &mut Rig, report: &mut Report) -> anyhow::Result<()> {
     measurement
         .record(rig, report, &format!("{agents} agents and {sandboxes} sandboxes become LOST"))
         .await?;
-    let overview = crate::pages::overview(rig, sandboxes).await?.figures();
+    let overview = super::pages::overview(rig, sandboxes).await?.figures();
     report
         .notes
         .push(format!("With those sandboxes LOST, a refresh of the console's overview takes {overview}."));

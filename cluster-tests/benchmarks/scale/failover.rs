@@ -3,16 +3,16 @@
 use std::time::Instant;
 
 use anyhow::Context;
-use cluster_tests::quantile;
 use nix::sys::signal::Signal;
 use rustix::io::Errno;
 use rustix::process::{Pid, geteuid, getpriority_process, setpriority_process};
 use tokio::time::sleep;
 
-use crate::events::OBSERVED;
-use crate::measurement::Measurement;
-use crate::report::{CostRow, Report};
-use crate::rig::Rig;
+use super::events::OBSERVED;
+use super::measurement::Measurement;
+use super::report::{CostRow, Report};
+use super::rig::Rig;
+use crate::common::rank;
 
 /// The nice value that gets the least CPU time.
 const LOWEST_PRIORITY: i32 = 19;
@@ -54,8 +54,7 @@ pub async fn measure(rig: &mut Rig, report: &mut Report, times: u16) -> anyhow::
 
 fn median(name: &'static str, failovers: &[Failover], figure: impl Fn(&Failover) -> f64) -> CostRow {
     let mut millis: Vec<_> = failovers.iter().map(figure).collect();
-    millis.sort_by(f64::total_cmp);
-    CostRow { name, millis: quantile(&millis, 0.5), bytes: None }
+    CostRow { name, millis: rank(&mut millis, 0.5), bytes: None }
 }
 
 async fn repeat(

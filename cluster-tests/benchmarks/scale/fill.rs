@@ -6,7 +6,7 @@ use anyhow::Context;
 use sandkeeper_client::{Client, v1};
 use tokio::task::JoinSet;
 
-use crate::rig::{NAMESPACE, Rig};
+use super::rig::{NAMESPACE, Rig};
 
 /// The number of create streams.
 const STREAMS: usize = 4;
@@ -24,7 +24,7 @@ pub async fn create_missing(rig: &mut Rig) -> anyhow::Result<()> {
         // Every node serves a stream, as behind a load balancer.
         let count = rig.cluster.nodes.len();
         let nodes: Vec<_> = (0..count).map(|step| (leader + stream + step) % count).collect();
-        let client = rig.cluster.client_of(&nodes).with_deadline(crate::rig::TIMEOUT);
+        let client = rig.cluster.client_of(&nodes).with_deadline(super::rig::TIMEOUT);
         streams.spawn(create(client, numbers.start + stream as u64..numbers.end));
     }
     while let Some(result) = streams.join_next().await {

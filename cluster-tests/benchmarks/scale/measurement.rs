@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use cluster_tests::{Process, peak_resident_bytes, processor_time, quantile, resident_bytes};
 
-use crate::audit;
-use crate::probe::Probe;
-use crate::report::{EventRow, Report};
-use crate::rig::{NAMESPACE, Rig};
+use super::audit;
+use super::probe::Probe;
+use super::report::{EventRow, Report};
+use super::rig::{NAMESPACE, Rig};
 
 /// An event in progress.
 pub struct Measurement {

@@ -1,9 +1,4 @@
 //! Runs a million sandboxes on 5,000 simulated agents through a failover and other events.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin scale
-//! ```
-#![allow(clippy::print_stdout, clippy::print_stderr, reason = "the program prints a report")]
 
 mod audit;
 mod events;
@@ -19,23 +14,22 @@ mod watcher;
 use std::time::Duration;
 
 use anyhow::ensure;
-use clap::Parser;
 
-use crate::report::{Costs, Report};
-use crate::rig::{PROCESSES, Rig};
+use self::report::{Costs, Report};
+use self::rig::{PROCESSES, Rig};
 
-/// The allocator of `sandkeeper bench`.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-/// Fill three control nodes with sandboxes on simulated agents, and measure pages, life cycles and recovery
+/// Measure pages, life cycles and recovery with a million sandboxes on simulated agents
+///
+/// The events are killed leaders, the loss and return of a tenth of the agents, and the rebuild of a follower. After each,
+/// the program reads every sandbox, and all must be RUNNING. As root, it repeats the failovers with nine tenths of the
+/// agents at the lowest priority, which stands in for machines of their own.
 ///
 /// Pages and failovers are measured at a tenth of the size too. The program exits with 1 if replicas differ, capacity is
 /// not the sum of the allocations, a healthy agent becomes LOST, a watcher misses an event, or a call fails. The default
 /// size needs 12 GiB of memory, and 6 GiB in TMPDIR.
-#[derive(Debug, Parser)]
-#[command(name = "scale")]
-struct Args {
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  cargo measure scale\n  cargo measure scale --agents 100 --failovers 1")]
+pub struct Args {
     /// Number of agents, rounded down to a multiple of 10
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(PROCESSES..))]
     agents: u64,
@@ -53,22 +47,20 @@ struct Args {
     keep: bool,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut rig = Rig::start(args.agents / PROCESSES, args.sandboxes_per_agent).await?;
     if args.keep {
         rig.cluster.keep();
     }
     let mut report = Report::default();
-    let result = Box::pin(run(&args, &mut rig, &mut report)).await;
+    let result = Box::pin(measure(&args, &mut rig, &mut report)).await;
     println!("{}", report.markdown());
     result?;
     ensure!(report.violations.is_empty(), "{}", report.violations.join("\n"));
     Ok(())
 }
 
-async fn run(args: &Args, rig: &mut Rig, report: &mut Report) -> anyhow::Result<()> {
+async fn measure(args: &Args, rig: &mut Rig, report: &mut Report) -> anyhow::Result<()> {
     for processes in [1, PROCESSES] {
         events::register(rig, report, processes).await?;
         events::fill(rig, report).await?;

@@ -3,13 +3,14 @@
 use std::time::Instant;
 
 use anyhow::{anyhow, ensure};
-use cluster_tests::{http_get_with, quantile};
+use cluster_tests::http_get_with;
 use prost::Message;
 use sandkeeper_client::v1;
 
-use crate::fill::TEAMS;
-use crate::report::CostRow;
-use crate::rig::{Gateway, NAMESPACE, Rig};
+use super::fill::TEAMS;
+use super::report::CostRow;
+use super::rig::{Gateway, NAMESPACE, Rig};
+use crate::common::{millis_since, rank};
 
 /// The number of samples of each operation.
 const SAMPLES: usize = 31;
@@ -106,8 +107,7 @@ async fn sample(
     for _ in 0..SAMPLES {
         let began = Instant::now();
         operation().await?;
-        millis.push(began.elapsed().as_secs_f64() * 1_000.0);
+        millis.push(millis_since(began));
     }
-    millis.sort_by(f64::total_cmp);
-    Ok(CostRow { name, millis: quantile(&millis, 0.5), bytes: Some(bytes) })
+    Ok(CostRow { name, millis: rank(&mut millis, 0.5), bytes: Some(bytes) })
 }

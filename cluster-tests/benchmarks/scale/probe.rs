@@ -3,13 +3,13 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use cluster_tests::by_id;
 use sandkeeper_client::{Client, v1};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use crate::rig::{PROBE_ZONE, ZONE};
+use super::rig::{PROBE_ZONE, ZONE};
+use crate::common::{create, millis_since, remove};
 
 /// The pause between two life cycles.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -54,12 +54,8 @@ async fn life_cycle(client: &Client, namespace: &str) -> anyhow::Result<f64> {
         ..Default::default()
     };
     let began = Instant::now();
-    let sandbox = client.create(request).await?.sandbox.context("the response has no sandbox")?;
-    let millis = began.elapsed().as_secs_f64() * 1_000.0;
-    let target = by_id(&sandbox.sandbox_id);
-    client
-        .terminate(v1::TerminateSandboxRequest { r#ref: Some(target.clone()), ..Default::default() })
-        .await?;
-    client.wait(target, [v1::Phase::Gone]).await?;
+    let id = create(client, request).await?;
+    let millis = millis_since(began);
+    remove(client, &id).await?;
     Ok(millis)
 }

@@ -12,7 +12,7 @@ use sandkeeper_client::{Client, v1};
 use test_ports::Ports;
 use tokio::time::sleep;
 
-use crate::watcher::Watcher;
+use super::watcher::Watcher;
 
 /// The number of agent processes. Each simulates a tenth of the fleet.
 pub const PROCESSES: u64 = 10;

@@ -1,12 +1,10 @@
 #!/bin/bash
 # Measures one namespace's creates alone and under another's flood, and the flood's throughput alone and beside them.
 #
-# usage: [ROUNDS=5] [CALLERS=256] [PORT=12200] fairness-bench.sh SANDKEEPER...
-#
 # Several binaries are measured in turns, each round on a new open cluster, which has no rate limits. The table has the
-# medians. PORT is the first of 30 ports on loopback. Needs jq.
+# medians. See `cargo measure fairness --help`.
 set -euo pipefail
-: "${1:?usage: fairness-bench.sh SANDKEEPER...}"
+set -- "${SANDKEEPER_TEST_BINARY:?run this script with cargo measure fairness}" "$@"
 port=${PORT:-12200}
 work=$(mktemp -d)
 unset "${!SANDKEEPER_@}"

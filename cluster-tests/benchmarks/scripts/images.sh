@@ -1,13 +1,10 @@
 #!/bin/bash
 # Measures image builds in turns with buildah, and first starts in turns with ctr. All traffic stays on loopback.
 #
-# usage: [SIZES="50 500"] [ROUNDS=3] [PORT=12100] image-bench.sh SANDKEEPER
-#
-# SIZES are in MiB, and PORT is the first of 60 ports. Each round has a new cluster, registry and containerd.
-# Needs root and Debian's buildah, busybox-static, containerd, crun, docker-registry, skopeo and time.
+# Each round has a new cluster, registry and containerd. See `cargo measure images --help`.
 set -euo pipefail
 export LC_ALL=C
-sandkeeper=$(realpath "${1:?usage: image-bench.sh SANDKEEPER}")
+sandkeeper=$(realpath "${SANDKEEPER_TEST_BINARY:?run this script with cargo measure images}")
 port=${PORT:-12100}
 registry=127.0.0.1:$((port + 50))
 base=$registry/base:1

@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Compares the create rates of two binaries in short turns, so that drift in the machine's speed affects both alike.
 # Each turn has a new secured cluster of three nodes, and uses that binary's client. A lone caller uses a follower.
+# See `cargo measure releases --help`.
 set -euo pipefail
-(($# == 2)) || { echo "usage: [ROUNDS=9] [CALLERS='1 256'] [PORT=27400] $0 OLD_BINARY NEW_BINARY" >&2; exit 2; }
-binaries=("$@")
+(($# == 1)) || { echo "usage: cargo measure releases OLD_BINARY" >&2; exit 2; }
+binaries=("$1" "${SANDKEEPER_TEST_BINARY:?run this script with cargo measure releases}")
 unset "${!SANDKEEPER_@}"
 work=$(mktemp -d)
 stop() { jobs -pr | xargs -r kill; wait; }

@@ -1,31 +1,24 @@
 //! Leak test: creates and terminates many sandboxes on simulated agents, waits until their request IDs expire, and compares
 //! the tables of every node with their initial sizes. Exits with 1 if a table or a process has grown.
 //! With `--sustain`, it runs [life cycles at full speed](sustain) instead.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin soak -- --sandboxes 100000 --agents 50
-//! ```
-#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 mod plain;
+mod report;
 mod sustain;
+mod tables;
 
-use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail, ensure};
-use clap::Parser;
+use anyhow::{bail, ensure};
 use clap::builder::ArgPredicate;
-use cluster_tests::soak::report::{Memory, Report, Round, Sample};
-use cluster_tests::soak::tables::{self, Leftover, Tables, left_over, sum_of};
-use cluster_tests::{Cluster, ClusterOptions, by_id, open_files, peak_resident_bytes, resident_bytes, shell};
+use cluster_tests::{Cluster, ClusterOptions, open_files, peak_resident_bytes, resident_bytes, shell};
 use futures::{StreamExt, TryStreamExt, stream};
-use indicatif::{ProgressBar, ProgressStyle};
-use sandkeeper_client::{Client, v1};
+use indicatif::ProgressBar;
+use sandkeeper_client::Client;
 
-/// The allocator of the product, whose client generates the load.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+use self::report::{Memory, Report, Round, Sample};
+use self::tables::{Leftover, Tables, left_over, sum_of};
+use crate::common::{create, progress_bar, simulated_agents, terminate, wait_for_agents, words};
 
 /// The maximum slots per agent.
 const MAX_SLOTS: u64 = 4096;
@@ -39,9 +32,16 @@ const SETTLED: Duration = Duration::from_secs(15);
 const NOTICEABLE: u64 = 1024 * 1024;
 
 /// Create and terminate many sandboxes on simulated agents and check for leaks
-#[derive(Debug, Parser)]
-#[command(name = "soak")]
-struct Args {
+///
+/// Prints each process's memory before, at the peak, and after everything has been pruned. Fails if a table does not
+/// return to its initial size, or if a process keeps more memory than --keeps-at-most allows.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "\
+Examples:
+  cargo measure soak --sandboxes 100000 --agents 50
+  cargo measure soak --sustain 25m
+  cargo measure soak --sustain 50s --request-retention 20")]
+pub struct Args {
     /// Number of sandboxes per round
     #[arg(long, default_value_t = 100_000)]
     sandboxes: u64,
@@ -72,9 +72,7 @@ struct Args {
     plain: bool,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<ExitCode> {
-    let args = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
     ensure!(
         args.sandboxes > 0 && args.agents > 0 && args.concurrency > 0 && args.rounds > 0,
         "the numbers of sandboxes, agents, rounds and concurrent requests must be at least 1"
@@ -84,16 +82,15 @@ async fn main() -> anyhow::Result<ExitCode> {
             !duration.is_zero() && args.request_retention > 0,
             "the duration and the retention must not be 0"
         );
-        let mut soak = Soak::start(&args, MAX_SLOTS).await?;
-        Box::pin(soak.sustain(&args, duration)).await.inspect_err(|_| soak.cluster.keep())?;
-        return Ok(ExitCode::SUCCESS);
+        let mut soak = Soak::start(&args, MAX_SLOTS).await;
+        return Box::pin(soak.sustain(&args, duration)).await.inspect_err(|_| soak.cluster.keep());
     }
     let slots = args.sandboxes.div_ceil(args.agents);
     ensure!(
         slots <= MAX_SLOTS,
         "{slots} sandboxes per agent exceed the limit of {MAX_SLOTS}; raise --agents"
     );
-    let mut soak = Soak::start(&args, slots).await?;
+    let mut soak = Soak::start(&args, slots).await;
     let report = soak.run(&args).await.inspect_err(|_| soak.cluster.keep())?;
     let is_back = report.left_over.is_empty() && report.kept.is_empty();
     if !is_back {
@@ -110,7 +107,8 @@ async fn main() -> anyhow::Result<ExitCode> {
             println!("LEAK: {kept}");
         }
     }
-    Ok(if is_back { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    ensure!(is_back, "a table or a process has grown");
+    Ok(())
 }
 
 struct Soak {
@@ -121,27 +119,19 @@ struct Soak {
 }
 
 impl Soak {
-    async fn start(args: &Args, slots: u64) -> anyhow::Result<Self> {
-        let style =
-            ProgressStyle::with_template("{bar:30} {human_pos}/{human_len} {per_sec} {elapsed} {msg}")?;
-        let bar = ProgressBar::new(args.sandboxes).with_style(style);
-        bar.set_message("starting a cluster");
-        let words = |flags: String| flags.split_whitespace().map(str::to_owned).collect();
+    async fn start(args: &Args, slots: u64) -> Self {
+        let bar = progress_bar(args.sandboxes);
         let options = ClusterOptions {
             agents: 1,
             slots,
             election_ms: None,
-            server_flags: words(format!("--request-retention {}s", args.request_retention)),
-            agent_flags: words(format!("--runtime simulated --count {}", args.agents)),
+            server_flags: words(&format!("--request-retention {}s", args.request_retention)),
+            agent_flags: simulated_agents(args.agents),
             ..ClusterOptions::default()
         };
         let soak = Self { cluster: Cluster::start_with(options).await, bar, talks: !args.json };
-        let (sessions, ready) = ("sandkeeper_agent_sessions", "sandkeeper_agents{status=\"READY\"}");
-        soak.until("all agents are registered", |tables| {
-            tables.get(sessions) == Some(&args.agents) && tables.get(ready) == Some(&args.agents)
-        })
-        .await?;
-        Ok(soak)
+        wait_for_agents(&soak.cluster, args.agents).await;
+        soak
     }
 
     async fn run(&self, args: &Args) -> anyhow::Result<Report> {
@@ -225,9 +215,9 @@ impl Soak {
     async fn create_all(&self, client: &Client, args: &Args, round: u32) -> anyhow::Result<Vec<String>> {
         self.bar.reset();
         let creates = stream::iter(0..args.sandboxes).map(|index| async move {
-            let created = client.create(shell(&format!("soak-{round}-{index}"), "sleep 600")).await?;
+            let id = create(client, shell(&format!("soak-{round}-{index}"), "sleep 600")).await?;
             self.bar.inc(1);
-            Ok::<_, anyhow::Error>(created.sandbox.context("the create response has no sandbox")?.sandbox_id)
+            anyhow::Ok(id)
         });
         creates.buffer_unordered(args.concurrency).try_collect().await
     }
@@ -235,10 +225,7 @@ impl Soak {
     async fn terminate_all(&self, client: &Client, args: &Args, ids: Vec<String>) -> anyhow::Result<()> {
         self.bar.reset();
         let terminates = stream::iter(ids).map(|id| async move {
-            let target = Some(by_id(&id));
-            let request =
-                v1::TerminateSandboxRequest { r#ref: target, ..v1::TerminateSandboxRequest::default() };
-            client.terminate(request).await?;
+            terminate(client, &id).await?;
             self.bar.inc(1);
             Ok::<_, anyhow::Error>(())
         });

@@ -1,11 +1,10 @@
 //! The results of a soak test.
-#![allow(missing_docs, reason = "the field names are the keys of the JSON report, and describe themselves")]
 
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use serde::Serialize;
 
 use super::tables::Leftover;
+use crate::common::new_table;
 
 /// One process at one moment.
 #[derive(Clone, Debug, Serialize)]
@@ -61,10 +60,8 @@ pub struct Report {
 impl Report {
     /// Formats the memory use of each process.
     pub fn memory_table(&self) -> Table {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
         let moments = self.moments.iter().map(String::as_str);
-        table.set_header(["resident MiB"].into_iter().chain(moments).chain(["peak", "open files"]));
+        let mut table = new_table(["resident MiB"].into_iter().chain(moments).chain(["peak", "open files"]));
         let mib = |bytes: u64| format!("{:.0}", bytes as f64 / (1024.0 * 1024.0));
         for Memory { process, samples, peak_bytes } in &self.memory {
             let mut row = vec![process.clone()];

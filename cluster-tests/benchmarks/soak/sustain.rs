@@ -10,7 +10,7 @@ use sandkeeper_client::v1;
 use sandkeeper_load::{Found, Load, Target, Work, connections};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::{Args, STUCK, Soak, plain};
+use super::{Args, STUCK, Soak, plain};
 
 /// Memory is compared between two windows of this many intervals: the last ones, and those after [`WARM_UP`].
 const WINDOW: usize = 5;

@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
+use cluster_tests::scrape;
 use serde::Serialize;
-
-use crate::scrape;
 
 /// Name prefixes of the gauges that grow and shrink with the load.
 const TABLES: [&str; 8] = [

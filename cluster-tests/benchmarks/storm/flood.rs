@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use cluster_tests::{Cluster, Raw, by_id, quantile, shell};
-use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
+use cluster_tests::{Cluster, Raw, shell};
 use sandkeeper_client::{Client, Code, v1};
 use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
+
+use crate::common::{create, millis_since, new_table, rank, terminate};
 
 /// Quiet and flooded phases alternate this many times.
 const ROUNDS: u32 = 5;
@@ -41,11 +41,10 @@ struct Latency {
 
 impl Latency {
     fn of(mut millis: Vec<f64>) -> Self {
-        millis.sort_by(f64::total_cmp);
         Self {
             creates: millis.len(),
-            median_millis: quantile(&millis, 0.5),
-            p99_millis: quantile(&millis, 0.99),
+            median_millis: rank(&mut millis, 0.5),
+            p99_millis: rank(&mut millis, 0.99),
         }
     }
 }
@@ -96,10 +95,9 @@ async fn time_creates(client: &Client) -> anyhow::Result<Vec<f64>> {
     let (end, mut millis) = (Instant::now() + PHASE, Vec::new());
     while Instant::now() < end {
         let began = Instant::now();
-        let sandbox = client.create(request()).await?.sandbox.context("the response has no sandbox")?;
-        millis.push(began.elapsed().as_secs_f64() * 1_000.0);
-        let r#ref = Some(by_id(&sandbox.sandbox_id));
-        client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() }).await?;
+        let id = create(client, request()).await?;
+        millis.push(millis_since(began));
+        terminate(client, &id).await?;
         sleep(PAUSE).await;
     }
     Ok(millis)
@@ -119,9 +117,7 @@ async fn create_without_pause(connection: Raw, counts: Arc<Counts>) -> tonic::St
 
 impl Report {
     pub fn text(&self) -> String {
-        let mut table = Table::new();
-        table.load_style(UTF8_BORDERS_ONLY);
-        table.set_header(["", "creates", "median", "p99"]);
+        let mut table = new_table(["", "creates", "median", "p99"]);
         for (phase, latency) in [("quiet", &self.quiet), ("flooded", &self.flooded)] {
             let [median, p99] =
                 [latency.median_millis, latency.p99_millis].map(|time| format!("{time:.2} ms"));

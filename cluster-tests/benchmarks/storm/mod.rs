@@ -1,37 +1,34 @@
 //! Measures how fast many agents reconnect after losing their sessions at once, and the latency of creates meanwhile.
-//!
-//! ```text
-//! cargo run --release -p cluster-tests --features tools --bin storm
-//! cargo run --release -p cluster-tests --features tools --bin storm -- --flood 512   # a flood of creates instead
-//! ```
-#![allow(clippy::print_stdout, reason = "the program prints a report")]
 
 mod flood;
 
-use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use clap::Parser;
-use cluster_tests::{Cluster, ClusterOptions, Security, by_id, eventually_for, scrape, shell};
+use cluster_tests::{Cluster, ClusterOptions, Security, eventually_for, processor_time, scrape, shell};
 use comfy_table::Table;
-use comfy_table::presets::UTF8_BORDERS_ONLY;
 use nix::sys::signal::Signal;
-use nix::unistd::{SysconfVar, sysconf};
-use sandkeeper_client::{Client, v1};
+use sandkeeper_client::Client;
 use serde::Serialize;
+
+use crate::common::{
+    millis_since, new_table, print_report, rank, simulated_agents, terminate, wait_for_agents,
+};
 
 /// The pause between the client's creates.
 const PAUSE: Duration = Duration::from_millis(20);
-/// The time limit for a storm.
+/// The time limit for paused agents to become LOST.
 const STUCK: Duration = Duration::from_mins(5);
 
 /// Disconnect many agents at once and measure how they reconnect
-#[derive(Debug, Parser)]
-#[command(name = "storm")]
-struct Args {
+///
+/// Kills the leader, restarts nodes, and pauses all agents until they are LOST. Prints the reconnection time, the number
+/// of elections, the latency of creates and the nodes' CPU time.
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Examples:\n  cargo measure storm\n  cargo measure storm --flood 512")]
+pub struct Args {
     /// Number of simulated agents, all in one process
     #[arg(long, default_value_t = 1_000)]
     agents: u64,
@@ -60,13 +57,10 @@ struct Storm {
     cpu_seconds: f64,
 }
 
-#[tokio::main]
-async fn main() -> anyhow::Result<()> {
-    let args = Args::parse();
+pub async fn run(args: Args) -> anyhow::Result<()> {
     if let Some(callers) = args.flood {
         let report = flood::measure(&start(100, 4_096, Security::Secured).await, callers).await?;
-        println!("{}", if args.json { serde_json::to_string_pretty(&report)? } else { report.text() });
-        return Ok(());
+        return print_report(args.json, &report, report.text());
     }
     let mut cluster = start(args.agents, 16, Security::Open).await;
     let mut storms = Vec::new();
@@ -78,20 +72,15 @@ async fn main() -> anyhow::Result<()> {
     cluster.kill_node(follower);
     storms.push(measure(&mut cluster, args.agents, "follower restarted", Fault::Start(follower)).await?);
     storms.push(measure(&mut cluster, args.agents, "agents paused until LOST", Fault::StopAgents).await?);
-    if args.json {
-        println!("{}", serde_json::to_string_pretty(&storms)?);
-    } else {
-        println!("{}", table(&storms));
-    }
-    Ok(())
+    print_report(args.json, &storms, table(&storms))
 }
 
 /// Starts three nodes and simulated agents, and waits until all agents are connected.
 async fn start(agents: u64, slots: u64, security: Security) -> Cluster {
-    let agent_flags = format!("--runtime simulated --count {agents}").split(' ').map(Into::into).collect();
+    let agent_flags = simulated_agents(agents);
     let options = ClusterOptions { agents: 1, slots, agent_flags, security, ..ClusterOptions::default() };
     let cluster = Cluster::start_with(options).await;
-    whole(&cluster, agents).await;
+    wait_for_agents(&cluster, agents).await;
     cluster
 }
 
@@ -102,22 +91,6 @@ enum Fault {
     Kill(usize),
     Start(usize),
     StopAgents,
-}
-
-/// Waits until every running node has a session with every agent, and sees all as READY.
-async fn whole(cluster: &Cluster, agents: u64) {
-    eventually_for(STUCK, "all agents have reconnected", || async {
-        for index in cluster.running() {
-            let metrics = scrape(&cluster.nodes[index].http).await?;
-            let value = |name: &str| metrics.get(name).copied().unwrap_or_default() as u64;
-            let found = (value("sandkeeper_agent_sessions"), value(r#"sandkeeper_agents{status="READY"}"#));
-            if found != (agents, agents) {
-                return Err(format!("n{index} has sessions with {}, and {} are READY", found.0, found.1));
-            }
-        }
-        Ok(())
-    })
-    .await;
 }
 
 /// Injects the fault, and polls until the cluster recovers.
@@ -152,21 +125,19 @@ async fn measure(
             began = Instant::now();
         }
     }
-    whole(cluster, agents).await;
+    wait_for_agents(cluster, agents).await;
     let back_after_seconds = began.elapsed().as_secs_f64();
     over.store(true, Ordering::Relaxed);
     let mut millis = caller.await??;
-    millis.sort_by(f64::total_cmp);
-    let at = |share: f64| millis[((millis.len() - 1) as f64 * share) as usize];
     let ticks = cpu_seconds(cluster);
     Ok(Storm {
         what,
         back_after_seconds,
         elections: self::term(&client).await?.saturating_sub(term),
         creates: millis.len(),
-        median_millis: at(0.5),
-        p99_millis: at(0.99),
-        max_millis: at(1.0),
+        median_millis: rank(&mut millis, 0.5),
+        p99_millis: rank(&mut millis, 0.99),
+        max_millis: rank(&mut millis, 1.0),
         // A killed node's CPU time is lost, and a restarted node counts from zero.
         cpu_seconds: ticks
             .iter()
@@ -183,12 +154,11 @@ async fn create_again_and_again(client: Client, over: Arc<AtomicBool>) -> anyhow
     while !over.load(Ordering::Relaxed) {
         let began = Instant::now();
         let created = client.create(shell(&format!("storm-{}", uuid::Uuid::new_v4()), "sleep 600")).await;
-        millis.push(began.elapsed().as_secs_f64() * 1_000.0);
+        millis.push(millis_since(began));
         match created {
             Ok(created) => {
-                let sandbox_id = created.sandbox.context("the create response has no sandbox")?.sandbox_id;
-                let r#ref = Some(by_id(&sandbox_id));
-                client.terminate(v1::TerminateSandboxRequest { r#ref, ..Default::default() }).await?;
+                let sandbox = created.sandbox.context("the create response has no sandbox")?;
+                terminate(&client, &sandbox.sandbox_id).await?;
             }
             Err(error) if error.code() == Some(sandkeeper_client::Code::ResourceExhausted) => {}
             Err(error) => return Err(error.into()),
@@ -204,21 +174,14 @@ async fn term(client: &Client) -> anyhow::Result<u64> {
 
 /// The CPU time of each control node, or zero if it is not running.
 fn cpu_seconds(cluster: &Cluster) -> Vec<f64> {
-    let ticks = sysconf(SysconfVar::CLK_TCK).ok().flatten().unwrap_or(100) as f64;
-    let of = |pid: u32| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // The name may contain spaces. utime and stime are the 12th and 13th fields after it.
-        let rest = stat.rsplit_once(')').map(|(_, rest)| rest.to_owned()).unwrap_or_default();
-        let fields = rest.split_whitespace().skip(11).take(2).filter_map(|field| field.parse::<f64>().ok());
-        fields.sum::<f64>() / ticks
-    };
-    cluster.nodes.iter().map(|node| node.process.as_ref().map_or(0.0, |process| of(process.pid()))).collect()
+    let processes = cluster.nodes.iter().map(|node| node.process.as_ref());
+    processes
+        .map(|process| process.map_or(0.0, |process| processor_time(process.pid()).as_secs_f64()))
+        .collect()
 }
 
 fn table(storms: &[Storm]) -> Table {
-    let mut table = Table::new();
-    table.load_style(UTF8_BORDERS_ONLY);
-    table.set_header([
+    let mut table = new_table([
         "",
         "reconnected after",
         "elections",

@@ -37,11 +37,17 @@ fn build_plain() -> PathBuf {
     build(arguments, "sandkeeper")
 }
 
+/// A command for `cargo` that reuses the caller's build.
+pub fn cargo() -> Command {
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    forget_package(&mut cargo);
+    cargo
+}
+
 /// Runs `cargo` with these arguments, and returns the path of the program `name`.
 pub(crate) fn build(arguments: &[&str], name: &str) -> PathBuf {
-    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    let mut cargo = cargo();
     cargo.args(arguments).args(["--message-format", "json-render-diagnostics"]);
-    forget_package(&mut cargo);
     let output = cargo.stderr(Stdio::inherit()).output().expect("cargo runs, as it runs this test");
     assert!(output.status.success(), "{name} does not build");
     // `cargo_metadata` would add a feature to `serde_json`, and the benchmarks could not reuse the release build.

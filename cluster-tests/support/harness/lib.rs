@@ -23,15 +23,13 @@ mod raw;
 mod requests;
 mod scrape;
 pub mod scripts;
-pub mod soak;
 mod status;
 pub mod store_objects;
 mod strace;
 mod synthetic_image;
-mod wait;
 
 pub use api::Api;
-pub use binary::{binary, command_of};
+pub use binary::{binary, cargo, command_of};
 pub use cluster::{
     AgentOptions, AgentProcess, CLUSTER_NAME, Cluster, ClusterOptions, NodeProcess, Security, VolumeOptions,
     VolumeStore,
@@ -50,4 +48,4 @@ pub use scrape::{http_get, http_get_with, scrape};
 pub use status::NodeStatus;
 pub use strace::Strace;
 pub use synthetic_image::{SyntheticImage, verify_image};
-pub use wait::{LONG, eventually, eventually_for};
+pub use test_wait::{LONG, blocking, eventually, eventually_for};

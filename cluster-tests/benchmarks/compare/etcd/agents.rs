@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::ours::SLOTS;
+use crate::compare::ours::SLOTS;
 
 /// An agent record.
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -12,8 +12,8 @@ use test_ports::Ports;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-use crate::certificates::Certificates;
-use crate::system::{NODES, System};
+use crate::compare::certificates::Certificates;
+use crate::compare::system::{NODES, System};
 
 mod agents;
 mod records;

@@ -29,8 +29,8 @@ use tonic_prost::ProstCodec;
 
 use super::Etcd;
 use super::agents::sandbox;
-use crate::ours::AGENTS;
-use crate::system::System;
+use crate::compare::ours::AGENTS;
+use crate::compare::system::System;
 
 /// The maximum number of creates in a transaction. etcd allows 128 operations.
 pub const BATCH: usize = 60;

@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::Etcd;
 use super::agents::{Agent, encode, sandbox};
 use super::scheduler::{self, BATCH};
-use crate::args::warm_up;
+use crate::compare::args::warm_up;
 
 /// An etcd workload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

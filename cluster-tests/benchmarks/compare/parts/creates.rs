@@ -3,11 +3,11 @@
 use sandkeeper_load::Work;
 
 use super::turns::{Cell, HOT_AGENTS, OurWork, in_turns};
-use crate::args::Args;
-use crate::etcd::EtcdWork;
-use crate::ours::AGENTS;
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::args::Args;
+use crate::compare::etcd::EtcdWork;
+use crate::compare::ours::AGENTS;
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 /// The main comparison has 256 clients.
 const ALL: &[u16] = &[1, 16, 64];

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 use cluster_tests::{Process, processor_time, resident_bytes};
 use tokio::time::sleep;
 
-use crate::ours::{self, Fleet};
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::ours::{self, Fleet};
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 /// The number of agent processes, and the number of agents that each simulates.
 const PROCESSES: u64 = 4;

@@ -7,12 +7,12 @@ use cluster_tests::{Cluster, shell};
 use sandkeeper_load::median;
 use tokio::time::sleep;
 
-use crate::args::Args;
-use crate::etcd::{self, Etcd};
-use crate::ours::{self, AGENTS, Fleet};
-use crate::progress::Progress;
-use crate::section::Section;
-use crate::system::{NODES, System};
+use crate::compare::args::Args;
+use crate::compare::etcd::{self, Etcd};
+use crate::compare::ours::{self, AGENTS, Fleet};
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
+use crate::compare::system::{NODES, System};
 
 /// Transfers per round.
 const EACH: u16 = 2;

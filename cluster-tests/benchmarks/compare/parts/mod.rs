@@ -12,9 +12,9 @@ mod watch;
 
 use clap::ValueEnum;
 
-use crate::args::Args;
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::args::Args;
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 /// A part. The variants are in page order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

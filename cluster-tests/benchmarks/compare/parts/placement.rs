@@ -1,20 +1,19 @@
 //! Placement time by fleet size, from the state machine's benchmark.
 
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
+use cluster_tests::cargo;
 
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 const BENCH: &str = "cargo bench -p sandkeeper-statemachine --bench core -- --only-placement";
 
 /// Runs the part and adds its results to `section`.
 pub fn measure(section: &mut Section, progress: &Progress) -> anyhow::Result<()> {
     progress.set_step("running the state machine benchmark");
-    let mut words = BENCH.split(' ');
-    let mut command = Command::new(words.next().context("a command has a program")?);
-    let output = command.args(words).stderr(Stdio::inherit()).output()?;
+    let output = cargo().args(BENCH.split(' ').skip(1)).stderr(Stdio::inherit()).output()?;
     ensure!(output.status.success(), "`{BENCH}` failed");
     let figures: Vec<(u64, f64)> = serde_json::from_slice(&output.stdout)?;
     ensure!(!figures.is_empty(), "`{BENCH}` printed no results");

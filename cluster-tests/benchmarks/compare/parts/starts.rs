@@ -7,9 +7,9 @@ use cluster_tests::{Cluster, ClusterOptions, Security, shell};
 use sandkeeper_client::v1;
 use sandkeeper_load::median;
 
-use crate::args::Args;
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::args::Args;
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 /// Starts per round.
 const STARTS: u16 = 40;

@@ -3,12 +3,12 @@
 use cluster_tests::{Cluster, Process};
 use sandkeeper_load::{DEFAULT_BATCH, Found, Load, Meter, Row, Summary, Work};
 
-use crate::args::{Args, warm_up};
-use crate::etcd::{Etcd, EtcdWork};
-use crate::nomad::{Nomad, NomadWork};
-use crate::ours::{self, AGENTS, Fleet, SLOTS};
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::args::{Args, warm_up};
+use crate::compare::etcd::{Etcd, EtcdWork};
+use crate::compare::nomad::{Nomad, NomadWork};
+use crate::compare::ours::{self, AGENTS, Fleet, SLOTS};
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 /// The number of hot agents. Each has its own pool, and they are filled one after another.
 pub const HOT_AGENTS: u64 = 20;

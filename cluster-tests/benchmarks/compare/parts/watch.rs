@@ -3,10 +3,10 @@
 use sandkeeper_load::Work;
 
 use super::turns::{Cell, OurWork, in_turns};
-use crate::args::Args;
-use crate::etcd::EtcdWork;
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::args::Args;
+use crate::compare::etcd::EtcdWork;
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 const WATCHERS: &[u16] = &[100, 1_000];
 /// Writes per second in the latency measurement.

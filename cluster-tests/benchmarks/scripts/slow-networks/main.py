@@ -1,16 +1,11 @@
-#!/usr/bin/env python3
 """Measures a secured cluster on a network with delays, rate limits and queues.
 
 Three control nodes, an agent, a gateway and two clients each get a network namespace. No packet leaves
-them. All parts together take about 4 minutes. The figures are printed, and never checked.
-
-It needs root, crun, a static BusyBox, iproute2, OpenSSH's client and server, and the Python packages in
-cluster-tests/tests/scripts/gateway/requirements.txt.
+them. The figures are printed, and never checked. See `cargo measure slow-networks --help`.
 """
 
 import argparse
 import os
-import shutil
 import sys
 
 import congestion
@@ -28,41 +23,19 @@ PARTS = {
     "elections": congestion.elections,
 }
 
-EPILOG = """\
-parts:
-  agent      round trips to the agent, for E2B's commands and files
-  nodes      round trips between control nodes, for a preview and an SSH login
-  uploads    cp, E2B and SSH on a long link, relative to OpenSSH
-  fairness   the slowdown of another user's command while downloads fill the nodes' links
-  elections  new Raft terms during such downloads
-
-examples:
-  target/python/bin/python cluster-tests/tests/scripts/proxies/bench.py --binary target/release/sandkeeper
-  target/python/bin/python cluster-tests/tests/scripts/proxies/bench.py fairness elections
-"""
-
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, epilog=EPILOG, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument("parts", nargs="*", metavar="PART", help="what to measure [default: all parts]")
-    parser.add_argument(
-        "--binary",
-        default=os.environ.get("SANDKEEPER_TEST_BINARY", "sandkeeper"),
-        help="the program to measure [default: SANDKEEPER_TEST_BINARY, or sandkeeper in PATH]",
-    )
+    parser = argparse.ArgumentParser(prog="cargo measure slow-networks")
+    parser.add_argument("parts", nargs="*", metavar="PART")
     arguments = parser.parse_args()
     parts = list(dict.fromkeys(arguments.parts or PARTS))
     if unknown := [part for part in parts if part not in PARTS]:
         parser.error(f"unknown part {unknown[0]}; choose from {', '.join(PARTS)}")
 
     if not isolation.is_isolated():
-        if not shutil.which(arguments.binary):
-            parser.error(f"cannot find the program {arguments.binary}; set --binary")
         if missing := isolation.missing(*(["sshd"] if "uploads" in parts else [])):
             parser.error(f"the benchmark needs {', '.join(missing)}")
-        return isolation.rerun(arguments.binary)
+        return isolation.rerun(os.environ["SANDKEEPER_TEST_BINARY"])
 
     with Cluster.start() as cluster:
         certificate, key = cluster.issue_certificate(GATEWAY)

@@ -13,12 +13,12 @@ use tokio::time::sleep;
 use self::figure::{Figure, SYSTEMS, Value, number};
 use self::outages::{Fault, failover, memory, restart};
 use super::turns::{Cell, OurWork, in_turns};
-use crate::args::Args;
-use crate::etcd::{self, Etcd, EtcdWork};
-use crate::nomad::{Nomad, NomadWork};
-use crate::ours::{self, AGENTS, Fleet};
-use crate::progress::Progress;
-use crate::section::Section;
+use crate::compare::args::Args;
+use crate::compare::etcd::{self, Etcd, EtcdWork};
+use crate::compare::nomad::{Nomad, NomadWork};
+use crate::compare::ours::{self, AGENTS, Fleet};
+use crate::compare::progress::Progress;
+use crate::compare::section::Section;
 
 const CALLERS: u16 = 256;
 /// The default duration of a workload. On a slow machine, Nomad needs a warm-up of more than 1 s to reach its read rate.

@@ -6,7 +6,7 @@ use anyhow::Context;
 use cluster_tests::resident_bytes;
 use nix::sys::signal::Signal;
 
-use crate::system::{ATTEMPT, NODES, System, retry};
+use crate::compare::system::{ATTEMPT, NODES, System, retry};
 
 /// The polling interval while a node restarts.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
