@@ -233,29 +233,19 @@ fn exit_status(spec: &GuardSpec) -> Result<Outcome, StageError> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-    use std::time::Instant;
+    use nix::unistd::gettid;
 
     use super::*;
 
     #[test]
     fn a_blocked_signal_counts_as_handled() {
-        let (blocks, sleeps) = (
-            "use POSIX; sigprocmask(SIG_BLOCK, POSIX::SigSet->new(SIGTERM)); exec 'sleep', '600'",
-            "exec 'sleep', '600'",
-        );
-        for (program, expected) in [(blocks, true), (sleeps, false)] {
-            let mut child = Command::new("perl").args(["-e", program]).spawn().unwrap();
-            let pid = i32::try_from(child.id()).unwrap();
-            let began = |process: Process| process.cmdline().is_ok_and(|command| command == ["sleep", "600"]);
-            let patience = Instant::now() + Duration::from_secs(20);
-            while !Process::new(pid).is_ok_and(began) {
-                assert!(Instant::now() < patience, "it does not begin");
-                std::thread::yield_now();
-            }
-            assert_eq!(listens(pid, Signal::SIGTERM as i32), expected);
-            child.kill().unwrap();
-            child.wait().unwrap();
-        }
+        // The mask belongs to this thread. Handlers belong to the process, so this is a signal that no test handles.
+        let signal = Signal::SIGVTALRM;
+        let mask = SigSet::from(signal);
+        let thread = gettid().as_raw();
+        mask.thread_block().unwrap();
+        assert!(listens(thread, signal as i32));
+        mask.thread_unblock().unwrap();
+        assert!(!listens(thread, signal as i32));
     }
 }
