@@ -5,12 +5,13 @@ use std::io::{Read, Write};
 use std::net::{Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::OpenOptionsExt;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use ipnet::Ipv4Net;
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use test_networks::alone;
+use test_wait::eventually;
 
 use super::*;
 
@@ -155,14 +156,6 @@ fn forwarders(data_dir: &Path) -> usize {
         process.cmdline().is_ok_and(|words| words.iter().any(|line| Path::new(line).starts_with(&spec)))
     };
     procfs::process::all_processes().unwrap().flatten().filter(of_ours).count()
-}
-
-async fn until<F: Future<Output = bool>>(what: &str, condition: impl Fn() -> F) {
-    let begun = Instant::now();
-    while !condition().await {
-        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
 }
 
 #[test]
@@ -311,7 +304,7 @@ fn a_forwarder_is_restarted_and_exits_with_its_sandbox() {
         let files = agent.networks.dir.join("red/forwarder.json");
         let process = read_record::<sandkeeper_agent_shim::ShimProcess>(&files).unwrap().unwrap();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(process.pid), nix::sys::signal::SIGKILL).unwrap();
-        until("its port answers again", async || ask(20_000, "").await.is_ok()).await;
+        eventually("its port answers again", async || ask(20_000, "").await.is_ok()).await;
 
         // The sandbox's shim exits while no agent runs.
         agent.networks.release().await;
@@ -323,7 +316,7 @@ fn a_forwarder_is_restarted_and_exits_with_its_sandbox() {
             .unwrap();
         assert_eq!(forwarders(dir.path()), 1);
         drop(alive);
-        until("the forwarder has ended", async || forwarders(dir.path()) == 0).await;
+        eventually("the forwarder has ended", async || forwarders(dir.path()) == 0).await;
         Agent::start(dir.path()).await.networks.recover(&BTreeSet::new()).await.unwrap();
     });
 }
@@ -387,7 +380,7 @@ fn a_sandbox_resolves_only_the_stable_mac_address_of_its_gateway() {
             look.await.unwrap().lines().skip(1).map(str::to_owned).collect::<Vec<_>>()
         };
         for id in ids {
-            until("the gateway is known", async || {
+            eventually("the gateway is known", async || {
                 neighbours(id).await.iter().any(|line| line.contains("02:53:0a:d5:00:01"))
             })
             .await;

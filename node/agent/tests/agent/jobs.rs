@@ -7,8 +7,9 @@ use sandkeeper_agent::AgentConfig;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_proto::v1::{self, JobStatus, SandboxState};
+use test_wait::eventually;
 
-use crate::support::{Agent, Node, Session, Tunnel, process, soon};
+use crate::support::{Agent, Node, Session, Tunnel, process};
 
 /// An agent and its leader.
 struct Pair {
@@ -80,12 +81,7 @@ async fn a_job_runs_once_whatever_happens_to_its_tunnels_and_its_agent() {
     assert_eq!(result(third).await, first);
 
     drop(pair.send(&interrupted, script, long).await);
-    soon("the second job runs", async {
-        while runs(&interrupted).is_empty() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    eventually("the second job runs", async || !runs(&interrupted).is_empty()).await;
     pair.agent.stop().await;
     let mut pair = Pair::start(dir.path(), 2).await;
     assert_eq!(result(pair.send(&finished, script, long).await).await, first);

@@ -15,6 +15,7 @@ use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_proto::v1::server_message::Body as Down;
 use test_ports::Ports;
+use test_wait::eventually;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc;
@@ -177,12 +178,7 @@ impl Node {
         tokio::task::spawn_blocking(move || runtime.shutdown_timeout(TIMEOUT)).await.unwrap();
         // A child that another test has forked holds a copy of the listener until it calls exec.
         let ports = self.ports.take().unwrap();
-        let closed = async {
-            while !ports.are_free() {
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        };
-        soon("the listener is closed", closed).await;
+        eventually("the listener is closed", async || ports.are_free()).await;
         ports
     }
 }

@@ -5,8 +5,9 @@ use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_proto::v1::{self, SandboxState, TunnelFailureKind};
+use test_wait::eventually;
 
-use crate::support::{Agent, Node, process, simulated, soon};
+use crate::support::{Agent, Node, process, simulated};
 
 fn exec(script: &str) -> Kind {
     let command = ["sh", "-c", script].map(str::to_owned).to_vec();
@@ -54,19 +55,9 @@ async fn a_command_streams_to_its_caller_and_ends_on_disconnect() {
                 && process.environ().is_ok_and(|envs| envs.values().any(|value| *value == *id))
         })
     };
-    soon("the command runs", async {
-        while !(pid.exists() && marked()) {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    eventually("the command runs", async || pid.exists() && marked()).await;
     drop(tunnel);
-    soon("it ends with its caller", async {
-        while marked() {
-            tokio::task::yield_now().await;
-        }
-    })
-    .await;
+    eventually("it ends with its caller", async || !marked()).await;
     leader.heartbeats(2).await;
     leader.terminate(&id).await;
     leader.report(&id, SandboxState::Absent).await;

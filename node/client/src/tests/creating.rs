@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use sandkeeper_proto::v1;
+use test_wait::eventually;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
@@ -85,12 +86,7 @@ async fn a_finished_stream_is_closed_cleanly() {
     let mut stream = client(&[&fake.address]).create_stream("");
     exchange(&mut stream, 3).await;
     drop(stream);
-    let ended = async {
-        while fake.script().stream_ends.is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
+    eventually("the stream ends", async || !fake.script().stream_ends.is_empty()).await;
     assert_eq!(fake.script().stream_ends, [true]);
 }
 

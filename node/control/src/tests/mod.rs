@@ -15,11 +15,10 @@ use futures::future::join_all;
 use prost_types::FieldMask;
 use rig::Rig;
 use sandkeeper_proto::v1;
+use test_wait::LONG;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Status};
 use tonic_types::StatusExt;
-
-const LONG: Duration = Duration::from_secs(30);
 
 fn create(name: &str) -> v1::CreateSandboxRequest {
     v1::CreateSandboxRequest { request_id: format!("create-{name}"), name: name.into(), ..Default::default() }

@@ -12,10 +12,11 @@ use sandkeeper_proto::v1::sandbox_service_client::SandboxServiceClient;
 use sandkeeper_proto::v1::volume_service_client::VolumeServiceClient;
 use tempfile::TempDir;
 use test_ports::Ports;
+use test_wait::{LONG, eventually};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
@@ -29,8 +30,6 @@ use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
 use super::agent;
 use crate::server;
-
-const LONG: Duration = Duration::from_secs(30);
 
 pub(super) struct Rig {
     channel: Channel,
@@ -83,12 +82,7 @@ impl Rig {
                 .all(|address| std::net::TcpListener::bind(address).is_ok())
                 && std::fs::File::open(data_dir.join("LOCK")).unwrap().try_lock().is_ok()
         };
-        let released = async {
-            while !is_released() {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        timeout(LONG, released).await.expect("the node releases its ports and its directory");
+        eventually("the node releases its ports and its directory", async || is_released()).await;
         change(&mut self.config);
         Self::launch(self.config, self.resources).await
     }
@@ -98,15 +92,13 @@ impl Rig {
         let node = tokio::spawn(server::run(config.clone(), cancel.clone()));
         let channel = Endpoint::from_shared(format!("http://{api}")).unwrap().connect_lazy();
         let mut rig = Self { channel, config, cancel, node, resources };
-        let connected = async {
-            // The node binds its listener first. Until then, connections are refused.
-            while TcpStream::connect(api).await.is_err() {
-                assert!(!rig.node.is_finished(), "the node has ended: {:?}", (&mut rig.node).await);
-                sleep(Duration::from_millis(1)).await;
-            }
-            rig.until_serving("").await;
-        };
-        timeout(LONG, connected).await.unwrap();
+        // The node binds its listener first. Until then, connections are refused.
+        eventually("the node listens", async || {
+            TcpStream::connect(api).await.is_ok() || rig.node.is_finished()
+        })
+        .await;
+        assert!(!rig.node.is_finished(), "the node has ended: {:?}", (&mut rig.node).await);
+        timeout(LONG, rig.until_serving("")).await.unwrap();
         rig
     }
 
@@ -183,12 +175,8 @@ impl Rig {
 
     /// Waits until the metrics have this line.
     pub(super) async fn until_metric(&self, line: &str) {
-        let shown = async {
-            while !self.http("/metrics").await.1.lines().any(|found| found == line) {
-                sleep(Duration::from_millis(20)).await;
-            }
-        };
-        timeout(LONG, shown).await.unwrap_or_else(|_| panic!("the metrics lack {line}"));
+        let is_shown = async || self.http("/metrics").await.1.lines().any(|found| found == line);
+        eventually(&format!("the metrics have {line}"), is_shown).await;
     }
 
     /// Stops the node.

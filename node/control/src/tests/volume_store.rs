@@ -4,6 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 use sandkeeper_store::{Store, StoreUrl};
+use test_wait::eventually;
 use uuid::Uuid;
 
 use super::volume_agent::{VolumeAgent, with_store};
@@ -21,12 +22,7 @@ async fn save(rig: &Rig, agent: &mut VolumeAgent) -> String {
 }
 
 async fn until_exists(path: &Path, exists: bool) {
-    let reached = async {
-        while path.exists() != exists {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(LONG, reached).await.unwrap_or_else(|_| panic!("{} should exist: {exists}", path.display()));
+    eventually(&format!("{} exists: {exists}", path.display()), async || path.exists() == exists).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -56,12 +52,9 @@ fn url(path: &Path) -> StoreUrl {
 /// Waits until the store in `directory` has the marker for the recorded store `recorded`.
 async fn until_marked(directory: &Path, cluster: Uuid, recorded: &Path) {
     let store = Store::open_existing(&url(directory)).await.unwrap();
-    let marked = async {
-        while store.require_marker(cluster, &url(recorded).to_string()).await.is_err() {
-            sleep(Duration::from_millis(20)).await;
-        }
-    };
-    timeout(LONG, marked).await.expect("the leader marks the store");
+    let recorded = url(recorded).to_string();
+    eventually("the leader marks the store", async || store.require_marker(cluster, &recorded).await.is_ok())
+        .await;
 }
 
 /// Waits until the cluster has recorded a second URL, and returns all of them.
@@ -99,9 +92,10 @@ async fn only_a_store_with_every_checkpoint_replaces_the_recorded_one() {
     for store in [None, Some(url(&empty)), Some(url(&partial)), Some(url(&copy))] {
         rig = rig.restart(|config| config.volume_store = store).await;
         // The collector starts with the task that records the store, and waits before its first run.
-        while rig.http("/metrics").await.1.contains("sandkeeper_volume_gc_runs_total 0") {
-            sleep(Duration::from_millis(20)).await;
-        }
+        eventually("the collector runs", async || {
+            !rig.http("/metrics").await.1.contains("sandkeeper_volume_gc_runs_total 0")
+        })
+        .await;
     }
     until_marked(&copy, agent.cluster, &copy).await;
     assert_eq!(recorded(&rig).await, [&first, &copy].map(|path| url(path).to_string()));

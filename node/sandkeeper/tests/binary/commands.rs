@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::process::{Output, Stdio};
-use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::fleet_service_server::{FleetService, FleetServiceServer};
 use test_ports::Ports;
+use test_wait::LONG;
+use test_wait::blocking::{eventually, try_for};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
@@ -308,17 +309,12 @@ fn a_server_keeps_running_when_its_log_pipe_is_closed() {
     let mut child = command(&args).stderr(Stdio::piped()).spawn().expect("the binary can be run");
     // Close the pipe before the node logs anything.
     drop(child.stderr.take());
-    let deadline = Instant::now() + Duration::from_secs(60);
-    let mut asked = run(&["capacity", "--servers", &api]);
-    while code(&asked) != 0 && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(50));
-        asked = run(&["capacity", "--servers", &api]);
-    }
-    assert_eq!(code(&asked), 0, "it does not serve: {}", text(&asked.stderr));
+    eventually("the node serves", || {
+        let asked = run(&["capacity", "--servers", &api]);
+        if code(&asked) == 0 { Ok(()) } else { Err(text(&asked.stderr)) }
+    });
     kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGTERM).expect("it runs");
-    while child.try_wait().expect("it is this process's child").is_none() && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(50));
-    }
+    let _ = try_for(LONG, || child.try_wait().expect("it is this process's child"));
     // If it is still running, it is killed and has no exit code.
     let _ = child.kill();
     assert_eq!(child.wait().expect("it has ended").code(), Some(0), "it ends in order when it is asked to");

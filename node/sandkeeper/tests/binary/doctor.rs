@@ -7,8 +7,9 @@ use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
 use test_ports::Ports;
+use test_wait::blocking::eventually;
 
-use crate::support::{command, text, until};
+use crate::support::{command, text};
 
 /// The exit code, and each finding as `status check: message -> remedy`.
 #[derive(Debug)]
@@ -92,7 +93,7 @@ fn it_finds_the_cluster_in_the_settings_and_follows_its_failures() {
          listen_peer = '127.0.0.1:0'\nlisten_http = '127.0.0.1:0'"
     );
     let reports = |code: i32, start: &str, part: &str| {
-        until(part, || {
+        eventually(part, || {
             let report = doctor(dir, "cluster --config-dir .");
             report.0 == Some(code) && report.find(start, part).is_some()
         });

@@ -9,8 +9,9 @@ use nix::unistd::Pid;
 use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
 use test_ports::Ports;
+use test_wait::blocking::eventually;
 
-use crate::support::{command, text, until};
+use crate::support::{command, text};
 
 /// A `dev` with one node and no agents.
 struct Dev {
@@ -27,7 +28,7 @@ impl Dev {
         dev.arg(format!("--base-port={}", ports.socket(0).port())).current_dir(&dir).stdout(Stdio::null());
         let child = dev.spawn().expect("the binary starts");
         let dev = Self { child, api: ports.socket(0).to_string(), dir, _ports: ports };
-        until("the cluster has secrets", || dev.run("secret list").status.success());
+        eventually("the cluster has secrets", || dev.run("secret list").status.success());
         dev
     }
 
@@ -127,7 +128,7 @@ fn a_terminal_hides_the_value_and_is_restored() {
         let terminal = ioctl_tiocgptpeer(&keyboard, flags).unwrap();
         let echoes = || tcgetattr(&terminal).unwrap().local_modes.contains(LocalModes::ECHO);
         let mut set = dev.command("secret set KEY").stdin(terminal.try_clone().unwrap()).spawn().unwrap();
-        until("the echo is off", || !echoes());
+        eventually("the echo is off", || !echoes());
         if is_interrupted {
             kill(Pid::from_raw(set.id().cast_signed()), Signal::SIGINT).unwrap();
         } else {

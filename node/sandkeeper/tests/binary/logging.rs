@@ -9,8 +9,10 @@ use std::process::{Child, Command};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use test_ports::Ports;
+use test_wait::LONG;
+use test_wait::blocking::eventually;
 
-use crate::support::{LONG, command, text, until};
+use crate::support::{command, text};
 
 /// A process whose standard output and standard error are one full socket, like that of a stalled journald.
 struct Unread {
@@ -33,7 +35,7 @@ impl Unread {
     /// Sends SIGTERM, and returns the exit code.
     fn terminate(&mut self) -> Option<i32> {
         kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGTERM).expect("it can be signalled");
-        until("the process exits", || self.child.try_wait().expect("it is a child").is_some());
+        eventually("the process exits", || self.child.try_wait().expect("it is a child").is_some());
         self.child.wait().expect("it has exited").code()
     }
 
@@ -71,7 +73,7 @@ fn a_server_and_an_agent_work_and_stop_while_their_logs_are_not_read() {
     let mut agent = command(&["agent", "--servers", api, "--agent-id", "a", "--runtime", "simulated"]);
     agent.arg("--data-dir").arg(dir.path().join("a"));
     let mut agent = Unread::start(agent);
-    until("a sandbox runs", || succeeds(api, "create web --request-id r --mode strong -- sleep 60"));
+    eventually("a sandbox runs", || succeeds(api, "create web --request-id r --mode strong -- sleep 60"));
     assert_eq!(agent.terminate(), Some(0));
     node.read_until("started");
     assert_eq!(node.terminate(), Some(0));
@@ -83,7 +85,7 @@ fn dev_starts_and_stops_while_its_output_is_not_read() {
     let ports = Ports::consecutive(10);
     let (api, port) = (ports.socket(0).to_string(), ports.socket(0).port().to_string());
     let mut dev = Unread::start(command(&["dev", "--nodes", "1", "--agents", "0", "--base-port", &port]));
-    until("the cluster serves", || succeeds(&api, "list"));
+    eventually("the cluster serves", || succeeds(&api, "list"));
     assert_eq!(dev.terminate(), Some(0));
 }
 

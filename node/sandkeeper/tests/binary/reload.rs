@@ -10,9 +10,10 @@ use nix::unistd::Pid;
 use sandkeeper_proto::v1::WhoAmIRequest;
 use sandkeeper_proto::v1::access_service_client::AccessServiceClient;
 use test_ports::Ports;
+use test_wait::blocking::eventually;
 use tonic::transport::Endpoint;
 
-use crate::support::{command, text, until};
+use crate::support::{command, text};
 
 const RELOADED: &str = "reloaded the settings";
 const FAILED: &str = "cannot reload the settings";
@@ -38,7 +39,7 @@ impl Service {
         let mut child = command.spawn().expect("the binary starts");
         child.stdin.take().expect("a pipe").write_all(settings.as_bytes()).expect("the pipe is open");
         let service = Self { child, file, settings, log };
-        until("the process logs", || service.log().contains(" sandkeeper"));
+        eventually("the process logs", || service.log().contains(" sandkeeper"));
         service
     }
 
@@ -51,7 +52,7 @@ impl Service {
         fs::write(&self.file, format!("{}\n{extra}", self.settings)).expect("the settings are written");
         let before = self.log().len();
         kill(Pid::from_raw(self.child.id().cast_signed()), Signal::SIGHUP).expect("it can be signalled");
-        until(outcome, || {
+        eventually(outcome, || {
             assert_eq!(self.child.try_wait().expect("it is a child"), None, "{}", self.log());
             self.log()[before..]
                 .split_inclusive('\n')
@@ -71,7 +72,7 @@ impl Drop for Service {
 /// The output of a client command, which is retried until it succeeds.
 fn cli(api: &str, line: &str) -> String {
     let mut printed = String::new();
-    until(line, || {
+    eventually(line, || {
         let output = command(&["--servers", api]).args(line.split(' ')).output().expect("the binary runs");
         printed = text(&output.stdout);
         output.status.success()
@@ -142,7 +143,7 @@ fn sighup_applies_what_it_can_and_reports_the_rest() {
     assert_logged(&log, RELOADED, "applied=\"log_level\"");
     assert_logged(&log, NEEDS_RESTART, "settings=\"slots\"");
     cli(api, "create web --request-id r --mode strong -- sleep 60");
-    until("the agent logs at the new level", || agent.log().contains("DEBUG"));
+    eventually("the agent logs at the new level", || agent.log().contains("DEBUG"));
 
     let token = dir.join("gateway.token");
     fs::write(&token, cli(api, "token create gateway --role gateway")).unwrap();
@@ -153,7 +154,7 @@ fn sighup_applies_what_it_can_and_reports_the_rest() {
     fs::write(&token, &user).unwrap();
     let log = gateway.reload("log_level = 'off'", RELOADED);
     assert_logged(&log, "a flag or variable overrides", "settings=\"log_level\"");
-    until("the gateway rejects another token", || gateway.log().contains("which needs a restart"));
+    eventually("the gateway rejects another token", || gateway.log().contains("which needs a restart"));
     assert!(!gateway.log().contains(&user));
     assert_logged(&gateway.reload("https_cert_file = 'x'", FAILED), FAILED, "the certificate has no key");
 }

@@ -4,11 +4,11 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
 
 use nix::sys::stat::Mode;
 use nix::unistd::mkfifo;
 use test_ports::Ports;
+use test_wait::blocking::eventually;
 
 use crate::support::{command, text};
 
@@ -56,11 +56,7 @@ impl Node {
         let line = format!("server --config /dev/stdin --exit-with-parent {}", std::process::id());
         let child = spawn_with(command_in(dir, &line).stderr(Stdio::null()), settings.as_bytes());
         let node = Self { child, api, _ports: ports };
-        let deadline = Instant::now() + Duration::from_secs(60);
-        while !node.run(dir, "list").status.success() {
-            assert!(Instant::now() < deadline, "the node does not serve");
-            std::thread::sleep(Duration::from_millis(50));
-        }
+        eventually("the node serves", || node.run(dir, "list").status.success());
         node
     }
 

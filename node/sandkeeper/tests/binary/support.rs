@@ -1,10 +1,6 @@
 //! Running the binary under test.
 
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
-
-/// The deadline of every wait.
-pub const LONG: Duration = Duration::from_mins(1);
 
 /// A command for the binary, without the `SANDKEEPER_*` variables and the contexts of the test's user.
 pub fn command(args: &[&str]) -> Command {
@@ -21,13 +17,4 @@ pub fn command(args: &[&str]) -> Command {
 /// Captured output as text.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-/// Waits for a condition.
-pub fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    let began = Instant::now();
-    while !holds() {
-        assert!(began.elapsed() < LONG, "timed out waiting until {what}");
-        std::thread::sleep(Duration::from_millis(50));
-    }
 }

@@ -165,6 +165,8 @@ pub(super) fn millis(time: SystemTime) -> u64 {
 mod tests {
     use std::io::Write;
 
+    use test_wait::blocking::eventually;
+
     use super::super::reader::{Reader, Wanted};
     use super::*;
 
@@ -195,11 +197,7 @@ mod tests {
         assert_eq!(found.last().unwrap().unwrap().offset, 6, "it was looked at once more");
         assert!(clock.take_due().is_empty(), "a quiet log is not checked");
         file.write_all(b"again\n").unwrap();
-        let began = std::time::Instant::now();
-        while clock.take_due().is_empty() {
-            assert!(began.elapsed().as_secs() < 60, "the write was not noticed");
-            std::thread::yield_now();
-        }
+        eventually("the write is noticed", || !clock.take_due().is_empty());
         clock.remove(&log).unwrap();
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
     }

@@ -4,6 +4,7 @@ use std::process::{Command, Stdio};
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use test_wait::eventually;
 
 use super::*;
 
@@ -27,8 +28,10 @@ fn an_agent_that_is_killed_at_any_point_leaks_nothing() {
                 .stdout(Stdio::null())
                 .spawn()
                 .unwrap();
-            until("it has begun", async || !ids(&dir.path().join("network")).unwrap_or_default().is_empty())
-                .await;
+            eventually("it has begun", async || {
+                !ids(&dir.path().join("network")).unwrap_or_default().is_empty()
+            })
+            .await;
             let life = Duration::from_micros(random.random_range(0..250_000));
             tokio::time::sleep(life).await;
             victim.kill().unwrap();

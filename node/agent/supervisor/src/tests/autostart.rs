@@ -6,8 +6,9 @@ use std::path::Path;
 
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{ExecCommand, StartTask, TunnelFailureKind as Kind};
+use test_wait::blocking::eventually;
 
-use super::harness::{Supervisor, detached, shell, wait_until};
+use super::harness::{Supervisor, detached, shell};
 use crate::PAUSE;
 
 const RECORDS: &str = ".sandkeeper-autostart";
@@ -34,7 +35,7 @@ fn autostart(name: &str, mut command: ExecCommand) -> Task {
 }
 
 fn wait_for_processes(supervisor: &Supervisor, count: usize) {
-    wait_until("the processes have started", || supervisor.list().len() == count);
+    eventually("the processes have started", || supervisor.list().len() == count);
 }
 
 #[test]

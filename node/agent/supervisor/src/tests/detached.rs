@@ -3,9 +3,10 @@
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::process_ref::Process;
 use sandkeeper_proto::v1::{AttachTask, ExecCommand, ProcessRef, StartTask, TunnelFailureKind as Kind};
+use test_wait::blocking::eventually;
 
 use super::exec::ESCAPE;
-use super::harness::{Supervisor, detached, exists, shell, wait_until};
+use super::harness::{Supervisor, detached, exists, shell};
 
 #[test]
 fn a_detached_process_is_listed_attached_and_replayed() {
@@ -28,7 +29,7 @@ fn a_detached_process_is_listed_attached_and_replayed() {
     assert_eq!((all.text(), all.code(), all.taken.len()), (format!("{monitor}\nhello\n"), 5, 0));
     assert_eq!((new.text().as_str(), new.code(), &new.taken[..]), ("hello\n", 5, &[6][..]));
 
-    wait_until("the monitor has exited", || !exists(&monitor));
+    eventually("the monitor has exited", || !exists(&monitor));
     let late = supervisor.attach("job", Some(monitor.len() as u64 + 3)).finish();
     assert_eq!((late.text().as_str(), &late.stderr[..], late.exited), ("llo\n", &b"bye\n"[..], all.exited));
     assert_eq!(supervisor.list()[0].exit_code, Some(5));
@@ -48,7 +49,7 @@ fn a_stalled_caller_misses_output_and_the_process_continues() {
     let mut stalled = supervisor.attach("flood", Some(0));
     stalled.started();
     stalled.stdin("\n");
-    wait_until("the process has exited", || supervisor.list()[0].exit_code.is_some());
+    eventually("the process has exited", || supervisor.list()[0].exit_code.is_some());
     let stalled = stalled.finish();
     assert!(stalled.skipped > 0);
     assert_eq!(stalled.skipped + stalled.stdout.len() as u64, BYTES);
@@ -117,7 +118,7 @@ fn a_signal_reaches_the_group_or_the_whole_tree() {
     assert_eq!(supervisor.signal("tree", 65, false).failure().0, Kind::Invalid);
     assert_eq!(supervisor.signal("tree", 10, true).results[0].processes[0].name, "tree");
     assert_eq!(call.finish().code(), 128 + 10);
-    wait_until("the descendant is killed", || !exists(&escaped));
+    eventually("the descendant is killed", || !exists(&escaped));
 
     let mut call = supervisor.call(detached("group", shell(ESCAPE)));
     let escaped = call.line();
@@ -133,7 +134,7 @@ fn a_command_does_not_outlive_its_monitor_or_its_supervisor() {
     let (pid, monitor) = (call.started().process.unwrap().pid, call.line());
     supervisor.output(shell(&format!("kill -9 {monitor}")));
     assert_eq!(call.finish().exited, None);
-    wait_until("the command is killed", || !exists(pid));
+    eventually("the command is killed", || !exists(pid));
     assert_eq!(supervisor.attach("job", Some(0)).finish().code(), 137);
 
     let mut call = supervisor.call(detached("job", shell("sleep 100")));
@@ -161,5 +162,5 @@ fn list_and_signal_work_with_a_full_table_of_descriptors() {
         assert_eq!(supervisor.signal(&format!("p{index}"), 9, true).code(), 0);
     }
     drop(silent);
-    wait_until("a command starts again", || supervisor.exec(shell("true")).finish().exited.is_some());
+    eventually("a command starts again", || supervisor.exec(shell("true")).finish().exited.is_some());
 }

@@ -8,8 +8,9 @@ use nix::unistd::Pid;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::{self, ExecCommand, ProcessLimit, TunnelFailureKind as Kind};
+use test_wait::blocking::eventually;
 
-use super::harness::{Supervisor, exists, shell, wait_until};
+use super::harness::{Supervisor, exists, shell};
 use crate::STDIN_WINDOW;
 
 /// Prints the id of a descendant that has left its session, lost its parent, and ignores SIGHUP and SIGTERM.
@@ -136,7 +137,7 @@ fn an_abandoned_command_is_asked_to_exit_and_then_killed_with_its_descendants() 
     call.stdin(vec![0; STDIN_WINDOW]);
     call.stdin(vec![0; STDIN_WINDOW]);
     drop(call);
-    wait_until("the descendant is killed", || !exists(&escaped));
+    eventually("the descendant is killed", || !exists(&escaped));
     assert!(supervisor.path("asked").exists());
 }
 
@@ -167,7 +168,7 @@ fn a_timeout_kills_all_descendants() {
     assert_eq!((running.code(), running.usage().limit()), (137, ProcessLimit::Timeout));
     assert!(running.usage().wall_time.unwrap().seconds >= 2);
     for pid in running.text().lines().chain(left.text().lines()) {
-        wait_until("the descendant is killed", || !exists(pid));
+        eventually("the descendant is killed", || !exists(pid));
     }
 }
 
@@ -178,8 +179,8 @@ fn a_background_job_outlives_its_command_and_may_write() {
         "(until [ -e go ]; do sleep 0.01; done; head -c 3000000 /dev/zero && echo >done) & echo $PPID";
     let monitor = supervisor.output(shell(script));
     std::fs::write(supervisor.path("go"), "").unwrap();
-    wait_until("the job is done", || supervisor.path("done").exists());
-    wait_until("the monitor has exited", || !exists(monitor.trim()));
+    eventually("the job is done", || supervisor.path("done").exists());
+    eventually("the monitor has exited", || !exists(monitor.trim()));
 
     // One that never stops writing does not hold up the exit.
     assert_eq!(supervisor.exec(shell("yes & echo $! >pid")).finish().code(), 0);

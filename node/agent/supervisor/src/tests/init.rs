@@ -5,8 +5,9 @@ use std::io::{BufRead, BufReader, Read};
 use std::os::unix::fs::PermissionsExt;
 
 use sandkeeper_proto::v1::{ExecCommand, TunnelFailureKind as Kind};
+use test_wait::blocking::eventually;
 
-use super::harness::{Supervisor, detached, shell, wait_until};
+use super::harness::{Supervisor, detached, shell};
 use crate::{User, tree};
 
 const NAMESPACE: [&str; 5] = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"];
@@ -75,7 +76,7 @@ fn as_process_1_it_switches_users_reaps_orphans_and_survives_its_sandbox() {
     supervisor.exec(run_as("4321", "kill -9 -1")).finish();
     supervisor.output(run_as("root", "kill -9 1; kill -STOP 1"));
     // The supervisor, the workload, this command and its monitor.
-    wait_until("all orphans are reaped", || supervisor.output(shell("set /proc/[0-9]*; echo $#")) == "4\n");
+    eventually("all orphans are reaped", || supervisor.output(shell("set /proc/[0-9]*; echo $#")) == "4\n");
 
     drop(supervisor.exec(run_as("root", "kill -9 -1")).stream.read_to_end(&mut Vec::new()));
     assert_eq!(supervisor.child.wait().unwrap().code(), Some(137));
@@ -105,7 +106,7 @@ fn a_fork_bomb_is_listed_and_killed() {
     assert_eq!(supervisor.list().len(), 1);
     supervisor.signal("bomb", 9, true);
     assert_eq!(call.finish().code(), 137);
-    wait_until("the bomb is gone", || {
+    eventually("the bomb is gone", || {
         supervisor.exec(shell("set /proc/[0-9]*; echo $#")).finish().text() == "3\n"
     });
 }

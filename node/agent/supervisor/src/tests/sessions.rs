@@ -10,8 +10,9 @@ use std::time::{Duration, UNIX_EPOCH};
 use fork::Signal;
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::{ExecCommand, SessionKind, TerminalSize};
+use test_wait::blocking::eventually;
 
-use super::harness::{Supervisor, exists, wait_until};
+use super::harness::{Supervisor, exists};
 use crate::{sftp, tree};
 
 const TERMINAL: Option<TerminalSize> = Some(TerminalSize { rows: 24, columns: 80 });
@@ -56,10 +57,10 @@ fn a_hangup_ends_the_shell_and_spares_nohup_and_setsid() {
         supervisor.exec(ExecCommand { terminal: TERMINAL, ..session(SessionKind::Shell, Some(&line)) });
     let shell = call.line();
     call.shut_down();
-    wait_until("the shell has exited", || !exists(shell.trim()));
-    wait_until("the monitor is done", || supervisor.list().is_empty());
+    eventually("the shell has exited", || !exists(shell.trim()));
+    eventually("the monitor is done", || supervisor.list().is_empty());
     fs::write(supervisor.path("home/go"), "").unwrap();
-    wait_until("both have continued", || {
+    eventually("both have continued", || {
         ["home/a", "home/b"].iter().all(|name| !supervisor.path(name).exists())
     });
 
@@ -85,13 +86,13 @@ fn a_disconnect_without_a_terminal_closes_the_pipes_and_sends_no_signal() {
         let mut call = supervisor.exec(session(SessionKind::Shell, Some(line)));
         let pid = call.line();
         call.shut_down();
-        wait_until("the process has exited", || !exists(&pid));
+        eventually("the process has exited", || !exists(&pid));
     };
     disconnect("echo $$; cat; touch finished");
     assert!(supervisor.path("home/finished").exists());
     disconnect("trap '' HUP; echo $$; exec yes");
     disconnect("sh -c 'while kill -0 $0; do sleep 0.02; done; echo $$; exec yes' $$ &");
-    wait_until("the monitors are done", || supervisor.list().is_empty());
+    eventually("the monitors are done", || supervisor.list().is_empty());
 }
 
 #[test]

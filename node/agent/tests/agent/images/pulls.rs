@@ -7,10 +7,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use sandkeeper_agent::images::{ImageError, Images, ImagesConfig, Progress, RegistryConfig};
 use test_containerd::{Archive, Containerd, LOGIN, Registry};
+use test_wait::eventually;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use super::support::{collect, eventually, images, images_with, noise};
+use super::support::{collect, images, images_with, noise};
 
 fn pair() -> (Containerd, Registry) {
     (Containerd::new(), Registry::anonymous())
@@ -160,7 +161,8 @@ async fn a_failed_or_hung_pull_does_not_block_others() {
         })
         .collect();
     let said = format!("image {silent}/a11:latest: contacting the registry");
-    eventually("all of them wait", || images.waits_for(&format!("{silent}/a11")) == Some(said.clone())).await;
+    eventually("all of them wait", async || images.waits_for(&format!("{silent}/a11")) == Some(said.clone()))
+        .await;
     let missing = format!("{}/nothing:1", registry.address());
     let (missing, good) = tokio::join!(images.ensure(&missing), images.ensure(&good));
     assert!(missing.unwrap_err().to_string().contains("check the name"));
@@ -217,7 +219,7 @@ async fn manual_unpacking_resumes_after_a_crash() {
             async move { images.ensure(&name).await }
         });
         let unpacks = || images.waits_for(&name).is_some_and(|said| said.contains("unpacked"));
-        eventually("it is being unpacked", || unpacks() || pull.is_finished()).await;
+        eventually("it is being unpacked", async || unpacks() || pull.is_finished()).await;
         containerd.kill();
         let ended = pull.await.unwrap();
         containerd.restart();

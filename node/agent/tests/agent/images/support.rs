@@ -1,7 +1,5 @@
 //! Helpers for the image tests.
 
-use std::time::Duration;
-
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use sandkeeper_agent::images::{Images, ImagesConfig, RegistryConfig};
@@ -23,18 +21,6 @@ pub fn collect(containerd: &Containerd) {
     // A synchronous deletion waits for a collection.
     containerd.ctr(&["leases", "create", "--id", "collect"]);
     containerd.ctr(&["leases", "delete", "--sync", "collect"]);
-}
-
-/// Waits until `holds`, and panics with `what` on a timeout.
-pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    let wait = async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(60), wait)
-        .await
-        .unwrap_or_else(|_| panic!("not within a minute: {what}"));
 }
 
 /// Deterministic, incompressible bytes.

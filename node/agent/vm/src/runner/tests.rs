@@ -11,6 +11,7 @@ use nix::unistd::Pid;
 use sandkeeper_proto::v1;
 use sandkeeper_supervisor::frame;
 use tempfile::TempDir;
+use test_wait::eventually;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::Child;
 
@@ -125,12 +126,6 @@ impl Runner {
     }
 }
 
-async fn until(mut condition: impl AsyncFnMut() -> bool) {
-    while !condition().await {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
-
 fn spec(disks: &Disks) -> Spec {
     let variable = |name| std::env::var_os(name).map(PathBuf::from);
     let kernel = Kernel::find(variable("SANDKEEPER_TEST_KERNEL").as_deref()).unwrap();
@@ -207,7 +202,7 @@ fn check_confinement(files: &Files, runner: &Runner) {
 async fn check_connections(runner: &Runner) {
     assert_eq!(runner.sh("echo kept > /file; hostname").await, "original\n");
     assert!(matches!(runner.client.tcp(81).await, Err(Error::Refused(_))));
-    until(async || runner.client.tcp(80).await.is_ok()).await;
+    eventually("the guest listens", async || runner.client.tcp(80).await.is_ok()).await;
     let (mut socket, mut echo) = (runner.client.tcp(80).await.unwrap(), [0; 4]);
     runner.client.pause().await.unwrap();
     assert_eq!(runner.client.state().await.unwrap(), State::Paused);
@@ -229,12 +224,12 @@ async fn check_abandoned_task(runner: &Runner) {
     frame::encode(&input, &mut stdin);
     task.write_all(&start).await.unwrap();
     let count = async || runner.sh("ps | grep -c 'sleep 77[7]'").await;
-    until(async || count().await == "1\n").await;
+    eventually("the command runs", async || count().await == "1\n").await;
     while let Ok(written) = tokio::time::timeout(Duration::from_secs(1), task.write_all(&stdin)).await {
         written.unwrap();
     }
     drop(task);
-    until(async || count().await == "0\n").await;
+    eventually("the command has ended", async || count().await == "0\n").await;
 }
 
 async fn save(files: &Files, runner: Runner) -> Key {
@@ -250,7 +245,7 @@ async fn save(files: &Files, runner: Runner) -> Key {
     files.resize_volume("256m");
     tokio::select! {
         _ = client.save() => {}
-        () = until(async || !matches!(client.state().await, Ok(State::Running))) => {}
+        () = eventually("the save has begun", async || !matches!(client.state().await, Ok(State::Running))) => {}
     }
     assert_eq!(runner.exit_code().await, Some(0));
     let key = client.save().await.unwrap();
@@ -266,7 +261,7 @@ async fn check_clones(original: &Files, key: &Key) {
         assert!(clone.record().memory_consumed);
         random.push(runner.sh("od -An -N16 -tx1 /dev/urandom").await);
         assert_eq!(runner.sh("hostname; cat /file").await, format!("{name}\nkept\n"));
-        until(async || !clone.log().is_empty()).await;
+        eventually("the clone logs", async || !clone.log().is_empty()).await;
 
         // The shim signals the whole process group, also of a paused VM.
         runner.client.pause().await.unwrap();
@@ -306,7 +301,10 @@ async fn check_crashes(original: &Files, key: &Key) {
     let (status, client) = (format!("/proc/{}/status", runner.qemu()), runner.client.clone());
     kill(runner.pid(), Signal::SIGKILL).unwrap();
     assert_eq!(runner.exit_code().await, None);
-    until(async || fs::read_to_string(&status).map_or(true, |status| status.contains("zombie"))).await;
+    eventually("QEMU has exited", async || {
+        fs::read_to_string(&status).map_or(true, |status| status.contains("zombie"))
+    })
+    .await;
     assert!(matches!(client.save().await, Err(Error::Gone)));
 }
 

@@ -8,8 +8,9 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
+use test_wait::eventually;
 
-use crate::fixture::{Fixture, SIZE, eventually, noise, run};
+use crate::fixture::{Fixture, SIZE, noise, run};
 
 #[tokio::test]
 #[ignore = "needs root and a loop device"]
@@ -122,7 +123,7 @@ async fn the_final_checkpoint_waits_for_the_last_user_of_the_file_system() {
     umount2(&other, MntFlags::MNT_DETACH).unwrap();
     let last = fixture.stop().await;
     assert_eq!(fixture.read(&last, "file").await, b"late");
-    eventually("the unmount", || fixture.leftovers().without_image_pool().is_empty().then_some(())).await;
+    eventually("the unmount", async || fixture.leftovers().without_image_pool().is_empty()).await;
     fixture.finish().await;
 }
 
@@ -134,7 +135,7 @@ async fn the_mount_namespace_of_another_process_does_not_delay_the_final_checkpo
     // The process exits when its input is closed, also if the test fails.
     let mut other = Command::new("unshare").args(["--mount", "cat"]).stdin(Stdio::piped()).spawn().unwrap();
     let name = format!("/proc/{}/comm", other.id());
-    eventually("the namespace", || fs::read_to_string(&name).ok().filter(|name| name == "cat\n")).await;
+    eventually("the namespace", async || fs::read_to_string(&name).ok().filter(|name| name == "cat\n")).await;
     let last = fixture.stop().await;
     assert_eq!(fixture.read(&last, "file").await, b"data");
     fixture.finish().await;

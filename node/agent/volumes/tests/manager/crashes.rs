@@ -6,8 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use sandkeeper_volumes::{Config, Volumes, clean_up};
+use test_wait::eventually;
 
-use crate::fixture::{CLUSTER, Fixture, VOLUME, eventually, plan_in, run};
+use crate::fixture::{CLUSTER, Fixture, VOLUME, plan_in, run};
 
 /// Makes the test binary act as the agent that is killed, in the directory that the variable names.
 const AGENT_DIR: &str = "SANDKEEPER_TEST_VOLUME_AGENT";
@@ -60,7 +61,7 @@ async fn a_killed_agent_leaves_nothing_frozen_and_loses_nothing() {
         // The first rounds kill it during the attach, and the later ones between freezes or during one.
         if round >= 8 {
             let prefix = format!("{}-", agent.id());
-            eventually("a write", || {
+            eventually("a write", async || {
                 fs::read_to_string(&synced).ok().filter(|name| name.starts_with(&prefix))
             })
             .await;
@@ -69,7 +70,7 @@ async fn a_killed_agent_leaves_nothing_frozen_and_loses_nothing() {
         agent.kill().unwrap();
         agent.wait().unwrap();
         if let Ok(lock) = File::open(fixture.path("a/lock")) {
-            eventually("the agent's programs to exit", || lock.try_lock().ok()).await;
+            eventually("the agent's programs to exit", async || lock.try_lock().ok()).await;
         }
         assert_eq!(fixture.leftovers().thaw(), [] as [PathBuf; 0], "round {round}");
     }
@@ -100,7 +101,7 @@ async fn a_mount_survives_a_restart_which_thaws_it() {
     fixture.volumes.shutdown().await;
     run(Command::new("fsfreeze").arg("--freeze").arg(&dir));
     clean_up(&fixture.path("a")).unwrap();
-    eventually("the loop devices to go", || fixture.leftovers().is_empty().then_some(())).await;
+    eventually("the loop devices to go", async || fixture.leftovers().is_empty()).await;
     fixture.switch_to("a").await;
     let last = fixture.stop().await;
     assert_eq!(fixture.read(&last, "file").await, b"after");
@@ -124,7 +125,7 @@ async fn the_journal_that_a_power_cut_left_is_replayed_before_the_upload() {
     run(Command::new("cp").arg("-a").args(["a/copies", images, "b"].map(|name| fixture.path(name))));
     fixture.detach();
     fixture.volumes.shutdown().await;
-    eventually("the loop devices to go", || fixture.leftovers().is_empty().then_some(())).await;
+    eventually("the loop devices to go", async || fixture.leftovers().is_empty()).await;
 
     fixture.switch_to("b").await;
     let last = fixture.stop().await;

@@ -2,30 +2,18 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use sandkeeper_proto::v1::{Checkpoint, CheckpointOffer, VolumeAssignment, VolumePlan};
 use sandkeeper_store::{CheckpointRef, Progress, Store, StoreUrl};
 use sandkeeper_volumes::{Config, Inventory, Volumes};
 use tempfile::TempDir;
 use test_disks::Leftovers;
+use test_wait::eventually;
 use uuid::Uuid;
 
 pub const CLUSTER: &str = "33333333-3333-4333-8333-333333333333";
 pub const VOLUME: &str = "22222222-2222-4222-8222-222222222222";
 pub const SIZE: u64 = 32 << 20;
-
-/// Polls until `find` returns a value.
-pub async fn eventually<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    loop {
-        if let Some(found) = find() {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "timed out waiting for {what}");
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-}
 
 /// Runs a program that must succeed, and returns its output.
 pub fn run(command: &mut Command) -> String {
@@ -119,7 +107,7 @@ impl Fixture {
     pub async fn transfer_error(&self) -> String {
         let status = self.volumes.status();
         let error = || Some(status.borrow().activities.first()?.transfer.clone()?.error);
-        eventually("a transfer error", || error().filter(|error| !error.is_empty())).await
+        eventually("a transfer error", async || error().filter(|error| !error.is_empty())).await
     }
 
     pub async fn mount(&mut self) -> PathBuf {
@@ -142,7 +130,7 @@ impl Fixture {
 
     /// Waits for an offer, and records it as the leader would.
     pub async fn record(&mut self) -> CheckpointOffer {
-        let offer = eventually("an offer", || self.inventory().offers.pop()).await;
+        let offer = eventually("an offer", async || self.inventory().offers.pop()).await;
         let volume = self.volume();
         assert_eq!(offer.parent, volume.head.clone().unwrap_or_default().name);
         if offer.checkpoint.is_some() {
@@ -208,7 +196,7 @@ impl Fixture {
     /// Shuts down, and waits until no mount and no loop device is left.
     pub async fn finish(self) {
         self.volumes.shutdown().await;
-        eventually("the loop devices to go", || self.leftovers().is_empty().then_some(())).await;
+        eventually("the loop devices to go", async || self.leftovers().is_empty()).await;
     }
 }
 

@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 
 use sandkeeper_proto::v1::{Checkpoint, CopyAction, CopyOrder, ReadyPool};
 use sandkeeper_volumes::{Config, MountError, Volumes};
+use test_wait::eventually;
 
-use crate::fixture::{Fixture, VOLUME, eventually, noise};
+use crate::fixture::{Fixture, VOLUME, noise};
 
 /// Makes the store unreachable, or reachable again.
 fn toggle_store(fixture: &Fixture) {
@@ -95,7 +96,7 @@ async fn transfers_resume_after_an_outage_and_local_data_needs_no_store() {
     fixture.transfer_error().await;
     toggle_store(&fixture);
     let status = fixture.volumes.status();
-    eventually("the clones", || (status.borrow().activities[1].prepared_clones == 2).then_some(())).await;
+    eventually("the clones", async || status.borrow().activities[1].prepared_clones == 2).await;
     toggle_store(&fixture);
     assert_eq!(fs::read(fixture.mount().await.join("file")).unwrap(), b"kept");
     fixture.detach();
@@ -151,7 +152,7 @@ async fn a_damaged_object_is_named_and_not_mounted() {
 async fn the_copy_of_a_broken_pin_is_salvaged_and_then_removed() {
     let mut fixture = Fixture::real().await;
     fs::write(fixture.mount().await.join("file"), "only here").unwrap();
-    let copy_id = eventually("the copy", || fixture.inventory().copies.pop()).await.copy_id;
+    let copy_id = eventually("the copy", async || fixture.inventory().copies.pop()).await.copy_id;
     fixture.plan.assignments.clear();
     fixture.plan.orders.push(CopyOrder {
         dependents: Vec::new(),
@@ -161,12 +162,12 @@ async fn the_copy_of_a_broken_pin_is_salvaged_and_then_removed() {
     });
     fixture.send();
     fixture.volumes.release(VOLUME, 1);
-    let salvaged = eventually("the salvage", || fixture.inventory().copies.pop()?.salvaged).await;
+    let salvaged = eventually("the salvage", async || fixture.inventory().copies.pop()?.salvaged).await;
     assert!(salvaged.name.contains(&copy_id), "{salvaged:?}");
     assert_eq!(fixture.read(&salvaged, "file").await, b"only here");
 
     fixture.plan.orders[0].set_action(CopyAction::Remove);
     fixture.send();
-    eventually("the removal", || fixture.inventory().copies.is_empty().then_some(())).await;
-    eventually("the idle agent to unmount everything", || fixture.leftovers().is_empty().then_some(())).await;
+    eventually("the removal", async || fixture.inventory().copies.is_empty()).await;
+    eventually("the idle agent to unmount everything", async || fixture.leftovers().is_empty()).await;
 }

@@ -3,7 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::fixture::{Fixture, SIZE, VOLUME, eventually, run};
+use test_wait::eventually;
+
+use crate::fixture::{Fixture, SIZE, VOLUME, run};
 
 /// Leaves the volume unmounted, with a file that no directory refers to.
 async fn damaged() -> Fixture {
@@ -11,7 +13,7 @@ async fn damaged() -> Fixture {
     fs::write(fixture.mount().await.join("file"), "displaced").expect("the file is written");
     let image = fixture.path(&format!("a/images/{}.img", fixture.inventory().copies[0].copy_id));
     fixture.volumes.release(VOLUME, 1);
-    eventually("the unmount", || (!fixture.inventory().copies[0].mounted).then_some(())).await;
+    eventually("the unmount", async || !fixture.inventory().copies[0].mounted).await;
     for request in ["unlink /data/file", "ssv state 2"] {
         run(Command::new("debugfs").args(["-w", "-R", request]).arg(&image));
     }
@@ -29,7 +31,7 @@ async fn displaced(fixture: &mut Fixture) -> String {
 async fn a_repair_is_reported_also_after_a_restart_and_its_files_are_reachable() {
     let mut fixture = damaged().await;
     fixture.detach();
-    eventually("an offer", || fixture.inventory().offers.pop()).await;
+    eventually("an offer", async || fixture.inventory().offers.pop()).await;
     fixture.switch_to("a").await;
     fixture.send();
     assert!(fixture.record().await.repaired);

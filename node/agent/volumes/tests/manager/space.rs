@@ -4,8 +4,9 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use sandkeeper_proto::v1::{CopyAction, CopyOrder, ReadyPool, VolumePlan};
+use test_wait::eventually;
 
-use crate::fixture::{CLUSTER, Fixture, SIZE, eventually, noise};
+use crate::fixture::{CLUSTER, Fixture, SIZE, noise};
 
 #[tokio::test]
 #[ignore = "needs root and a loop device"]
@@ -28,7 +29,7 @@ async fn the_space_of_a_removed_copy_returns_to_the_disk_without_online_discard(
         ..CopyOrder::default()
     };
     fixture.volumes.apply(CLUSTER, VolumePlan { orders: vec![order], ..VolumePlan::default() });
-    eventually("the trim", || (allocated() + (12 << 20) < before).then_some(())).await;
+    eventually("the trim", async || allocated() + (12 << 20) < before).await;
 }
 
 #[tokio::test]
@@ -44,12 +45,13 @@ async fn a_ready_pool_leaves_space_for_the_pinned_volumes() {
     let status = fixture.volumes.status();
     let pool = || status.borrow().activities.last().cloned();
     let error =
-        eventually("an error", || Some(pool()?.transfer?.error).filter(|error| !error.is_empty())).await;
+        eventually("an error", async || Some(pool()?.transfer?.error).filter(|error| !error.is_empty()))
+            .await;
     assert!(error.contains("too little free space"), "{error}");
 
     // A start needs only the space for its download.
     fixture.volume().head = fixture.plan.pools[0].checkpoint.clone();
     fixture.volume().size_bytes = SIZE;
     fixture.mount().await;
-    eventually("a clone", || pool().filter(|pool| pool.prepared_clones == 1)).await;
+    eventually("a clone", async || pool().filter(|pool| pool.prepared_clones == 1)).await;
 }

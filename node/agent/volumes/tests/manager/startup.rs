@@ -4,8 +4,9 @@ use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
 
 use sandkeeper_volumes::MountError;
+use test_wait::eventually;
 
-use crate::fixture::{Fixture, VOLUME, eventually};
+use crate::fixture::{Fixture, VOLUME};
 
 /// Restarts the manager of the agent "a" while the returned file holds its lock.
 async fn restart_locked(fixture: &mut Fixture) -> File {
@@ -52,7 +53,7 @@ async fn plans_releases_and_mounts_wait_for_the_lock() {
     fixture.volumes.recovered([(VOLUME.to_owned(), 1)]);
     fixture.detach();
     drop(lock);
-    eventually("the recovery", || (!fixture.volumes.is_recovering()).then_some(())).await;
+    eventually("the recovery", async || !fixture.volumes.is_recovering()).await;
     let offer = fixture.record().await;
     assert!(offer.is_final);
     assert_eq!(fixture.read(&offer.checkpoint.unwrap(), "file").await, b"kept");

@@ -6,8 +6,9 @@ use std::path::Path;
 
 use sandkeeper_proto::v1::{CopyAction, CopyOrder, VolumeKind};
 use sandkeeper_volumes::MountError;
+use test_wait::eventually;
 
-use crate::fixture::{Fixture, SIZE, VOLUME, eventually, noise};
+use crate::fixture::{Fixture, SIZE, VOLUME, noise};
 
 /// Overwrites the start of an image, which has the superblock.
 fn overwrite(image: &Path, bytes: &[u8]) {
@@ -92,7 +93,7 @@ async fn a_machine_volume_uploads_no_deleted_file_and_can_be_emptied() {
     assert_eq!(fs::read_dir(fixture.mount().await).unwrap().count(), 0);
     fixture.volumes.release(VOLUME, old.pin);
     let pins = || fixture.inventory().copies.iter().map(|copy| copy.pin).collect::<Vec<_>>();
-    eventually("the removal of the old copy", || (pins() == [9]).then_some(())).await;
+    eventually("the removal of the old copy", async || pins() == [9]).await;
     let head = fixture.stop().await;
 
     // A head that the store has lost fails the mount, and does not keep the volume pinned.

@@ -54,6 +54,8 @@ pub(super) fn is_saturated(runtime: &RuntimeMetrics) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use test_wait::blocking::eventually;
+
     use super::*;
 
     fn after_entries_of(commands: usize) -> Gathering {
@@ -87,11 +89,7 @@ mod tests {
     fn a_runtime_is_saturated_only_while_it_works() {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
         let metrics = runtime.metrics();
-        let deadline = Instant::now() + Duration::from_mins(1);
-        while is_saturated(&metrics) {
-            assert!(Instant::now() < deadline, "the thread never parked");
-            std::thread::yield_now();
-        }
+        eventually("the thread parks", || !is_saturated(&metrics));
         assert!(runtime.block_on(runtime.spawn(async move { is_saturated(&metrics) })).unwrap());
     }
 }

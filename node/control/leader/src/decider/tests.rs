@@ -1,6 +1,7 @@
 //! Tests the decider against a scripted consensus.
 
 use std::collections::VecDeque;
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use sandkeeper_statemachine::{
     Label, Outcome, Rejection, Request, SandboxName, SandboxRef, SandboxSpec, SharedSpec, State, Target,
     Timestamp,
 };
+use test_wait::eventually;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
@@ -98,20 +100,11 @@ impl Bench {
     }
 
     async fn proposal(&self) -> Proposal {
-        eventually(|| self.consensus.proposals.lock().pop_front()).await
+        eventually("a proposal", async || self.consensus.proposals.lock().pop_front()).await
     }
 
     async fn confirmation(&self) -> Confirmation {
-        eventually(|| self.consensus.confirmations.lock().pop_front()).await
-    }
-}
-
-async fn eventually<T>(mut look: impl FnMut() -> Option<T>) -> T {
-    loop {
-        if let Some(found) = look() {
-            return found;
-        }
-        tokio::task::yield_now().await;
+        eventually("a confirmation", async || self.consensus.confirmations.lock().pop_front()).await
     }
 }
 
@@ -373,11 +366,11 @@ async fn a_low_disk_refuses_only_new_work() {
     let mut refusals = Vec::new();
     for mut answer in [new, invalid, missing] {
         // They are decided one by one or together.
-        let answered = eventually(|| {
+        let answered = eventually("a response", || {
             if let Some(confirmation) = bench.consensus.confirmations.lock().pop_front() {
                 confirmation.send(Ok(())).unwrap();
             }
-            answer.try_recv().ok()
+            ready(answer.try_recv().ok())
         });
         refusals.push(answered.await.unwrap().unwrap_err());
     }

@@ -339,10 +339,8 @@ fn shares(all: Ipv4Net, agents: u16) -> Result<Vec<Ipv4Net>, CliError> {
 
 #[cfg(test)]
 mod tests {
-    use std::thread::sleep;
-    use std::time::{Duration, Instant};
-
     use clap::Parser;
+    use test_wait::blocking::eventually;
 
     use super::*;
     use crate::cli::{Cli, Command};
@@ -356,13 +354,10 @@ mod tests {
     /// Like [`layout`], for ports that were just released. A process that another test is starting holds copies of our
     /// sockets until it calls `exec`.
     fn once_ports_are_free(line: &[&str]) -> Result<Layout, CliError> {
-        let deadline = Instant::now() + Duration::from_secs(10);
-        loop {
-            match layout(line) {
-                Err(CliError::Failed(_)) if Instant::now() < deadline => sleep(Duration::from_millis(10)),
-                result => return result,
-            }
-        }
+        eventually("the ports are free", || match layout(line) {
+            Err(error @ CliError::Failed(_)) => Err(format!("{error:?}")),
+            result => Ok(result),
+        })
     }
 
     #[test]

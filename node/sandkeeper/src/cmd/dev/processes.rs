@@ -113,6 +113,8 @@ pub fn is_alive(pid: i32) -> bool {
 mod tests {
     use std::process::{Command, Stdio};
 
+    use test_wait::blocking::eventually;
+
     use super::*;
 
     #[test]
@@ -122,9 +124,9 @@ mod tests {
             Command::new("sleep").arg("600").env(ID_VARIABLE, &id).stdin(Stdio::null()).spawn().unwrap();
         let pid = i32::try_from(child.id()).unwrap();
         // Until it executes `sleep`, the child is a copy of this process.
-        while of_sandbox(&id).first().is_none_or(|process| process.command != ["sleep", "600"]) {
-            std::thread::yield_now();
-        }
+        eventually("the child executes sleep", || {
+            of_sandbox(&id).first().is_some_and(|process| process.command == ["sleep", "600"])
+        });
         let found = of_sandbox(&id);
         assert_eq!((found.len(), found[0].pid), (1, pid));
         assert!(
@@ -153,9 +155,7 @@ mod tests {
             let found = of_cluster(dir.path(), &BTreeSet::new());
             found.iter().map(|process| process.pid.cast_unsigned()).collect()
         };
-        while found().is_empty() {
-            std::thread::yield_now();
-        }
+        eventually("the node is found", || !found().is_empty());
         assert_eq!(found(), [node.id()]);
         for child in [&mut user, &mut node] {
             child.kill().unwrap();

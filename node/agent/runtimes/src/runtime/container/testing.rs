@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use sandkeeper_agent_base::ended::Ended;
 use sandkeeper_agent_base::spec::{NetworkMode, SandboxSpec};
@@ -161,12 +161,4 @@ pub fn with(mut order: Order, change: impl FnOnce(&mut SandboxSpec)) -> Order {
 /// Whether a sandbox's directory has files of a process that containerd has started in it.
 pub fn has_exec_files(dir: &Path) -> bool {
     fs::read_dir(dir).unwrap().flatten().any(|entry| entry.file_name().to_string_lossy().starts_with("exec-"))
-}
-
-pub async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
 }

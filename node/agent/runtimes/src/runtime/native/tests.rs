@@ -25,6 +25,7 @@ use sandkeeper_agent_base::table::Phase;
 use sandkeeper_agent_shim as shim;
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_async::blocking;
+use test_wait::eventually;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -189,15 +190,6 @@ fn processes(id: &str) -> BTreeSet<i32> {
         .collect()
 }
 
-/// Waits until `condition` holds.
-async fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let begun = Instant::now();
-    while !condition() {
-        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sandbox_runs_logs_and_exits_with_its_code() {
     let dir = tempfile::tempdir().unwrap();
@@ -268,7 +260,7 @@ async fn removal_kills_daemons_and_children() {
     let script = "sleep 600 & (setsid sh -c 'trap \"\" TERM; sleep 600 & while :; do sleep 1; done' &); \
                   echo ready; touch file; sleep 600";
     agent.runtime.create(order(&id, script)).await.unwrap();
-    until("all of them run", || processes(&id).len() >= 5).await;
+    eventually("all of them run", async || processes(&id).len() >= 5).await;
     agent.runtime.remove(&id, Duration::from_millis(100)).await.unwrap();
     agent.nothing_is_left(&id);
 }
@@ -308,7 +300,7 @@ async fn a_sandbox_has_its_own_session_and_no_core_files() {
     let mut agent = agent(dir.path()).await;
     let id = fresh_id();
     agent.runtime.create(order(&id, "ulimit -c; exec sleep 600")).await.unwrap();
-    until("it has written its limit", || agent.log(&id).ends_with('\n')).await;
+    eventually("it has written its limit", async || agent.log(&id).ends_with('\n')).await;
     assert_eq!(agent.log(&id), "0\n");
     let own = procfs::process::Process::myself().unwrap().stat().unwrap().session;
     for pid in processes(&id) {
@@ -331,7 +323,7 @@ async fn a_sandbox_has_its_own_namespaces_and_control_groups() {
     let spec = Arc::make_mut(&mut order.spec);
     (spec.cpu_millis, spec.memory_bytes) = (500, 64 << 20);
     agent.runtime.create(order).await.unwrap();
-    until("it has written everything", || agent.log(&id).ends_with("done\n")).await;
+    eventually("it has written everything", async || agent.log(&id).ends_with("done\n")).await;
     let log = agent.log(&id);
     assert!(log.starts_with("web\n"), "its own host name: {log}");
     let seen: usize = log.lines().nth(1).unwrap().trim().parse().unwrap();
@@ -369,7 +361,7 @@ async fn host_unmounts_propagate_to_a_sandbox() {
     let disk = Mounted::at(host.0.join("disk"));
     let id = fresh_id();
     agent.runtime.create(order(&id, "echo ready; sleep 600")).await.unwrap();
-    until("it runs", || agent.log(&id).contains("ready")).await;
+    eventually("it runs", async || agent.log(&id).contains("ready")).await;
     let holders = |disk: &Path| {
         let mounts = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/mounts")).unwrap_or_default();
         processes(&id).iter().filter(|pid| mounts(pid).contains(disk.to_str().unwrap())).count()
@@ -401,7 +393,7 @@ async fn a_sandbox_ends_when_the_disk_is_full() {
         .create(order(&id, "trap 'exit 7' TERM; echo ready; while :; do sleep 0.01; done"))
         .await
         .unwrap();
-    until("it is ready", || agent.log(&id).contains("ready")).await;
+    eventually("it is ready", async || agent.log(&id).contains("ready")).await;
     let filled =
         fs::File::create(disk.0.join("full")).and_then(|mut full| io::copy(&mut io::repeat(0), &mut full));
     assert_eq!(filled.unwrap_err().kind(), io::ErrorKind::StorageFull);
@@ -466,14 +458,14 @@ async fn sandboxes_start_and_stop_without_namespaces_and_groups() {
         order(&polite, "ulimit -d; trap 'exit 7' TERM; echo ready; while :; do sleep 0.01; done");
     Arc::make_mut(&mut limited.spec).memory_bytes = 512 << 20;
     agent.runtime.create(limited).await.unwrap();
-    until("it is ready", || agent.log(&polite).contains("ready")).await;
+    eventually("it is ready", async || agent.log(&polite).contains("ready")).await;
     assert!(agent.log(&polite).starts_with("524288\n"), "its memory is limited instead");
     agent.runtime.end(&polite, TIMEOUT).await.unwrap();
     assert_eq!(agent.exit(&polite).await.exit_code, Some(7));
 
     let script = "(setsid sh -c 'trap \"\" TERM; sleep 600 & while :; do sleep 1; done' &); sleep 600";
     agent.runtime.create(order(&lingers, script)).await.unwrap();
-    until("all of them run", || processes(&lingers).len() >= 4).await;
+    eventually("all of them run", async || processes(&lingers).len() >= 4).await;
     agent.runtime.remove(&lingers, Duration::from_millis(100)).await.unwrap();
     agent.nothing_is_left(&lingers);
     assert_eq!(agent.exit(&lingers).await.exit_code, Some(143));
@@ -492,7 +484,7 @@ async fn without_namespaces_and_groups_a_killed_shim_leaves_nothing_behind() {
     let mut agent = poor_agent(dir.path()).await;
     let id = fresh_id();
     agent.runtime.create(order(&id, "setsid sleep 600 & sleep 600")).await.unwrap();
-    until("all of it runs", || processes(&id).len() >= 3).await;
+    eventually("all of it runs", async || processes(&id).len() >= 3).await;
     let shim = agent.runtime.shims.guards.dir(&id).read_process().unwrap().unwrap();
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim.pid), Signal::SIGKILL).unwrap();
     assert!(agent.exit(&id).await.reason.starts_with("vanished"));

@@ -4,6 +4,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 use sandkeeper_agent_base::spec::{HOME, VolumeSpec};
 use sandkeeper_agent_base::userns::FIRST_HOST_ID;
+use test_wait::eventually;
 
 use super::*;
 use crate::runtime::supervisor::testing::run_in;
@@ -32,7 +33,7 @@ async fn a_container_has_dockers_defaults<E: Engine>() {
         grep -E 'CapEff|NoNewPrivs' /proc/self/status
         trap 'echo stop; exit 0' 37; echo ready; while :; do sleep 0.01; done";
     agent.runtime.create(with(order("a", script), |spec| spec.memory_bytes = 256 << 20)).await.unwrap();
-    until("it handles the signal", || agent.log("a").ends_with("ready\n")).await;
+    eventually("it handles the signal", async || agent.log("a").ends_with("ready\n")).await;
     agent.runtime.end("a", TIMEOUT).await.unwrap();
     agent.exit("a").await;
     assert_eq!(
@@ -90,7 +91,7 @@ async fn root_in_a_user_namespace_is_not_host_root_and_keeps_its_files<E: Engine
             spec.no_init = true;
         });
         agent.runtime.create(order).await.unwrap();
-        until("it has reopened its output", || agent.log(id) == "up\n").await;
+        eventually("it has reopened its output", async || agent.log(id) == "up\n").await;
         let pid = first_process(&agent.guards().dir(id));
         let written = format!("/proc/{pid}/root/{id}");
         let script = format!(

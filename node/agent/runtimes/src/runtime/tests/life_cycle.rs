@@ -3,6 +3,7 @@
 use std::io::{Read as _, Write as _};
 
 use sandkeeper_agent_base::boottime::BootTime;
+use test_wait::eventually;
 
 use super::*;
 
@@ -102,7 +103,7 @@ async fn a_published_port_is_forwarded_while_the_container_runs<E: Engine>() {
         connection.read_to_string(&mut response).ok()?;
         Some(response)
     };
-    until("it answers", || {
+    eventually("it answers", async || {
         get().is_some_and(|response| response.contains("200 OK") && response.ends_with("hello\n"))
     })
     .await;
@@ -158,14 +159,14 @@ async fn only_a_container_that_handles_the_stop_signal_gets_a_grace_period<E: En
     let deaf = with(order("deaf", "echo up; sleep 600 & wait"), |spec| spec.no_init = true);
     agent.runtime.create(deaf).await.unwrap();
     // Until then the process is still runc, which handles the signal.
-    until("it runs", || agent.log("deaf") == "up\n").await;
+    eventually("it runs", async || agent.log("deaf") == "up\n").await;
     let begun = Instant::now();
     agent.runtime.remove("deaf", grace).await.unwrap();
     assert!(begun.elapsed() < grace, "it took {:?}", begun.elapsed());
     assert_eq!(agent.exit("deaf").await.exit_code, Some(137));
     let script = "trap 'echo bye; exit 7' TERM; echo ready; while true; do sleep 0.01; done";
     agent.runtime.create(order("polite", script)).await.unwrap();
-    until("it listens", || agent.log("polite") == "ready\n").await;
+    eventually("it listens", async || agent.log("polite") == "ready\n").await;
     agent.runtime.end("polite", grace).await.unwrap();
     assert_eq!(agent.exit("polite").await.exit_code, Some(7));
     assert_eq!(agent.log("polite"), "ready\nbye\n", "its last words are kept");
@@ -196,7 +197,7 @@ async fn the_guard_enforces_expiry_without_an_agent<E: Engine>() {
     first.runtime.create(Order { expires_at: Some(deadline), ..order("a", "sleep 600") }).await.unwrap();
     let records = first.guards().dir("a");
     first.kill().await;
-    until("it is ended", || records.read_exit().unwrap().is_some()).await;
+    eventually("it is ended", async || records.read_exit().unwrap().is_some()).await;
     assert!(BootTime::now() >= deadline, "not before its time");
     let recovered = agent(&engine).await.runtime.recover().await.unwrap();
     assert!(recovered[0].expired, "{recovered:?}");

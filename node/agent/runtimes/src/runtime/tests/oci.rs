@@ -5,6 +5,7 @@ use sandkeeper_agent_base::boottime::BootTime;
 use sandkeeper_agent_images::{Images, ImagesConfig, Progress};
 use sandkeeper_agent_shim::cgroup::Hierarchy;
 use sandkeeper_agent_shim::{Outcome, SandboxDir};
+use test_wait::eventually;
 use tokio::sync::mpsc;
 
 use super::*;
@@ -106,7 +107,7 @@ async fn the_compiled_seccomp_filter_confines_later_containers_and_their_command
             .create(with(order(id, &format!("{script}; sleep 600")), |spec| spec.no_init = true))
             .await
             .unwrap();
-        until("it has tried", || !agent.log(id).is_empty()).await;
+        eventually("it has tried", async || !agent.log(id).is_empty()).await;
         assert_eq!([agent.log(id), run_in(&agent.runtime, id, script).await], ["refused\n"; 2]);
         assert_eq!(
             fs::read_to_string(agent.guards().dir(id).oci_config()).unwrap().contains("bpf_data"),
@@ -157,13 +158,13 @@ async fn a_frozen_container_expires_without_an_agent() {
             .create(with(order, |spec| spec.labels = [(RUNTIME_CLASS.to_owned(), class.to_owned())].into()))
             .await
             .unwrap();
-        until("it counts", || !first.log("a").is_empty()).await;
+        eventually("it counts", async || !first.log("a").is_empty()).await;
         first.runtime.set_frozen("a", true).await.unwrap();
         first.runtime.instruct("a", Some(BootTime::now().after(Duration::from_millis(200))), None);
         first.runtime.deliver("a").await.unwrap();
         let dir = first.guards().dir("a");
         first.kill().await;
-        until("the shim ends it", || dir.read_exit().unwrap().is_some()).await;
+        eventually("the shim ends it", async || dir.read_exit().unwrap().is_some()).await;
         let exit = dir.read_exit().unwrap().unwrap();
         assert_eq!((exit.expired, exit.outcome), (true, Outcome::Exited(5)), "{class}");
         let second = agent(&engine).await;
@@ -191,7 +192,7 @@ async fn a_start_that_hangs_across_a_restart_is_undone() {
     });
     tokio::select! {
         created = first.runtime.create(order) => panic!("{created:?}"),
-        () = until("the OCI runtime runs", || reached.exists()) => {}
+        () = eventually("the OCI runtime runs", async || reached.exists()) => {}
     }
     first.kill().await;
     let second = agent(&engine).await;

@@ -4,6 +4,7 @@ use std::os::unix::net::UnixListener;
 
 use sandkeeper_proto::v1;
 use sandkeeper_proto::v1::exec_task::Task;
+use test_wait::eventually;
 
 use super::*;
 use crate::runtime::supervisor::testing::{command, read_files, run, run_in, sh, start};
@@ -52,7 +53,7 @@ async fn check_tasks(agent: &Agent<impl Engine>, id: &str) {
     assert_eq!((&done.stdout[..], done.exited.exit_code), (&b"begun\nlater\n"[..], 3));
 
     let dir = agent.guards().dir(id).path().to_owned();
-    until("no relay is left", || !has_exec_files(&dir)).await;
+    eventually("no relay is left", async || !has_exec_files(&dir)).await;
 }
 
 with_every_engine! {

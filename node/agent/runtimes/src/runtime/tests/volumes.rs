@@ -1,6 +1,7 @@
 //! Containers with real volumes.
 
 use sandkeeper_agent_base::spec::{HOME, VolumeSpec};
+use test_wait::eventually;
 
 use super::*;
 use crate::runtime::supervisor::testing::{read_files, run, run_in};
@@ -157,7 +158,7 @@ async fn a_restart_keeps_the_disks_of_running_containers_and_releases_the_others
     shut_down(&first.runtime).await;
     drop(first);
     test_containerd::kill_and_thaw(first_process(&record));
-    until("it has ended", || record.read_exit().unwrap().is_some()).await;
+    eventually("it has ended", async || record.read_exit().unwrap().is_some()).await;
 
     let (mut second, recovered) = started(&engine).await;
     let ended = recovered.iter().find(|found| found.order.spec.sandbox_id == "ending").unwrap();

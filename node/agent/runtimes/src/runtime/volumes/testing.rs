@@ -1,11 +1,11 @@
 //! Plays the leader's part of the volume protocol for the tests of the runtimes.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 
 use sandkeeper_agent_base::spec::{HOME, VolumeKind, VolumeSpec};
 use sandkeeper_proto::v1;
 use test_disks::Leftovers;
+use test_wait::eventually;
 use uuid::Uuid;
 
 use super::DIRECTORY;
@@ -13,8 +13,6 @@ use crate::runtime::Runtime;
 
 /// The size of every volume.
 const SIZE: u64 = 32 << 20;
-/// No test waits longer for anything.
-const TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTER: &str = "0b8f6c1d-3b0a-4e0e-8d5e-5b0c2c2e2e3f";
 
 /// The volume plan of one agent. Dropping it removes the agent's mounts and loop devices.
@@ -93,15 +91,12 @@ impl Leader {
             self.assignment(volume).detached = true;
         }
         self.send(runtime);
-        let begun = Instant::now();
-        loop {
+        eventually(&format!("{remaining} volumes are mounted"), async || {
             let left = Leftovers::under(&self.dir).without_image_pool();
-            if (left.mounts.len(), left.loop_devices.len()) == (remaining, remaining) {
-                return;
-            }
-            assert!(begun.elapsed() < TIMEOUT, "expected {remaining} mounted volumes: {left:?}");
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+            let counts = (left.mounts.len(), left.loop_devices.len());
+            if counts == (remaining, remaining) { Ok(()) } else { Err(format!("{left:?}")) }
+        })
+        .await;
     }
 
     fn assignment(&mut self, volume: &VolumeSpec) -> &mut v1::VolumeAssignment {

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use sandkeeper_proto::v1::{self, exec_output::Output, exec_task::Task};
 use sandkeeper_supervisor::frame;
 use tempfile::TempDir;
+use test_wait::eventually;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 
@@ -106,12 +107,7 @@ fn counter_khz() -> u128 {
 }
 
 async fn connect(socket: &Path) -> (Session, BufReader<Stream>) {
-    let port = loop {
-        match UnixStream::connect(socket).await {
-            Ok(port) => break port,
-            Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
-        }
-    };
+    let port = eventually("QEMU listens", async || UnixStream::connect(socket).await.ok()).await;
     let session = Session::connect(port).await.unwrap();
     let output = BufReader::new(session.output().await.unwrap());
     (session, output)

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use super::rig::{Site, add_learner, cluster, enter_all, eventually, leader, soon, write};
+use test_wait::eventually;
+
+use super::rig::{Site, add_learner, cluster, enter_all, leader, soon, write};
 use crate::raft::bootstrap::{BootstrapError, Entered, complete_join, enter};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,7 +70,7 @@ async fn a_node_resumes_an_interrupted_join() {
         }
         assert_eq!(enter(&new.node, &site.config.join).await, Ok(Entered::Joined));
         nodes.push(new);
-        eventually("it has a vote", || async { nodes[0].node.voters().contains(&id).then_some(()) }).await;
+        eventually("it has a vote", async || nodes[0].node.voters().contains(&id)).await;
     }
 }
 

@@ -8,11 +8,12 @@ use openraft::raft::VoteRequest;
 use sandkeeper_control_log::raft_types::{Applied, EntryData, LogId, Vote};
 use sandkeeper_proto::internal::{DescribeRequest, DigestRequest};
 use test_lives::filler::filler;
+use test_wait::eventually;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tonic::Code;
 
-use super::rig::{Running, Site, all_equal, cluster, eventually, leader, soon, write};
+use super::rig::{Running, Site, all_equal, cluster, leader, soon, write};
 use crate::config::Config;
 use crate::raft::bootstrap::{Entered, enter};
 use crate::raft::node::{ProposeError, Role};

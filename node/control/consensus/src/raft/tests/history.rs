@@ -8,9 +8,10 @@ use parking_lot::Mutex;
 use sandkeeper_control_log::raft_types::{EntryData, LogEntry};
 use sandkeeper_proto::internal::{HistoryEntriesRequest, HistoryStartRequest};
 use sandkeeper_statemachine::Entry;
+use test_wait::eventually;
 use tonic::{Code, Status};
 
-use super::rig::{Running, Site, all_equal, cluster, eventually, leader, soon, write};
+use super::rig::{Running, Site, all_equal, cluster, leader, soon, write};
 use super::snapshots::snapshot_and_purge;
 use crate::history::HistoryError;
 use crate::raft::node::RaftNode;
@@ -50,8 +51,7 @@ async fn away() -> Away {
 }
 
 async fn has_fetched(node: &RaftNode) {
-    eventually("the history is fetched", || async { (node.history().oldest_revision() == 1).then_some(()) })
-        .await;
+    eventually("the history is fetched", async || node.history().oldest_revision() == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,7 +128,7 @@ async fn wrong_history_is_discarded_and_fetched_from_another_peer() {
     nodes.insert(away, sites[away].start().await);
     nodes[away].reaches(written).await;
     let back = &nodes[away].node;
-    eventually("the lie is found", || async { (back.status().fetching.thrown_away > 0).then_some(()) }).await;
+    eventually("the lie is found", async || back.status().fetching.thrown_away > 0).await;
     assert!(back.history().oldest_revision() > 1, "none of it is kept");
     has_fetched(back).await;
     assert_eq!(back.status().fetching.thrown_away, 1);
@@ -211,7 +211,7 @@ async fn history_is_trimmed_at_its_disk_limit() {
     let reader = nodes[0].node.inner.log.reader();
     assert_eq!(reader.first_index(), 0, "before there is a snapshot all of it is needed");
     nodes[0].node.trigger_snapshot().await.unwrap();
-    eventually("the oldest part is dropped", || async { (reader.first_index() > 1_000).then_some(()) }).await;
+    eventually("the oldest part is dropped", async || reader.first_index() > 1_000).await;
     let written = write(&nodes, 10).await;
     let digests = nodes[0].digests();
     nodes.remove(0).stop().await;

@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 
 use openraft::{EntryPayload, Membership};
 use sandkeeper_control_log::raft_types::{NodeId, StoredMembership};
+use test_wait::eventually;
 
-use super::rig::{Running, Site, add_learner, cluster, eventually, leader, soon};
+use super::rig::{Running, Site, add_learner, cluster, leader, soon};
 
 fn id_of(running: &Running) -> NodeId {
     running.node.local().node_id

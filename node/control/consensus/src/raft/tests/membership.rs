@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use futures::stream;
 use sandkeeper_proto::internal::RaftMessage;
+use test_wait::eventually;
 use tokio::join;
 use tonic::Code;
 
-use super::rig::{Running, Site, all_equal, cluster, cluster_with, eventually, leader, soon, write};
+use super::rig::{Running, Site, all_equal, cluster, cluster_with, leader, soon, write};
 use crate::raft::bootstrap::{Entered, enter, locate_members};
 use crate::raft::{MembershipError, ReadError};
 
@@ -64,7 +65,7 @@ async fn a_fourth_node_joins_through_any_member_and_leaves_again() {
     nodes.push(new);
     all_equal(&nodes, written).await;
     let id = nodes[3].node.local().node_id;
-    eventually("it is a voter", || async { nodes[follower].node.voters().contains(&id).then_some(()) }).await;
+    eventually("it is a voter", async || nodes[follower].node.voters().contains(&id)).await;
     // Repeating it changes nothing.
     nodes[follower].node.add_member(&site.address().to_string(), soon()).await.unwrap();
     assert_eq!(nodes[follower].node.members().len(), 4);
@@ -94,7 +95,7 @@ async fn a_fourth_node_joins_through_any_member_and_leaves_again() {
     let (id, name) = (leaving.node.local().node_id, leaving.node.local().member.name.clone());
     leaving.node.remove_member(&name, soon()).await.unwrap();
     // It keeps running, and detects the removal without being notified.
-    eventually("it notices", || async { leaving.node.is_removed().then_some(()) }).await;
+    eventually("it notices", async || leaving.node.is_removed()).await;
     let status = leaving.node.status();
     assert!(status.removed && status.members.iter().all(|member| member.node_id != id), "{status:?}");
     assert!(
@@ -104,7 +105,7 @@ async fn a_fourth_node_joins_through_any_member_and_leaves_again() {
     assert!(nodes.iter().all(|running| !running.node.is_removed()));
     leaving.stop().await;
     let at = leader(&nodes).await;
-    eventually("it is gone", || async { (!nodes[at].node.members().contains_key(&id)).then_some(()) }).await;
+    eventually("it is gone", async || !nodes[at].node.members().contains_key(&id)).await;
     assert_eq!(nodes[at].node.voters().len(), 3);
     write(&nodes, 1).await;
 }
@@ -135,7 +136,7 @@ async fn leadership_is_transferred_to_the_target() {
     let name = target.node.local().member.name.clone();
     follower.node.transfer_leader(Some(&name), soon()).await.unwrap();
     eventually("the target leads", || async { target.term() }).await;
-    eventually("the old leader does not", || async { nodes[at].term().is_none().then_some(()) }).await;
+    eventually("the old leader does not", async || nodes[at].term().is_none()).await;
     write(&nodes, 5).await;
 }
 
@@ -214,7 +215,7 @@ async fn a_member_is_removed_while_a_new_one_catches_up() {
     let leading = nodes[leader(&nodes).await].node.clone();
     let (address, adding) = (site.address().to_string(), leading.clone());
     let added = tokio::spawn(async move { adding.add_member(&address, soon()).await });
-    eventually("it is a learner", || async { leading.members().contains_key(&id).then_some(()) }).await;
+    eventually("it is a learner", async || leading.members().contains_key(&id)).await;
     leading.remove_member(&dead_name, soon()).await.unwrap();
     assert!(!added.is_finished() && !leading.voters().contains(&id));
     hangs.store(false, Ordering::SeqCst);
@@ -247,7 +248,7 @@ async fn a_removed_node_does_not_block_joins() {
         .unwrap();
     // The node that it considers the leader no longer leads.
     nodes[leader(&nodes).await].node.transfer_leader(None, soon()).await.unwrap();
-    eventually("it knows that it was removed", || async { removed.node.is_removed().then_some(()) }).await;
+    eventually("it knows that it was removed", async || removed.node.is_removed()).await;
     let mut site = Site::new("new", None);
     site.config.join = vec![sites[first].address().to_string(), healthy];
     let new = site.start().await;
@@ -346,7 +347,7 @@ async fn a_copy_is_not_followed_when_all_nodes_move() {
     let address_of = |at: usize| nodes[1].node.peers().current_address(ids[at], &old[at]);
     let reconnected = async {
         write(&nodes, 1).await;
-        eventually("cn-1 finds cn-2", || async { (address_of(2) == join[2]).then_some(()) }).await;
+        eventually("cn-1 finds cn-2", async || address_of(2) == join[2]).await;
     };
     tokio::select! {
         error = locate_members(&nodes[1].node, &join) => panic!("{error}"),
@@ -407,7 +408,7 @@ async fn a_follower_whose_disk_hangs_does_not_fill_its_memory() {
     let stuck = (at + 1) % 3;
     hangs[stuck].store(true, Ordering::SeqCst);
     write(&nodes, 1).await;
-    eventually("it is noticed", || async { nodes[stuck].node.disk_hangs().then_some(()) }).await;
+    eventually("it is noticed", async || nodes[stuck].node.disk_hangs()).await;
     let address = sites[stuck].address().to_string();
     let mut client = nodes[at].node.peers().client(&address, None).unwrap();
     let refused = client.append(stream::pending::<RaftMessage>()).await.map(|_| ()).unwrap_err();

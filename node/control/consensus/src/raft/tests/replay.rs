@@ -6,8 +6,9 @@ use sandkeeper_control_log::raft_types::{EntryData, LogEntry, LogId};
 use sandkeeper_control_log::storage::describe;
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use test_lives::{Lives, Population, TERM};
+use test_wait::eventually;
 
-use super::rig::{Running, Site, cluster, eventually, fill_log};
+use super::rig::{Running, Site, cluster, fill_log};
 
 /// More entries than are left to openraft, and more than fit in one piece.
 const ENTRIES: u64 = 12_000;

@@ -1,6 +1,5 @@
 //! Nodes for tests.
 
-use std::future::Future;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -22,9 +21,10 @@ use tempfile::TempDir;
 use test_lives::Lives;
 use test_lives::filler::{filler, filler_of};
 use test_ports::Ports;
+use test_wait::eventually;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
@@ -56,18 +56,6 @@ impl EventFinder for NoFinder {
 
 pub(super) fn soon() -> Instant {
     Instant::now() + TIMEOUT
-}
-
-/// Waits until `check` gives something.
-pub(super) async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, check: impl Fn() -> F) -> T {
-    let deadline = soon();
-    loop {
-        if let Some(found) = check().await {
-            return found;
-        }
-        assert!(Instant::now() < deadline, "not in time: {what}");
-        sleep(Duration::from_millis(10)).await;
-    }
 }
 
 /// A node's directory and address, which survive a restart.

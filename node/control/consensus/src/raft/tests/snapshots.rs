@@ -4,9 +4,10 @@ use openraft::storage::RaftLogStorage as _;
 use sandkeeper_control_log::raft_types::{LogId, Vote};
 use sandkeeper_control_log::storage::log::{LogOptions, LogStore};
 use sandkeeper_proto::internal::{SnapshotChunk, SnapshotOffsetRequest};
+use test_wait::eventually;
 use tonic::Code;
 
-use super::rig::{Running, Site, add_learner, all_equal, cluster, eventually, leader, write};
+use super::rig::{Running, Site, add_learner, all_equal, cluster, leader, write};
 use crate::config::Config;
 use crate::history::HistoryError;
 use crate::raft::codec;
@@ -148,8 +149,7 @@ async fn a_restart_reads_the_snapshot_and_the_log_after_it() {
     write(&nodes, 700).await;
     let snapshot_at = nodes[0].node.status().applied;
     nodes[0].node.trigger_snapshot().await.unwrap();
-    eventually("a snapshot", || async { (nodes[0].node.status().snapshot == snapshot_at).then_some(()) })
-        .await;
+    eventually("a snapshot", async || nodes[0].node.status().snapshot == snapshot_at).await;
     let written = write(&nodes, 30).await;
     let before = nodes[0].digests();
     for node in nodes {

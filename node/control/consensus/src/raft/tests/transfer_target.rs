@@ -5,9 +5,10 @@ use std::time::Duration;
 use openraft::raft::TransferLeaderRequest;
 use sandkeeper_control_log::raft_types::{TypeConfig, Vote};
 use sandkeeper_proto::internal::RaftMessage;
+use test_wait::eventually;
 use tokio::time::{Instant, sleep};
 
-use super::rig::{all_equal, cluster, eventually, leader, write};
+use super::rig::{all_equal, cluster, leader, write};
 use crate::raft::codec;
 
 /// Long enough that an election that begins too early also ends too early, even on a busy machine.
@@ -49,6 +50,6 @@ async fn followers_wait_for_the_target_when_election_timers_expire() {
     let (handed_over, term) = (Instant::now(), old.term());
     old.node.inner.raft.trigger().transfer_leader(id).await.unwrap();
     nodes.push(old);
-    eventually("another term", || async { nodes.iter().any(|node| node.term() > term).then_some(()) }).await;
+    eventually("another term", async || nodes.iter().any(|node| node.term() > term)).await;
     assert!(handed_over.elapsed() >= ELECTION / 2, "somebody stood after {:?}", handed_over.elapsed());
 }

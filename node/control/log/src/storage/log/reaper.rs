@@ -100,6 +100,8 @@ impl Reaper {
 mod tests {
     use std::time::Instant;
 
+    use test_wait::blocking::eventually_every;
+
     use super::*;
 
     #[test]
@@ -127,10 +129,9 @@ mod tests {
         for dir in dirs.clone() {
             assert!(reaper.send(Removed { dir, database: None }).is_ok());
         }
-        while dirs.iter().any(|dir| dir.exists()) {
-            assert!(began.elapsed() < Duration::from_secs(60), "they stay");
-            thread::yield_now();
-        }
+        eventually_every(Duration::from_millis(1), "they are deleted", || {
+            !dirs.iter().any(|dir| dir.exists())
+        });
         assert!(began.elapsed().as_secs_f64() >= 2.0 * bytes as f64 / BYTES_A_SECOND);
         drop(reaper);
         thread.join().unwrap();

@@ -138,6 +138,8 @@ mod tests {
     use std::io;
     use std::process::Command;
 
+    use test_wait::blocking::eventually;
+
     use super::*;
 
     const PRELOAD_LIST: &[u8] = b"/etc/ld.so.preload";
@@ -156,12 +158,10 @@ mod tests {
         let mut shell = Command::new(path.join(LOADER));
         shell.arg("--library-path").arg(&path).arg(path.join(PROGRAM)).args(["-c", "cat /proc/$$/maps; :"]);
         // A child that another test forks may briefly hold the new file open for writing.
-        let output = loop {
-            match shell.output() {
-                Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => std::thread::yield_now(),
-                output => break output.unwrap(),
-            }
-        };
+        let output = eventually("the copy can be executed", || match shell.output() {
+            Err(error) if error.kind() == io::ErrorKind::ExecutableFileBusy => None,
+            output => Some(output.unwrap()),
+        });
         let maps = String::from_utf8(output.stdout).unwrap();
         let libraries: Vec<_> = maps.lines().filter(|line| line.contains(".so")).collect();
         assert!(!libraries.is_empty() && libraries.iter().all(|line| line.contains(&name)), "{maps}");

@@ -1,5 +1,6 @@
 //! Commands and copies in a container that has no supervisor.
 
+use test_wait::eventually;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::*;
@@ -76,7 +77,7 @@ async fn a_container_of_release_0_1_0_still_runs_commands_and_copies() {
     let exec = agent.runtime.exec("a", sh("trap '' HUP TERM; while :; do sleep 0.1; done")).await.unwrap();
     drop(exec);
     let dir = agent.runtime.shared.guards.dir("a").path().to_owned();
-    until("all files of commands are gone", || !has_exec_files(&dir)).await;
+    eventually("all files of commands are gone", async || !has_exec_files(&dir)).await;
     agent.runtime.remove("a", Duration::ZERO).await.unwrap();
     agent.nothing_is_left(&containerd);
 }

@@ -3,6 +3,7 @@
 use sandkeeper_agent_base::lease::LeaseTerms;
 use sandkeeper_agent_shim::freezer::Freezer;
 use sandkeeper_agent_shim::{Outcome, ShimProcess};
+use test_wait::eventually;
 
 use super::*;
 
@@ -20,14 +21,14 @@ async fn frozen_containers_outlive_their_agent_and_end_without_one() {
             .create(order(id, "trap 'exit 5' TERM; while :; do echo x; sleep 0.01; done"))
             .await
             .unwrap();
-        until("it counts", || !first.log(id).is_empty()).await;
+        eventually("it counts", async || !first.log(id).is_empty()).await;
     }
     for frozen in [true, true, false, false] {
         first.runtime.set_frozen("expiring", frozen).await.unwrap();
         assert_eq!(paused(), usize::from(frozen));
     }
     let before = first.log("expiring").len();
-    until("it continues", || first.log("expiring").len() > before).await;
+    eventually("it continues", async || first.log("expiring").len() > before).await;
     first.runtime.set_frozen("expiring", true).await.unwrap();
     let records = ids.map(|id| first.runtime.shared.guards.dir(id));
     // This is how a guard of release 0.1.0 appears.
@@ -46,7 +47,7 @@ async fn frozen_containers_outlive_their_agent_and_end_without_one() {
     }
     second.runtime.set_frozen("leased", false).await.unwrap();
     let before = second.log("leased").len();
-    until("it continues", || second.log("leased").len() > before + 10).await;
+    eventually("it continues", async || second.log("leased").len() > before + 10).await;
     second.runtime.set_frozen("leased", true).await.unwrap();
     assert_eq!(records[1].read_process().unwrap(), Some(old), "it is never without a guard");
     let soon = Duration::from_millis(200);
@@ -56,7 +57,8 @@ async fn frozen_containers_outlive_their_agent_and_end_without_one() {
         second.runtime.deliver(id).await.unwrap();
     }
     second.kill().await;
-    until("the guards end them", || records.iter().all(|dir| dir.read_exit().unwrap().is_some())).await;
+    eventually("the guards end them", async || records.iter().all(|dir| dir.read_exit().unwrap().is_some()))
+        .await;
     let [expired, killed] = records.map(|dir| dir.read_exit().unwrap().unwrap());
     assert_eq!((expired.expired, expired.outcome), (true, Outcome::Exited(5)), "it handled SIGTERM");
     assert_eq!((killed.lease_over, killed.outcome), (true, Outcome::Signalled(9)));

@@ -2,6 +2,7 @@
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use test_wait::eventually;
 
 use super::*;
 
@@ -24,7 +25,7 @@ async fn containers_survive_restarts_of_agent_and_containerd() {
     containerd.kill();
     // The exit is detected without agent and containerd. Its status is known once containerd is back.
     containerd.restart();
-    until("the guard wrote how it ended", || records.read_exit().unwrap().is_some()).await;
+    eventually("the guard wrote how it ended", async || records.read_exit().unwrap().is_some()).await;
 
     let second = agent(&containerd).await;
     let mut recovered = second.runtime.recover().await.unwrap();
@@ -92,17 +93,17 @@ async fn a_guard_that_is_killed_is_replaced() {
     first.runtime.create(order("a", script)).await.unwrap();
     let killed = guard(&first, "a").unwrap();
     kill(killed, Signal::SIGKILL).unwrap();
-    until("it has another one", || guard(&first, "a").is_some_and(|guard| guard != killed)).await;
-    until("that is watched", || first.runtime.shared.guards.handle("a").is_some()).await;
+    eventually("it has another one", async || guard(&first, "a").is_some_and(|guard| guard != killed)).await;
+    eventually("that is watched", async || first.runtime.shared.guards.handle("a").is_some()).await;
     let killed = guard(&first, "a").unwrap();
     first.kill().await;
     kill(killed, Signal::SIGKILL).unwrap();
-    until("it is gone", || !Path::new(&format!("/proc/{killed}/cwd")).exists()).await;
+    eventually("it is gone", async || !Path::new(&format!("/proc/{killed}/cwd")).exists()).await;
 
     first = agent(&containerd).await;
     assert_eq!(first.runtime.recover().await.unwrap()[0].phase, Phase::Running);
     let before = first.log("a").len();
-    until("its output goes on", || first.log("a").len() > before).await;
+    eventually("its output goes on", async || first.log("a").len() > before).await;
     first.runtime.end("a", Duration::from_secs(30)).await.unwrap();
     assert_eq!(first.exit("a").await.exit_code, Some(5));
 }
@@ -156,7 +157,7 @@ async fn a_stopped_unmanaged_container_is_not_removed() {
     assert_eq!(first.runtime.recover().await.unwrap().len(), 1);
     first.kill().await;
     containerd.ctr(&["tasks", "kill", "--signal", "SIGKILL", "ended"]);
-    until("the process exited", || containerd.ctr(&["tasks", "list"]).contains("STOPPED")).await;
+    eventually("the process exited", async || containerd.ctr(&["tasks", "list"]).contains("STOPPED")).await;
     let second = agent(&containerd).await;
     assert_eq!(second.runtime.recover().await.unwrap().len(), 0);
     second.runtime.sweep().await.unwrap();
@@ -194,7 +195,7 @@ async fn leak_shim(
         created = tasks.create(CreateTaskRequest { container_id: id.to_owned(), ..Default::default() }) => {
             panic!("{created:?}")
         }
-        () = until("the shim runs", || started.exists() && logged_pid().is_some()) => {}
+        () = eventually("the shim runs", async || started.exists() && logged_pid().is_some()) => {}
     }
     procfs::process::Process::new(logged_pid().unwrap()).unwrap()
 }
@@ -220,12 +221,12 @@ async fn the_janitor_ends_leaked_shims_of_its_own_containers_only() {
     assert_eq!(sweep(Duration::from_secs(3600)).await, 0, "it may still exit by itself");
     assert!(leaked.is_alive());
     assert_eq!(sweep(Duration::ZERO).await, 1);
-    until("the shim is gone", || !leaked.is_alive()).await;
+    eventually("the shim is gone", async || !leaked.is_alive()).await;
     assert!(reused.is_alive() && foreign.is_alive());
 
     containerd.ctr(&["containers", "remove", "reused"]);
     assert_eq!(sweep(Duration::ZERO).await, 1);
-    until("the other shim is gone", || !reused.is_alive()).await;
+    eventually("the other shim is gone", async || !reused.is_alive()).await;
     sweep(Duration::ZERO).await;
     assert_eq!(fs::read_dir(containerd.folder().join("agent/removed")).unwrap().count(), 0);
 }

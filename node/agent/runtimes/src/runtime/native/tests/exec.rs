@@ -3,6 +3,7 @@
 use sandkeeper_proto::v1::exec_input::Input;
 use sandkeeper_proto::v1::exec_task::Task::Command;
 use sandkeeper_proto::v1::{self, TunnelFailureKind};
+use test_wait::eventually;
 
 use super::*;
 use crate::runtime::exec::ExecError;
@@ -29,7 +30,7 @@ async fn a_command_runs_where_the_workload_does() {
     let mut order = order(&id, "echo > mine; sleep 600");
     Arc::make_mut(&mut order.spec).envs.insert("RUST_LOG".to_owned(), "info".to_owned());
     agent.runtime.create(order).await.unwrap();
-    until("it has begun", || agent.runtime.shims.work(&id).join("mine").exists()).await;
+    eventually("it has begun", async || agent.runtime.shims.work(&id).join("mine").exists()).await;
     let mut spec =
         sh("ls; echo $RUST_LOG $EXTRA $SANDKEEPER_SANDBOX_ID; echo oops >&2; ulimit -c; cat; exit 7");
     spec.envs.extend(["EXTRA", shim::ID_VARIABLE].map(|name| (name.to_owned(), "more".to_owned())));
@@ -96,7 +97,7 @@ async fn a_command_gets_signals_and_ends_when_it_is_dropped() {
     task.wait_for("ready").await;
     assert!(!processes(&id).is_subset(&before));
     drop(task);
-    until("all of it is gone", || processes(&id).is_subset(&before)).await;
+    eventually("all of it is gone", async || processes(&id).is_subset(&before)).await;
     agent.runtime.remove(&id, Duration::ZERO).await.unwrap();
 }
 
@@ -118,7 +119,7 @@ async fn one_supervisor_serves_all_tasks_and_agents_and_is_replaced_if_it_is_kil
     assert!(processes(&id).contains(&supervisor));
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(supervisor), Signal::SIGKILL).unwrap();
     let socket = second.runtime.shims.guards.dir(&id).path().join("supervisor.sock");
-    until("it is gone", || std::os::unix::net::UnixStream::connect(&socket).is_err()).await;
+    eventually("it is gone", async || std::os::unix::net::UnixStream::connect(&socket).is_err()).await;
     assert_ne!(run_in(&second.runtime, &id, script).await, racing[0]);
     second.runtime.remove(&id, Duration::ZERO).await.unwrap();
     assert_eq!(second.runtime.connect(&id).await.unwrap_err(), ExecError::NotRunning);
@@ -156,7 +157,7 @@ async fn without_namespaces_commands_end_with_their_sandbox() {
     assert_eq!(task.wait_for("\n").await, "16384\n", "without control groups, an rlimit bounds its memory");
     let unmarked = fs::read_to_string(agent.runtime.shims.work(&id).join("unmarked")).unwrap();
     let unmarked = procfs::process::Process::new(unmarked.trim().parse().unwrap()).unwrap();
-    until("it has no environment", || unmarked.cmdline().unwrap() == ["sleep", "600"]).await;
+    eventually("it has no environment", async || unmarked.cmdline().unwrap() == ["sleep", "600"]).await;
     agent.runtime.end(&id, TIMEOUT).await.unwrap();
     let (_, done) = tokio::join!(agent.exit(&id), task.finish());
     assert_eq!(done.exited.exit_code, 137);

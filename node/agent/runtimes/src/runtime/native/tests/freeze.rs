@@ -1,5 +1,7 @@
 //! Freezing, with a control group and with signals.
 
+use test_wait::eventually;
+
 use super::*;
 use crate::runtime::supervisor::testing::run_in;
 
@@ -31,14 +33,14 @@ async fn frozen_sandboxes_outlive_their_agent_and_end_without_one(open: impl Asy
             )
             .await;
         }
-        until("it counts", || first.log(id).len() > 10).await;
+        eventually("it counts", async || first.log(id).len() > 10).await;
         first.runtime.set_frozen(id, true).await.unwrap();
     }
     assert_stands_still(&first, expiring).await;
     first.runtime.set_frozen(expiring, false).await.unwrap();
     assert!(!first.runtime.frozen().await.contains(expiring));
     let before = first.log(expiring).len();
-    until("it continues", || first.log(expiring).len() > before).await;
+    eventually("it continues", async || first.log(expiring).len() > before).await;
     first.runtime.set_frozen(expiring, true).await.unwrap();
     let before = first.log(leased);
     first.kill().await;
@@ -58,7 +60,8 @@ async fn frozen_sandboxes_outlive_their_agent_and_end_without_one(open: impl Asy
     }
     let records = [expiring, leased].map(|id| second.runtime.shims.guards.dir(id));
     second.kill().await;
-    until("the shims end them", || records.iter().all(|dir| dir.read_exit().unwrap().is_some())).await;
+    eventually("the shims end them", async || records.iter().all(|dir| dir.read_exit().unwrap().is_some()))
+        .await;
     let [expired, killed] = records.map(|dir| dir.read_exit().unwrap().unwrap());
     assert_eq!((expired.expired, expired.outcome), (true, shim::Outcome::Exited(5)), "it handled SIGTERM");
     assert_eq!((killed.lease_over, killed.outcome), (true, shim::Outcome::Signalled(9)));

@@ -2,6 +2,8 @@
 
 use std::time::SystemTime;
 
+use test_wait::eventually;
+
 use super::*;
 
 const SHORT: LeaseTerms = LeaseTerms { length: Duration::from_secs(3), revision: 7 };
@@ -23,7 +25,7 @@ async fn a_shim_kills_its_sandbox_before_the_lease_expires() {
     let ended = agent.runtime.shims.guards.dir(&id);
     // Only its shim is left to kill it.
     agent.kill().await;
-    until("the shim has ended it", || ended.read_exit().unwrap().is_some()).await;
+    eventually("the shim has ended it", async || ended.read_exit().unwrap().is_some()).await;
     let record = ended.read_exit().unwrap().unwrap();
     assert!(record.lease_over);
     let ended_at = SystemTime::UNIX_EPOCH + Duration::from_nanos(record.unix_nanos);
@@ -85,7 +87,7 @@ async fn a_lease_written_by_a_crashed_agent_is_enforced() {
     agent.kill().await;
     let second = super::agent(dir.path()).await;
     assert_eq!(second.runtime.recover().await.unwrap()[0].order.lease, Some(SHORT));
-    until("its lease has ended it", || records.read_exit().unwrap().is_some()).await;
+    eventually("its lease has ended it", async || records.read_exit().unwrap().is_some()).await;
     second.runtime.remove(&id, Duration::ZERO).await.unwrap();
 }
 
@@ -134,7 +136,7 @@ async fn a_delayed_shim_detects_a_past_lease_expiry() {
     second.runtime.recover().await.unwrap();
     let heard = second.acknowledge().await;
     nix::sys::signal::kill(pid, Signal::SIGCONT).unwrap();
-    until("the shim has ended it", || dirs[0].read_exit().unwrap().is_some()).await;
+    eventually("the shim has ended it", async || dirs[0].read_exit().unwrap().is_some()).await;
     assert!(dirs[0].read_exit().unwrap().unwrap().lease_over);
     assert_eq!(dirs[1].read_exit().unwrap(), None, "its lease was never over");
     // The gap does not affect a sandbox that starts after it.
@@ -160,7 +162,7 @@ async fn new_terms_begin_when_they_are_given() {
     let lease_began = BootTime::now();
     agent.runtime.deliver(&id).await.unwrap();
     let ended = agent.runtime.shims.guards.dir(&id);
-    until("it is ended by its shim", || ended.read_exit().unwrap().is_some()).await;
+    eventually("it is ended by its shim", async || ended.read_exit().unwrap().is_some()).await;
     assert!(ended.read_exit().unwrap().unwrap().lease_over);
     let lived = lease_began.until(BootTime::now());
     assert!(lived > SHORT.kill_after() / 2, "the gap before did not count: {lived:?}");

@@ -4,6 +4,7 @@ use std::io::{self, Read as _, Write as _};
 use std::net::{Ipv4Addr, TcpStream};
 
 use test_networks::alone;
+use test_wait::eventually;
 
 use super::*;
 
@@ -33,15 +34,9 @@ async fn get(port: u16) -> io::Result<String> {
 }
 
 async fn is_served(port: u16, by: &str) {
-    let begun = Instant::now();
-    loop {
-        match get(port).await {
-            Ok(page) => return assert_eq!(page, by),
-            // It has been started, and does not listen yet.
-            Err(_) if begun.elapsed() < TIMEOUT => tokio::time::sleep(Duration::from_millis(10)).await,
-            Err(error) => panic!("port {port} is not served within {TIMEOUT:?}: {error}"),
-        }
-    }
+    // A sandbox that has just started does not listen yet.
+    let fetch = async || get(port).await.map_err(|error| error.to_string());
+    assert_eq!(eventually(&format!("port {port} is served"), fetch).await, by);
 }
 
 fn namespaces() -> usize {
@@ -94,10 +89,10 @@ fn a_site_stays_reachable_across_an_agent_restart() {
         is_served(20_000, "stays").await;
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(shim.pid), Signal::SIGTERM).unwrap();
         // Its forwarder exits with it, even without an agent. Until the shim exits, it closes what it accepts.
-        let begun = Instant::now();
-        while get(20_001).await.map_err(|error| error.kind()) != Err(io::ErrorKind::ConnectionRefused) {
-            assert!(begun.elapsed() < TIMEOUT);
-        }
+        eventually("its port is closed", async || {
+            get(20_001).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        })
+        .await;
 
         let next = agent(dir.path()).await;
         assert_eq!(next.runtime.recover().await.unwrap().len(), 2);
@@ -124,7 +119,7 @@ fn each_sandbox_gets_its_requested_network_mode() {
         ] {
             let id = fresh_id();
             agent.runtime.create(site(&id, "site", network, 8080)).await.unwrap();
-            until("it wrote everything", || agent.log(&id).lines().count() > 2).await;
+            eventually("it wrote everything", async || agent.log(&id).lines().count() > 2).await;
             let log = agent.log(&id);
             for interface in ["eth0:", "lo:"] {
                 assert_eq!(log.contains(interface), interfaces.contains(&interface), "{network:?}: {log}");

@@ -1,5 +1,7 @@
 //! Recovery, and what keeps running without an agent.
 
+use test_wait::eventually;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -20,7 +22,7 @@ async fn sandboxes_outlive_the_agent_and_are_recovered() {
     first.kill().await;
     // While there is no agent, one of them exits.
     fs::write(go_now, "").unwrap();
-    until("the shim wrote how it ended", || dir_of_ended.read_exit().unwrap().is_some()).await;
+    eventually("the shim wrote how it ended", async || dir_of_ended.read_exit().unwrap().is_some()).await;
 
     let mut second = agent(dir.path()).await;
     let mut recovered = second.runtime.recover().await.unwrap();
@@ -46,7 +48,7 @@ async fn killing_a_shim_kills_its_sandbox() {
     let (seen, hidden_network) = (fresh_id(), fresh_id());
     for id in [&seen, &hidden_network] {
         first.runtime.create(order(id, "setsid sleep 600 & sleep 600")).await.unwrap();
-        until("all of it runs", || processes(id).len() >= 3).await;
+        eventually("all of it runs", async || processes(id).len() >= 3).await;
     }
     let pid = |agent: &Agent, id: &str| {
         nix::unistd::Pid::from_raw(agent.runtime.shims.guards.dir(id).read_process().unwrap().unwrap().pid)
@@ -62,7 +64,7 @@ async fn killing_a_shim_kills_its_sandbox() {
     nix::sys::signal::kill(lost, Signal::SIGKILL).unwrap();
     let mut second = agent(dir.path()).await;
     // The kernel closes the shim's end of the FIFO a moment after the signal.
-    until("the shim is gone", || {
+    eventually("the shim is gone", async || {
         fs::read_to_string(format!("/proc/{lost}/stat")).map_or(true, |stat| stat.contains(") Z "))
     })
     .await;
@@ -81,7 +83,7 @@ async fn a_shutdown_of_the_host_is_not_reported_as_a_successful_exit() {
     let (id, ready) = (fresh_id(), dir.path().join("ready"));
     let script = format!("trap 'exit 0' TERM; echo > {}; sleep 600 & wait", ready.display());
     agent.runtime.create(order(&id, &script)).await.unwrap();
-    until("it handles SIGTERM", || ready.exists()).await;
+    eventually("it handles SIGTERM", async || ready.exists()).await;
     agent.runtime.shims.guards.dir(&id).read_process().unwrap().unwrap().signal(Signal::SIGINT);
     let exit = agent.exit(&id).await;
     assert_eq!((exit.exit_code, exit.reason.as_str()), (None, shim::HOST_SHUT_DOWN));
@@ -105,7 +107,7 @@ async fn an_unkillable_sandbox_keeps_its_slot_and_does_not_block_recovery() {
     records.write_spec(&spec).unwrap();
     first.kill().await;
     records.read_process().unwrap().unwrap().signal(Signal::SIGKILL);
-    until("the shim is gone", || processes(&id).is_empty()).await;
+    eventually("the shim is gone", async || processes(&id).is_empty()).await;
 
     let mut second = agent(dir.path()).await;
     let recovered = second.runtime.recover().await.unwrap();
@@ -133,7 +135,7 @@ async fn recovery_spares_the_next_generation_on_another_agent() {
     let process = old.runtime.shims.guards.dir(&id).read_process().unwrap().unwrap();
     old.kill().await;
     process.signal(Signal::SIGKILL);
-    until("the shim is gone", || processes(&id).is_empty()).await;
+    eventually("the shim is gone", async || processes(&id).is_empty()).await;
     let new = agent(here.path()).await;
     let mut next = order(&id, "sleep 600");
     Arc::make_mut(&mut next.spec).generation = 2;
@@ -154,7 +156,7 @@ async fn the_shim_enforces_expiry_without_an_agent() {
     first.runtime.create(Order { expires_at: Some(deadline), ..order(&id, "sleep 600") }).await.unwrap();
     let records = first.runtime.shims.guards.dir(&id);
     first.kill().await;
-    until("it is ended", || records.read_exit().unwrap().is_some()).await;
+    eventually("it is ended", async || records.read_exit().unwrap().is_some()).await;
     assert!(BootTime::now() >= deadline, "not before its time");
     let second = agent(dir.path()).await;
     let recovered = second.runtime.recover().await.unwrap();

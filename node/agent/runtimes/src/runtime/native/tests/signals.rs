@@ -1,5 +1,7 @@
 //! Signals: those that end a sandbox, and those that sandboxes send.
 
+use test_wait::eventually;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -9,7 +11,7 @@ async fn sigterm_is_followed_by_sigkill_after_the_grace_period() {
     let polite = fresh_id();
     let script = "trap 'echo bye; exit 7' TERM; echo ready; while :; do sleep 0.01; done";
     agent.runtime.create(order(&polite, script)).await.unwrap();
-    until("it is ready", || agent.log(&polite).contains("ready")).await;
+    eventually("it is ready", async || agent.log(&polite).contains("ready")).await;
     agent.runtime.end(&polite, TIMEOUT).await.unwrap();
     assert_eq!(agent.exit(&polite).await.exit_code, Some(7));
     assert!(agent.log(&polite).contains("bye"));
@@ -17,7 +19,7 @@ async fn sigterm_is_followed_by_sigkill_after_the_grace_period() {
     let stubborn = fresh_id();
     let script = "trap '' TERM; echo ready; while :; do sleep 0.01; done";
     agent.runtime.create(order(&stubborn, script)).await.unwrap();
-    until("it is ready", || agent.log(&stubborn).contains("ready")).await;
+    eventually("it is ready", async || agent.log(&stubborn).contains("ready")).await;
     let begun = Instant::now();
     agent.runtime.end(&stubborn, Duration::from_millis(300)).await.unwrap();
     let exit = agent.exit(&stubborn).await;

@@ -3,6 +3,7 @@
 use sandkeeper_agent_base::spec::{HOME, VolumeSpec};
 use sandkeeper_proto::v1;
 use sandkeeper_store::{Store, StoreUrl};
+use test_wait::eventually;
 
 use super::*;
 use crate::runtime::supervisor::testing::{read_files, run, run_in};
@@ -46,7 +47,7 @@ async fn volumes_are_mounted_without_changing_the_host() {
     let volumes = [&top, HOME, "/home/agent/.cache", &beside].map(|path| leader.attach(&agent.runtime, path));
     let id = fresh_id();
     agent.runtime.create(with_volumes(&id, "echo $HOME $PWD; exec sleep 600", &volumes)).await.unwrap();
-    until("it has begun", || agent.log(&id) == "/home/agent /home/agent\n").await;
+    eventually("it has begun", async || agent.log(&id) == "/home/agent /home/agent\n").await;
     let script = format!(
         "echo top > {top}/f; echo home > f; echo cache > .cache/f; echo beside > {beside}/f; cat {}/link",
         host.path().display()
@@ -125,7 +126,7 @@ async fn a_restart_keeps_the_volumes_of_running_sandboxes_and_releases_the_other
     shut_down(&first.runtime).await;
     drop(first);
     shim.signal(Signal::SIGTERM);
-    until("it has ended", || record.read_exit().unwrap().is_some()).await;
+    eventually("it has ended", async || record.read_exit().unwrap().is_some()).await;
 
     let (mut second, recovered) = started(dir.path()).await;
     assert_eq!(recovered.len(), 2);

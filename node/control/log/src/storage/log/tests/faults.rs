@@ -5,6 +5,7 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use test_wait::eventually;
 
 use super::super::sled_directory::SledDirectory;
 use super::*;
@@ -66,19 +67,18 @@ async fn a_hung_disk_is_distinguished_from_a_slow_one() {
     });
     let mut store = LogStore::open(dir.path(), options).unwrap();
     append(&mut store, [entry(1, 0, 10)]).await;
-    let until = async |wanted: &dyn Fn(Option<Duration>) -> bool| {
-        while !wanted(store.unfinished_for()) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    until(&|unfinished| unfinished.is_none()).await;
+    let is_idle = async || store.unfinished_for().is_none();
+    eventually("the first write ends", is_idle).await;
     closed.store(true, Ordering::SeqCst);
     let told = start_append(&mut store.clone(), [entry(1, 1, 10)]).await;
     let long = Duration::from_millis(100);
-    until(&|unfinished| unfinished.is_some_and(|unfinished| unfinished > long)).await;
+    eventually("the write hangs", async || {
+        store.unfinished_for().is_some_and(|unfinished| unfinished > long)
+    })
+    .await;
     drop(let_go);
     told.await.unwrap();
-    until(&|unfinished| unfinished.is_none()).await;
+    eventually("the second write ends", is_idle).await;
 }
 
 #[test]

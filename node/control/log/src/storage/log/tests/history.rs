@@ -1,6 +1,7 @@
 //! The reader for watchers, audit and time travel.
 
 use futures::TryStreamExt as _;
+use test_wait::eventually;
 
 use super::super::HistoryError;
 use super::*;
@@ -154,11 +155,11 @@ async fn a_sealed_database_is_closed_until_it_is_read() {
     let newest = sealed.last().cloned().unwrap();
     assert!(sealed.len() > 3, "{sealed:?}");
     // sled closes its file shortly after it is dropped.
-    let began = std::time::Instant::now();
-    while open_databases(dir.path()) != [newest.clone()] {
-        assert!(began.elapsed().as_secs() < 60, "still open: {:?}", open_databases(dir.path()));
-        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-    }
+    eventually("only the newest database is open", async || {
+        let open = open_databases(dir.path());
+        if open == [newest.clone()] { Ok(()) } else { Err(format!("{open:?}")) }
+    })
+    .await;
     assert_eq!(store.reader().entries_from(0, 1).await.unwrap(), [entry(1, 0, 300)]);
     assert_eq!(open_databases(dir.path()), [sealed[0].clone(), newest]);
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use test_wait::eventually;
 
 use super::*;
 use crate::storage::log::DiskAccess;
@@ -15,12 +16,7 @@ fn run_and_kill<T>(disk: &MemoryDisk, work: impl AsyncFnOnce(LogStore) -> T) -> 
 }
 
 async fn wait_for_hang(store: &LogStore) {
-    let hangs = async {
-        while store.unfinished_for().is_none() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_mins(1), hangs).await.unwrap();
+    eventually("a write hangs", async || store.unfinished_for().is_some()).await;
 }
 
 /// A disk on which entries 0 and 1 are synced, and 2 and 3 are only written.

@@ -21,6 +21,7 @@ use bytes::Bytes;
 use openraft::storage::{IOFlushed, RaftLogStorage, RaftLogStorageExt as _};
 use openraft::type_config::TypeConfigExt as _;
 use openraft::{EntryPayload, Membership, RaftLogReader as _, Vote};
+use test_wait::eventually;
 
 use super::block::log_id;
 use super::block::tests::noise;
@@ -108,9 +109,7 @@ fn membership(term: u64, index: u64) -> LogEntry {
 async fn append(store: &mut LogStore, entries: impl IntoIterator<Item = LogEntry>) {
     let entries: Vec<_> = entries.into_iter().collect();
     store.blocking_append(entries).await.unwrap();
-    while store.unfinished_for().is_some() {
-        tokio::task::yield_now().await;
-    }
+    eventually("the write ends", async || store.unfinished_for().is_none()).await;
 }
 
 /// Appends without waiting. Returns a handle for the acknowledgement.

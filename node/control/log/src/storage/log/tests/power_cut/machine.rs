@@ -4,15 +4,13 @@ use std::io::{BufRead as _, BufReader};
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
 
 use test_disks::{FileSystem, LoopDisk};
+use test_wait::LONG;
+use test_wait::blocking::eventually_for;
 
 use super::oracle::Line;
 use super::*;
-
-/// Far longer than anything here takes.
-const LONG: Duration = Duration::from_secs(120);
 
 /// A process that works on the file system, and its output.
 pub(super) struct Running {
@@ -93,11 +91,8 @@ impl Machine {
 
     /// Waits until the process satisfies `is`.
     pub(super) fn wait(&mut self, what: &str, mut is: impl FnMut(&mut Running) -> bool) {
-        let (running, start) = (self.running.as_mut().expect("it was started"), Instant::now());
-        while !is(running) {
-            assert!(start.elapsed() < LONG, "not within {LONG:?}: {what}");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        let running = self.running.as_mut().expect("it was started");
+        eventually_for(2 * LONG, what, || is(running));
     }
 
     /// Drops all unsynced data at once. Returns the process's output.
