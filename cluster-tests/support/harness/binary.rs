@@ -45,7 +45,7 @@ pub fn cargo() -> Command {
 }
 
 /// Runs `cargo` with these arguments, and returns the path of the program `name`.
-pub(crate) fn build(arguments: &[&str], name: &str) -> PathBuf {
+pub fn build(arguments: &[&str], name: &str) -> PathBuf {
     let mut cargo = cargo();
     cargo.args(arguments).args(["--message-format", "json-render-diagnostics"]);
     let output = cargo.stderr(Stdio::inherit()).output().expect("cargo runs, as it runs this test");

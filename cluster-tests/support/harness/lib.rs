@@ -29,7 +29,7 @@ mod strace;
 mod synthetic_image;
 
 pub use api::Api;
-pub use binary::{binary, cargo, command_of};
+pub use binary::{binary, build, cargo, command_of};
 pub use cluster::{
     AgentOptions, AgentProcess, CLUSTER_NAME, Cluster, ClusterOptions, NodeProcess, Security, VolumeOptions,
     VolumeStore,

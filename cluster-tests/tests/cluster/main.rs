@@ -34,6 +34,7 @@ mod leaders;
 mod life;
 mod lists;
 mod mcp;
+mod measurements;
 mod membership;
 mod multiplex;
 mod nesting;
