@@ -174,7 +174,8 @@ impl Containerd {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
-    fn try_ctr(&self, arguments: &[&str]) -> Result<String, String> {
+    /// Like [`Self::ctr`], but returns the error.
+    pub fn try_ctr(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new("ctr");
         command.arg("--address").arg(self.address()).args(["--namespace", NAMESPACE]).args(arguments);
         let output = command.output().map_err(|error| error.to_string())?;

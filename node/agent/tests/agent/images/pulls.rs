@@ -206,8 +206,8 @@ async fn a_pull_resumes_after_a_broken_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "flaky: about once in 11 runs the image is fetched again, perhaps because containerd is killed during Prepare"]
-async fn manual_unpacking_resumes_after_a_crash() {
+#[ignore = "needs root, containerd and docker-registry"]
+async fn unpacking_resumes_after_a_crash() {
     let (mut containerd, registry) = pair();
     let large = Archive::busybox().with_file("root/large", &noise(64 * 1024 * 1024, 6));
     let name = registry.push(&containerd, &large, "large:1");
@@ -239,6 +239,28 @@ async fn manual_unpacking_resumes_after_a_crash() {
     }
     collect(&containerd);
     assert_eq!(containerd.active_snapshots(), [""; 0]);
+    runs(&containerd, &name);
+}
+
+/// A containerd that is killed in Prepare has created the snapshot's directory, but not recorded its number. The next Prepare
+/// gets the same number, and fails. The test above hits that moment only by chance.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, containerd and docker-registry"]
+async fn a_pull_survives_the_directory_of_an_interrupted_prepare() {
+    let (containerd, registry) = pair();
+    let name = registry.push(&containerd, &Archive::busybox(), "busybox:test");
+    collect(&containerd);
+    containerd.ctr(&["snapshots", "prepare", "last"]);
+    let snapshots = containerd.folder().join("root/io.containerd.snapshotter.v1.overlayfs/snapshots");
+    let names = fs::read_dir(&snapshots).unwrap().map(|entry| entry.unwrap().file_name());
+    let last: u64 = names.map(|name| name.to_str().unwrap().parse().unwrap()).max().unwrap();
+    let leave_directory = || fs::create_dir_all(snapshots.join(format!("{}/fs", last + 1))).unwrap();
+
+    leave_directory();
+    containerd.try_ctr(&["snapshots", "prepare", "next"]).expect_err("the directory is in the way");
+
+    leave_directory();
+    images(&containerd).ensure(&name).await.unwrap();
     runs(&containerd, &name);
 }
 
