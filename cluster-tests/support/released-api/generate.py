@@ -23,6 +23,8 @@ TRAITS = {
     *("Ord", "PartialEq", "PartialOrd", "Send", "Serialize", "Stream", "Sync"),
 }
 IMPLIED = {"Copy": "Clone", "Eq": "PartialEq", "Ord": "PartialOrd", "Error": "Display"}
+# Hidden modules that only the `sandkeeper` program uses. Any release may change them.
+INTERNAL_MODULES = {"sandkeeper_agent::internal", "sandkeeper_control::internal"}
 MACRO_CALL = re.compile(r"^(\w+)!\(([\w:]+): (.*?)\);", re.MULTILINE | re.DOTALL)
 
 
@@ -79,6 +81,8 @@ class Crate:
                     yield from crate.module(path, target)
                 continue
             name = (use or item)["name"]
+            if f"{path}::{name}" in INTERNAL_MODULES:
+                continue
             yield "paths", path, name
             for crate, target in targets:
                 yield from crate.item(f"{path}::{name}", target)

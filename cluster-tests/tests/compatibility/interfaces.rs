@@ -20,7 +20,7 @@ const RUNNING: &[&str] = &["route", "metric", "label", "sandbox-variable", "agen
 /// The lines of the lists whose first word is one of `kinds`.
 fn released(kinds: &[&str]) -> Vec<String> {
     let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compatibility/released");
-    let list = ["0.1.0", "6800da9c", "f2a14374", "cf1b3b5d"]
+    let list = ["0.1.0", "6800da9c", "f2a14374", "cf1b3b5d", "4417dbac"]
         .map(|name| fs::read_to_string(format!("{directory}/{name}.txt")).unwrap())
         .concat();
     let mut lines = Vec::new();

@@ -57,3 +57,4 @@ include!("9d66995.rs");
 include!("6800da9c.rs");
 include!("f2a14374.rs");
 include!("cf1b3b5d.rs");
+include!("4417dbac.rs");
