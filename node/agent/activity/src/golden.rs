@@ -1,12 +1,12 @@
-//! Reads the activity that release 0.3.0 recorded. Never regenerate the files.
+//! Reads the activity that earlier releases recorded. Never regenerate the files.
 
 use super::*;
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/golden/0.3.0/activity");
 const SANDBOX_ID: &str = "7898b756-26f1-4a8d-82a5-39d8dd42015f";
 
-fn released() -> Activity {
-    Activity { dir: DIRECTORY.into(), retention: Duration::MAX, secrets: Secrets::default() }
+fn released(release: &str) -> Activity {
+    let dir = format!("{}/golden/{release}/activity", env!("CARGO_MANIFEST_DIR"));
+    Activity { dir: dir.into(), retention: Duration::MAX, secrets: Secrets::default() }
 }
 
 #[test]
@@ -14,7 +14,7 @@ fn the_entries_are_those_that_the_release_reported() {
     use ActivityKind::{Command, Connection, Download, Upload};
     use ActivityStatus::{Failed, Succeeded};
 
-    let (entries, _) = released().journal(SANDBOX_ID).read(Vec::new()).unwrap();
+    let (entries, _) = released("0.3.0").journal(SANDBOX_ID).read(Vec::new()).unwrap();
     let summaries: Vec<_> = entries
         .iter()
         .map(|entry| (entry.kind(), entry.status(), entry.subject.as_str(), entry.exit_code))
@@ -41,6 +41,22 @@ fn the_entries_are_those_that_the_release_reported() {
 
 #[tokio::test]
 async fn the_end_of_the_log_keeps_its_timestamps() {
-    let log = released().log(SANDBOX_ID, Wanted { timestamps: true, ..Wanted::default() }).await.unwrap();
+    let log =
+        released("0.3.0").log(SANDBOX_ID, Wanted { timestamps: true, ..Wanted::default() }).await.unwrap();
     assert_eq!(String::from_utf8(log).unwrap(), "2027-01-02T11:08:41Z started\n");
+}
+
+#[test]
+fn the_secrets_and_the_time_of_a_deletion_are_read() {
+    let sandbox_id = "c662ed00-fc3f-4c1e-9472-a88e06c79796";
+    let activity = released("0.4.0");
+    activity.load_secrets(&|_| true);
+    assert!(activity.secrets.redactor(sandbox_id).values().any(|value| value == "value-of-the-secret"));
+
+    let journal = activity.journal(sandbox_id);
+    assert_eq!(journal.deletion_time(), Some(1_799_077_632_083_064_794));
+    let (entries, _) = journal.read(Vec::new()).unwrap();
+    let commands: Vec<_> =
+        entries.iter().map(|entry| (entry.subject.as_str(), entry.output.as_str())).collect();
+    assert_eq!(commands, [("echo $KEY", "[redacted]\n")]);
 }

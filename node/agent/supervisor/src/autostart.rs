@@ -184,3 +184,18 @@ fn read(directory: &OwnedFd, name: &str) -> Option<Vec<u8>> {
     let mut bytes = Vec::new();
     file.take(MAX_RECORD_BYTES as u64).read_to_end(&mut bytes).ok().map(|_| bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_of_release_0_4_0_is_read() {
+        let home = Path::new(env!("CARGO_MANIFEST_DIR")).join("golden/0.4.0/home");
+        let tasks = Records { directory: Some(home.join(DIRECTORY)), ..Records::default() }.load();
+        assert_eq!(tasks.len(), 1);
+        assert_eq!(tasks[0].name, "server");
+        assert_eq!(words(&tasks[0]), ["sh", "-c", "echo \"started in $PWD\""]);
+        assert_eq!(tasks[0].command.as_ref().unwrap().working_dir, "/tmp");
+    }
+}

@@ -153,3 +153,29 @@ fn lock_directory(file: &Path) -> Result<File> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What `login` of release 0.4.0 wrote. Its token protects nothing. Never regenerate it.
+    const RELEASED: &str = include_str!("../golden/0.4.0/contexts.toml");
+
+    #[test]
+    fn the_contexts_of_release_0_4_0_are_read() {
+        let found = Contexts::parse(RELEASED).unwrap();
+        assert_eq!(found.current.as_deref(), Some("prod"));
+
+        let prod = found.get("prod").unwrap();
+        assert_eq!(prod.servers, ["10.0.0.1:7600", "10.0.0.2:7600"]);
+        assert_eq!(prod.namespace.as_deref(), Some("team"));
+        assert_eq!(prod.gateway.as_deref(), Some("https://sandboxes.example/"));
+        assert_eq!(prod.token.as_deref(), Some("skt_aCPp3Tirs5b4Q6bwnzCCZnFoULQ2TjzYbop6OkcNrZ0"));
+        assert!(prod.tls);
+        assert!(prod.ca.as_ref().unwrap().starts_with("-----BEGIN CERTIFICATE-----\n"));
+
+        let admin = found.get("admin").unwrap();
+        assert_eq!(admin.cert_file, Some("/etc/sandkeeper/admin/tls.crt".into()));
+        assert_eq!(admin.key_file, Some("/etc/sandkeeper/admin/tls.key".into()));
+    }
+}

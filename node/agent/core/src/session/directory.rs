@@ -208,6 +208,13 @@ async fn look_up<F: Future<Output = Resolved>>(name: String, resolve: fn(String)
 mod tests {
     use super::*;
 
+    #[test]
+    fn the_addresses_that_release_0_4_0_saved_are_read() {
+        let saved = include_str!("../../golden/0.4.0/servers");
+        let remembered = Directory::remembered(saved, &["10.0.0.1:7600".to_owned()]).unwrap();
+        assert_eq!(remembered, ["10.0.0.1:7600", "10.0.0.2:7600"]);
+    }
+
     #[tokio::test(start_paused = true)]
     async fn a_slow_lookup_counts_and_delays_no_other() {
         // Each name is the duration of its lookup in seconds.
