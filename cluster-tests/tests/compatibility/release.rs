@@ -19,6 +19,8 @@ pub const SECOND: Release = Release { commit: "6800da9c", cluster_version: 10 };
 pub const THIRD: Release = Release { commit: "f2a14374", cluster_version: 16 };
 /// Release 0.3.0.
 pub const FOURTH: Release = Release { commit: "cf1b3b5d", cluster_version: 17 };
+/// Release 0.4.0.
+pub const FIFTH: Release = Release { commit: "4417dbac", cluster_version: 18 };
 
 /// Names an existing binary of the release under test, which is then not built.
 const BINARY: &str = "SANDKEEPER_TEST_RELEASED_BINARY";

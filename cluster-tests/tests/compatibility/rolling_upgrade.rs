@@ -20,27 +20,33 @@ const EARLY_AGENTS: usize = 2;
 const SIMULATED: usize = AGENTS;
 
 #[test]
-#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
-fn manual_rolling_upgrade_from_the_first_release() {
+#[ignore = "needs root, containerd and loop devices; builds the release from git history"]
+fn rolling_upgrade_from_the_first_release() {
     upgrade_from(release::FIRST);
 }
 
 #[test]
-#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
-fn manual_rolling_upgrade_from_the_second_release() {
+#[ignore = "needs root, containerd and loop devices; builds the release from git history"]
+fn rolling_upgrade_from_the_second_release() {
     upgrade_from(release::SECOND);
 }
 
 #[test]
-#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
-fn manual_rolling_upgrade_from_the_third_release() {
+#[ignore = "needs root, containerd and loop devices; builds the release from git history"]
+fn rolling_upgrade_from_the_third_release() {
     upgrade_from(release::THIRD);
 }
 
 #[test]
-#[ignore = "long form: builds the release from git history; needs root, containerd and loop devices"]
-fn manual_rolling_upgrade_from_the_fourth_release() {
+#[ignore = "needs root, containerd and loop devices; builds the release from git history"]
+fn rolling_upgrade_from_the_fourth_release() {
     upgrade_from(release::FOURTH);
+}
+
+#[test]
+#[ignore = "needs root, containerd and loop devices; builds the release from git history"]
+fn rolling_upgrade_from_the_fifth_release() {
+    upgrade_from(release::FIFTH);
 }
 
 fn upgrade_from(release: Release) {

@@ -1,4 +1,4 @@
-//! Upgrades a secured cluster of release 0.3.0, which has other cryptography and another supervisor.
+//! Upgrades a secured cluster with the keys, the supervisor and the saved containers of an earlier release.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use test_networks::alone;
 
 use crate::cli::{flags, run, text};
 use crate::cluster_version::wait_newest;
-use crate::release::FOURTH;
+use crate::release::{self, Release};
 
 const IMAGE: &str = "localhost:1/busybox:1";
 const SECRET: &str = "value-of-the-secret";
@@ -19,10 +19,20 @@ const COUNTER: &str =
     "mkfifo /tmp/in /tmp/out; while read -r _ </tmp/in; do echo $((n += 1)) >/tmp/out; done";
 
 #[test]
-#[ignore = "long form: builds the release from git history; needs root, loop devices, criu, crun and busybox"]
-fn manual_rolling_upgrade_of_a_secured_cluster() {
+#[ignore = "needs root, loop devices, criu, crun and busybox; builds the release from git history"]
+fn secured_upgrade_from_the_fourth_release() {
+    upgrade_from(release::FOURTH);
+}
+
+#[test]
+#[ignore = "needs root, loop devices, criu, crun and busybox; builds the release from git history"]
+fn secured_upgrade_from_the_fifth_release() {
+    upgrade_from(release::FIFTH);
+}
+
+fn upgrade_from(release: Release) {
     // The builds may need the network.
-    let released = FOURTH.binary();
+    let released = release.binary();
     binary();
     alone(async move || {
         let mut cluster = Cluster::prepare(ClusterOptions {
