@@ -9,7 +9,6 @@
 //! ```
 
 use std::fs;
-use std::path::{Path, PathBuf};
 
 use cluster_tests::{Cluster, ClusterOptions, Process, eventually};
 use serde::de::DeserializeOwned;
@@ -18,40 +17,33 @@ use serde_json::{Value, json};
 use crate::cli::{self, flags, run, text};
 
 /// Stands for the agent's data directory in its records, which hold absolute paths.
-pub const AGENT_DIR: &str = "@AGENT_DIR@";
+const AGENT_DIR: &str = "@AGENT_DIR@";
 
 /// Keeps the absent agents of the fixture from becoming LOST, which would change the state.
 pub const KEEP_AGENTS: &str = "--lost-after 1h";
 
-/// The checked-in archive.
-pub fn archive() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility/released/0.1.0.tar.gz")
-}
+const ARCHIVE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/compatibility/released/0.1.0.tar.gz");
 
 /// Unpacks the archive into a cluster that is not started yet. Its only node uses the directory `node_dir`.
 pub async fn unpack(node_dir: &str) -> Cluster {
     let server_flags = flags(KEEP_AGENTS);
     let options = ClusterOptions { nodes: 1, agents: 1, server_flags, ..ClusterOptions::default() };
     let mut cluster = Cluster::prepare(options).await;
-    run("tar", &["--no-same-owner", "-xzf", text(&archive()), "-C", text(cluster.folder())]).await;
+    run("tar", &["--no-same-owner", "-xzf", ARCHIVE, "-C", text(cluster.folder())]).await;
     cluster.nodes[0].data_dir = cluster.folder().join(node_dir);
     cluster.agents[0].data_dir = cluster.folder().join("agent");
     let agent_dir = &cluster.agents[0].data_dir;
-    edit_specs(agent_dir, |spec| spec.replace(AGENT_DIR, text(agent_dir)));
+    for sandbox in fs::read_dir(agent_dir.join("sandboxes")).unwrap() {
+        let path = sandbox.unwrap().path().join("spec.json");
+        let spec = fs::read_to_string(&path).unwrap();
+        fs::write(&path, spec.replace(AGENT_DIR, text(agent_dir))).unwrap();
+    }
     cluster
 }
 
 /// Reads a JSON file of the unpacked archive.
 pub fn read<T: DeserializeOwned>(cluster: &Cluster, name: &str) -> T {
     serde_json::from_slice(&fs::read(cluster.folder().join(format!("{name}.json"))).unwrap()).unwrap()
-}
-
-/// Rewrites the `spec.json` of every sandbox in an agent's directory.
-pub fn edit_specs(agent_dir: &Path, edit: impl Fn(&str) -> String) {
-    for sandbox in fs::read_dir(agent_dir.join("sandboxes")).unwrap() {
-        let path = sandbox.unwrap().path().join("spec.json");
-        fs::write(&path, edit(&fs::read_to_string(&path).unwrap())).unwrap();
-    }
 }
 
 /// What the running node reports: sandboxes, agents, capacity, revision, digests and history.
