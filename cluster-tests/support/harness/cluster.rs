@@ -25,7 +25,7 @@ use self::certificates::Certificates;
 pub use self::options::{AgentOptions, ClusterOptions, Security, VolumeOptions, VolumeStore};
 pub use self::processes::{AgentProcess, NodeProcess};
 pub(crate) use self::start::log_of_agent;
-use crate::leftovers::remove_leftovers;
+use crate::leftovers::{remove_leftovers, remove_leftovers_at_timeout};
 use crate::{Api, Cut, Links, Proxy, by_id, get};
 
 /// The deadline of the clients that a cluster hands out.
@@ -73,6 +73,7 @@ impl Cluster {
     pub async fn prepare(options: ClusterOptions) -> Self {
         let folder =
             tempfile::Builder::new().prefix("sandkeeper-test-").tempdir().expect("a temporary folder");
+        remove_leftovers_at_timeout(folder.path());
         let ports = Ports::take(options.nodes * 3);
         let mut addresses = ports.addresses().into_iter();
         let mut address = || addresses.next().expect("as many as were asked for");

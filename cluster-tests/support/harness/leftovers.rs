@@ -1,10 +1,12 @@
 //! Removes the sandboxes and mounts that outlive a cluster's agents.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
 use test_containerd::kill_and_thaw;
 use test_disks::Leftovers;
 use test_wait::blocking::try_for;
+use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{LONG, alive};
 
@@ -14,6 +16,34 @@ pub(crate) fn remove_leftovers(folder: &Path) {
     Leftovers::under(folder).thaw();
     kill_shims(folder);
     Leftovers::clear(folder);
+}
+
+/// Also removes the leftovers under a directory when nextest ends the test, at its timeout or after Ctrl-C. No destructor runs
+/// then, and the sandboxes would slow down all later tests.
+pub(crate) fn remove_leftovers_at_timeout(folder: &Path) {
+    static FOLDERS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+    // Other programs that use the harness handle their signals themselves.
+    if std::env::var_os("NEXTEST").is_none() {
+        return;
+    }
+    let mut folders = FOLDERS.lock();
+    if folders.is_empty() {
+        std::thread::spawn(|| {
+            wait_for_termination().expect("a process can handle signals");
+            FOLDERS.lock().iter().for_each(|folder| remove_leftovers(folder));
+            std::process::exit(1);
+        });
+    }
+    folders.push(folder.to_owned());
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn wait_for_termination() -> std::io::Result<()> {
+    let mut sigterm = signal(SignalKind::terminate())?;
+    tokio::select! {
+        _ = sigterm.recv() => Ok(()),
+        interrupted = tokio::signal::ctrl_c() => interrupted,
+    }
 }
 
 /// Kills every process whose command line or environment names a path in the directory. That includes an agent's shims
