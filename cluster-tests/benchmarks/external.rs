@@ -61,7 +61,7 @@ pub const EXTERNAL: &[External] = &[
         name: "first-cell",
         about: "Measure the code interpreter's time from a create to the result of a cell",
         details: "Needs root, crun, debootstrap and Python with the pinned packages.\n\n\
-            Example: .ci/run --with clients cargo measure first-cell",
+            Example: .ci/run --with frameworks cargo measure first-cell",
         runner: Runner::ClusterTest("measure_first_cell_latency"),
     },
     External {
