@@ -22,6 +22,8 @@ pub fn script(path: &str) -> Command {
 /// Runs a program, and asserts that it succeeds.
 #[track_caller]
 pub fn run(command: &mut Command) {
+    // A program that uses the harness is no test of nextest, and removes its own leftovers after a signal.
+    command.env_remove("NEXTEST");
     let status = command.status();
     assert!(status.as_ref().is_ok_and(std::process::ExitStatus::success), "{command:?} failed: {status:?}");
 }

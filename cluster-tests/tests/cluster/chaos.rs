@@ -9,8 +9,6 @@ use cluster_tests::{binary, planted};
 /// The recovery limit allows for a busy machine.
 fn campaign(arguments: &str) {
     let mut campaign = Command::new(env!("CARGO_BIN_EXE_campaign"));
-    // The campaign removes its own leftovers after a signal.
-    campaign.env_remove("NEXTEST");
     run(campaign
         .args(["--within", "20s"])
         .args(arguments.split(' '))

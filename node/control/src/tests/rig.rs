@@ -175,7 +175,10 @@ impl Rig {
 
     /// Waits until the metrics have this line.
     pub(super) async fn until_metric(&self, line: &str) {
-        let is_shown = async || self.http("/metrics").await.1.lines().any(|found| found == line);
+        let is_shown = async || {
+            let (_, metrics) = timeout(LONG, self.http("/metrics")).await.unwrap();
+            metrics.lines().any(|found| found == line)
+        };
         eventually(&format!("the metrics have {line}"), is_shown).await;
     }
 
