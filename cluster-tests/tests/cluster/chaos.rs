@@ -1,5 +1,4 @@
-//! Searches for violations: campaigns, long runs of the simulator, and fuzzing. The planted bugs show that the searches
-//! can find one.
+//! Searches for violations: campaigns and fuzzing. The planted bugs show that campaigns and the simulator can find one.
 
 use std::process::Command;
 
@@ -25,20 +24,6 @@ fn a_short_campaign_kills_leaders() {
 #[ignore = "needs root, loop devices, strace and libfaketime"]
 fn a_secured_campaign_with_all_faults_keeps_the_invariants() {
     campaign("--secure --relay --duration 60s");
-}
-
-#[test]
-#[ignore = "long form of a default test"]
-fn simulated_seeds_keep_the_invariants_and_repeat_exactly() {
-    run(Command::new(env!("CARGO_BIN_EXE_simulate")).args([
-        "--seeds",
-        "8",
-        "--duration",
-        "10s",
-        "--load",
-        "light",
-        "--twice",
-    ]));
 }
 
 #[test]

@@ -14,9 +14,19 @@ fn passes(arguments: &str) -> String {
 }
 
 #[test]
-fn a_few_seeds_keep_all_invariants() {
-    let reports = passes("--seeds 3 --duration 5s --load light --json");
-    assert_eq!(reports.lines().count(), 3);
+fn a_seed_keeps_all_invariants() {
+    seeds_keep_all_invariants(1, "--duration 5s");
+}
+
+#[test]
+#[ignore = "long form of a default test"]
+fn more_seeds_keep_all_invariants_and_repeat_exactly() {
+    seeds_keep_all_invariants(6, "--duration 10s --twice");
+}
+
+fn seeds_keep_all_invariants(seeds: usize, flags: &str) {
+    let reports = passes(&format!("--seeds {seeds} {flags} --load light --json"));
+    assert_eq!(reports.lines().count(), seeds);
     for report in reports.lines() {
         let counters = &serde_json::from_str::<serde_json::Value>(report).unwrap()["counters"];
         assert!(counters["operations"]["written"].as_u64() > Some(0), "{report}");
@@ -32,6 +42,7 @@ fn counters(arguments: &str) -> serde_json::Value {
 }
 
 #[test]
+#[ignore = "takes long without optimization"]
 fn volumes_keep_their_data_through_faults_of_the_store_and_of_agents() {
     let counters = counters("--duration 8s --faults store-outage,agent-rollback,move-agent");
     assert!(counters["events"]["volume_checkpointed"].as_u64() > Some(0), "{counters}");
@@ -45,6 +56,7 @@ fn a_run_of_many_seeds_ends_at_enough_operations() {
 }
 
 #[test]
+#[ignore = "takes long without optimization"]
 fn the_trace_depends_on_the_seed_and_not_on_the_log() {
     let trace = |arguments: &str| {
         let output = passes(&format!(

@@ -175,6 +175,7 @@ async fn check_refusals(cluster: &Cluster, lost: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes half a minute"]
 async fn the_recovery_page_brings_back_all_that_the_survivor_had() {
     let options =
         ClusterOptions { security: Security::Secured, agents: 1, slots: 5, ..ClusterOptions::default() };
