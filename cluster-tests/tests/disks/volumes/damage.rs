@@ -1,14 +1,16 @@
 //! A store that loses or corrupts objects while an agent has the data.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::time::Duration;
 
 use cluster_tests::store_objects::{corrupt, largest_pack};
 use cluster_tests::{Cluster, ClusterOptions, VolumeOptions, eventually, scrape};
 use sandkeeper_client::v1;
+use test_disks::{FileSystem, LoopDisk};
 
 use super::steps::{
-    FILE, HOME, agent_of, assert_contains, checkpoint, create, drain, finish, flags, options, read,
+    FILE, HOME, MIB, agent_of, assert_contains, checkpoint, create, drain, finish, flags, options, read,
     read_snapshot, snapshots, start, volume, wait_volume, write,
 };
 
@@ -58,7 +60,12 @@ async fn a_checkpoint_of_an_idle_volume_uploads_a_lost_pack_again() {
 #[ignore = "needs root and loop devices"]
 async fn the_only_whole_copy_repairs_the_store_before_it_is_evicted() {
     let volumes = Some(VolumeOptions { disk_bytes: 32 << 20, ..VolumeOptions::default() });
-    let cluster = Cluster::start_with(ClusterOptions { agents: 1, volumes, ..options() }).await;
+    // An agent whose disk is short of space evicts a copy without reading the store, so the host's disk must not count.
+    let disk = LoopDisk::new(FileSystem::Xfs, 1024 * MIB);
+    let mut cluster = Cluster::prepare(ClusterOptions { agents: 1, volumes, ..options() }).await;
+    fs::create_dir_all(&cluster.agents[0].data_dir).unwrap();
+    symlink(disk.path(), cluster.agents[0].data_dir.join("volumes")).unwrap();
+    cluster.start_all().await;
     let (_, digest) = create_with_file(&cluster).await;
     cluster.cli("stop dev --wait").await;
     let damaged = volume(&cluster, "dev.home").await.last_checkpoint;
@@ -71,6 +78,7 @@ async fn the_only_whole_copy_repairs_the_store_before_it_is_evicted() {
     start(&cluster, "dev").await;
     assert_eq!(read(&cluster, "dev", FILE).await, digest);
     finish(&cluster).await;
+    cluster.stop_agent(0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
