@@ -120,7 +120,7 @@ impl Hierarchy {
                 let missing = !v1.iter().any(|(known, _)| *known == controller);
                 if missing && mount.super_options.contains_key(name) {
                     let path = mount.mount_point.join(&parent).join(&own);
-                    match fs::create_dir_all(&path) {
+                    match make_v1(&path) {
                         Ok(()) => v1.push((controller, path)),
                         Err(error) => reasons.push(format!("{}: {error}", path.display())),
                     }
@@ -332,6 +332,12 @@ fn has_controllers(mount: &Path) -> bool {
     })
 }
 
+/// Creates a group, and checks that this user may use it. One that exists already may be left from an agent that ran as root.
+fn make_v1(path: &Path) -> io::Result<()> {
+    fs::create_dir_all(path)?;
+    fs::File::options().write(true).open(path.join("cgroup.procs")).map(drop)
+}
+
 /// Version 2 delegates a controller only if every ancestor enables it.
 fn make_v2(parent: &Path, own: &Path) -> io::Result<PathBuf> {
     let mut path = parent.to_owned();
@@ -484,6 +490,22 @@ mod tests {
             ("cpu.cfs_quota_us".to_owned(), "1000".to_owned()),
             "the kernel's least quota"
         );
+    }
+
+    #[test]
+    #[ignore = "needs root and control groups"]
+    fn the_groups_that_root_has_left_are_unavailable_to_an_ordinary_user() {
+        let name = format!("left-{}", std::process::id());
+        let of_root = Hierarchy::find(&name);
+        let search = std::thread::spawn(move || {
+            let nobody = rustix::process::Uid::from_raw(65_534);
+            rustix::thread::set_thread_res_uid(nobody, nobody, nobody).unwrap();
+            Hierarchy::find(&name)
+        });
+        let of_user = search.join().unwrap();
+        of_root.leave();
+        assert!(of_root.limits_memory(), "{of_root:?}");
+        assert!(matches!(of_user, Hierarchy::Unavailable(_)), "{of_user:?}");
     }
 
     #[test]
