@@ -60,7 +60,7 @@ async fn a_checkpoint_of_an_idle_volume_uploads_a_lost_pack_again() {
 #[ignore = "needs root and loop devices"]
 async fn the_only_whole_copy_repairs_the_store_before_it_is_evicted() {
     let volumes = Some(VolumeOptions { disk_bytes: 32 << 20, ..VolumeOptions::default() });
-    // An agent whose disk is short of space evicts a copy without reading the store, so the host's disk must not count.
+    // An agent whose disk is almost full evicts a copy without reading the store, so the host's disk must not count.
     let disk = LoopDisk::new(FileSystem::Xfs, 1024 * MIB);
     let mut cluster = Cluster::prepare(ClusterOptions { agents: 1, volumes, ..options() }).await;
     fs::create_dir_all(&cluster.agents[0].data_dir).unwrap();

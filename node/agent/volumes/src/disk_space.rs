@@ -20,6 +20,8 @@ pub enum Level {
     CachedVolumes,
     /// A pull deletes unused images, and nothing is prefetched.
     CachedImages,
+    /// Cached copies of volumes are deleted without a read of their data in the store, which could outlast the space.
+    UnreadVolumes,
     /// The step cache of builds is emptied.
     CachedSteps,
     /// Commits, saves and the unpacking of saved data fail. They must not cause pressure, which could evict their source.
@@ -40,6 +42,9 @@ impl Level {
         match self {
             Self::CachedVolumes => (total / 10).min(10_240 * MIB),
             Self::CachedImages => Self::CachedVolumes.bytes(total).max(Self::Writes.bytes(total)),
+            Self::UnreadVolumes => {
+                (Self::CachedVolumes.bytes(total) / 2).max(Self::Pressure.bytes(total) * 2)
+            }
             Self::CachedSteps => 1_280 * MIB,
             Self::Copies => (Self::Pressure.bytes(total) / 4 * 5).max(Self::Writes.bytes(total)),
             Self::Pressure => (total / 20).min(768 * MIB),
@@ -47,6 +52,33 @@ impl Level {
             Self::Writes => 256 * MIB,
             Self::Volumes => 64 * MIB,
         }
+    }
+}
+
+/// The bytes of cached volumes that must be deleted.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Shortfall {
+    /// To get back to [`Level::CachedVolumes`].
+    pub bytes: u64,
+    /// To get back to [`Level::UnreadVolumes`].
+    pub urgent_bytes: u64,
+}
+
+impl Shortfall {
+    pub(crate) fn of(space: Space) -> Self {
+        Self {
+            bytes: space.lacking(Level::CachedVolumes, 0),
+            urgent_bytes: space.lacking(Level::UnreadVolumes, 0),
+        }
+    }
+
+    pub(crate) fn is_urgent(self) -> bool {
+        self.urgent_bytes > 0
+    }
+
+    pub(crate) fn reduce(&mut self, freed_bytes: u64) {
+        self.bytes = self.bytes.saturating_sub(freed_bytes);
+        self.urgent_bytes = self.urgent_bytes.saturating_sub(freed_bytes);
     }
 }
 

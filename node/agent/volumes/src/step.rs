@@ -8,6 +8,7 @@ use sandkeeper_proto::v1::{Checkpoint, CheckpointOffer, RepairOrder};
 use sandkeeper_store::CheckpointRef;
 use uuid::Uuid;
 
+use crate::disk_space::Shortfall;
 use crate::error::MountError;
 use crate::image_id::image_id;
 use crate::record::Record;
@@ -182,8 +183,7 @@ pub(crate) enum Outcome {
     /// The ids of the checkpoint images.
     Opened(Vec<String>),
     Measured {
-        /// The bytes that must be freed to restore the disk's reserve.
-        shortfall: u64,
+        shortfall: Shortfall,
         used: Vec<(Uuid, u64)>,
         /// The copies whose file system has stopped after an I/O error.
         failed: Vec<Uuid>,

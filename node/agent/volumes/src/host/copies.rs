@@ -17,7 +17,7 @@ use super::ext4::{self, Change, Superblock};
 use super::layout::{Host, commit, reflink, remove, sync, unnamed_file};
 use super::tools::{LONG, SHORT};
 use super::{freeze, loops, lost_files, raw};
-use crate::disk_space::{Level, Space};
+use crate::disk_space::{Shortfall, Space};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Capture, Mounted, Outcome, Snapshot, Source, Step};
@@ -95,7 +95,7 @@ impl Host {
             Err(_) => raw::allocated_bytes(&self.image(id)).ok(),
         };
         let used = mounted.iter().filter_map(|id| Some((*id, used_bytes(*id)?)));
-        let shortfall = self.space()?.lacking(Level::CachedVolumes, 0);
+        let shortfall = Shortfall::of(self.space()?);
         let used = used.collect();
         let failed = mounted.iter().copied().filter(|id| self.has_stopped(*id)).collect();
         Ok(Outcome::Measured { shortfall, used, failed })

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, bail};
 use super::ext4;
 use super::kernel::Kernel;
 use super::layout::Host;
-use crate::disk_space::Level;
+use crate::disk_space::Shortfall;
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Capture, Mounted, Outcome, Snapshot, Step};
@@ -21,7 +21,7 @@ impl Host {
         Some(match step {
             Step::Open => self.open_modelled().map(Outcome::Opened),
             Step::Measure(_) => {
-                let shortfall = kernel.space().lacking(Level::CachedVolumes, 0);
+                let shortfall = Shortfall::of(kernel.space());
                 Ok(Outcome::Measured { shortfall, used: Vec::new(), failed: Vec::new() })
             }
             Step::Mount(record) => self.mount_modelled(kernel, record),

@@ -57,6 +57,15 @@ impl State {
         }
     }
 
+    /// Cancels the verifications that read data. Quicker ones take their place.
+    pub(super) fn cancel_data_reads(&self) {
+        for running in self.running.values() {
+            if matches!(&running.step, Step::Verify(verify) if verify.reads_data) {
+                running.cancel.cancel();
+            }
+        }
+    }
+
     pub(super) fn is_awaited(&self, download: &Download) -> bool {
         let mut heads = self.awaited().filter_map(|assignment| assignment.head.as_ref());
         let image = image_id(&download.checkpoint);
@@ -66,8 +75,8 @@ impl State {
     /// Returns `deletion` if the store is known to have these checkpoints, or else the step that verifies them. `None`
     /// if one was found incomplete.
     fn once_stored(&self, checkpoints: Vec<CheckpointRef>, reads_data: bool, deletion: Step) -> Option<Step> {
-        // A disk that is short of space cannot wait for the data to be read.
-        let verify = Verify { checkpoints, reads_data: reads_data && self.shortfall == 0 };
+        // Disk pressure would evict a sandbox, whose files have no second copy at all.
+        let verify = Verify { checkpoints, reads_data: reads_data && !self.shortfall.is_urgent() };
         if verify.checkpoints.is_empty()
             || self.verified.contains_key(&verify.id())
             || planted(Bug::StoreNotChecked)
@@ -96,7 +105,7 @@ impl State {
         let pinned = plan.assignments.values().map(|assignment| assignment.size_bytes);
         let bytes =
             pinned.chain(cached.iter().map(|copy| copy.record.used_bytes)).fold(0, u64::saturating_add);
-        let mut excess_bytes = bytes.saturating_sub(self.capacity).max(self.shortfall);
+        let mut excess_bytes = bytes.saturating_sub(self.capacity).max(self.shortfall.bytes);
         let mut excess_copies = self.copies.len().saturating_sub(MAX_COPIES);
         let mut steps = Vec::new();
         for copy in cached {
@@ -135,7 +144,7 @@ impl State {
     /// left to evict, it also deletes the images of ready pools, one at a time.
     pub(super) fn image_evictions(&self, plan: &Plan) -> Vec<Step> {
         let mut needed: BTreeSet<_> = self.checkpoints_in_use(plan).iter().map(image_id).collect();
-        if self.shortfall == 0 {
+        if self.shortfall.bytes == 0 {
             needed.extend(self.copies.values().filter_map(|copy| copy.origin.clone()));
         }
         needed.extend(self.running.values().filter_map(|running| match &running.step {
@@ -145,13 +154,15 @@ impl State {
         let pools: Vec<_> = plan.pools.iter().filter_map(|pool| pool.checkpoint.as_ref()).collect();
         let is_evicting = self.running.values().any(|running| matches!(running.step, Step::Evict(_)));
         let mut steps = Vec::new();
-        if self.shortfall > 0 && !is_evicting && self.cache_evictions(plan).is_empty() {
+        if self.shortfall.bytes > 0 && !is_evicting && self.cache_evictions(plan).is_empty() {
             let mut spare = pools.iter().filter(|pool| {
                 self.images.contains_key(&image_of(pool)) && !needed.contains(&image_of(pool))
             });
-            steps.extend(spare.find_map(|pool| {
-                self.once_stored(vec![reference(pool)], false, Step::Evict(image_of(pool)))
-            }));
+            steps.extend(
+                spare.find_map(|pool| {
+                    self.once_stored(vec![reference(pool)], true, Step::Evict(image_of(pool)))
+                }),
+            );
         }
         needed.extend(pools.into_iter().map(image_of));
         steps.extend(self.images.keys().filter(|image| !needed.contains(*image)).cloned().map(Step::Evict));

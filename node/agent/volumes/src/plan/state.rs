@@ -12,6 +12,7 @@ use sandkeeper_store::{CheckpointRef, Progress};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
+use crate::disk_space::Shortfall;
 use crate::error::MountError;
 use crate::record::{Record, reference};
 use crate::step::{Key, Lane, Mounted, Purpose, Step, Upload};
@@ -271,8 +272,7 @@ pub(crate) struct State {
     pub(super) is_open: bool,
     pub(super) last_active: Instant,
     pub(super) measured: Instant,
-    /// The bytes that must be freed to restore the disk's reserve.
-    pub(super) shortfall: u64,
+    pub(super) shortfall: Shortfall,
     pub(super) stopping: bool,
 }
 
@@ -305,7 +305,7 @@ impl State {
             verified: BTreeMap::new(),
             last_active: now,
             measured: now,
-            shortfall: 0,
+            shortfall: Shortfall::default(),
             stopping: false,
         };
         for copy in copies {

@@ -12,6 +12,7 @@ use sandkeeper_proto::v1::{
 use super::caches::MAX_COPIES;
 use super::state::Finished;
 use super::{Access, Inventory, LocalCopy, Running, Scope, State};
+use crate::disk_space::{Shortfall, Space};
 use crate::error::MountError;
 use crate::record::Record;
 use crate::step::{Fault, Mounted, Outcome, Snapshot, Source, Step};
@@ -106,6 +107,14 @@ impl Bench {
     fn wait(&mut self, time: Duration) -> Vec<Step> {
         self.now += time;
         self.run()
+    }
+
+    /// Waits for the next measurement of the disk, and ends it with this result.
+    fn measure(&mut self, shortfall: Shortfall) {
+        self.now += INTERVAL;
+        let measure = self.state.start_steps(self.now).remove(0);
+        let outcome = Outcome::Measured { shortfall, used: Vec::new(), failed: Vec::new() };
+        self.state.finish(measure, Ok(outcome), self.now);
     }
 
     /// Runs until nothing more starts. Returns the steps, except measurements.
@@ -465,7 +474,7 @@ fn only_cached_copies_are_evicted_and_the_oldest_goes_first() {
     let steps =
         bench.change(|plan| plan.orders = records[1..].iter().map(|r| order(r, CopyAction::Cache)).collect());
     assert!(matches!(&steps[..], [Step::Verify(_), Step::Remove(record)] if record.attachment == 2));
-    bench.state.shortfall = 1 << 30;
+    bench.state.shortfall.bytes = 1 << 30;
     assert!(matches!(&bench.run()[..], [Step::Remove(record)] if record.attachment == 3));
 }
 
@@ -563,15 +572,9 @@ fn a_shortfall_cancels_the_download_of_a_ready_pool_and_evicts_as_many_as_it_nee
         bench.end_transfer(Ok(Outcome::Done));
         bench.run();
     }
-    bench.now += INTERVAL;
-    let measure = bench.state.start_steps(bench.now).remove(0);
-    bench.state.finish(
-        measure,
-        Ok(Outcome::Measured { shortfall: 5, used: Vec::new(), failed: Vec::new() }),
-        bench.now,
-    );
+    bench.measure(Shortfall { bytes: 5, urgent_bytes: 0 });
     assert!(bench.transfers[0].cancel.is_cancelled());
-    assert!(matches!(&bench.run()[..], [Step::Verify(verify), Step::Evict(_)] if !verify.reads_data));
+    assert!(matches!(&bench.run()[..], [Step::Verify(verify), Step::Evict(_)] if verify.reads_data));
 
     bench.end_transfer(Err(Fault::NoSpace("full".to_owned())));
     assert_eq!(bench.state.status().activities[3].transfer.as_ref().unwrap().error, "full");

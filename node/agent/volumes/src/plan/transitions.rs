@@ -294,8 +294,11 @@ impl State {
                     self.copies.entry(id).and_modify(|copy| copy.has_failed = copy.mounted);
                 }
                 self.shortfall = shortfall;
-                if shortfall > 0 {
+                if shortfall.bytes > 0 {
                     self.cancel_pool_downloads();
+                }
+                if shortfall.is_urgent() {
+                    self.cancel_data_reads();
                 }
                 for (id, bytes) in used {
                     self.copies.entry(id).and_modify(|copy| copy.used_bytes = Some(bytes));
@@ -334,13 +337,13 @@ impl State {
                 copy.unsaved = copy.record != record;
             }
             (Step::Remove(record), _) => {
-                self.shortfall = self.shortfall.saturating_sub(record.used_bytes);
+                self.shortfall.reduce(record.used_bytes);
                 self.remove_copy(record.copy_id);
             }
             (Step::Evict(image), _) => {
                 let mut pools = self.plan.as_ref()?.pools.iter().filter_map(|pool| pool.checkpoint.as_ref());
                 let freed = pools.find(|checkpoint| is_image_of(&image, checkpoint))?.used_bytes;
-                self.shortfall = self.shortfall.saturating_sub(freed);
+                self.shortfall.reduce(freed);
             }
             (Step::Capture(capture), outcome) => {
                 let copy = self.copies.get_mut(&capture.record.copy_id)?;

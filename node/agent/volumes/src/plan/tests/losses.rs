@@ -80,6 +80,25 @@ fn an_unchanged_volume_is_uploaded_if_the_store_has_lost_a_part_of_it() {
 }
 
 #[test]
+fn an_eviction_for_disk_space_reads_the_stored_data_until_that_is_urgent() {
+    const GIB: u64 = 1 << 30;
+    let with_free =
+        |free| Shortfall::of(Space { total: 200 * GIB, free, used: 0, inodes: 0, free_inodes: 0 });
+    let copy = record(&with_head("a", "c1"));
+    let mut bench = Bench::new(std::slice::from_ref(&copy), false);
+    bench.change(|plan| plan.orders.push(order(&copy, CopyAction::Cache)));
+
+    bench.measure(with_free(9 * GIB));
+    let reading = bench.state.start_steps(bench.now).remove(0);
+    assert!(matches!(&reading.step, Step::Verify(verify) if verify.reads_data));
+
+    bench.measure(with_free(4 * GIB));
+    assert!(reading.cancel.is_cancelled());
+    bench.state.finish(reading, Err(Fault::Cancelled), bench.now);
+    assert!(matches!(&bench.run()[..], [Step::Verify(verify), Step::Remove(_)] if !verify.reads_data));
+}
+
+#[test]
 fn the_copy_of_a_damaged_checkpoint_is_not_evicted_and_repairs_it() {
     let copy = record(&with_head("a", "c1"));
     let mut bench = Bench::new(std::slice::from_ref(&copy), false);
@@ -111,7 +130,11 @@ fn a_failed_file_system_is_reported_and_mounted_again_for_the_next_sandbox() {
     bench.now += Duration::from_secs(5);
     let measure = bench.state.start_steps(bench.now).remove(0);
     let failed = bench.state.copies.keys().copied().collect();
-    bench.state.finish(measure, Ok(Outcome::Measured { shortfall: 0, used: Vec::new(), failed }), bench.now);
+    bench.state.finish(
+        measure,
+        Ok(Outcome::Measured { shortfall: Shortfall::default(), used: Vec::new(), failed }),
+        bench.now,
+    );
     assert_eq!(faults(&bench), [CopyFaultKind::Failed]);
     assert!(bench.wait(INTERVAL).is_empty(), "it is not checkpointed while it is mounted");
 
