@@ -15,7 +15,13 @@ fn the_package_survives_an_upgrade_and_a_reboot() {
 
 #[test]
 #[ignore = "needs root, QEMU, debootstrap, OpenSSH, Python, crun and newuidmap"]
-fn the_readme_and_setup_work_on_a_stock_host() {
+fn the_readme_works_on_a_stock_host() {
+    test_in_guest(&["--readme"]);
+}
+
+#[test]
+#[ignore = "needs root, QEMU, debootstrap and OpenSSH"]
+fn setup_works_on_a_stock_host() {
     test_in_guest(&["--stock"]);
 }
 
