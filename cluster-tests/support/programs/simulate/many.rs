@@ -108,9 +108,12 @@ fn focus(run: Run, bug: Bug) -> Run {
     let (fault, load) = match bug {
         _ if !run.faults.is_empty() => return run,
         Bug::NoFence => (Fault::LateLeader, Load::Medium),
-        Bug::AckBeforeFlush | Bug::RejectionBeforeCommit | Bug::WatchSkipsAtCompaction => {
-            (Fault::PowerCutAll, Load::Medium)
-        }
+        Bug::AckBeforeFlush
+        | Bug::RejectionBeforeCommit
+        | Bug::SyncTakenOut
+        | Bug::WatchSkipsAtCompaction => (Fault::PowerCutAll, Load::Medium),
+        Bug::LeaseFromReceiving => (Fault::LateAgent, Load::Light),
+        Bug::BaseRevisionIgnored => (Fault::KillNode, Load::Medium),
         Bug::UnpinnedBeforeUpload | Bug::CollectSharedPacks | Bug::AttachNotExclusive => {
             (Fault::SlowStore, Load::Light)
         }
