@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use super::{AppendAnswers, PeerLink};
+use super::{AppendAnswers, PeerLink, Use};
 use crate::raft::codec;
 use crate::raft::messages::WireAppendResult;
 
@@ -66,8 +66,9 @@ async fn next_answer(
 fn report_lost_entries(link: &PeerLink, answer: &Answer) {
     match answer {
         Ok(Some(matched)) => link.acknowledged.store(matched.index + 1, Ordering::Relaxed),
+        // A heartbeat only names an acknowledged entry, which may have been acknowledged over the other link.
         Err(AppendError::Conflict { log_id: lacked, .. })
-            if lacked.index < link.acknowledged.load(Ordering::Relaxed) =>
+            if link.use_of == Use::Heartbeats || lacked.index < link.acknowledged.load(Ordering::Relaxed) =>
         {
             link.acknowledged.store(0, Ordering::Relaxed);
             tracing::error!(
