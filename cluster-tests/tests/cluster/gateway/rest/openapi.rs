@@ -2,6 +2,8 @@
 //!
 //! They reach only simulated agents, or one container without a network.
 
+use std::time::Duration;
+
 use sandkeeper_client::v1::Role;
 
 use super::super::harness::{Containers, Gateways, IMAGE, Scripts};
@@ -13,7 +15,8 @@ async fn against_simulated_agents(form: &str) {
     let token = cluster.create_token("operator", Role::Operator, "").await;
     let scripts =
         Scripts::new(&cluster, &gateways).env("E2B_API_KEY", token).env("SANDKEEPER_TEST_FORM", form);
-    scripts.pytest(&["generated_requests.py"]).await;
+    // The long form needs about four minutes of one CPU, which it shares with other tests.
+    scripts.within(Duration::from_mins(20)).pytest(&["generated_requests.py"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
