@@ -28,6 +28,10 @@ fn adapt(line: &str) -> String {
         ["cargo", "test", "--workspace"] | ["export", "PATH=\"$PWD/target/debug:$PATH\""] => {
             "true".to_owned()
         }
+        // `chaos` and `simulator` run these programs.
+        ["cargo", "run", "-p", "cluster-tests", "--bin", "campaign" | "simulate", "--", ..] => {
+            "true".to_owned()
+        }
         // The reader runs this in another terminal, on the default ports.
         ["sandkeeper", "dev", "--data-dir", DATA_DIR] => format!(
             "sandkeeper dev --data-dir \"$TMPDIR/demo\" --base-port {BASE_PORT} > dev.log 2>&1 &\n\
