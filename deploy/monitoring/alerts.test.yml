@@ -147,6 +147,27 @@ tests:
               summary: The clock of the leader node-1 is off by more than a second.
               runbook: docs/operate/runbooks.md#sandkeeperclockskew
 
+  - name: SandkeeperTimeWrong
+    interval: 1m
+    input_series:
+      - series: sandkeeper_time_error_seconds{instance="node-1"}
+        values: 0.01x10 3600x25
+      - series: sandkeeper_raft_is_leader{instance="node-1"}
+        values: 1x36
+      - series: sandkeeper_time_error_seconds{instance="node-2"}
+        values: 9x36
+      - series: sandkeeper_raft_is_leader{instance="node-2"}
+        values: 0x36
+    alert_rule_test:
+      - {alertname: SandkeeperTimeWrong, eval_time: 20m, exp_alerts: []}
+      - alertname: SandkeeperTimeWrong
+        eval_time: 22m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: node-1}
+            exp_annotations:
+              summary: The cluster's time differs from most voters' clocks by more than a second.
+              runbook: docs/operate/runbooks.md#sandkeepertimewrong
+
   - name: SandkeeperCreatesFailing
     interval: 1m
     input_series:

@@ -70,6 +70,14 @@ groups:
           summary: The clock of the leader {{ $labels.instance }} is off by more than a second.
           runbook: docs/operate/runbooks.md#sandkeeperclockskew
 
+      - alert: SandkeeperTimeWrong
+        expr: abs(sandkeeper_time_error_seconds) > 1 and sandkeeper_raft_is_leader == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster's time differs from most voters' clocks by more than a second.
+          runbook: docs/operate/runbooks.md#sandkeepertimewrong
+
   - name: sandkeeper-requests
     rules:
       - alert: SandkeeperCreatesFailing

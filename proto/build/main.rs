@@ -3,6 +3,7 @@
 
 mod annotations;
 mod servers;
+mod times;
 
 use std::path::{Path, PathBuf};
 use std::{env, error::Error, fs, io};
@@ -74,6 +75,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let pool = compiler.descriptor_pool();
     fs::write(out.join("rpcs.rs"), annotations::rpcs(&pool)?)?;
     fs::write(out.join("options.rs"), annotations::options(&pool)?)?;
+    fs::write(out.join("times.rs"), times::layouts(&pool)?)?;
     let descriptors = annotations::without(compiler.file_descriptor_set());
     // tonic-prost-build ignores `file_descriptor_set_path` when it is given compiled descriptors.
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;

@@ -12,6 +12,8 @@ pub mod redaction;
 pub mod rpc;
 pub mod summary;
 pub mod text;
+#[doc(hidden)]
+pub mod times;
 mod unary;
 
 #[doc(hidden)]

@@ -30,7 +30,8 @@ use crate::status::wait::Wait;
 use crate::text_map::{Labels, TextMap};
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DRAINS_SINCE, IMAGES_SINCE, JOBS_SINCE, KEPT_FILES_SINCE,
-    PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE, WAITS_SINCE,
+    PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, TIME_CORRECTIONS_SINCE, VOLUMES_SINCE,
+    WAITS_SINCE,
 };
 use crate::volume::{SnapshotEvent, VolumeEvent, VolumeSubject};
 
@@ -304,6 +305,11 @@ pub enum EventKind {
     SandboxFilesKept(Option<Box<ClusterImage>>),
     /// The schedule of backups has changed, or an attempt has a result.
     Backup(Box<BackupChange>),
+    /// A majority's clocks differ from cluster time. See [`crate::Timeline`].
+    TimeCorrected {
+        /// How far they are ahead, in nanoseconds.
+        offset: i64,
+    },
 }
 
 impl EventKind {
@@ -339,6 +345,7 @@ impl EventKind {
             Self::Volume(event) if **event == VolumeEvent::FilesDiscarded => KEPT_FILES_SINCE,
             Self::SandboxFilesKept(_) => KEPT_FILES_SINCE,
             Self::Backup(_) => BACKUPS_SINCE,
+            Self::TimeCorrected { .. } => TIME_CORRECTIONS_SINCE,
             Self::AgentDraining { .. } => DRAINS_SINCE,
             Self::AgentPressureChanged(_) => PRESSURE_SINCE,
             Self::SandboxStopping { .. }
@@ -405,8 +412,11 @@ pub struct SandboxCreated {
 /// An update of a sandbox's mutable fields. None leaves a field unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SandboxUpdate {
-    /// `Some(None)`: never.
+    /// `Some(None)`: never. A command has a real time, and an event a cluster time.
     pub expire_time: Option<Option<Timestamp>>,
+    /// Only in a command. The decider turns it into `expire_time`.
+    #[serde(with = "tags::Ttl")]
+    pub ttl: Option<NewTtl>,
     /// Changes the environment of later generations.
     #[serde(with = "tags::EnvChange")]
     pub envs: Option<Box<EnvChange>>,
@@ -428,6 +438,35 @@ pub struct SandboxUpdate {
     pub failure_policy: Option<FailurePolicy>,
     /// Seconds.
     pub recovery_timeout_seconds: Option<u32>,
+}
+
+/// A sandbox's remaining lifetime, counted from the decision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct NewTtl {
+    /// More than 0, and at most ten years.
+    pub nanos: i64,
+    /// How it is applied.
+    pub mode: TtlMode,
+}
+
+impl NewTtl {
+    /// A lifetime of `nanos`.
+    pub fn new(nanos: i64, mode: TtlMode) -> Self {
+        Self { nanos, mode }
+    }
+}
+
+/// See [`NewTtl`]. Variants are append-only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum TtlMode {
+    /// It is rejected if it exceeds the namespace's maximum.
+    Exact,
+    /// It is cut to the end of the sandbox's lifetime.
+    Capped,
+    /// Like `Capped`, but it never makes the sandbox expire earlier.
+    Extend,
 }
 
 /// A change of a sandbox's image.

@@ -34,6 +34,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod text_map;
+mod timeline;
 mod version;
 mod volume;
 
@@ -67,6 +68,7 @@ pub use event::{
     EnvChange, Event, EventKind, Header, ImageChange, RequestMemory, RequestRef, SandboxCreated,
     SandboxUpdate, Subject,
 };
+pub use event::{NewTtl, TtlMode};
 pub use fleet::agent_spec::AgentSpec;
 pub use fleet::capabilities::{Capabilities, MissingCapability};
 pub use fleet::pressure::Pressure;
@@ -114,6 +116,8 @@ pub use state::{
 pub use status::cause::{CauseKind, SaveState, StatusCause};
 pub use status::wait::Wait;
 pub use text_map::{Labels, TextMap};
+pub use timeline::{MIN_TIME_CORRECTION, Timeline};
+pub use version::TIME_CORRECTIONS_SINCE;
 pub use version::{
     BACKUPS_SINCE, BOXES_SINCE, CLUSTER_VERSION, DERIVED_ACCESS_SINCE, IMAGES_SINCE, JOBS_SINCE, JUDGE_SINCE,
     KEPT_FILES_SINCE, KEPT_SETTINGS_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, SECURITY_SINCE,

@@ -4,7 +4,7 @@
 //! version is proposed or forwarded, so old and new nodes can run side by side.
 
 /// The newest cluster version that this program reads. A new cluster starts with it.
-pub const CLUSTER_VERSION: u32 = 18;
+pub const CLUSTER_VERSION: u32 = 19;
 
 /// The first version that has drains.
 pub(crate) const DRAINS_SINCE: u32 = 2;
@@ -96,3 +96,6 @@ pub(crate) const DISPOSABLE_AGENTS_SINCE: u32 = 18;
 
 /// The first version that records the host directories that agents offer.
 pub(crate) const HOST_DIRS_SINCE: u32 = 18;
+
+/// The first version that records corrections of cluster time, and in which an update can carry a TTL.
+pub const TIME_CORRECTIONS_SINCE: u32 = 19;

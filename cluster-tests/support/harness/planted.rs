@@ -101,7 +101,7 @@ struct Violation {
 pub fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
     use Invariant::{
         Capacity, Commands, Convergence, Digests, Durable, Images, Linearizable, NewestCheckpoint, OneWriter,
-        Progress, RequestIds, SingleLife, StoreDamage, VolumeData, Watches,
+        Progress, RequestIds, SingleLife, StoreDamage, Timely, VolumeData, Watches,
     };
     match bug {
         Bug::NoFence => (&["late-leader"], &[SingleLife, Convergence]),
@@ -142,6 +142,8 @@ pub fn signs_of(bug: Bug) -> (&'static [&'static str], &'static [Invariant]) {
         Bug::StaleCopyTrusted => (&["agent-rollback"], &[NewestCheckpoint]),
         Bug::StoreNotChecked => (&["store-loses-object"], &[StoreDamage]),
         Bug::TaskStartedTwice | Bug::TaskByteLost => (&["agent-storm"], &[Commands]),
+        Bug::PlacedOnDeadAgent => (&["dead-agent"], &[Timely]),
+        Bug::TimeNotCorrected => (&["all-clocks"], &[Timely]),
     }
 }
 

@@ -52,6 +52,7 @@ mod runtime_classes;
 mod sandbox_files;
 mod scheduled_backups;
 mod security;
+mod silent_agents;
 mod simulator;
 mod steps;
 mod streams;

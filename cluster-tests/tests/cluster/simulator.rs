@@ -114,3 +114,8 @@ fn nodes_reject_creates_on_low_disks_stop_on_full_ones_and_return_whole() {
 fn a_cluster_whose_nodes_have_all_moved_keeps_its_sandboxes() {
     passes("--scenario moved-cluster");
 }
+
+#[test]
+fn steps_of_all_clocks_change_no_lifetime() {
+    passes("--scenario clock-steps");
+}

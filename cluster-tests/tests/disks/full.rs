@@ -45,7 +45,8 @@ async fn creates_are_refused(client: &Client, refused: bool) {
 #[ignore = "needs root and loop devices"]
 async fn a_nearly_full_disk_blocks_only_creates() {
     let disk = LoopDisk::new(FileSystem::Ext4, 300 * MIB);
-    let (cluster, _data_dirs) = on_own_disk(&disk, &FLAGS).await;
+    // No other node has a majority with space, so the leader stays.
+    let (cluster, _data_dirs) = with_on_disk(&disk, &["n0", "n2"], &FLAGS).await;
     let client = cluster.client();
     let first = v1::CreateSandboxRequest { request_id: "first".into(), ..shell("first", "true") };
     let made = client.create(first.clone()).await.unwrap().sandbox.unwrap();
@@ -79,15 +80,23 @@ async fn a_nearly_full_disk_blocks_only_creates() {
         async |index: usize| scrape(&cluster.nodes[index].http).await.unwrap()["sandkeeper_disk_low"] > 0.0;
     assert!(is_low(0).await && !is_low(1).await);
 
-    // A low disk on one follower blocks nothing.
-    cluster.make_leader(1).await;
-    creates_are_refused(&client, false).await;
-    cluster.make_leader(0).await;
-    creates_are_refused(&client, true).await;
     disk.empty();
     creates_are_refused(&client, false).await;
     cluster.wait_identical().await;
     cluster.assert_nobody_diverged();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root and loop devices"]
+async fn a_leader_whose_disk_is_low_hands_over() {
+    let disk = LoopDisk::new(FileSystem::Ext4, 300 * MIB);
+    let (cluster, _data_dirs) = on_own_disk(&disk, &FLAGS).await;
+    assert_eq!(cluster.wait_leader().await, 0);
+    disk.fill(50 * MIB);
+    eventually("another node leads", || async { cluster.wait_leader().await != 0 }).await;
+    // A low disk on one follower blocks nothing.
+    creates_are_refused(&cluster.client_of(&[0]), false).await;
+    assert!(status_table(&cluster).await.contains("n0: the disk is nearly full"));
 }
 
 /// The leader's own disk has space, so it must check the others.

@@ -63,3 +63,5 @@ pub const AUTOSTART: u64 = 18;
 pub const SOCKETS: u64 = 18;
 /// Cases that share one run, and validators that must write a score.
 pub const LINKED_TESTS: u64 = 18;
+/// An update with a `ttl`. For an older cluster, the client converts it to a time by its own clock.
+pub const TTL_UPDATES: u64 = 19;

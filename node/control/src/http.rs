@@ -152,7 +152,7 @@ async fn metrics(Shared(pages): Shared<Pages>, headers: HeaderMap) -> impl IntoR
             state: &state,
             sessions: pages.sessions.count(),
             failing_transfers: pages.sessions.failing_transfers(),
-            now: wall(),
+            now: state.now(wall()),
             queue: pages.queue.len(),
             log: pages.log.stats(),
             log_unfinished: pages.log.unfinished_for().unwrap_or_default(),

@@ -26,9 +26,9 @@ use sandkeeper_control_leader::commands::{CommandForwarder, Commands};
 use sandkeeper_control_leader::decider::{self, LeaderKnowledge};
 use sandkeeper_control_leader::secrets::{KeyFileError, Secrets};
 use sandkeeper_control_leader::sessions::{Sessions, Turns};
-use sandkeeper_control_leader::versions;
 use sandkeeper_control_leader::volume_store::StoreTasks;
 use sandkeeper_control_leader::waiters::Waiters;
+use sandkeeper_control_leader::{time_corrections, versions};
 use sandkeeper_control_log::storage::StorageError;
 use sandkeeper_control_log::storage::files::warn_if_shared;
 use sandkeeper_control_log::storage::identity::{self, NodeIdentity};
@@ -284,7 +284,8 @@ impl Parts {
         let forwarder = Arc::new(CommandForwarder::new(queue.clone(), stop_core.clone(), tasks.clone()));
         let searcher = services::Searcher::new(raft, threads.clone());
         let peers = PeerApi::new(raft.clone(), forwarder, Arc::new(searcher.clone()))
-            .with_bounds(config.upload_timeout, metrics.ingress.clone());
+            .with_bounds(config.upload_timeout, metrics.ingress.clone())
+            .with_silence(Arc::new(sessions.clone()));
         let context = decider::DeciderContext {
             knowledge: knowledge.clone(),
             metrics: Arc::clone(&metrics),
@@ -312,6 +313,10 @@ impl Parts {
         tasks.spawn(fatal.essential(
             "the cluster version task",
             versions::keep(raft.clone(), commands.clone(), stop_core.clone()),
+        ));
+        tasks.spawn(fatal.essential(
+            "the corrections of time",
+            time_corrections::keep(raft.clone(), clocks.clone(), commands.clone(), stop_core.clone()),
         ));
         tasks.spawn(fatal.essential(
             "the digest comparison",

@@ -70,6 +70,8 @@ bugs! {
     StoreNotChecked "store-not-checked" "Checkpoints and evictions rely on objects in the store without checking them."
     TaskStartedTwice "task-started-twice" "A resume reports that its task has not started, so the client starts it again."
     TaskByteLost "task-byte-lost" "The first output after a resume lacks a byte."
+    PlacedOnDeadAgent "placed-on-dead-agent" "Placement ignores whether an agent is connected, and nothing moves its work."
+    TimeNotCorrected "time-not-corrected" "The leader only slews cluster time, however wrong it is."
 }
 
 impl std::str::FromStr for Bug {

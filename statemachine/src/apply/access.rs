@@ -7,6 +7,7 @@ use crate::access::{AccessEvent, Quota, SandboxRules, SshEvent, SshKey, SshKeyId
 use crate::ids::{Label, Timestamp};
 use crate::limits::MAX_JOIN_USES;
 use crate::state::{AccessRecord, SshRecord, SshTable, State};
+use crate::version::TIME_CORRECTIONS_SINCE;
 
 impl State {
     pub(super) fn apply_to_access(&mut self, event: &AccessEvent, time: Timestamp) {
@@ -41,7 +42,12 @@ impl State {
             }
             AccessEvent::CertificatesRevoked { identity } => {
                 self.remove_ssh_keys(Some(&SshKeyOrigin::Certificate(identity.clone())));
-                AccessRecord::Revocation(identity.clone(), time)
+                // Certificates have real times, also from clocks that were ahead.
+                let latest = self.timeline().latest_real_time(time).max(self.enrolment_time(identity, time));
+                if self.cluster_version() >= TIME_CORRECTIONS_SINCE {
+                    self.put_access(&AccessRecord::RevokedAt(identity.clone(), time));
+                }
+                AccessRecord::Revocation(identity.clone(), latest)
             }
             AccessEvent::Secured { kept } => {
                 for name in self.tokens_other_than(kept) {

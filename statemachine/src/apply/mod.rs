@@ -120,6 +120,7 @@ impl State {
         self.revision += 1;
         let previous = std::mem::replace(&mut self.last_time, time);
         self.compact_meters(previous);
+        self.note_gap(previous);
     }
 
     /// Applies one event that happened at `time`.
@@ -169,6 +170,9 @@ impl State {
             EventKind::SandboxRemoved { released } => self.finish_sandbox(header, *released, time),
             EventKind::VolumeStoreConfigured { url } => self.put_volume_store(url.clone()),
             EventKind::Backup(change) => self.put_backups(self.backups().after(change)),
+            EventKind::TimeCorrected { offset } => {
+                self.put_timeline(self.timeline().clone().corrected(*offset, time))
+            }
             EventKind::Volume(event) => self.apply_to_volume(header, event, time),
             EventKind::VolumeSnapshot(event) => self.apply_to_snapshot(header, event, time),
             EventKind::Access(event) => self.apply_to_access(event, time),

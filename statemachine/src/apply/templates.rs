@@ -148,6 +148,7 @@ impl State {
         check_transition(&sandbox, &event.kind, revision);
         let started = sandbox.created;
         let update = EventKind::SandboxUpdated(SandboxUpdate {
+            ttl: None,
             expire_time: Some(claim.expire_time),
             envs: None,
             on_expiry: None,

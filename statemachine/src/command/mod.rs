@@ -26,7 +26,8 @@ use crate::spec::{FailurePolicy, SandboxSpec};
 use crate::text_map::Labels;
 use crate::version::{
     BACKUPS_SINCE, BOXES_SINCE, CALLBACKS_SINCE, DISPOSABLE_AGENTS_SINCE, DRAINS_SINCE, IMAGES_SINCE,
-    JOBS_SINCE, KEPT_FILES_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE, VOLUMES_SINCE,
+    JOBS_SINCE, KEPT_FILES_SINCE, PRESSURE_SINCE, REPAIRS_SINCE, TEAMS_SINCE, TEMPLATES_SINCE,
+    TIME_CORRECTIONS_SINCE, VOLUMES_SINCE,
 };
 use crate::volume::{Fork, SavedMemory, VolumeCommand, VolumeRequests};
 
@@ -49,6 +50,7 @@ impl Request {
             Command::RegisterAgent(_) => 0,
             Command::ReportPressure { .. } => PRESSURE_SINCE,
             Command::Backup(_) => BACKUPS_SINCE,
+            Command::CorrectTime { .. } => TIME_CORRECTIONS_SINCE,
             Command::Depart { .. } => DISPOSABLE_AGENTS_SINCE,
             Command::StopKeepingFiles { .. } | Command::KeepFiles { .. } => KEPT_FILES_SINCE,
             Command::Volume(command) if command.came_with_repairs() => REPAIRS_SINCE,
@@ -313,6 +315,19 @@ pub enum Command {
         /// How far it is.
         step: Departure,
     },
+    /// From the leader: move allocations from a disconnected agent to responsive ones, where possible. The leader guarantees
+    /// that the agent has been sent nothing about them, and is sent nothing until this is decided. It is never forwarded.
+    MoveUnsent {
+        /// The agent.
+        agent: AgentId,
+        /// The allocations.
+        allocations: Vec<(SandboxId, Generation)>,
+    },
+    /// From the leader: record that a majority's clocks differ from cluster time.
+    CorrectTime {
+        /// How far they are ahead, in nanoseconds.
+        offset: i64,
+    },
 }
 
 /// See [`Command::Depart`]. Variants are append-only.
@@ -388,6 +403,8 @@ impl Command {
             | Self::UncordonAgent(_)
             | Self::RemoveAgent { .. }
             | Self::RecoverSandbox { .. }
+            | Self::MoveUnsent { .. }
+            | Self::CorrectTime { .. }
             | Self::Report(_)
             | Self::Housekeeping
             | Self::RestoreCluster { .. }

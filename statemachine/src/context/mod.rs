@@ -33,6 +33,11 @@ pub trait DecisionContext {
         true
     }
 
+    /// Whether an agent is connected, and its heartbeats are on time. A machine that dies closes no connection.
+    fn is_responsive(&self, agent: &AgentId) -> bool {
+        self.is_connected(agent)
+    }
+
     /// What a starting sandbox is waiting for, according to its agent.
     fn progress_of(&self, _sandbox: &SandboxId) -> Option<String> {
         None

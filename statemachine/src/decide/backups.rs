@@ -6,7 +6,6 @@ use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
 use crate::limits::{MAX_BACKUPS_KEPT, MAX_DURATION_NANOS, MAX_REASON_BYTES, MIN_BACKUP_INTERVAL_NANOS};
 use crate::rejection::Rejection;
-use crate::volume::format_time;
 
 impl Draft {
     pub(super) fn change_backups(
@@ -23,7 +22,7 @@ impl Draft {
             }
             BackupChange::Scheduled(None) => "turned off".to_owned(),
             BackupChange::Root(fingerprint) => format!("a restore needs the CA {fingerprint}"),
-            BackupChange::Stored(backup) => format!("taken at {}", format_time(backup.time)),
+            BackupChange::Stored(backup) => format!("taken at {}", self.state().format_time(backup.time)),
             BackupChange::Failed(reason) => {
                 reason.truncate(reason.floor_char_boundary(MAX_REASON_BYTES));
                 reason.clone()

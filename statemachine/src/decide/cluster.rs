@@ -7,6 +7,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::event::{EventKind, Subject};
 use crate::rejection::Rejection;
+use crate::timeline::MIN_TIME_CORRECTION;
 use crate::version::CLUSTER_VERSION;
 
 /// Rejects a request that uses a command or field which a cluster of this version does not have yet.
@@ -46,6 +47,17 @@ impl Draft {
         if current.is_some_and(|current| current < version) && version <= CLUSTER_VERSION {
             let reason = format!("every member can read version {version}");
             self.push_cluster(cause, EventKind::ClusterUpgraded { cluster_version: version }, reason);
+        }
+        Outcome::Done
+    }
+
+    pub(super) fn correct_time(&mut self, cause: &mut Cause, offset: i64) -> Outcome {
+        let change = offset.saturating_sub(self.state().timeline().offset());
+        if change.saturating_abs() >= MIN_TIME_CORRECTION {
+            let seconds = (change as f64 / 1e9).abs();
+            let direction = if change > 0 { "ahead of" } else { "behind" };
+            let reason = format!("most voters' clocks were {seconds:.0} s {direction} the cluster's time");
+            self.push_cluster(cause, EventKind::TimeCorrected { offset }, reason);
         }
         Outcome::Done
     }

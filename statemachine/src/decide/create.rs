@@ -19,6 +19,7 @@ use crate::spec::shared_spec::Shape;
 use crate::spec::{Mode, SandboxSpec};
 use crate::status::wait::{Undo, Wait};
 use crate::text_map::Labels;
+use crate::timeline::Timeline;
 use crate::version::KEPT_SETTINGS_SINCE;
 use crate::volume::{Mount, VolumeRequests};
 
@@ -200,7 +201,8 @@ impl Draft {
         let agent = if quota.is_some() || ahead > 0 || known_shortage.is_some() {
             None // queued sandboxes go first
         } else {
-            let preferred = Preference::of(context, &spec.template);
+            let preferred =
+                Preference { can_wait: timeout.is_some(), ..Preference::of(context, &spec.template) };
             place(self.state(), &shape, preferred, None)
         };
         let constraints = Constraints::of(context);
@@ -308,12 +310,13 @@ impl SandboxCreated {
 
 impl Expiry {
     /// The expiry time of a sandbox created at `created`.
-    pub(super) fn time(self, created: Timestamp) -> Result<Timestamp, Rejection> {
+    pub(super) fn time(self, created: Timestamp, timeline: &Timeline) -> Result<Timestamp, Rejection> {
+        let now = timeline.real_time(created);
         match self {
             Self::After(nanos) => Ok(created.plus(nanos)),
-            Self::At(time) if time > created => Ok(time),
+            Self::At(time) if time > now => Ok(timeline.cluster_time(time)),
             Self::At(time) => {
-                let past = created.0.saturating_sub(time.0) / 1_000_000_000;
+                let past = now.0.saturating_sub(time.0) / 1_000_000_000;
                 Err(Rejection::invalid(
                     "expire_time",
                     format!("must be in the future, but is {past} s in the past"),

@@ -85,7 +85,11 @@ impl Draft {
             volumes: None,
             from_template: None,
             labels,
-            expiry: fork.ttl.or(resume_ttl).map(Expiry::After).or(status.expire_time.map(Expiry::At)),
+            expiry: fork
+                .ttl
+                .or(resume_ttl)
+                .map(Expiry::After)
+                .or(status.expire_time.map(|time| Expiry::At(self.state().timeline().real_time(time)))),
             failure_policy: status.failure_policy,
             recovery_timeout_seconds: status.recovery_timeout_seconds,
             wait: fork.wait,

@@ -57,7 +57,7 @@ impl Draft {
         check_update(update).map_err(Rejection::Invalid)?;
         let sandbox = self.owned_target(target)?;
         check_not_terminating(&sandbox)?;
-        let expire_time = update.expire_time.map(|time| self.admit_expiry(&sandbox, time)).transpose()?;
+        let expire_time = self.updated_expiry(&sandbox, update)?;
         let resources = update.resources.map_or(Ok(None), |asked| self.new_size(&sandbox, asked, context))?;
         let status = &sandbox.status;
         if let Some(principal) = &self.principal
@@ -68,7 +68,7 @@ impl Draft {
         }
         let image = update.image.as_ref().map_or(Ok(None), |asked| self.new_image(&sandbox, asked))?;
         let labels = update.labels.as_ref().map(|new| with_owner(new, &status.labels)).transpose()?;
-        let update = &SandboxUpdate { expire_time, resources, image, labels, ..update.clone() };
+        let update = &SandboxUpdate { expire_time, ttl: None, resources, image, labels, ..update.clone() };
         let old = &*sandbox.spec.template;
         if let Some(Some(policy)) = update.on_expiry {
             if old.job.or(old.build).is_some() {

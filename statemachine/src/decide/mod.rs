@@ -34,6 +34,7 @@ mod stop;
 mod stream;
 mod suspend;
 mod templates;
+mod unsent;
 mod volumes;
 mod waiting;
 
@@ -278,6 +279,7 @@ impl Draft {
             }
             Command::Depart { agent, step } => self.depart(cause, agent, *step),
             Command::Backup(change) => self.change_backups(cause, change),
+            Command::CorrectTime { offset } => Ok(self.correct_time(cause, *offset)),
             Command::UncordonAgent(agent) => self.uncordon_agent(cause, agent),
             Command::RecoverAgent(agent) => self.recover_agent(cause, agent),
             Command::RemoveAgent { agent, fenced } => self.drop_agent(cause, agent, *fenced, false),
@@ -304,6 +306,9 @@ impl Draft {
             Command::Volume(command) => self.decide_volume(cause, command, context),
             Command::RecoverSandbox { sandbox_id, generation } => {
                 Ok(self.recover_sandbox(cause, sandbox_id, *generation, context))
+            }
+            Command::MoveUnsent { agent, allocations } => {
+                Ok(self.move_unsent(cause, agent, allocations, context))
             }
             Command::Report(report) => Ok(self.hear_report(cause, report, context)),
             Command::Housekeeping => Ok(self.keep_house(context)),
@@ -424,6 +429,8 @@ fn is_callers(command: &Command) -> bool {
         | Command::Depart { .. }
         | Command::Backup(_)
         | Command::RecoverSandbox { .. }
+        | Command::MoveUnsent { .. }
+        | Command::CorrectTime { .. }
         | Command::Report(_)
         | Command::Housekeeping
         | Command::RestoreCluster { .. }

@@ -94,7 +94,7 @@ impl Draft {
         if sandbox.status.quota_need().is_some() || self.state().queue_length(&shape) != 1 {
             return;
         }
-        let preferred = Preference::of(context, &sandbox.spec.template);
+        let preferred = Preference::of_queued(context, &sandbox.spec.template);
         let elsewhere = avoid.and_then(|avoid| place(self.state(), &shape, preferred, Some(avoid)));
         let found = elsewhere.or_else(|| place(self.state(), &shape, preferred, None));
         if let Some(agent) = found.map(|agent| agent.spec.agent_id.clone()) {

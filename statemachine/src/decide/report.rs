@@ -247,7 +247,7 @@ impl Draft {
         let has_volumes = sandbox.spec.template.volumes.is_some();
         if has_volumes {
             self.push_sandbox(cause, sandbox, EventKind::AllocationReleased { generation }, &reason);
-            self.unpin_refused(cause, sandbox);
+            self.unpin_unused(cause, sandbox, "its agent refused the sandbox");
         }
         let unreleased = (!has_volumes).then_some(generation);
         let preferred = Preference::of(context, &sandbox.spec.template).after(sandbox.status.refusals);

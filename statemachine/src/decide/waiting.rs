@@ -59,7 +59,7 @@ impl Draft {
             // A sandbox that an agent has just refused is not offered to it again until the next housekeeping.
             let refused = sandbox.status.refusals > 0 && sandbox.status.queued > since;
             let refused_by = sandbox.status.agent.as_ref().filter(|_| refused);
-            let mut preferred = Preference::of(context, &sandbox.spec.template);
+            let mut preferred = Preference::of_queued(context, &sandbox.spec.template);
             // A sandbox that restarts gets back what its previous generation has just released.
             if sandbox.status.ever_ran && sandbox.status.revision > since && sandbox.status.undo().is_none() {
                 preferred.constraints = preferred.constraints.without_holds();
@@ -77,7 +77,8 @@ impl Draft {
                 continue;
             };
             let spec = &sandbox.spec.template;
-            let Some(agent) = place(self.state(), &spec.shape(), Preference::of(context, spec), None) else {
+            let Some(agent) = place(self.state(), &spec.shape(), Preference::of_queued(context, spec), None)
+            else {
                 return;
             };
             let agent = agent.spec.agent_id.clone();
@@ -127,7 +128,8 @@ impl Draft {
         let passed_over = usize::try_from(turn).unwrap_or(0) % heads.max(1);
         self.allocate_waiting(&pools, passed_over, |draft, sandbox| {
             checks = checks.checked_sub(draft.state().ready_count(&sandbox.spec.template.pool))?;
-            let preferred = Preference::of(context, &sandbox.spec.template).after(sandbox.status.refusals);
+            let preferred =
+                Preference::of_queued(context, &sandbox.spec.template).after(sandbox.status.refusals);
             place(draft.state(), &sandbox.spec.template.shape(), preferred, None)
                 .map(|agent| agent.spec.agent_id.clone())
         });

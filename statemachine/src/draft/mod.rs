@@ -147,6 +147,7 @@ impl Draft {
         work: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
         let before = (self.state.revision, self.state.last_time, self.state.meters.clone());
+        let timeline = self.state.timeline.clone();
         let (events, bytes) = (self.events.len(), self.body.len());
         work(self).inspect_err(|_| {
             for event in self.events.drain(events..).rev() {
@@ -157,6 +158,7 @@ impl Draft {
                 }
             }
             (self.state.revision, self.state.last_time, self.state.meters) = before;
+            self.state.timeline = timeline;
             self.body.truncate(bytes);
             self.no_room = NoRoom::default();
         })

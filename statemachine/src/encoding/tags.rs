@@ -164,6 +164,8 @@ pub(crate) type BoxesOf = Tag<18, 7>;
 pub(crate) type HostDirs = Tag<18, 50>;
 /// [`crate::EgressRules::reverse_forwarding`].
 pub(crate) type ReverseForwarding = Tag<18, 30>;
+/// [`crate::SandboxUpdate::ttl`].
+pub(crate) type Ttl = Tag<19, 1>;
 
 /// The first byte of a tag.
 pub(super) const MARKER: u8 = 0xFF;

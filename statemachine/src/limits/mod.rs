@@ -589,6 +589,14 @@ pub fn check_program(
 /// Every violation.
 pub fn check_update(update: &crate::event::SandboxUpdate) -> Result<(), Vec<Violation>> {
     let mut check = Checker(Vec::new());
+    if let Some(ttl) = update.ttl {
+        check.require(
+            (1..=MAX_DURATION_NANOS).contains(&ttl.nanos),
+            "ttl",
+            "must be more than 0 and at most ten years",
+        );
+        check.require(update.expire_time.is_none(), "ttl", "conflicts with expire_time");
+    }
     if let Some(labels) = &update.labels {
         check.labels("labels", labels);
     }

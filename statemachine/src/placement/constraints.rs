@@ -1,4 +1,4 @@
-//! What rules out an agent beyond the state: capacity that is reserved or held, and access to the volume store.
+//! What rules out an agent beyond the state: silence, capacity that is reserved or held, and access to the volume store.
 
 use super::ports::{connect, connectable};
 use super::volumes;
@@ -44,7 +44,7 @@ impl<'a> Constraints<'a> {
         Self { context: Some(context), reservations: context.reservations(), ..Self::default() }
     }
 
-    /// For the destination of a sandbox that has to leave a draining agent.
+    /// For the destination of a sandbox that has to leave its agent.
     pub(crate) fn for_move(self, state: &'a State, sandbox: &Sandbox) -> Self {
         Self { is_move: true, memory_source: state.memory_source(sandbox), ..self }
     }
@@ -74,6 +74,11 @@ impl<'a> Constraints<'a> {
         let is_promised =
             all.moves.get(&hold.agent).zip(owner).is_some_and(|(moves, owner)| moves.contains(owner));
         (is_smaller && !is_promised).then_some(holder)
+    }
+
+    /// Whether the leader hears from the agent. The state learns of a loss only seconds later.
+    pub(super) fn is_responsive(self, agent: &Agent) -> bool {
+        self.context.is_none_or(|context| context.is_responsive(&agent.spec.agent_id))
     }
 
     /// Whether a drain may stop a sandbox because of this agent's capacity.

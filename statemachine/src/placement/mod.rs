@@ -2,8 +2,8 @@
 //!
 //! An agent fits if it is READY, not cordoned, in the pool, matches the selector, and supports the sandbox and its
 //! network mode. It also needs a free slot and enough CPU, memory, disk space and host ports. A pinned volume allows
-//! only its own agent. Placement prefers the agent that has the volumes, then agents that have the image, and then
-//! follows the leader's [`Placement`]. The leader's [`Constraints`] rule out further agents.
+//! only its own agent. Placement prefers responsive agents, among them the one that has the volumes, then those that have
+//! the image, and then follows the leader's [`Placement`]. The leader's [`Constraints`] rule out further agents.
 
 mod constraints;
 mod eviction;
@@ -294,6 +294,8 @@ pub(crate) struct Preference<'a> {
     pub strategy: Placement,
     /// The number of candidates to skip, wrapping around at the end.
     pub passed_over: u64,
+    /// The sandbox can wait in a queue, which is better than a silent agent.
+    pub can_wait: bool,
     pub constraints: Constraints<'a>,
 }
 
@@ -306,8 +308,19 @@ impl<'a> Preference<'a> {
             with_image: context.agents_with_image(image),
             strategy: context.strategy(),
             passed_over: 0,
+            can_wait: false,
             constraints: Constraints::of(context),
         }
+    }
+
+    /// For a sandbox of this spec that is in a queue.
+    pub(crate) fn of_queued(context: &'a dyn DecisionContext, spec: &SharedSpec) -> Self {
+        Self { can_wait: true, ..Self::of(context, spec) }
+    }
+
+    /// Whether to take a silent agent if no other fits. It may only be restarting.
+    fn accepts_silent(self, state: &State, shape: &Shape) -> bool {
+        !self.can_wait || !responsive_agent_suits(state, shape, self.constraints)
     }
 
     /// The preference for a sandbox with this many refusals before the last one. Agents that cannot start anything stay
@@ -345,6 +358,15 @@ impl<'a> Preference<'a> {
     }
 }
 
+/// Whether a responsive agent can take the shape, now or when its sandboxes end.
+pub(crate) fn responsive_agent_suits(state: &State, shape: &Shape, constraints: Constraints<'_>) -> bool {
+    state.agents().filter(|agent| agent.spec.pool == shape.pool && agent.schedulable()).any(|agent| {
+        constraints.is_responsive(agent)
+            && (constraints.is_move || volumes::pinned_elsewhere(state, agent, shape).is_none())
+            && fits_when_empty(state, agent, shape)
+    })
+}
+
 /// Chooses an agent other than `refused_by`.
 pub(crate) fn place<'a>(
     state: &'a State,
@@ -352,16 +374,32 @@ pub(crate) fn place<'a>(
     preferred: Preference<'_>,
     refused_by: Option<&AgentId>,
 ) -> Option<&'a Agent> {
-    let fits = |agent: &&Agent| {
-        Some(&agent.spec.agent_id) != refused_by && fit(state, agent, shape, preferred.constraints).is_ok()
-    };
+    let is_allowed = |agent: &Agent| Some(&agent.spec.agent_id) != refused_by;
+    let best = choose(state, shape, preferred, &is_allowed)?;
+    if preferred.constraints.is_responsive(best) {
+        return Some(best);
+    }
+    let is_responsive = |agent: &Agent| is_allowed(agent) && preferred.constraints.is_responsive(agent);
+    choose(state, shape, preferred, &is_responsive)
+        .or_else(|| preferred.accepts_silent(state, shape).then_some(best))
+}
+
+/// The best of the allowed agents that fit.
+fn choose<'a>(
+    state: &'a State,
+    shape: &Shape,
+    preferred: Preference<'_>,
+    is_allowed: &dyn Fn(&Agent) -> bool,
+) -> Option<&'a Agent> {
+    let fits = |agent: &&Agent| is_allowed(agent) && fit(state, agent, shape, preferred.constraints).is_ok();
     let with_volumes = volumes::preferred(state, shape).and_then(|id| state.agent(id));
     if let Some(agent) = with_volumes.filter(|agent| agent.spec.pool == shape.pool && fits(agent)) {
         return Some(agent);
     }
     let with_image = preferred.with_image.and_then(|with_image| {
         let preferred = Preference { with_image: None, ..preferred };
-        let compared = || place_on(state, sample(with_image, state.revision()), shape, preferred, refused_by);
+        let compared =
+            || choose_among(state, sample(with_image, state.revision()), shape, preferred, is_allowed);
         let has_it = |agent: &&Agent| with_image.binary_search(&agent.spec.agent_id).is_ok() && fits(agent);
         let searched = || preferred.first(state, shape, SEARCHED_FOR_IMAGE, has_it);
         match preferred.strategy {
@@ -391,17 +429,30 @@ pub(crate) fn place_on<'a, 'i>(
     preferred: Preference<'_>,
     refused_by: Option<&AgentId>,
 ) -> Option<&'a Agent> {
+    let is_allowed = |agent: &Agent| Some(&agent.spec.agent_id) != refused_by;
+    choose_among(state, agents, shape, preferred, &is_allowed)
+        .filter(|best| preferred.constraints.is_responsive(best) || preferred.accepts_silent(state, shape))
+}
+
+fn choose_among<'a, 'i>(
+    state: &'a State,
+    agents: impl IntoIterator<Item = &'i AgentId>,
+    shape: &Shape,
+    preferred: Preference<'_>,
+    is_allowed: &dyn Fn(&Agent) -> bool,
+) -> Option<&'a Agent> {
+    let constraints = preferred.constraints;
     let lacks_it =
         |id: &AgentId| preferred.with_image.is_some_and(|with_image| with_image.binary_search(id).is_err());
     // min_by_key keeps the first of equals, so ties go to the first by name.
     agents
         .into_iter()
-        .filter(|id| Some(*id) != refused_by)
         .filter_map(|id| state.agent(id))
-        .filter(|agent| {
-            agent.spec.pool == shape.pool && fit(state, agent, shape, preferred.constraints).is_ok()
+        .filter(|agent| agent.spec.pool == shape.pool && is_allowed(agent))
+        .filter(|agent| fit(state, agent, shape, constraints).is_ok())
+        .min_by_key(|agent| {
+            (!constraints.is_responsive(agent), lacks_it(&agent.spec.agent_id), preferred.rank(agent))
         })
-        .min_by_key(|agent| (lacks_it(&agent.spec.agent_id), preferred.rank(agent)))
 }
 
 /// Like [`shortage_under`], from the state alone.
@@ -462,7 +513,7 @@ impl Shortage {
 
     fn count(&mut self, state: &State, agent: &Agent, shape: &Shape, constraints: Constraints<'_>) {
         match fit(state, agent, shape, constraints) {
-            Ok(()) => {}
+            Ok(()) => self.unavailable += usize::from(!constraints.is_responsive(agent)),
             Err(Misfit::Unavailable | Misfit::Store) => self.unavailable += 1,
             Err(Misfit::Labels) => self.labels += 1,
             Err(Misfit::Runtime) => self.runtime += 1,

@@ -21,7 +21,10 @@ use crate::ids::{Digest, Label, Timestamp};
 pub(crate) struct AccessTable {
     secured: bool,
     tokens: OrdMap<Label, Arc<Token>>,
+    /// The latest date of the certificates that are revoked, in real time.
     revocations: OrdMap<SmolStr, Timestamp>,
+    /// The cluster time of each revocation from version 19 on. Before that, the two were equal.
+    revoked_at: OrdMap<SmolStr, Timestamp>,
     quotas: OrdMap<Label, Quota>,
     default_quota: Option<Quota>,
     /// The rules of the quotas that have any. None: of the default quota.
@@ -42,6 +45,7 @@ pub(crate) enum AccessRecord {
     Egress(EgressRecord),
     DefaultQuota(Quota),
     Rules(Option<Label>, Arc<SandboxRules>),
+    RevokedAt(SmolStr, Timestamp),
 }
 
 impl AccessRecord {
@@ -67,6 +71,7 @@ impl AccessTable {
             .chain(self.egress.records().map(AccessRecord::Egress))
             .chain(self.default_quota.map(AccessRecord::DefaultQuota))
             .chain(self.rules.iter().map(|(of, rules)| AccessRecord::Rules(of.clone(), Arc::clone(rules))))
+            .chain(self.revoked_at.iter().map(|(who, time)| AccessRecord::RevokedAt(who.clone(), *time)))
     }
 
     pub(super) fn add_to(&self, sum: &mut RecordSum) {
@@ -117,6 +122,18 @@ impl State {
     /// Whether a certificate is revoked. `identity` is a path such as `agent/worker-1`.
     pub fn is_revoked(&self, identity: &str, enrolled: Timestamp) -> bool {
         self.access.revocations.get(identity).is_some_and(|revoked| enrolled <= *revoked)
+    }
+
+    /// The date of a certificate for which `identity` joins at `now`. It follows every revocation so far.
+    pub(crate) fn enrolment_time(&self, identity: &str, now: Timestamp) -> Timestamp {
+        let real = self.timeline().real_time(now);
+        self.access.revocations.get(identity).map_or(real, |revoked| real.max(revoked.plus(1)))
+    }
+
+    /// Whether an identity was revoked at this cluster time or later.
+    pub(crate) fn is_revoked_since(&self, identity: &str, time: Timestamp) -> bool {
+        let AccessTable { revoked_at, revocations, .. } = &self.access;
+        revoked_at.get(identity).or_else(|| revocations.get(identity)).is_some_and(|revoked| time <= *revoked)
     }
 
     /// Each revoked identity, with the time of its last revocation.
@@ -204,6 +221,10 @@ impl State {
                 table.token_hashes.extend(token.hashes().map(|hash| (hash, Arc::clone(token))));
                 table.tokens.insert(token.spec.name.clone(), Arc::clone(token)).map(AccessRecord::Token)
             }
+            AccessRecord::RevokedAt(who, time) => table
+                .revoked_at
+                .insert(who.clone(), *time)
+                .map(|old| AccessRecord::RevokedAt(who.clone(), old)),
             AccessRecord::Revocation(who, time) => table
                 .revocations
                 .insert(who.clone(), *time)

@@ -76,6 +76,7 @@ impl State {
             streams: self.streams,
             drains: self.drains,
             backups: self.backups,
+            timeline: self.timeline,
             volumes: self.volumes,
             access: self.access,
             templates: self.templates,

@@ -23,6 +23,8 @@ pub const USAGE_DAY: i64 = 24 * USAGE_HOUR;
 pub const USAGE_HOURLY_DAYS: i64 = 8;
 /// It is kept by the day for this many, which covers the same month of the year before.
 const USAGE_DAYS: i64 = 400;
+/// A pause between events after which a new line starts. It bounds the lines of an hour to 13.
+const LONG_GAP: i64 = USAGE_HOUR / 12;
 
 /// What a namespace has held in a period, multiplied by the nanoseconds for which it has held it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -73,7 +75,7 @@ fn days_before(now: Timestamp, days: i64) -> Timestamp {
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(test, derive(PartialEq))]
 pub(crate) struct Meters {
-    /// By the start of their hour. No line equals the one before it.
+    /// By the start of their hour, or the end of a long gap in it. No line equals the one before it.
     lines: OrdMap<Label, OrdMap<Timestamp, Arc<Line>>>,
     /// When a sandbox of each namespace last left a queue of each agent pool, if that was today or yesterday.
     turns: OrdMap<(Label, Label), Timestamp>,
@@ -113,18 +115,20 @@ impl State {
         self.meters.lines.range((start, Bound::Unbounded)).map(|(namespace, _)| namespace)
     }
 
-    /// Since when usage is known by the hour.
+    /// Since when usage is known by the hour. The times of queries are real times.
     pub fn hourly_usage_since(&self, now: Timestamp) -> Timestamp {
-        days_before(now.max(self.last_time), USAGE_HOURLY_DAYS)
+        days_before(now.max(self.timeline().real_time(self.last_time)), USAGE_HOURLY_DAYS)
     }
 
     /// Widens a period to times at which usage is exact, and cuts it to the time for which it is known at `now`.
     pub fn usage_period(&self, since: Timestamp, until: Timestamp, now: Timestamp) -> (Timestamp, Timestamp) {
-        let now = now.max(self.last_time);
-        let first = self.metered_since().max(days_before(now, USAGE_DAYS)).min(now);
+        let last_event = self.timeline().real_time(self.last_time);
+        let now = now.max(last_event);
+        let first =
+            self.timeline().real_time(self.metered_since()).max(days_before(now, USAGE_DAYS)).min(now);
         let unit = |time| if time < self.hourly_usage_since(now) { USAGE_DAY } else { USAGE_HOUR };
         let round = |time: Timestamp, up: bool| {
-            let is_exact = time <= first || time >= self.last_time;
+            let is_exact = time <= first || time >= last_event;
             let rounded = floor(time.plus(if up { unit(time) - 1 } else { 0 }), unit(time));
             if is_exact { time } else { rounded }.clamp(first, now)
         };
@@ -133,16 +137,38 @@ impl State {
 
     /// What a namespace has held in a period whose ends [`Self::usage_period`] would leave as they are.
     pub fn consumption(&self, namespace: &Label, since: Timestamp, until: Timestamp) -> Consumption {
-        let [start, end] = [since, until].map(|time| {
+        let [start, end] = [since, until].map(|time| self.nearest_reading(time));
+        let total = |time: Timestamp| {
             if time <= self.metered_since() {
                 [0; 4]
             } else {
                 self.meters.line_before(namespace, time).at(time)
             }
-        });
-        let [sandboxes, cpu_millis, memory_bytes, storage_bytes] =
-            std::array::from_fn(|index| end[index].wrapping_sub(start[index]));
+        };
+        let before = total(start);
+        let after = total(end);
+        let mut used: [u128; 4] = std::array::from_fn(|index| after[index].wrapping_sub(before[index]));
+        // A jump of cluster time looked like downtime, but nothing ran in it.
+        for (skip_start, skip_end) in self.timeline().skipped() {
+            let nanos = skip_end.min(end).0.saturating_sub(skip_start.max(start).0).max(0);
+            let Line(rates) = self.meters.line_before(namespace, skip_end);
+            for (used, (rate, _)) in used.iter_mut().zip(rates) {
+                *used = used.saturating_sub(product(rate, Timestamp(nanos)));
+            }
+        }
+        let [sandboxes, cpu_millis, memory_bytes, storage_bytes] = used;
         Consumption { sandboxes, cpu_millis, memory_bytes, storage_bytes }
+    }
+
+    /// The cluster time nearest to a real time at which totals are exact. After a correction, the hours of the two may
+    /// differ. Periods that adjoin still do so, which counts nothing twice.
+    fn nearest_reading(&self, real: Timestamp) -> Timestamp {
+        let time = self.timeline().cluster_time(real);
+        if time <= self.metered_since() || time >= self.last_time {
+            return time;
+        }
+        let unit = if time < days_before(self.last_time, USAGE_HOURLY_DAYS) { USAGE_DAY } else { USAGE_HOUR };
+        floor(time.plus(unit / 2), unit).clamp(self.metered_since(), self.last_time)
     }
 
     fn metered_since(&self) -> Timestamp {
@@ -177,7 +203,9 @@ impl State {
         if change == [0; 4] || self.cluster_version() < TEAMS_SINCE {
             return;
         }
-        let hour = floor(self.last_time, USAGE_HOUR);
+        // A correction of time needs the rates before a gap, so the changes after it get a line of their own.
+        let hour =
+            floor(self.last_time, USAGE_HOUR).max(self.timeline().end_of_gap(LONG_GAP).unwrap_or_default());
         let line = self.meters.line_before(namespace, hour.plus(1)).bent(self.last_time, change);
         if line == self.meters.line_before(namespace, hour) {
             self.remove_line(namespace, hour);
@@ -200,7 +228,7 @@ impl State {
         let (Meters { lines, turns }, first) = (self.meters.clone(), days_before(now, USAGE_DAYS));
         for (namespace, lines) in &lines {
             let mut following = lines.keys().skip(1);
-            for (hour, line) in lines.range(..self.hourly_usage_since(now)) {
+            for (hour, line) in lines.range(..days_before(now, USAGE_HOURLY_DAYS)) {
                 let is_needed = match following.next() {
                     Some(next) => *next >= first && floor(*next, USAGE_DAY) > *hour,
                     None => *hour >= first || line.0.iter().any(|(rate, _)| *rate > 0),

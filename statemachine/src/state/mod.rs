@@ -48,6 +48,7 @@ pub(crate) mod snapshot;
 mod ssh;
 mod stream;
 mod templates;
+mod timeline;
 mod usage;
 mod volume;
 mod volumes;
@@ -99,6 +100,7 @@ use crate::backups::Backups;
 use crate::ids::{AgentId, Digest, Generation, Label, NameKey, Revision, SandboxId, SandboxName, Timestamp};
 use crate::image_name::ClusterImage;
 use crate::resources::Capacity;
+use crate::timeline::Timeline;
 use catalog::Catalogs;
 use counts::Counts;
 use digest::{KeptSum, RecordSum};
@@ -128,6 +130,7 @@ pub struct State {
     pub(crate) streams: OrdMap<StreamKey, Stream>,
     pub(crate) drains: OrdMap<AgentId, Drain>,
     pub(crate) backups: Option<Arc<Backups>>,
+    pub(crate) timeline: Option<Arc<Timeline>>,
     volumes: VolumeTable,
     pub(crate) access: AccessTable,
     templates: TemplateTable,
@@ -233,6 +236,7 @@ impl State {
             self.streams.iter().for_each(|(key, stream)| stream.add_to(&mut sum, key));
             self.drains.iter().for_each(|(agent, drain)| sum.add(drain.digest(agent)));
             self.backups.iter().for_each(|backups| sum.add(backups.digest()));
+            self.timeline.iter().for_each(|timeline| sum.add(timeline.digest()));
             self.volumes.add_to(&mut sum);
             self.access.add_to(&mut sum);
             self.templates().for_each(|template| sum.add(template.digest()));

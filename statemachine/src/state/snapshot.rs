@@ -15,6 +15,7 @@ use crate::state::{
     NamedTemplate, RequestKey, RequestRecord, Sandbox, State, StreamAnswer, StreamClient, Volume,
     VolumeSnapshot, packed, store_digest,
 };
+use crate::timeline::Timeline;
 use crate::version::CLUSTER_VERSION;
 
 /// Records per chunk: typically about a hundred kilobytes, and about 40 MiB with the largest commands and environments.
@@ -45,6 +46,7 @@ enum Chunk {
     Catalog(Vec<CatalogRecord>),
     Meters(Vec<MeterRecord>),
     Backups(Backups),
+    Timeline(Timeline),
 }
 
 impl Chunk {
@@ -67,7 +69,8 @@ impl Chunk {
             Self::Catalog(_) => 13,
             Self::Meters(_) => 14,
             Self::Backups(_) => 15,
-            Self::End(_) => 16,
+            Self::Timeline(_) => 16,
+            Self::End(_) => 17,
         }
     }
 
@@ -103,6 +106,7 @@ impl Chunk {
             Self::Catalog(records) => records.iter().for_each(|record| sum.add(record.digest())),
             Self::Meters(records) => records.iter().for_each(|record| sum.add(record.digest())),
             Self::Backups(backups) => sum.add(backups.digest()),
+            Self::Timeline(timeline) => sum.add(timeline.digest()),
             Self::End(_) => {}
         }
         Some(sum)
@@ -202,6 +206,7 @@ impl State {
             .chain(batches(self.catalog_records().cloned(), RECORDS_A_CHUNK).map(Chunk::Catalog))
             .chain(batches(self.meters.records(), RECORDS_A_CHUNK).map(Chunk::Meters))
             .chain(self.backups.as_deref().cloned().map(Chunk::Backups))
+            .chain(self.timeline.as_deref().cloned().map(Chunk::Timeline))
             .chain(std::iter::once(end))
             .map(|chunk| {
                 let mut encoded = Vec::new();
@@ -340,6 +345,7 @@ impl State {
                 records.into_iter().all(|record| self.put_meter(record)).then_some(())?
             }
             Chunk::Backups(backups) => self.backups.is_none().then(|| self.put_backups(backups))?,
+            Chunk::Timeline(timeline) => self.timeline.is_none().then(|| self.put_timeline(timeline))?,
             Chunk::Head(_) | Chunk::End(_) => return None,
         }
         Some(())

@@ -5,6 +5,7 @@ use uuid::Uuid;
 
 use crate::encoding::{digest_of, tags};
 use crate::ids::{AgentId, Digest, Generation, Label, Revision, SandboxId, Timestamp};
+use crate::timeline::Timeline;
 use crate::volume::{
     Checkpoint, CheckpointOffer, Damage, SavedMemory, SnapshotName, SnapshotOrigin, VolumeId, VolumeName,
     format_time,
@@ -83,6 +84,11 @@ pub(crate) struct OfferEffect {
 }
 
 impl Volume {
+    /// Whether it is pinned only because of its newest attachment, under which no sandbox is known to have run.
+    pub(crate) fn has_unused_pin(&self) -> bool {
+        self.pin.as_ref().is_some_and(|pin| pin.since == pin.attachment && !pin.used)
+    }
+
     /// The agent to which it is pinned.
     pub fn pinned_to(&self) -> Option<&AgentId> {
         self.pin.as_ref().map(|pin| &pin.agent)
@@ -130,11 +136,14 @@ impl Volume {
     }
 
     /// Says with which data it continues if its pin is broken.
-    pub(crate) fn fallback(&self) -> String {
+    pub(crate) fn fallback(&self, timeline: &Timeline) -> String {
         let name = self.name.short();
         match &self.head {
             Some(head) => {
-                format!("volume {name} continues from its checkpoint of {}", format_time(head.time))
+                format!(
+                    "volume {name} continues from its checkpoint of {}",
+                    format_time(timeline.real_time(head.time))
+                )
             }
             None => format!("volume {name} has no checkpoint and continues empty"),
         }

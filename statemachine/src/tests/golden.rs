@@ -80,6 +80,7 @@ pub fn every_kind() -> Entry {
     agent.networks = vec![NetworkMode::Bridge, NetworkMode::Host, NetworkMode::None];
     agent.labels = labels.clone();
     let update = SandboxUpdate {
+        ttl: None,
         resources: None,
         image: None,
         envs: None,
@@ -224,6 +225,7 @@ fn number(kind: &EventKind) -> u32 {
         EventKind::SandboxQueued { .. } => 44,
         EventKind::SandboxFilesKept(_) => 45,
         EventKind::Backup(_) => 46,
+        EventKind::TimeCorrected { .. } => 47,
     }
 }
 

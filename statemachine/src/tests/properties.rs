@@ -193,6 +193,7 @@ impl Run {
         for record in state.meters.records() {
             empty.put_meter(record);
         }
+        state.timeline.iter().for_each(|timeline| empty.put_timeline(Timeline::clone(timeline)));
         assert!(*state == empty, "something is left over: {state:#?}");
         assert_eq!(state.next_deadline(), None);
     }

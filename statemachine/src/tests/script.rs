@@ -375,6 +375,7 @@ fn network_mode(text: &str) -> NetworkMode {
 
 fn update(words: &Words) -> SandboxUpdate {
     SandboxUpdate {
+        ttl: None,
         resources: None,
         image: None,
         envs: None,

@@ -1,6 +1,6 @@
 //! A single-node test cluster: a state, a manual clock and sequential ids.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use uuid::Uuid;
 
 use crate::*;
@@ -20,6 +20,7 @@ pub struct Around {
     pub store: StoreStatus,
     pub store_access: BTreeMap<AgentId, StoreStatus>,
     pub reservations: Reservations,
+    pub disconnected: BTreeSet<AgentId>,
 }
 
 impl DecisionContext for Around {
@@ -38,6 +39,10 @@ impl DecisionContext for Around {
 
     fn strategy(&self) -> Placement {
         self.strategy
+    }
+
+    fn is_connected(&self, agent: &AgentId) -> bool {
+        !self.disconnected.contains(agent)
     }
 
     fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {

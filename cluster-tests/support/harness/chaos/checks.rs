@@ -36,6 +36,7 @@ pub async fn progress(oracle: &Oracle, apis: &[Api], fault: &str, number: u64, w
     let request = |mode: v1::Mode| v1::CreateSandboxRequest {
         namespace: "progress".to_owned(),
         name: format!("after-{number}-{}", mode.as_str_name().to_lowercase().replace('_', "-")),
+        request_id: format!("progress-{number}-{}", mode.as_str_name()),
         pool_ref: QUIET.to_owned(),
         command: vec!["true".to_owned()],
         mode: mode.into(),
@@ -48,6 +49,10 @@ pub async fn progress(oracle: &Oracle, apis: &[Api], fault: &str, number: u64, w
                 // The cluster takes a moment to notice freed disk space, and a new leader to hear from its agents.
                 Err(error) if error.code() == Some(Code::ResourceExhausted) && began.elapsed() < limit => {
                     sleep(LOOK).await;
+                }
+                // The agent may be on its way back from the fault.
+                Err(error) if error.reason() == Some("AGENT_LOST") && began.elapsed() < limit => {
+                    sleep(LOOK).await
                 }
                 done => break done,
             }
@@ -143,6 +148,11 @@ pub async fn all_is_well(
     Calm { digests_equal_seconds, agents_converged_seconds }
 }
 
+/// This machine's clock in Unix nanoseconds. No fault changes it.
+pub(super) fn true_time() -> i64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64
+}
+
 pub(super) async fn until<E>(deadline: Instant, look: impl AsyncFn() -> Result<(), E>) -> Result<(), E> {
     loop {
         match look().await {
@@ -219,8 +229,9 @@ async fn converged(
     if !pinned.is_empty() {
         return Err(format!("volumes are still pinned: {pinned:?}"));
     }
-    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as i64;
-    oracle.with_fold(|fold| none_expired(fold, now)).map_err(|breach| breach.what)?;
+    if !oracle.is_time_corrected() {
+        oracle.with_fold(|fold| none_expired(fold, true_time())).map_err(|breach| breach.what)?;
+    }
     compare(&said, &running).map_err(|breach| breach.what)?;
     let unknown = Api::client(apis, RUNS).list_unknown("").await;
     let unknown = unknown.map_err(|error| error.to_string())?;

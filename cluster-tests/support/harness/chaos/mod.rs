@@ -12,6 +12,7 @@ pub mod fold;
 pub mod host_checks;
 pub mod invariants;
 pub mod oracle;
+pub mod probes;
 pub mod progress;
 pub mod record;
 pub mod report;
@@ -291,6 +292,7 @@ impl Campaign {
         }
         rig.sweep();
         checks::progress(&rig.oracle, &rig.apis(), name, self.steps, rig.within).await;
+        probes::Probes::of(rig).time_is_right().await;
         if self.looked.elapsed() > LIVES {
             self.lives.look(&rig.oracle, &rig.liveness_logs());
             self.looked = Instant::now();

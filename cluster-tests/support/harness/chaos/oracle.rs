@@ -83,6 +83,10 @@ struct Inner {
     refusal_counts: BTreeMap<String, u64>,
     checks: BTreeMap<Invariant, u64>,
     violations: Vec<Violation>,
+    /// Whether the history has a correction of time. That changes the times of earlier events too.
+    is_time_corrected: bool,
+    /// The first difference of times. It is a violation unless the history turns out to have a correction.
+    changed_times: Option<(Duration, Breach)>,
     /// When the removal of each sandbox was observed, in hundredths of a second since boot.
     gone: HashMap<String, u64>,
     /// The generations that run on the mock agent.
@@ -112,6 +116,8 @@ impl Oracle {
             refusal_counts: BTreeMap::new(),
             checks: BTreeMap::new(),
             violations: Vec::new(),
+            is_time_corrected: false,
+            changed_times: None,
             gone: HashMap::new(),
             alive: HashSet::new(),
         };
@@ -273,6 +279,11 @@ impl Oracle {
         ask(&self.inner().fold)
     }
 
+    /// Whether the cluster has corrected its time. The model's times are then out of date.
+    pub fn is_time_corrected(&self) -> bool {
+        self.inner().is_time_corrected
+    }
+
     /// The usage by the events so far.
     pub fn usage(&self) -> UsageFold {
         self.inner().usage.clone()
@@ -299,6 +310,9 @@ impl Oracle {
             if let Err(breach) = acknowledged(&inner.fold, &operation) {
                 inner.violate(now, breach);
             }
+        }
+        if let Some((noticed, breach)) = inner.changed_times.take().filter(|_| !inner.is_time_corrected) {
+            inner.violate(noticed, breach.only_times(false));
         }
         self.tell(&inner);
     }
@@ -353,7 +367,9 @@ impl Inner {
     }
 
     fn violate(&mut self, now: Duration, breach: Breach) {
-        if self.violations.len() < ENOUGH {
+        if breach.is_only_times {
+            self.changed_times.get_or_insert((now, breach));
+        } else if self.violations.len() < ENOUGH {
             self.timeline.note(now, &format!("VIOLATION of {}: {}", breach.invariant, breach.what));
             self.violations.push(Violation::new(breach, now));
         }
@@ -377,6 +393,7 @@ impl Inner {
     fn learn(&mut self, now: Duration, event: &v1::Event) {
         self.timeline.event(now, event);
         self.event_counts.add(event);
+        self.is_time_corrected |= event.r#type() == v1::EventType::TimeCorrected;
         let space = self.names.iter().position(|name| *name == event.namespace).unwrap_or_else(|| {
             self.names.push(event.namespace.clone());
             self.names.len() - 1

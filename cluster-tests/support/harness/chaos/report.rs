@@ -61,7 +61,7 @@ pub struct Report {
 /// The results for one invariant.
 #[derive(Clone, Debug, Serialize)]
 pub struct Checks {
-    /// `I1` to `I19`, and its title.
+    /// `I1` to `I20`, and its title.
     pub invariant: String,
     /// How often it was checked.
     pub checks: u64,

@@ -21,7 +21,7 @@ use super::fold::Fold;
 use super::oracle::Oracle;
 use super::violation::{Breach, Invariant};
 use super::volumes::settings::{CHECKPOINT_INTERVAL, GC_INTERVAL, RETENTION, SCRUB_PERIOD};
-use super::workload::{LIAR, QUIET, REAL, ROOMY, TIGHT};
+use super::workload::{DOOMED, LIAR, PAIR, QUIET, REAL, ROOMY, TIGHT};
 use crate::cluster::log_of_agent;
 use crate::{AgentOptions, Api, Cluster, ClusterOptions, Links, Process, Security, VolumeOptions, faketime};
 
@@ -255,9 +255,9 @@ impl Rig {
         self.oracle.catch_up(&self.ask_all(CATCH_UP), CATCH_UP).await
     }
 
-    /// The number of agents, from the first, that faults may target. The last is spared for the progress check.
+    /// The number of agents, from the first, that faults may target. The last three are spared for the probes.
     pub fn vulnerable_agents(&self) -> usize {
-        self.cluster.agents.len() - 1
+        self.cluster.agents.len() - 3
     }
 
     /// A client of one node, without retries beyond a short deadline.
@@ -442,7 +442,8 @@ fn fleet(seed: u64, containers: bool) -> Vec<AgentOptions> {
             .trim_end()
             .to_owned()
     };
-    let quiet = agent("quiet", QUIET, simulated(2, 100, 64, ""));
+    let single = |name| agent(name, PAIR, "--runtime simulated --slots 16 --cpu 16".to_owned());
+    let spared = [single(DOOMED), single("survivor"), agent("quiet", QUIET, simulated(2, 100, 64, ""))];
     if containers {
         let flags =
             "--runtime oci --slots 16 --cpu 8 --disk 160MiB --network-nat --network-dns 198.51.100.53";
@@ -455,12 +456,11 @@ fn fleet(seed: u64, containers: bool) -> Vec<AgentOptions> {
                 format!("{flags} --network-subnet 10.213.{index}.0/24 --activity-retention 1s"),
             )
         });
-        return real.chain([quiet]).collect();
+        return real.chain(spared).collect();
     }
     let others = [
         agent("roomy", ROOMY, simulated(6, 60, 64, "--start-time 5ms --failure-rate 0.01")),
         agent("tight", TIGHT, simulated(3, 5, 3, "--start-time 40ms --failure-rate 0.05")),
-        quiet,
     ];
-    real.chain(others).collect()
+    real.chain(others).chain(spared).collect()
 }

@@ -48,11 +48,13 @@ pub enum Invariant {
     Usage,
     /// I19: a command runs exactly once, loses and repeats no byte, and does not fail while its sandbox lives.
     Commands,
+    /// I20: time is right, a TTL ends on time, work avoids a dead agent, and a leader with a low disk hands over.
+    Timely,
 }
 
 impl Invariant {
     /// All invariants.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Durable,
         Self::SingleLife,
         Self::Capacity,
@@ -72,6 +74,7 @@ impl Invariant {
         Self::ClusterImages,
         Self::Usage,
         Self::Commands,
+        Self::Timely,
     ];
 
     /// Whether only a campaign with volumes checks it.
@@ -88,7 +91,7 @@ impl Invariant {
         )
     }
 
-    /// I1 to I19.
+    /// I1 to I20.
     pub fn number(self) -> &'static str {
         self.title().split_once(' ').map_or("", |(number, _)| number)
     }
@@ -115,6 +118,7 @@ impl Invariant {
             Self::ClusterImages => "I17 cluster images read back whole",
             Self::Usage => "I18 usage equals the history",
             Self::Commands => "I19 commands run once and whole",
+            Self::Timely => "I20 work and time keep their bounds",
         }
     }
 }
@@ -124,7 +128,7 @@ impl FromStr for Invariant {
 
     fn from_str(number: &str) -> Result<Self, String> {
         let found = Self::ALL.into_iter().find(|invariant| invariant.number() == number);
-        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I19"))
+        found.ok_or_else(|| format!("unknown invariant `{number}`; use I1 to I20"))
     }
 }
 
@@ -148,6 +152,8 @@ pub struct Breach {
     pub revision: u64,
     /// The affected sandbox or volume, or empty.
     pub sandbox_id: String,
+    /// Whether only times differ, which a correction of the cluster's time would explain.
+    pub is_only_times: bool,
 }
 
 impl Breach {
@@ -156,17 +162,22 @@ impl Breach {
         let (revision, kind) = (event.revision, event.r#type().as_str_name());
         let subject = event.volume.as_ref().map_or(&event.sandbox_id, |volume| &volume.volume_id);
         let what = format!("event {revision}, {kind} of {subject}: {what}");
-        Self { invariant, what, revision, sandbox_id: subject.clone() }
+        Self { invariant, what, revision, sandbox_id: subject.clone(), is_only_times: false }
     }
 
     /// A breach without an event.
     pub fn of(invariant: Invariant, what: impl Into<String>) -> Self {
-        Self { invariant, what: what.into(), revision: 0, sandbox_id: String::new() }
+        Self { invariant, what: what.into(), revision: 0, sandbox_id: String::new(), is_only_times: false }
     }
 
     /// Sets the revision.
     pub fn at(self, revision: u64) -> Self {
         Self { revision, ..self }
+    }
+
+    /// Sets whether only times differ.
+    pub fn only_times(self, is_only_times: bool) -> Self {
+        Self { is_only_times, ..self }
     }
 
     /// Sets the sandbox or volume.
@@ -193,7 +204,7 @@ pub struct Violation {
 impl Violation {
     /// A breach that was noticed at this time.
     pub fn new(breach: Breach, at: Duration) -> Self {
-        let Breach { invariant, what, revision, sandbox_id } = breach;
+        let Breach { invariant, what, revision, sandbox_id, is_only_times: _ } = breach;
         Self { invariant, what, revision, sandbox_id, seconds: at.as_secs_f64() }
     }
 }

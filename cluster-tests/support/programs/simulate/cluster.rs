@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use cluster_tests::Api;
 use cluster_tests::chaos::volumes::settings::{CHECKPOINT_INTERVAL, GC_INTERVAL, RETENTION, SCRUB_PERIOD};
-use cluster_tests::chaos::workload::{QUIET, REAL, ROOMY, TIGHT};
+use cluster_tests::chaos::workload::{DOOMED, PAIR, QUIET, REAL, ROOMY, TIGHT};
 use cluster_tests::liveness_log::Life;
 use futures::FutureExt as _;
 use rand::random_range;
@@ -27,19 +27,25 @@ use crate::store::{self, Objects};
 use crate::world::{self, CLIENTS, Machine, Place, Software};
 
 const NODES: [&str; 8] = ["n0", "n1", "n2", "n3", "n4", "n5", "n6", "n7"];
-/// Each agent's name, pool, slots, start time in milliseconds, and share of failing starts. Faults spare the last.
-const AGENTS: [(&str, &str, u32, u64, f64); 6] = [
+/// Each agent's name, pool, slots, start time in milliseconds, and share of failing starts. Faults spare the last [`SPARED_AGENTS`].
+const AGENTS: [(&str, &str, u32, u64, f64); 8] = [
     ("a0", REAL, 32, 20, 0.0),
     ("a1", REAL, 32, 20, 0.0),
     ("roomy0", ROOMY, 150, 5, 0.01),
     ("roomy1", ROOMY, 150, 5, 0.01),
     ("tight", TIGHT, 8, 40, 0.05),
+    (DOOMED, PAIR, 16, 0, 0.0),
+    ("survivor", PAIR, 16, 0, 0.0),
     ("quiet", QUIET, 100, 0, 0.0),
 ];
+/// The agents of the probes.
+pub const SPARED_AGENTS: usize = 3;
 /// The number of addresses that machines can move to.
 const VACANT: usize = 4;
 /// A node's disk is low below this.
 pub const LOW_WATER: u64 = 64 << 20;
+/// The time limit for recovery after a round of faults.
+pub const WITHIN: Duration = Duration::from_secs(10);
 /// The time limit of [`until`]. It exceeds the longest fault.
 const WAIT: Duration = Duration::from_mins(2);
 

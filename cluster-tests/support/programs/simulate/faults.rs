@@ -1,7 +1,9 @@
 //! The faults. Each is one future that injects it, waits, and heals it. Faults of different kinds overlap.
 
 mod addresses;
+mod clocks;
 mod disks;
+mod probed;
 mod volumes;
 
 use std::cell::Cell;
@@ -19,7 +21,7 @@ use sandkeeper_client::v1;
 use tokio::join;
 use tokio::time::sleep;
 
-use crate::cluster::{Cluster, LOW_WATER, one_of, until};
+use crate::cluster::{Cluster, LOW_WATER, SPARED_AGENTS, one_of, until};
 use crate::network::Effect;
 use crate::node::Node;
 use crate::world::Machine;
@@ -39,6 +41,7 @@ pub enum Fault {
     FailingDisk,
     FullDisk,
     LowDisk,
+    LowDiskLeader,
     Partition,
     PartitionOneWay,
     PartitionPartial,
@@ -49,6 +52,7 @@ pub enum Fault {
     LateClients,
     ClockJump,
     ClockDrift,
+    AllClocks,
     Snapshot,
     Membership,
     EmptyDisk,
@@ -57,6 +61,7 @@ pub enum Fault {
     Transfer,
     LateLeader,
     KillAgent,
+    DeadAgent,
     RebootAgent,
     RestartAgent,
     PauseAgent,
@@ -74,6 +79,11 @@ pub enum Fault {
 }
 
 impl Fault {
+    /// Whether it comes with a probe, which needs a cluster without other faults.
+    pub fn runs_alone(self) -> bool {
+        matches!(self, Self::DeadAgent | Self::LowDiskLeader)
+    }
+
     pub fn needs_volumes(self) -> bool {
         matches!(
             self,
@@ -148,7 +158,8 @@ impl Injector<'_> {
         let node = shuffled[0];
         let nodes: Vec<_> = shuffled.iter().chain([&&cluster.spare]).map(|node| &node.machine).collect();
         let (minority, majority) = nodes.split_at(random_range(1..=shuffled.len() / 2));
-        let agents: Vec<_> = cluster.agents.iter().rev().skip(1).map(|agent| &agent.machine).collect();
+        let agents: Vec<_> =
+            cluster.agents.iter().rev().skip(SPARED_AGENTS).map(|agent| &agent.machine).collect();
         let with_volumes: Vec<_> = cluster.agents.iter().filter(|agent| agent.pool == REAL).collect();
         let with_volumes = one_of(&with_volumes);
         let agent = if cluster.has_volumes && random() { &with_volumes.machine } else { one_of(&agents) };
@@ -245,6 +256,9 @@ impl Injector<'_> {
                 join!(late, after(before, self.transfer(shuffled[1]))) == (true, true)
             }
             Fault::ClockJump => self.shift_clock(&node.machine, lasts).await,
+            Fault::AllClocks => self.shift_all_clocks(&nodes, lasts).await,
+            Fault::DeadAgent => Box::pin(self.kill_doomed_agent()).await,
+            Fault::LowDiskLeader => Box::pin(self.lower_leaders_disk()).await,
             Fault::AgentClockJump => self.shift_clock(agent, lasts).await,
             // The new rates stay, because the cluster must work with them.
             Fault::ClockDrift => {
@@ -330,27 +344,6 @@ impl Injector<'_> {
         let fault = self.cluster.network.borrow_mut().impair(links, effect);
         sleep(lasts).await;
         fault.hit.get()
-    }
-
-    async fn shift_clock(&self, machine: &Machine, lasts: Duration) -> bool {
-        let seconds = one_of(&[-1, 1]) * random_range(1..one_of(&[10, 7_200]));
-        self.note(&format!("the wall clock of {} is off by {seconds} s for {lasts:?}", machine.name));
-        machine.shift_seconds.set(seconds);
-        self.note_clocks();
-        sleep(lasts).await;
-        machine.shift_seconds.set(0);
-        self.note_clocks();
-        machine.is_up()
-    }
-
-    /// Tells the audit until when a node's wall clock was wrong, which can shorten the retention of objects.
-    fn note_clocks(&self) {
-        let until = &mut self.oracle.notes().clock_shifted_until;
-        *until = if self.cluster.all_nodes().any(|node| node.machine.has_wrong_time()) {
-            Duration::MAX
-        } else {
-            self.oracle.now().min(*until)
-        };
     }
 
     async fn transfer(&self, to: &Node) -> bool {

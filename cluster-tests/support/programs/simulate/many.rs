@@ -119,6 +119,8 @@ fn focus(run: Run, bug: Bug) -> Run {
         }
         Bug::StaleCopyTrusted => (Fault::AgentRollback, Load::Light),
         Bug::StoreNotChecked => (Fault::StoreLosesObject, Load::Light),
+        Bug::PlacedOnDeadAgent => (Fault::DeadAgent, Load::Light),
+        Bug::TimeNotCorrected => (Fault::AllClocks, Load::Light),
         _ => return run,
     };
     Run { faults: vec![fault], load: run.load.or(Some(load)), ..run }

@@ -21,13 +21,10 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
 use crate::agent::{WRITE_LOGS, inspect};
-use crate::cluster::{Cluster, one_of, until};
+use crate::cluster::{Cluster, WITHIN, one_of, until};
 use crate::faults::{Fault, Injector, millis};
 use crate::options::{Load, Run, name_of};
 use crate::store;
-
-/// The time limit for recovery after a round of faults.
-const WITHIN: Duration = Duration::from_secs(10);
 
 /// Counts the faults that took effect in `injected`.
 pub async fn run(
@@ -78,9 +75,10 @@ pub async fn run(
         sleep(millis(100..1_000)).await;
         let (leader, spread) = (cluster.leader().await, one_of(&[50, 500, 2_000]));
         let drawn = faults.sample(&mut rand::rng(), random_range(1..=most_at_once));
+        let (alone, drawn): (Vec<Fault>, Vec<Fault>) = drawn.partition(|fault| fault.runs_alone());
         // Short faults repeat while long ones last.
         let repeat_until = end.min(Instant::now() + Duration::from_secs(one_of(&[0, 5, 10])));
-        try_join_all(drawn.map(async |fault| {
+        try_join_all(drawn.iter().map(async |fault| {
             sleep(millis(0..spread)).await;
             loop {
                 let took_effect = Box::pin(injector.inject(*fault, leader)).await?;
@@ -94,8 +92,13 @@ pub async fn run(
         .await?;
         oracle.remark(&format!("round {round} is healed"));
         // Otherwise the next faults hit a cluster that is still recovering.
-        if random() || Instant::now() >= end {
+        if random() || !alone.is_empty() || Instant::now() >= end {
             checks::progress(oracle, &apis, &format!("round {round}"), round, WITHIN).await;
+            injector.probes().time_is_right().await;
+        }
+        for fault in alone {
+            let took_effect = Box::pin(injector.inject(fault, None)).await?;
+            *injected.borrow_mut().entry(name_of(&fault)).or_default() += u64::from(took_effect);
         }
     }
 

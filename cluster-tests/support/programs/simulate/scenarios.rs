@@ -1,6 +1,6 @@
 //! Scripted tests of behaviour that takes long to show in real time. The seed still draws the cluster and its timing.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context as _, ensure};
 use clap::ValueEnum;
@@ -8,7 +8,7 @@ use cluster_tests::chaos::workload::REAL;
 use cluster_tests::{by_id, by_name, get, shell};
 use rand::seq::SliceRandom as _;
 use sandkeeper_client::v1::{self, Phase};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::{Agent, Cluster, LOW_WATER, until};
 use crate::faults::{Injector, both_ways, one_way};
@@ -28,6 +28,8 @@ pub enum Scenario {
     FullDisks,
     /// A cluster whose nodes have all moved keeps its sandboxes
     MovedCluster,
+    /// Steps of all clocks under a running leader change no lifetime, also after an election
+    ClockSteps,
 }
 
 impl Scenario {
@@ -39,6 +41,7 @@ impl Scenario {
             Self::PartitionedAgent => Box::pin(partitioned_agent(faults)).await,
             Self::FullDisks => Box::pin(full_disks(faults.cluster)).await,
             Self::MovedCluster => Box::pin(moved_cluster(faults)).await,
+            Self::ClockSteps => Box::pin(clock_steps(faults)).await,
         }
     }
 }
@@ -61,6 +64,42 @@ async fn paused_leader(faults: &Injector<'_>) -> anyhow::Result<()> {
         let lost = faults.cluster.client().events(request).await?.events;
         ensure!(lost.is_empty(), "agents were lost: {lost:?}");
     }
+    Ok(())
+}
+
+async fn clock_steps(faults: &Injector<'_>) -> anyhow::Result<()> {
+    const TTL: i64 = 40;
+    let cluster = faults.cluster;
+    let client = cluster.client();
+    let expiry = v1::create_sandbox_request::Expiry::Ttl(prost_types::Duration { seconds: TTL, nanos: 0 });
+    let request = v1::CreateSandboxRequest {
+        pool_ref: REAL.to_owned(),
+        expiry: Some(expiry),
+        ..shell("web", "sleep 3600")
+    };
+    let began = Instant::now();
+    client.create(request).await?;
+    for shift in [86_400, -86_400, 0] {
+        for node in cluster.all_nodes() {
+            node.machine.shift_seconds.set(shift);
+        }
+        sleep(Duration::from_secs(3)).await;
+        let leader = cluster.leader().await.context("no node leads")?;
+        faults.pause(&leader.machine, Duration::from_secs(3)).await;
+        let web = client.get(by_name("web"), v1::ReadOptions::default()).await?.sandbox.unwrap_or_default();
+        let shown = web.expire_time / 1_000_000_000 - shift - UNIX_EPOCH.elapsed()?.as_secs().cast_signed();
+        let expected = TTL - began.elapsed().as_secs().cast_signed();
+        ensure!(
+            (shown - expected).abs() <= 2,
+            "{shown} s are left instead of {expected} s, at a shift of {shift} s"
+        );
+    }
+    until("the sandbox has expired", async || {
+        client.get(by_name("web"), v1::ReadOptions::default()).await.is_err()
+    })
+    .await?;
+    let lived = began.elapsed().as_secs().cast_signed();
+    ensure!((TTL - 1..TTL + 3).contains(&lived), "it lived for {lived} s");
     Ok(())
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::harness::{Containers, Gateways, Reply, Scripts};
 
 /// Creates the template `gated`. Its sandboxes become ready when `gate` exists, so creates stay in flight until then.
-async fn create_gated_template(cluster: &Cluster, gate: &Path) {
+pub(super) async fn create_gated_template(cluster: &Cluster, gate: &Path) {
     let command = vec!["test".to_owned(), "-e".to_owned(), gate.display().to_string()];
     let readiness = v1::Probe {
         check: Some(v1::probe::Check::Command(v1::CommandCheck { command })),
@@ -26,7 +26,7 @@ async fn create_gated_template(cluster: &Cluster, gate: &Path) {
     cluster.client().create_template(request).await.unwrap();
 }
 
-async fn until_count(cluster: &Cluster, count: usize) -> Vec<v1::Sandbox> {
+pub(super) async fn until_count(cluster: &Cluster, count: usize) -> Vec<v1::Sandbox> {
     eventually(&format!("there are {count} sandboxes"), || async {
         let listed = cluster.client().list_all(v1::ListSandboxesRequest::default()).await;
         let sandboxes = listed.map_err(|error| error.to_string())?.sandboxes;

@@ -5,6 +5,7 @@ mod ceilings;
 mod commands;
 mod console;
 mod continuity;
+mod dead_agents;
 mod dns;
 mod e2b;
 mod egress;

@@ -1,4 +1,4 @@
-//! A node that is joining sends its callers to other nodes.
+//! A node that is joining sends its callers to other nodes, and starts from a snapshot.
 
 use cluster_tests::{Cluster, ClusterOptions, Security, by_name, eventually, http_get, refused};
 use sandkeeper_client::v1;
@@ -17,6 +17,9 @@ async fn assert_refuses(cluster: &Cluster, node: usize) {
     refused("a create", create).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
     let get = v1::GetSandboxRequest { r#ref: Some(by_name("early")), ..Default::default() };
     refused("a read", sandboxes.get_sandbox(get).await).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
+    let read = Some(v1::ReadOptions { consistency: v1::Consistency::Local.into(), ..Default::default() });
+    let list = sandboxes.list_sandboxes(v1::ListSandboxesRequest { read, ..Default::default() }).await;
+    refused("a local read", list).is(Code::Unavailable, "UNAVAILABLE").says(JOINING);
     let (code, text) = http_get(&cluster.nodes[node].http, "/readyz").await.unwrap();
     assert!(code == 503 && text.contains(JOINING), "{code}: {text}");
 }
@@ -63,4 +66,20 @@ async fn a_replaced_founder_refuses_requests_until_it_has_joined() {
     cluster.resume_node(1);
     wait_members(&cluster).await;
     cluster.client_of(&[0]).create(strong("late")).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_node_starts_from_the_snapshot_although_the_leader_has_the_whole_log() {
+    let mut cluster = Cluster::start_with(ClusterOptions { nodes: 1, ..options(Security::Open) }).await;
+    cluster.client().create(strong("early")).await.unwrap();
+    cluster.cli("cluster snapshot").await;
+    let snapshot_index = cluster.client().status().await.unwrap().snapshot_index;
+    cluster.add_node().await;
+    wait_members(&cluster).await;
+    cluster.wait_identical().await;
+    assert!(cluster.client_of(&[1]).status().await.unwrap().purged_index >= snapshot_index);
+    eventually("it has fetched the history", || async {
+        cluster.client_of(&[1]).status().await.is_ok_and(|status| status.oldest_revision <= 1)
+    })
+    .await;
 }

@@ -5,6 +5,7 @@ mod distant;
 mod hosts;
 mod joining;
 mod non_voters;
+mod overview;
 mod resizing;
 
 use std::collections::BTreeSet;

@@ -15,6 +15,7 @@ mod process;
 mod sandbox;
 mod ssh_key;
 mod template;
+mod ttl;
 mod version;
 mod volume;
 

@@ -113,9 +113,14 @@ impl Client {
     /// Updates the fields that the request's mask names. A change of egress rules returns when the agent enforces it.
     pub async fn update(
         &self,
-        request: v1::UpdateSandboxRequest,
+        mut request: v1::UpdateSandboxRequest,
     ) -> Result<v1::UpdateSandboxResponse, ClientError> {
         self.check_update(&request).await?;
+        if request.ttl.is_some()
+            && let Some(unchanged) = Box::pin(self.adapt_ttl(&mut request)).await?
+        {
+            return Ok(unchanged);
+        }
         // A new image may have to be pulled.
         let (client, kind) = self.for_upload(!request.image.is_empty());
         let kind = if super::version::changes_egress(&request) { Kind::LONG } else { kind };

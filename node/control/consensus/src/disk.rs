@@ -1,4 +1,5 @@
-//! The leader's survey of the other voters' disk space. The results feed [`DiskSpace::refusal`].
+//! The leader's survey of the other voters' disk space. The results feed [`DiskSpace::refusal`]. A leader whose own disk is low
+//! hands over to a voter with space.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,6 +13,7 @@ pub use sandkeeper_control_log::storage::space::{
 use sandkeeper_proto::internal::DiskRequest;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tonic::Status;
 use tracing::{info, warn};
 
 use crate::raft::node::RaftNode;
@@ -21,6 +23,8 @@ use crate::raft::peers::reason;
 const INTERVAL: Duration = Duration::from_secs(2);
 /// A voter that does not respond in time counts as having space: it writes nothing while it is down.
 const TIMEOUT: Duration = Duration::from_secs(1);
+/// The deadline of a leadership transfer. The next survey tries again.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A voter is logged as silent after this time, which is longer than a restart.
 const SILENT: Duration = Duration::from_secs(10);
 /// The interval at which a silent voter is logged again.
@@ -38,7 +42,10 @@ pub async fn keep(raft: RaftNode, stop: CancellationToken) {
             }
             let mut silence = Silence::default();
             loop {
-                survey(&raft, &mut silence).await;
+                let with_space = survey(&raft, &mut silence).await;
+                if raft.disk_space().room().low {
+                    hand_over(&raft, &with_space).await;
+                }
                 sleep(INTERVAL).await;
             }
         };
@@ -85,7 +92,20 @@ impl Silence {
     }
 }
 
-async fn survey(raft: &RaftNode, silence: &mut Silence) {
+/// Transfers leadership to the first of the voters that can take it. Only they could accept new work.
+async fn hand_over(raft: &RaftNode, with_space: &[NodeId]) {
+    for id in with_space {
+        warn!(to = id, "the leader's disk is nearly full; transferring leadership");
+        match raft.transfer_as_leader(&id.to_string(), Instant::now() + TRANSFER_TIMEOUT).await {
+            Ok(()) => return,
+            Err(error) => warn!(why = Status::from(error).message(), "leadership transfer failed"),
+        }
+    }
+}
+
+/// Returns the other voters with enough space, if they can be part of a majority that has it. Otherwise every leader would refuse
+/// new work.
+async fn survey(raft: &RaftNode, silence: &mut Silence) -> Vec<NodeId> {
     let membership = raft.replica().membership();
     let this = raft.local().node_id;
     let voters: Vec<NodeId> = membership.voter_ids().collect();
@@ -93,12 +113,19 @@ async fn survey(raft: &RaftNode, silence: &mut Silence) {
     let others = others.filter_map(|id| Some((*id, membership.get_node(id)?)));
     let asked = others.map(|(id, member)| async move { (id, member, ask(raft, id, member).await) });
     let mut low = Vec::new();
+    let mut with_space = Vec::new();
     for (id, member, answer) in join_all(asked).await {
         silence.note(id, &member.name, &answer, Instant::now());
-        low.extend(answer.ok().flatten());
+        match answer {
+            Ok(Some(node)) => low.push(node),
+            Ok(None) => with_space.push(id),
+            Err(_) => {}
+        }
     }
     silence.0.retain(|id, _| voters.contains(id));
+    let lows = low.len() + usize::from(raft.disk_space().room().low);
     raft.disk_space().note_others(voters.len(), low);
+    if 2 * lows < voters.len() { with_space } else { Vec::new() }
 }
 
 /// Returns the voter if its disk is low, or the reason why it did not respond.

@@ -69,6 +69,8 @@ pub struct Metrics {
     pub digest_disagreements: Counter,
     /// How far this node's clock was ahead of the agreed time at its last measurement as leader, seconds.
     pub clock_skew_seconds: Gauge<f64, AtomicU64>,
+    /// How far the cluster's time was ahead of the voters' clocks at that measurement, seconds.
+    pub time_error_seconds: Gauge<f64, AtomicU64>,
     /// The rate to which bulk data is slowed down, in bytes per second. 0: it is not.
     pub bulk_rate_limit: Gauge,
     /// Calls that were denied or cut off for their credentials, by reason.
@@ -124,6 +126,7 @@ impl Metrics {
             digest_confirmed_revision: Number::default(),
             digest_disagreements: Counter::default(),
             clock_skew_seconds: Gauge::default(),
+            time_error_seconds: Gauge::default(),
             bulk_rate_limit: Gauge::default(),
             access_denied: Family::default(),
             creates: CreateMetrics::default(),
@@ -194,6 +197,11 @@ impl Metrics {
             "clock_skew_seconds",
             "Offset of this node's clock ahead of the agreed time, as last measured by the leader",
             self.clock_skew_seconds.clone(),
+        );
+        to.register(
+            "time_error_seconds",
+            "Offset of the cluster's time ahead of most voters' clocks, as last measured by the leader",
+            self.time_error_seconds.clone(),
         );
         to.register(
             "bulk_rate_limit_bytes",

@@ -58,6 +58,7 @@ pub mod commands;
 pub mod decider;
 pub mod secrets;
 pub mod sessions;
+pub mod time_corrections;
 pub mod traces;
 pub mod versions;
 pub mod volume_store;

@@ -158,7 +158,7 @@ pub(crate) fn info(file: &SnapshotFile, state: &State) -> BackupInfo {
     BackupInfo {
         cluster_id: state.cluster().map(|cluster| cluster.id.to_string()).unwrap_or_default(),
         digests: digests_of(state),
-        last_event_nanos: state.last_time().0,
+        last_event_nanos: state.timeline().real_time(state.last_time()).0,
         sandboxes: state.sandbox_count(),
         agents: state.agent_count(),
         volumes: state.volume_count(),
@@ -221,6 +221,7 @@ pub(crate) fn going_on_as(
         let (agent, incarnation) = (agent.spec.agent_id.clone(), agent.spec.incarnation);
         (Actor::Leader, Command::LoseAgent { agent, incarnation })
     }));
+    let now = state.resumed_time(now);
     let (mut entries, mut draft) = (Vec::new(), Draft::new(state, now));
     for (actor, command) in commands {
         if draft.is_full() {

@@ -128,6 +128,12 @@ impl ScheduledBackups {
         }
     }
 
+    /// The real time that the voters agree on.
+    fn time_of(&self, clock: &LeaderClock) -> SystemTime {
+        let now = self.raft.replica().look(|view| view.state.timeline().real_time(clock.now()));
+        UNIX_EPOCH + Duration::from_nanos(u64::try_from(now.0).unwrap_or(0))
+    }
+
     /// Waits until a backup is due, takes it, and deletes the oldest ones.
     async fn next_backup(
         &self,
@@ -147,11 +153,13 @@ impl ScheduledBackups {
         // The name of a backup has whole seconds.
         let stored = |time: SystemTime| {
             let seconds = time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().cast_signed();
-            BackupChange::Stored(StoredBackup::new(Timestamp(seconds * 1_000_000_000), local_to.clone()))
+            let time = Timestamp(seconds * 1_000_000_000);
+            let time = self.raft.replica().look(|view| view.state.timeline().cluster_time(time));
+            BackupChange::Stored(StoredBackup::new(time, local_to.clone()))
         };
         let backups = store.list(cluster).await?;
         // A backup with a date in the future must not hold up the schedule.
-        let now = time_of(clock);
+        let now = self.time_of(clock);
         let newest = backups.iter().map(|(id, _)| id.time).rfind(|time| *time <= now);
         if let Some(newest) = newest {
             self.metrics.backups.succeeded_at(newest);
@@ -165,7 +173,7 @@ impl ScheduledBackups {
         if let Some(credentials) = self.raft.security().credentials() {
             self.record(term, run, BackupChange::Root(credentials.ca_fingerprint())).await;
         }
-        let time = time_of(clock);
+        let time = self.time_of(clock);
         self.raft.read_index(Instant::now() + READ_DEADLINE).await?;
         let taken = self.api.snapshot(Instant::now() + SNAPSHOT_DEADLINE).await;
         taken.map_err(|status| format!("cannot take a snapshot: {}", status.message()))?;
@@ -191,9 +199,4 @@ fn schedule_of(settings: &BackupSettings) -> Option<BackupSchedule> {
     schedule.interval = Duration::from_nanos(settings.interval.unsigned_abs());
     schedule.keep = settings.keep as usize;
     Some(schedule)
-}
-
-/// The time that the voters agree on.
-fn time_of(clock: &LeaderClock) -> SystemTime {
-    UNIX_EPOCH + Duration::from_nanos(u64::try_from(clock.now().0).unwrap_or(0))
 }

@@ -17,7 +17,10 @@ use rig::Rig;
 use sandkeeper_proto::v1;
 use test_wait::LONG;
 use tokio::time::{sleep, timeout};
+use tonic::codec::CompressionEncoding;
 use tonic::{Code, Request, Status};
+use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
+use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 use tonic_types::StatusExt;
 
 fn create(name: &str) -> v1::CreateSandboxRequest {
@@ -338,6 +341,12 @@ async fn health_reflection_and_pages_answer(rig: &Rig) {
     }
     assert!(services.iter().any(|found| found == "grpc.health.v1.Health"), "{services:?}");
     assert!(!services.iter().any(|found| found.contains("internal")), "{services:?}");
+    let error_info = rig.reflect(MessageRequest::FileContainingSymbol("google.rpc.ErrorInfo".into())).await;
+    assert!(matches!(error_info, MessageResponse::FileDescriptorResponse(_)), "{error_info:?}");
+    let compressed =
+        rig.sandboxes().send_compressed(CompressionEncoding::Gzip).create_sandbox(create("zip")).await;
+    let refusal = compressed.unwrap_err();
+    assert!(refusal.code() == Code::Unimplemented && refusal.message().contains("gzip"), "{refusal}");
     let (status, text) = rig.http("/metrics").await;
     assert_eq!(status, 200);
     assert!(

@@ -151,13 +151,16 @@ impl Rig {
         timeout(LONG, serving).await.unwrap_or_else(|_| panic!("{service:?} does not serve"));
     }
 
-    pub(super) async fn reflected_services(&self) -> Vec<String> {
-        let message_request = Some(MessageRequest::ListServices(String::new()));
-        let request = ServerReflectionRequest { host: String::new(), message_request };
+    pub(super) async fn reflect(&self, request: MessageRequest) -> MessageResponse {
+        let request = ServerReflectionRequest { host: String::new(), message_request: Some(request) };
         let requests = tokio_stream::once(request).chain(tokio_stream::empty());
         let mut client = ServerReflectionClient::new(self.channel.clone());
         let mut answers = client.server_reflection_info(requests).await.unwrap().into_inner();
-        let answer = answers.message().await.unwrap().unwrap().message_response.unwrap();
+        answers.message().await.unwrap().unwrap().message_response.unwrap()
+    }
+
+    pub(super) async fn reflected_services(&self) -> Vec<String> {
+        let answer = self.reflect(MessageRequest::ListServices(String::new())).await;
         let MessageResponse::ListServicesResponse(list) = answer else { panic!("{answer:?}") };
         list.service.into_iter().map(|service| service.name).collect()
     }

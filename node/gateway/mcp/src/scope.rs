@@ -60,11 +60,12 @@ impl Scope {
         let target = self.by_name(name)?;
         let found = self.client.get(target.clone(), v1::ReadOptions::default()).await?;
         let sandbox = found.sandbox.unwrap_or_default();
-        if let Some(expire_time) = postponed_expiry(&sandbox, now(), self.config.ttl, busy_for) {
+        if needs_extension(&sandbox, now(), self.config.ttl, busy_for) {
             let update = v1::UpdateSandboxRequest {
                 r#ref: Some(target.clone()),
-                update_mask: Some(prost_types::FieldMask { paths: vec!["expire_time".to_owned()] }),
-                expire_time,
+                update_mask: Some(prost_types::FieldMask { paths: vec!["ttl".to_owned()] }),
+                ttl: self.config.ttl.saturating_add(busy_for).try_into().ok(),
+                ttl_mode: v1::TtlMode::Extend.into(),
                 ..Default::default()
             };
             self.client.update(update).await?;
@@ -112,12 +113,12 @@ pub(crate) fn is_ours(sandbox: &v1::Sandbox) -> bool {
     sandbox.labels.get(CREATED_BY.0).is_some_and(|creator| creator == CREATED_BY.1)
 }
 
-/// The new expiry of a sandbox that this server has created. To save writes, it moves by at least a tenth of the TTL.
-fn postponed_expiry(sandbox: &v1::Sandbox, now: i64, ttl: Duration, busy_for: Duration) -> Option<i64> {
+/// Whether to postpone the expiry of a sandbox. To save writes, that is skipped while it would move by less than a tenth of
+/// the TTL. An expiry that seems later than that is no reason to skip, because this machine's clock may be behind.
+fn needs_extension(sandbox: &v1::Sandbox, now: i64, ttl: Duration, busy_for: Duration) -> bool {
     let wanted = now.saturating_add(nanos(ttl.saturating_add(busy_for)));
-    let allowed = if sandbox.lifetime_end == 0 { wanted } else { wanted.min(sandbox.lifetime_end) };
-    let is_due = wanted - sandbox.expire_time >= nanos(ttl / 10) && allowed > sandbox.expire_time;
-    (is_ours(sandbox) && sandbox.expire_time != 0 && is_due).then_some(allowed)
+    let is_recent = (0..nanos(ttl / 10)).contains(&wanted.saturating_sub(sandbox.expire_time));
+    is_ours(sandbox) && sandbox.expire_time != 0 && !is_recent
 }
 
 #[cfg(test)]
@@ -126,21 +127,14 @@ mod tests {
 
     #[test]
     fn expiry_is_postponed_only_for_sandboxes_created_by_mcp() {
-        let (ttl, busy_for) = (Duration::from_nanos(1_000), Duration::from_nanos(50));
+        let needs = |sandbox: &v1::Sandbox, now| {
+            needs_extension(sandbox, now, Duration::from_nanos(1_000), Duration::from_nanos(50))
+        };
         let labels = [(CREATED_BY.0.to_owned(), CREATED_BY.1.to_owned())].into();
         let own = v1::Sandbox { labels, expire_time: 1_000, ..Default::default() };
-        assert_eq!(postponed_expiry(&own, 49, ttl, busy_for), None);
-        assert_eq!(postponed_expiry(&own, 50, ttl, busy_for), Some(1_100));
-        for (lifetime_end, expected) in [(1_000, None), (1_010, Some(1_010))] {
-            assert_eq!(
-                postponed_expiry(&v1::Sandbox { lifetime_end, ..own.clone() }, 50, ttl, busy_for),
-                expected
-            );
-        }
+        assert_eq!([-500, 49, 50].map(|now| needs(&own, now)), [true, false, true]);
         let permanent = v1::Sandbox { expire_time: 0, ..own };
         let foreign = v1::Sandbox { expire_time: 1_000, ..Default::default() };
-        for sandbox in [permanent, foreign] {
-            assert_eq!(postponed_expiry(&sandbox, 900, ttl, busy_for), None);
-        }
+        assert!(!needs(&permanent, 900) && !needs(&foreign, 900));
     }
 }

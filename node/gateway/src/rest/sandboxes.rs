@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use axum::http::StatusCode;
-use jiff::Timestamp;
 use sandkeeper_client::{ClientError, v1};
 use serde::de::value::StrDeserializer;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -155,7 +154,7 @@ async fn get_sandbox(call: Call, Path(sandbox): Path<String>) -> Result<Json<San
 #[serde(deny_unknown_fields)]
 #[cfg_attr(test, schema(examples(json!({"ttl": "1h", "labels": {"team": "a"}}))))]
 struct SandboxUpdate {
-    /// The remaining lifetime, from now. A retry would move the time, so use `expire_time` with `Idempotency-Key`.
+    /// The remaining lifetime, from now.
     ttl: Option<Seconds>,
     /// `null` means never.
     #[serde(default, deserialize_with = "present")]
@@ -217,17 +216,22 @@ async fn update_sandbox(
     IdempotencyKey(request_id): IdempotencyKey,
     Json(update): Json<SandboxUpdate>,
 ) -> Result<Json<Sandbox>, ApiError> {
-    let expire_time = match (update.ttl, update.expire_time) {
-        (None, time) => time.map(|time| time.map_or(0, |time| time.0)),
-        (Some(_), Some(_)) => return Err(ApiError::invalid("expire_time", "conflicts with ttl")),
-        (Some(_), None) if !request_id.is_empty() => {
-            let problem = "counts from each attempt, so it conflicts with Idempotency-Key; send expire_time";
-            return Err(ApiError::invalid("ttl", problem));
+    let expire_time = update.expire_time.map(|time| time.map_or(0, |time| time.0));
+    if let Some(ttl) = &update.ttl {
+        if expire_time.is_some() {
+            return Err(ApiError::invalid("expire_time", "conflicts with ttl"));
         }
-        (Some(ttl), None) if ttl.0.is_zero() => return Err(ApiError::invalid("ttl", "must be positive")),
-        (Some(ttl), None) => Some(Timestamp::now().as_nanosecond() as i64 + ttl.0.as_nanos() as i64),
-    };
+        if ttl.0.is_zero() {
+            return Err(ApiError::invalid("ttl", "must be positive"));
+        }
+        // An older cluster is sent a time, which differs in each attempt.
+        if !request_id.is_empty() {
+            let feature = "ttl with Idempotency-Key";
+            call.client().require_version(sandkeeper_client::versions::TTL_UPDATES, feature).await?;
+        }
+    }
     let update_mask = mask(&[
+        ("ttl", update.ttl.is_some()),
         ("expire_time", expire_time.is_some()),
         ("labels", update.labels.is_some()),
         ("failure_policy", update.failure_policy.is_some()),
@@ -253,6 +257,8 @@ async fn update_sandbox(
         expected_revision: update.expected_revision,
         update_mask: Some(update_mask),
         expire_time: expire_time.unwrap_or_default(),
+        ttl: update.ttl.and_then(|ttl| ttl.0.try_into().ok()),
+        ttl_mode: v1::TtlMode::Unspecified.into(),
         labels: update.labels.unwrap_or_default(),
         failure_policy: update.failure_policy.map_or(0, Into::into),
         recovery_timeout_seconds: update.recovery_timeout_seconds.unwrap_or_default(),

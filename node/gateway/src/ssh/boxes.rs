@@ -167,7 +167,7 @@ impl Boxes {
         match self.client.with_deadline(deadline).create(request).await {
             Ok(created) => Ok(created.sandbox),
             Err(error) => match error.reason() {
-                Some("NAME_TAKEN" | "NOT_RUNNING_YET") => Ok(None),
+                Some("NAME_TAKEN" | "NOT_RUNNING_YET" | "AGENT_LOST") => Ok(None),
                 Some("TEMPLATE_NOT_FOUND") => Err(BoxError::Other(format!(
                     "cannot create box {name}: the template {1} does not exist yet; ask the operator to run \
                      `sandkeeper template create {1} -n {0}`",

@@ -133,6 +133,8 @@ pub(super) fn needs(command: &Command) -> Needs<'_> {
         | Command::Backup(_)
         | Command::Depart { .. }
         | Command::RecoverSandbox { .. }
+        | Command::MoveUnsent { .. }
+        | Command::CorrectTime { .. }
         | Command::Report(_)
         | Command::Housekeeping
         | Command::RestoreCluster { .. }

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use crate::access::{Amount, Amounts, SandboxRules};
 use crate::command::{CreateSandbox, Expiry};
 use crate::draft::Draft;
+use crate::event::{SandboxUpdate, TtlMode};
 use crate::ids::{Label, Timestamp};
 use crate::job::JobNeeds;
 use crate::limits::{MAX_CPU_MILLIS, MAX_DURATION_NANOS, MAX_LABEL_TEXT_BYTES, MAX_MEMORY_BYTES, Violation};
@@ -54,7 +55,7 @@ impl Draft {
         expiry: Option<Expiry>,
     ) -> Result<Option<Timestamp>, Rejection> {
         let (namespace, now) = (&spec.name.namespace, self.next_time());
-        let asked = expiry.map(|expiry| expiry.time(now)).transpose()?;
+        let asked = expiry.map(|expiry| expiry.time(now, self.state().timeline())).transpose()?;
         let Some(rules) = self.state().sandbox_rules(namespace) else { return Ok(asked) };
         check_class(rules, spec)?;
         let template = &spec.template;
@@ -91,15 +92,40 @@ impl Draft {
         Ok(asked.or(rules.effective_defaults().ttl_seconds.map(after)).into_iter().chain(end).min())
     }
 
+    /// The expiry time that an update gives a sandbox, as in [`SandboxUpdate::expire_time`].
+    #[expect(clippy::option_option, reason = "unchanged and never differ")]
+    pub(in crate::decide) fn updated_expiry(
+        &self,
+        sandbox: &Sandbox,
+        update: &SandboxUpdate,
+    ) -> Result<Option<Option<Timestamp>>, Rejection> {
+        let now = self.next_time();
+        let asked = match (update.ttl, update.expire_time) {
+            (None, None) => return Ok(None),
+            (None, Some(date)) => {
+                date.map(|date| Expiry::At(date).time(now, self.state().timeline())).transpose()?
+            }
+            (Some(ttl), _) => {
+                let cap =
+                    sandbox.spec.template.lifetime_end.filter(|end| ttl.mode != TtlMode::Exact && *end > now);
+                let time = cap.into_iter().fold(now.plus(ttl.nanos), Ord::min);
+                if ttl.mode == TtlMode::Extend && sandbox.status.expire_time.is_none_or(|old| old >= time) {
+                    return Ok(None);
+                }
+                Some(time)
+            }
+        };
+        self.admit_expiry(sandbox, asked).map(Some)
+    }
+
     /// The expiry time that a sandbox gets when a caller asks for `asked`. Clients that keep a sandbox alive do not know
     /// the end of its lifetime, so a time within the maximum from now is cut to it.
-    pub(in crate::decide) fn admit_expiry(
+    fn admit_expiry(
         &self,
         sandbox: &Sandbox,
         asked: Option<Timestamp>,
     ) -> Result<Option<Timestamp>, Rejection> {
         let now = self.next_time();
-        asked.map(|time| Expiry::At(time).time(now)).transpose()?;
         if sandbox.spec.template.run_limit.is_some() {
             return Ok(asked);
         }

@@ -13,7 +13,6 @@ use crate::limits::{MAX_SSH_COMMENT_BYTES, MAX_SSH_KEYS, MAX_SSH_KEYS_PER_NAMESP
 use crate::rejection::Rejection;
 use crate::state::State;
 use crate::version::DERIVED_ACCESS_SINCE;
-use crate::volume::format_time;
 
 /// The most expired keys that one add deletes. More than one, so that the table shrinks.
 const PRUNED_AN_ADD: usize = 8;
@@ -296,7 +295,7 @@ impl Draft {
             .chain(key.is_unverified().then(|| "unverified".to_owned()))
             .chain(key.boxes_of.map(|owner| format!("boxes of key {owner}")))
             .chain(key.grants.names().map(|grant| format!("grant {grant}")))
-            .chain(key.expires.map(|time| format!("expires {}", format_time(time))));
+            .chain(key.expires.map(|time| format!("expires {}", self.state().format_time(time))));
         for detail in details {
             let _ = write!(reason, ", {detail}");
         }

@@ -15,7 +15,7 @@ use crate::limits::{
     MAX_TOKENS, Violation,
 };
 use crate::rejection::Rejection;
-use crate::volume::format_time;
+use crate::state::State;
 
 /// The most expired tokens that one create deletes. More than one, so that the table shrinks.
 const PRUNED_A_CREATE: usize = 8;
@@ -74,7 +74,7 @@ impl Draft {
         self.push_access(
             cause,
             AccessEvent::TokenCreated { spec: spec.clone(), expires },
-            describe(spec, expires),
+            describe(spec, expires, self.state()),
         );
         let token = self.state().token(&spec.name).expect("the token was just created");
         Ok(Outcome::Token(Box::new(token.clone())))
@@ -110,7 +110,8 @@ impl Draft {
         let earlier = token.secrets().take(if overlap > 0 { EARLIER_SECRETS } else { 0 });
         let earlier = earlier.map(|(hash, until)| (hash, until.min(end))).collect();
         let rotation = Box::new(Rotation { time: now, first: *token.first_hash(), earlier });
-        let reason = format!("{}, old secret ends {}", describe(&token.spec, expires), format_time(end));
+        let described = describe(&token.spec, expires, self.state());
+        let reason = format!("{described}, old secret ends {}", self.state().format_time(end));
         self.push_access(
             cause,
             AccessEvent::TokenRotated { name: name.clone(), hash, rotation, expires },
@@ -162,14 +163,15 @@ impl Draft {
             return Err(Rejection::invalid("id", format!("must have 1 to {MAX_IDENTITY_BYTES} bytes")));
         }
         let (name, identity) = (token.spec.name.clone(), format!("{kind}/{id}"));
-        if state.is_revoked(&identity, token.created) {
+        let enrolled = state.enrolment_time(&identity, now);
+        if state.is_revoked_since(&identity, token.created) {
             return Err(Rejection::PermissionDenied(format!(
                 "{identity} was revoked after join token {name} was created; ask an admin for a new token"
             )));
         }
         let joined = Joined { id: id.clone(), key };
         if token.joined.contains(&joined) {
-            return Ok(Outcome::Joined { enrolled: now });
+            return Ok(Outcome::Joined { enrolled });
         }
         if token.is_used_up() {
             return Err(Rejection::Unauthenticated(format!(
@@ -198,7 +200,7 @@ impl Draft {
         }
         let reason = format!("{identity} joined with token {name}");
         self.push_access(cause, AccessEvent::JoinTokenUsed { token: name, joined }, reason);
-        Ok(Outcome::Joined { enrolled: now })
+        Ok(Outcome::Joined { enrolled })
     }
 }
 
@@ -241,12 +243,12 @@ fn check_token(spec: &TokenSpec, ttl: Option<i64>) -> Result<(), Rejection> {
 }
 
 /// The token as its event describes it.
-fn describe(spec: &TokenSpec, expires: Option<Timestamp>) -> String {
+fn describe(spec: &TokenSpec, expires: Option<Timestamp>, state: &State) -> String {
     let mut text = format!("token {}: role {}", spec.name, spec.role.as_str());
     let details = (spec.namespace.iter().map(|namespace| format!("namespace {namespace}")))
         .chain(spec.grants.names().map(|grant| format!("grant {grant}")))
         .chain(spec.join.iter().filter_map(|terms| Some(format!("id {}", terms.id.as_ref()?))))
-        .chain(expires.map(|time| format!("expires {}", format_time(time))));
+        .chain(expires.map(|time| format!("expires {}", state.format_time(time))));
     for detail in details {
         let _ = write!(text, ", {detail}");
     }

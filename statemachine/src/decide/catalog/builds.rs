@@ -213,6 +213,10 @@ impl DecisionContext for Preferring<'_> {
         self.context.strategy()
     }
 
+    fn is_responsive(&self, agent: &AgentId) -> bool {
+        self.context.is_responsive(agent)
+    }
+
     fn reservations(&self) -> Option<&Reservations> {
         self.context.reservations()
     }

@@ -60,7 +60,7 @@ pub(super) fn stopped(state: &State, sandbox: &Sandbox) -> Diagnosis {
 /// Says with which data the sandbox would continue on another agent. Empty if it has no volumes.
 pub(super) fn fallbacks(state: &State, sandbox: &Sandbox) -> String {
     let with_files = state.volumes_of(sandbox).filter(|volume| volume.name.kind != VolumeKind::Machine);
-    let each: Vec<String> = with_files.map(Volume::fallback).collect();
+    let each: Vec<String> = with_files.map(|volume| volume.fallback(state.timeline())).collect();
     if each.is_empty() { String::new() } else { format!(" On another agent, {}.", each.join(", and ")) }
 }
 
@@ -77,7 +77,7 @@ fn why_pinned(state: &State, volume: &Volume, agent: &AgentId) -> (String, Vec<S
     if state.is_lost(agent) {
         let unpin = format!(
             "or give up its copy ({}): sandkeeper volume unpin {name}{flag} --force",
-            volume.fallback()
+            volume.fallback(state.timeline())
         );
         (format!("{pinned}, which is lost."), vec![format!("bring agent {agent} back"), unpin])
     } else if state.volume_store().is_none() {

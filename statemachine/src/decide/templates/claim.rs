@@ -162,7 +162,7 @@ impl Draft {
             agent.is_some_and(|agent| {
                 let capabilities = agent.spec.effective_capabilities();
                 agent.schedulable()
-                    && context.is_connected(&agent.spec.agent_id)
+                    && context.is_responsive(&agent.spec.agent_id)
                     && capabilities.missing(&shape).is_none() && (!is_foreign_job || capabilities.features.contains(Capabilities::CLAIM_NAMESPACE))
             }) && self.principal.as_ref().is_none_or(|principal| state.may_enter(principal, instance).is_ok())
                 && self.has_network(instance, spec)

@@ -46,7 +46,7 @@ impl Draft {
             let earliest = earliest.into_iter().flatten().max().unwrap_or_default();
             let now = self.next_time();
             let checkpoint = checkpoint.map(|data| Checkpoint {
-                time: data.time.max(earliest).min(now),
+                time: self.state().timeline().cluster_time(data.time).max(earliest).min(now),
                 vm_written: volume.vm_written,
                 ..data
             });

@@ -61,7 +61,8 @@ impl Draft {
             return;
         }
         let event = VolumeEvent::PinBroken { data_from: volume.head.as_ref().map(|head| head.time) };
-        self.change_volume(cause, volume, event, &format!("{why}; {}", volume.fallback()));
+        let reason = format!("{why}; {}", volume.fallback(self.state().timeline()));
+        self.change_volume(cause, volume, event, &reason);
         if let Some(holder) = self.holder_of(volume) {
             let why = format!("volume {} may have lost writes", volume.name.short());
             self.invalidate_memory(cause, &holder, &why);
@@ -88,14 +89,11 @@ impl Draft {
         }
     }
 
-    /// Ends the pins that began with a generation that its agent refused. Nothing was written under them.
-    pub(in crate::decide) fn unpin_refused(&mut self, cause: &mut Cause, sandbox: &Sandbox) {
-        let untouched = |volume: &&Volume| {
-            volume.attached.is_none()
-                && volume.pin.as_ref().is_some_and(|pin| pin.since == pin.attachment && !pin.used)
-        };
+    /// Ends the pins that began with a generation that never started. Nothing was written under them.
+    pub(in crate::decide) fn unpin_unused(&mut self, cause: &mut Cause, sandbox: &Sandbox, reason: &str) {
+        let untouched = |volume: &&Volume| volume.attached.is_none() && volume.has_unused_pin();
         for volume in self.state().volumes_of(sandbox).filter(untouched).cloned().collect::<Vec<_>>() {
-            self.change_volume(cause, &volume, VolumeEvent::Unpinned, "its agent refused the sandbox");
+            self.change_volume(cause, &volume, VolumeEvent::Unpinned, reason);
         }
     }
 }

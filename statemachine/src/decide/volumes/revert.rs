@@ -5,7 +5,7 @@ use crate::decide::Outcome;
 use crate::draft::{Cause, Draft};
 use crate::ids::Label;
 use crate::rejection::Rejection;
-use crate::volume::{Checkpoint, CheckpointChange, SnapshotName, VolumeEvent, VolumeName, format_time};
+use crate::volume::{Checkpoint, CheckpointChange, SnapshotName, VolumeEvent, VolumeName};
 
 impl Draft {
     pub(super) fn revert_volume(
@@ -53,7 +53,7 @@ impl Draft {
         let reason = format!(
             "reverted to snapshot {}, with the files of {}",
             snapshot.name.name,
-            format_time(data.time)
+            self.state().format_time(data.time)
         );
         let head = Checkpoint { vm_written: volume.vm_written, ..data.clone() };
         self.change_volume(

@@ -11,7 +11,7 @@ use crate::rejection::Rejection;
 use crate::state::{CopyVerdict, Sandbox, Volume, VolumeSnapshot};
 use crate::volume::{
     Checkpoint, LocalCopy, MAX_VOLUME_BYTES, MAX_VOLUME_SNAPSHOTS, MIN_VOLUME_BYTES, SnapshotEvent,
-    SnapshotName, SnapshotOrigin, VolumeId, VolumeKind, VolumeName, checkpoint_key, format_time,
+    SnapshotName, SnapshotOrigin, VolumeId, VolumeKind, VolumeName, checkpoint_key,
 };
 
 impl Draft {
@@ -54,8 +54,11 @@ impl Draft {
         {
             let vm_written =
                 checkpoint.vm_written.or_else(|| self.state().volume(&origin.volume)?.vm_written);
-            let checkpoint =
-                Checkpoint { time: checkpoint.time.min(self.next_time()), vm_written, ..checkpoint.clone() };
+            let checkpoint = Checkpoint {
+                time: self.state().timeline().cluster_time(checkpoint.time).min(self.next_time()),
+                vm_written,
+                ..checkpoint.clone()
+            };
             self.push_snapshot(
                 cause,
                 (*copy, &name),
@@ -97,9 +100,11 @@ impl Draft {
         let head = state.volume(&volume).and_then(|volume| volume.head.as_ref()).filter(|_| is_successor);
         let backed_up = head.filter(|head| Some(head.time) <= state.backup_time());
         let earliest = backed_up.map_or(Timestamp(0), |head| head.time.plus(1));
-        let time = checkpoint.time.max(earliest).min(self.next_time());
-        let reason =
-            format!("the store has a checkpoint of {}, which is newer than the backup", format_time(time));
+        let time = state.timeline().cluster_time(checkpoint.time).max(earliest).min(self.next_time());
+        let reason = format!(
+            "the store has a checkpoint of {}, which is newer than the backup",
+            state.format_time(time)
+        );
         let checkpoint = Some(Checkpoint { time, ..checkpoint.clone() });
         self.push_snapshot(
             cause,
@@ -129,7 +134,7 @@ impl Draft {
                 }
                 None => return None,
             };
-            Some(format!("{}; {why}", volume.fallback()))
+            Some(format!("{}; {why}", volume.fallback(self.state().timeline())))
         };
         state.volumes_of(sandbox).filter_map(note).collect::<Vec<_>>().join("; ")
     }

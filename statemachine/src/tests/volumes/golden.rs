@@ -116,6 +116,7 @@ fn version_5_matches_its_golden_file() {
         "resources",
         "image",
         "host_dirs",
+        "ttl",
     ];
     let text =
         later.iter().fold(kinds.join("\n"), |text, field| text.replace(&format!("{field}: None, "), ""));

@@ -11,7 +11,9 @@ use tokio::time::sleep;
 
 use super::Fault;
 use super::pause::is_stopped;
+use crate::chaos::probes::Probes;
 use crate::chaos::rig::Rig;
+use crate::chaos::workload::DOOMED;
 use crate::{LinkFault, Party, Process, Quality};
 
 /// SIGKILL and a restart.
@@ -40,6 +42,33 @@ impl Fault for Kill {
 
     fn lasts(&self) -> std::ops::Range<u64> {
         100..9_000
+    }
+}
+
+/// The agent [`DOOMED`] dies while the cluster is otherwise healthy, and new work must avoid it.
+pub(super) struct Dead;
+
+fn doomed(rig: &Rig) -> usize {
+    rig.cluster.agents.iter().position(|agent| agent.name == DOOMED).expect("every rig has this agent")
+}
+
+impl Fault for Dead {
+    fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+        async move {
+            Probes::of(rig).pair_is_ready().await;
+            let agent = doomed(rig);
+            block_in_place(|| rig.cluster.kill_agent(agent));
+            Probes::of(rig).dead_agent_is_avoided().await;
+            Ok(())
+        }
+        .boxed_local()
+    }
+
+    fn heal<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<bool>> {
+        let agent = doomed(rig);
+        let was_dead = rig.cluster.agents[agent].process.is_none();
+        rig.cluster.start_agent(agent);
+        futures::future::ready(Ok(was_dead)).boxed_local()
     }
 }
 

@@ -9,6 +9,7 @@ use test_disks::Frozen;
 use tokio::task::block_in_place;
 
 use super::Fault;
+use crate::chaos::probes::Probes;
 use crate::chaos::rig::Rig;
 
 /// The time that a failing node needs to exit.
@@ -16,6 +17,8 @@ const STOPS: Duration = Duration::from_secs(3);
 /// A node that writes to a full disk exits within this time. It may keep running if the leader has noticed and rejects
 /// new work.
 const ENDS: Duration = Duration::from_secs(4);
+/// Well below the low-water mark of a node's disk, and enough for what it writes meanwhile.
+const LOW_BYTES: u64 = 64 << 20;
 
 /// A node's disk fills up.
 #[derive(Default)]
@@ -49,6 +52,38 @@ impl Fault for Full {
             Ok(self.full)
         }
         .boxed_local()
+    }
+
+    fn lasts(&self) -> std::ops::Range<u64> {
+        100..1_000
+    }
+}
+
+/// The leader's disk falls below its low-water mark, and another voter must take over.
+#[derive(Default)]
+pub(super) struct LowOnLeader {
+    node: Option<usize>,
+}
+
+impl Fault for LowOnLeader {
+    fn inject<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+        async move {
+            let node = rig.leader().await;
+            self.node = Some(node);
+            block_in_place(|| rig.disks[node].fill(LOW_BYTES));
+            Probes::of(rig).leader_hands_over(&rig.cluster.nodes[node].name).await;
+            Ok(())
+        }
+        .boxed_local()
+    }
+
+    fn heal<'a>(&'a mut self, rig: &'a mut Rig) -> LocalBoxFuture<'a, anyhow::Result<bool>> {
+        let was_low = self.node.is_some_and(|node| {
+            let free = rig.disks[node].free();
+            block_in_place(|| rig.disks[node].empty());
+            free < 2 * LOW_BYTES
+        });
+        futures::future::ready(Ok(was_low)).boxed_local()
     }
 
     fn lasts(&self) -> std::ops::Range<u64> {

@@ -3,10 +3,11 @@
 //! Every replica's history is read continuously. The first report of an event fixes it permanently for all replicas. An
 //! acknowledged event must be at the revision that its response named.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use prost::Message;
 use sandkeeper_client::v1;
+use sandkeeper_proto::times::layout_of;
 
 use crate::chaos::fold::Fold;
 use crate::chaos::record::{Action, Operation, Outcome};
@@ -31,11 +32,21 @@ pub enum Heard {
     Early,
 }
 
+/// The bits of a hash that depend on the event's times.
+const TIME_BITS: u32 = 24;
+
 /// Hashes an event's bytes. Fields and maps have a fixed order.
 pub fn hash_of(event: &v1::Event) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    event.encode_to_vec().hash(&mut hasher);
-    hasher.finish()
+    let hash = |bytes: &[u8]| BuildHasherDefault::<DefaultHasher>::new().hash_one(bytes);
+    let bytes = v1::WatchEventsResponse { events: vec![event.clone()], ..Default::default() }.encode_to_vec();
+    let layout = layout_of("/sandkeeper.v1.EventService/WatchEvents").expect("events have times");
+    let timeless = layout.rewrite(&bytes, &|_| 1).expect("it was just encoded");
+    hash(&timeless) << TIME_BITS | hash(&bytes) >> (u64::BITS - TIME_BITS)
+}
+
+/// Whether the events with these hashes differ at most in their times.
+pub fn same_but_for_times(one: u64, other: u64) -> bool {
+    one >> TIME_BITS == other >> TIME_BITS
 }
 
 impl Durable {
@@ -53,9 +64,9 @@ impl Durable {
         match self.hash(event.revision) {
             None => Ok(Heard::Early),
             Some(known) if known == hash => Ok(Heard::Known),
-            Some(_) => {
+            Some(known) => {
                 let what = format!("n{node} returned an event that differs from an earlier read: {event:?}");
-                Err(Breach::new(Invariant::Durable, event, what))
+                Err(Breach::new(Invariant::Durable, event, what).only_times(same_but_for_times(known, hash)))
             }
         }
     }

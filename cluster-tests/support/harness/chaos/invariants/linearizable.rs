@@ -62,7 +62,14 @@ fn same(fold: &Fold, operation: &Operation, told: &v1::Sandbox, at: u64) -> Resu
     match fold.sandbox(id, at) {
         At::Forgotten => Ok(()),
         At::Value(Some(record)) => match record.differs(told) {
-            Some(difference) => breach(format!("{difference}: {operation}")),
+            Some(difference) => {
+                let v1::Sandbox { create_timestamp, expire_time, .. } = record.seen;
+                let only_times = (expire_time == 0) == (told.expire_time == 0)
+                    && record
+                        .differs(&v1::Sandbox { create_timestamp, expire_time, ..told.clone() })
+                        .is_none();
+                breach(format!("{difference}: {operation}")).map_err(|breach| breach.only_times(only_times))
+            }
             None => Ok(()),
         },
         found => breach(format!("{id} was returned, but was {found:?} at revision {at}: {operation}")),

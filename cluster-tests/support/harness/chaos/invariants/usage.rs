@@ -40,6 +40,10 @@ pub struct UsageFold {
     sums: BTreeMap<String, Amounts>,
     /// Events do not state the sizes of blobs, so the storage of these namespaces is a lower bound.
     with_blobs: BTreeSet<String>,
+    /// The corrections of time. After one, the times of the events are from different timelines.
+    corrections: u32,
+    /// How many allocations each namespace has ever had. A claim counts as one.
+    allocations: BTreeMap<String, u64>,
 }
 
 impl UsageFold {
@@ -53,6 +57,10 @@ impl UsageFold {
             _ => (&event.sandbox_id, 0, 0),
         };
         let kind = event.r#type();
+        self.corrections += u32::from(kind == E::TimeCorrected);
+        if matches!(kind, E::SandboxAllocated | E::SandboxClaimed) {
+            *self.allocations.entry(event.namespace.clone()).or_default() += 1;
+        }
         if kind == E::BlobsChanged {
             self.with_blobs.insert(event.namespace.clone());
         }
@@ -89,6 +97,9 @@ impl UsageFold {
     /// If any figure differs.
     #[allow(clippy::float_cmp, reason = "usage is exact")]
     pub fn compare(&self, report: &v1::GetUsageResponse) -> anyhow::Result<()> {
+        if self.corrections > 0 {
+            return self.check_bound(report);
+        }
         let mut sums = self.sums.clone();
         for holder in self.holders.values() {
             holder.charge(&mut sums, report.until);
@@ -113,6 +124,22 @@ impl UsageFold {
         }
         sums.retain(|_, sum| *sum != Amounts::default());
         ensure!(sums.is_empty(), "the usage of {:?} is missing", sums.keys());
+        Ok(())
+    }
+
+    /// No namespace can have held more than all its allocations for the whole period.
+    fn check_bound(&self, report: &v1::GetUsageResponse) -> anyhow::Result<()> {
+        // The cluster only estimates the usage in a short jump, and the faults jump by up to a minute.
+        let seconds = (report.until - report.since) as f64 / 1e9 + 60.0 * f64::from(self.corrections);
+        for record in &report.records {
+            let most = self.allocations.get(&record.namespace).copied().unwrap_or(0) as f64;
+            ensure!(
+                record.sandbox_seconds <= most * seconds,
+                "{} had at most {most} allocations, but {} sandbox-seconds in {seconds} s",
+                record.namespace,
+                record.sandbox_seconds
+            );
+        }
         Ok(())
     }
 }

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use sandkeeper_client::v1;
 
-use super::durable::hash_of;
+use super::durable::{hash_of, same_but_for_times};
 use crate::chaos::violation::{Breach, Invariant};
 
 /// Buffers one watcher's events until they are compared with the history.
@@ -93,7 +93,9 @@ impl Watcher {
                     _ => "received a different event",
                 };
                 let what = format!("{} {what}: revision {revision}", self.name);
-                return Err(Breach::of(Invariant::Watches, what).at(revision));
+                let only_times =
+                    told.zip(expected).is_some_and(|(told, expected)| same_but_for_times(told, expected));
+                return Err(Breach::of(Invariant::Watches, what).at(revision).only_times(only_times));
             }
         }
         Ok(count)

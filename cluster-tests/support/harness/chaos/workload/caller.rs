@@ -160,6 +160,8 @@ pub fn outcome_of(error: &ClientError) -> Outcome {
         Aborted, AlreadyExists, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, ResourceExhausted,
     };
     match error.refusal() {
+        // The sandbox exists, and may still run. A repeated create waits for that again.
+        Some(_) if is_lost_create(error) => Outcome::Unknown(error.to_string()),
         Some(refusal)
             if matches!(
                 refusal.code,
@@ -180,6 +182,12 @@ pub fn outcome_of(error: &ClientError) -> Outcome {
         }
         _ => Outcome::Unknown(error.to_string()),
     }
+}
+
+/// Whether a create has failed because its sandbox is LOST.
+fn is_lost_create(error: &ClientError) -> bool {
+    error.reason() == Some("AGENT_LOST")
+        && error.refusal().is_some_and(|it| it.details.contains_key("request_id"))
 }
 
 /// The outcome of a create.

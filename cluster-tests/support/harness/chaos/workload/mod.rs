@@ -41,6 +41,10 @@ pub const ROOMY: &str = "roomy";
 pub const TIGHT: &str = "tight";
 /// The pool of the agents that faults spare.
 pub const QUIET: &str = "quiet";
+/// The pool of two more agents that faults spare, except that a probe kills [`DOOMED`].
+pub const PAIR: &str = "pair";
+/// See [`PAIR`].
+pub const DOOMED: &str = "doomed";
 /// The pool of the process agents.
 pub const REAL: &str = "real";
 

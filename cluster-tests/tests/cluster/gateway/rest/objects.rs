@@ -134,10 +134,9 @@ async fn idempotency(one: &Http, other: &Http) {
     }
     let exec = with_key(one, "k4", "POST", "/v1/sandboxes/p1/exec", &json!({"command": ["true"]})).await;
     assert_eq!(exec.json(400)["field"], "Idempotency-Key");
-    assert_eq!(
-        with_key(one, "k5", "PATCH", "/v1/sandboxes/p1", &json!({"ttl": 60})).await.json(400)["field"],
-        "ttl"
-    );
+    let set_ttl =
+        async || with_key(one, "k5", "PATCH", "/v1/sandboxes/p1", &json!({"ttl": 600})).await.json(200);
+    assert_eq!(set_ttl().await["expire_time"], set_ttl().await["expire_time"], "a retry moves nothing");
 }
 
 async fn volumes(http: &Http) {

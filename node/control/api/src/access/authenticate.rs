@@ -15,17 +15,19 @@ pub(super) fn authenticate(
     presented: &Presented,
     state: &State,
     secured: bool,
-    now: Timestamp,
+    wall: Timestamp,
 ) -> Result<Caller, Rejection> {
     if secured && !presented.tls {
         return Err(unauthenticated(
             "the cluster is secured and requires TLS; set SANDKEEPER_CA_FILE or --ca-file",
         ));
     }
-    let caller = identify(presented, state, secured, now)?;
+    let caller = identify(presented, state, secured, wall)?;
     // This only restricts a call, so it needs no role.
     if let Some(id) = presented.acting_token
-        && state.token_with_id(id).is_none_or(|token| state.token_state(token, now) != TokenState::Active)
+        && state
+            .token_with_id(id)
+            .is_none_or(|token| state.token_state(token, state.now(wall)) != TokenState::Active)
     {
         return Err(unauthenticated(
             "the token that this access was obtained with was revoked or has expired; connect again with a valid one",
@@ -38,19 +40,19 @@ fn identify(
     presented: &Presented,
     state: &State,
     secured: bool,
-    now: Timestamp,
+    wall: Timestamp,
 ) -> Result<Caller, Rejection> {
     let caller = match (&presented.token, &presented.certificate) {
         (Some(proof), _) => {
             let is_gateway = |voucher: &Presented| {
-                let voucher = identify(voucher, state, secured, now);
+                let voucher = identify(voucher, state, secured, wall);
                 matches!(voucher, Ok(Caller::Client(principal)) if principal.role == Role::Gateway)
             };
             let is_open = presented.is_open || presented.continued_by.as_deref().is_some_and(is_gateway);
             let find = if is_open { State::reauthenticate } else { State::authenticate };
-            return acting(find(state, proof, now)?.principal(*proof), presented);
+            return acting(find(state, proof, state.now(wall))?.principal(*proof), presented);
         }
-        (None, Some(certificate)) => return certified(certificate, presented, state, now),
+        (None, Some(certificate)) => return certified(certificate, presented, state, wall),
         (None, None) if secured => Err(unauthenticated(
             "the cluster is secured, and the request has no token or client certificate; set SANDKEEPER_TOKEN",
         )),
@@ -64,7 +66,7 @@ fn certified(
     certificate: &Arc<CertificateInfo>,
     presented: &Presented,
     state: &State,
-    now: Timestamp,
+    wall: Timestamp,
 ) -> Result<Caller, Rejection> {
     let identity = certificate.identity.as_ref().ok_or_else(|| {
         unauthenticated(
@@ -85,7 +87,7 @@ fn certified(
         Kind::Gateway => Role::Gateway,
         Kind::User => Role::User,
     };
-    if certificate.not_after < UNIX_EPOCH + Duration::from_nanos(now.0.unsigned_abs()) {
+    if certificate.not_after < UNIX_EPOCH + Duration::from_nanos(wall.0.unsigned_abs()) {
         return Err(unauthenticated(&format!("the certificate of {path} has expired")));
     }
     let namespace = identity.namespace.as_deref().map(str::parse).transpose();

@@ -94,12 +94,13 @@ impl Gate {
 
     /// Whether the credentials are valid now.
     pub(super) fn check(&self, presented: &Presented, rule: Rule) -> Result<Caller, Denial> {
-        let (secured, now) = (self.is_secured(), wall());
+        let secured = self.is_secured();
+        let clock = wall();
         let caller = self
             .0
             .raft
             .replica()
-            .look(|view| authenticate(presented, &view.state, secured || view.state.is_secured(), now));
+            .look(|view| authenticate(presented, &view.state, secured || view.state.is_secured(), clock));
         let caller = caller.map_err(Denial::Rejected)?;
         // Agents must keep their sessions for the next leader, and an admin's certificate is the way in during an outage.
         let needs_quorum = matches!(&caller, Caller::Client(principal)

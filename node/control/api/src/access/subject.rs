@@ -40,6 +40,9 @@ impl Subject {
             "DownloadBlob" => "blob.download",
             "PutImage" => "image.put",
             "Backup" => "backup",
+            "AddMember" => "member.add",
+            "RemoveMember" => "member.remove",
+            "TransferLeadership" => "leader.transfer",
             _ => return Self::default(),
         };
         Self { action: Some(action), ..Self::default() }
@@ -61,6 +64,11 @@ impl Subject {
     pub(crate) fn object(&mut self, namespace: &Label, name: impl Display) {
         self.namespace = Some(namespace.clone());
         self.detail("object", name);
+    }
+
+    /// Sets a control node, as the request names it.
+    pub(crate) fn member(&mut self, member: &str) {
+        self.detail("member", member);
     }
 
     /// Sets the resume of a task. The node that started it may have died before it wrote its line.

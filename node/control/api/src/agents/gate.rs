@@ -71,6 +71,7 @@ impl AgentGate {
             secrets: self.secrets.clone(),
             stores: self.stores.clone(),
             copies: self.sessions.copies.clone(),
+            unsent: self.sessions.unsent.clone(),
             lost_after: self.lost_after,
             orphan_grace: self.orphan_grace,
             checkpoint_interval: self.checkpoint_interval,

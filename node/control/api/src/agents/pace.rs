@@ -26,6 +26,11 @@ pub(super) fn is_news(sent: Duration, pace: Duration) -> bool {
     pace > sent || pace * 2 <= sent
 }
 
+/// Whether an agent has missed two heartbeats. New work then avoids it.
+pub(super) fn is_late(pace: Duration, silent: Duration) -> bool {
+    silent > 2 * pace
+}
+
 /// A session is closed after this much silence, before its agent counts as lost.
 pub(super) fn session_timeout(lost_after: Duration) -> Duration {
     lost_after / 5 * 4

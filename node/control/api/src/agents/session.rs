@@ -34,7 +34,9 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     leading.leads.mark_changed();
     // The digest of the image list that the agent last reported in this session.
     let mut reported_images = String::new();
+    gate.sessions.unsent.session_started(&session.spec.agent_id);
     gate.knowledge.connect(&session.spec.agent_id, reporter(&session));
+    let mut is_late = false;
     let mut members = gate.members.clone();
     members.mark_changed();
     let (mut template_images, mut prefetched) = (gate.template_images.clone(), Vec::new());
@@ -109,6 +111,10 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
             }
         }
         if look_is_due {
+            if is_late != pace::is_late(sent_pace, session.last_heard().elapsed()) {
+                is_late = !is_late;
+                gate.knowledge.set_late(&session.spec.agent_id, reporter(&session), is_late);
+            }
             if let Some(worker) = leading.worker(&session, &gate) {
                 worker.look_after(&gate.replica);
             }
@@ -124,6 +130,7 @@ pub(super) async fn run(session: Arc<Session>, mut inbound: Streaming<v1::AgentM
     };
     info!(agent = %session.spec.agent_id, connection = %session.connection_id, "agent session ended");
     gate.knowledge.disconnect(&session.spec.agent_id, reporter(&session));
+    gate.sessions.unsent.session_ended(&session.spec.agent_id, gate.replica.revision());
     if !reported_images.is_empty() {
         gate.knowledge.forget_images(&session.spec.agent_id, reporter(&session));
     }

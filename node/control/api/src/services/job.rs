@@ -138,7 +138,8 @@ impl JobService for Api {
         let (call, mut fields) = (Call::of(&request, DEFAULT_DEADLINE)?, Fields::default());
         let after: Option<SandboxId> = fields.optional("page_token", &request.get_ref().page_token);
         fields.done().map_err(rejected)?;
-        let (read, now) = (self.read(None, call.deadline).await?, wall());
+        let read = self.read(None, call.deadline).await?;
+        let now = read.state.now(wall());
         let page: Vec<_> = read.state.due_callbacks(after).take(CALLBACKS_PER_PAGE).collect();
         let unclaimed = page.iter().filter(|(_, callback)| callback.holder(now).is_none());
         let callbacks = unclaimed.map(|(job, callback)| v1::JobCallback {

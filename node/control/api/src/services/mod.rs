@@ -198,6 +198,8 @@ impl Api {
             let leader_deadline = deadline.min(Instant::now() + WITHOUT_LEADER);
             let read = self.unless_stopped(raft.read_index(leader_deadline)).await?;
             read.map_err(|error| status::read(&error, &self.knows()))?
+        } else if let Some(why) = raft.lacks_state() {
+            return Err(status::unavailable(why));
         } else {
             raft.replica().view()
         };
@@ -403,6 +405,8 @@ fn kind_of(command: &Command) -> &'static str {
         | Command::LoseAgent { .. }
         | Command::ReportPressure { .. }
         | Command::RecoverSandbox { .. }
+        | Command::MoveUnsent { .. }
+        | Command::CorrectTime { .. }
         | Command::Report(_)
         | Command::RestoreCluster { .. }
         | Command::UpgradeCluster { .. }

@@ -37,7 +37,10 @@ impl Api {
         };
         if let Ok(view) = self.unless_stopped(self.parts().raft.replica().wait_for(until, is_over)).await? {
             let now = view.state.template(&template.name).unwrap_or(&template);
-            return Ok(Outcome::Template { pool: Box::new(view.state.pool_status(now, wall())), template });
+            return Ok(Outcome::Template {
+                pool: Box::new(view.state.pool_status(now, view.state.now(wall()))),
+                template,
+            });
         }
         let action = TemplateAction::Update {
             expected_revision: None,
@@ -94,7 +97,8 @@ impl TemplateService for Api {
             confined?;
         }
         let found = found.map_err(rejected)?;
-        let mut template = Some(convert::template(found, read.state.pool_status(found, wall())));
+        let mut template =
+            Some(convert::template(found, read.state.pool_status(found, read.state.now(wall()))));
         call.scope().redact_templates(&mut template);
         Ok(Response::new(v1::GetTemplateResponse { header: Some(self.header(&read)), template }))
     }
@@ -106,7 +110,7 @@ impl TemplateService for Api {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = TemplateQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (mut templates, next_page_token) = query.page(&read.state, wall());
+        let (mut templates, next_page_token) = query.page(&read.state, read.state.now(wall()));
         call.scope().redact_templates(&mut templates);
         let header = Some(self.header(&read));
         Ok(Response::new(v1::ListTemplatesResponse { header, templates, next_page_token }))

@@ -5,6 +5,9 @@
 //! leader takes the median of the voters' clocks ([`survey`]). It then advances by its monotonic clock,
 //! repeats the survey periodically, and slews toward the result ([`Course`]). Time never goes back, and jumps
 //! only by the time that this machine was suspended.
+//!
+//! Slewing a large error would take too long. If a majority confirms one, the survey asks for a correction instead
+//! ([`Clocks::next_correction`]), which changes the offset between this clock and real time.
 
 mod survey;
 
@@ -126,6 +129,8 @@ impl LeaderClock {
 pub struct Clocks {
     newest: Arc<Mutex<Option<(Term, LeaderClock)>>>,
     skews: Arc<Mutex<(Term, BTreeMap<NodeId, f64>)>>,
+    /// The offset that the last survey of a term has asked for.
+    correction: watch::Sender<Option<(Term, i64)>>,
 }
 
 impl Clocks {
@@ -147,6 +152,24 @@ impl Clocks {
     pub fn skews(&self, term: Term) -> BTreeMap<NodeId, f64> {
         let skews = self.skews.lock();
         if skews.0 == term { skews.1.clone() } else { BTreeMap::new() }
+    }
+
+    /// Waits for a survey of `term` that asks for a correction, and returns the new offset of the timeline in nanoseconds.
+    /// Surveys ask until the state has it.
+    #[doc(hidden)]
+    pub async fn next_correction(&self, term: Term) -> i64 {
+        let mut corrections = self.correction.subscribe();
+        // The first survey of a term may have finished before this call.
+        corrections.mark_changed();
+        loop {
+            // The sender lives in `self`.
+            let _ = corrections.changed().await;
+            let asked = *corrections.borrow_and_update();
+            if let Some((_, offset)) = asked.filter(|(known, _)| *known == term) {
+                self.correction.send_replace(None);
+                return offset;
+            }
+        }
     }
 
     fn note_skews(&self, term: Term, skews: BTreeMap<NodeId, f64>) {

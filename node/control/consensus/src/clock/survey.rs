@@ -8,7 +8,7 @@ use futures::stream::FuturesUnordered;
 use sandkeeper_control_log::raft_types::{NodeId, StoredMembership, name_of};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::ClockRequest;
-use sandkeeper_statemachine::Timestamp;
+use sandkeeper_statemachine::{MIN_TIME_CORRECTION, Timestamp};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -19,8 +19,11 @@ use crate::raft::node::RaftNode;
 use crate::raft::while_leading;
 use crate::wall_clock::{nanos, wall};
 
-/// The interval between surveys in one term.
-const INTERVAL: Duration = Duration::from_secs(10);
+/// The interval between surveys in one term. To a leader that is elected before a step of the clocks is recorded, that step looks
+/// like downtime, so this is short.
+const INTERVAL: Duration = Duration::from_secs(1);
+/// The least time between two warnings about skewed clocks.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The timeout for a majority. A leader without one decides nothing anyway.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// The extra wait for the remaining voters, whose clocks improve the median.
@@ -43,35 +46,55 @@ pub async fn keep(raft: RaftNode, clocks: Clocks, metrics: Arc<Metrics>, stop: C
 }
 
 async fn survey_periodically(raft: &RaftNode, clocks: &Clocks, metrics: &Metrics, term: u64) {
+    let mut next_warning = Instant::now();
     loop {
         let clock = clocks.of(term, raft.replica().look(|view| view.state.last_time()));
         let membership = raft.replica().membership();
         let voters = membership.voter_ids().count();
+        let before = (wall(), Instant::now());
         let readings = survey(raft, &membership, voters).await;
-        let Some(ahead) = agreement(&readings, voters) else {
+        // Readings are relative to this node's clock, so they are useless if that has just been set.
+        let stepped = wall().0.saturating_sub(before.0.0).saturating_sub(nanos(before.1.elapsed()));
+        let Some(ahead) = agreement(&readings, voters).filter(|_| !is_noticeable(stepped)) else {
             debug!(term, "cannot agree on the time with a majority of the voters");
             sleep(PAUSE).await;
             continue;
         };
-        clock.agree(wall().plus(ahead));
+        let real = wall().plus(ahead);
+        let (offset, resumed) =
+            raft.replica().look(|view| (view.state.timeline().offset(), view.state.resumed_time(real)));
+        let right = real.plus(offset.saturating_neg());
+        clock.agree(if clock.is_agreed() { right } else { resumed });
+        let error = clock.now().0.saturating_sub(right.0);
+        if error.saturating_abs() >= MIN_TIME_CORRECTION && is_confirmed(&readings, ahead, voters) {
+            clocks.correction.send_replace(Some((term, offset.saturating_sub(error))));
+        }
+        metrics.time_error_seconds.set(seconds(error));
         metrics.clock_skew_seconds.set(-seconds(ahead));
-        let skews =
-            readings.iter().map(|reading| (reading.node, seconds(reading.ahead.saturating_sub(ahead))));
-        clocks.note_skews(term, skews.collect());
-        for reading in &readings {
-            let off = reading.ahead.saturating_sub(ahead);
-            if off.unsigned_abs() > u64::try_from(nanos(NOTICEABLE)).unwrap_or(u64::MAX) {
-                let node = name_of(&membership, reading.node);
+        let skews = readings.iter().map(|reading| (reading.node, reading.ahead.saturating_sub(ahead)));
+        clocks.note_skews(term, skews.clone().map(|(node, skew)| (node, seconds(skew))).collect());
+        if Instant::now() >= next_warning {
+            for (node, skew) in skews.filter(|(_, skew)| is_noticeable(*skew)) {
                 mark(Mark::ClockSkewNoticed);
                 warn!(
-                    node,
-                    ahead_seconds = seconds(off),
+                    node = name_of(&membership, node),
+                    ahead_seconds = seconds(skew),
                     "this node's clock is skewed; check its time synchronization (NTP)"
                 );
+                next_warning = Instant::now() + WARNING_INTERVAL;
             }
         }
         sleep(INTERVAL).await;
     }
+}
+
+fn is_noticeable(skew: i64) -> bool {
+    skew.saturating_abs() > nanos(NOTICEABLE)
+}
+
+/// Whether a majority of all voters has the agreed time. The median of a bare majority may be one wrong clock.
+fn is_confirmed(readings: &[Reading], ahead: i64, voters: usize) -> bool {
+    readings.iter().filter(|reading| !is_noticeable(reading.ahead.saturating_sub(ahead))).count() > voters / 2
 }
 
 /// Reads the voters' clocks, including this node's.
@@ -128,6 +151,18 @@ fn seconds(nanos: i64) -> f64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_majority_of_equal_clocks_confirms_a_correction() {
+        const HOUR: i64 = 3_600_000_000_000;
+        let confirms = |ahead: &[i64]| {
+            let readings: Vec<_> =
+                ahead.iter().zip(1..).map(|(ahead, node)| Reading { node, ahead: *ahead }).collect();
+            is_confirmed(&readings, agreement(&readings, 3).unwrap(), 3)
+        };
+        assert!(confirms(&[0, 7]) && confirms(&[0, HOUR, HOUR + 7]));
+        assert!(!confirms(&[0, -HOUR]) && !confirms(&[0, -HOUR, HOUR]));
+    }
 
     #[test]
     fn agreement_is_the_lower_median() {

@@ -32,6 +32,16 @@ pub struct OneLabel {
     pub value: &'static str,
 }
 
+/// The name of a control node.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct MemberLabel(pub(super) String);
+
+impl EncodeLabelSet for MemberLabel {
+    fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> fmt::Result {
+        label(encoder, "member", &self.0)
+    }
+}
+
 impl EncodeLabelSet for CommandLabels {
     fn encode(&self, encoder: &mut LabelSetEncoder<'_>) -> fmt::Result {
         label(encoder, "kind", self.kind)?;

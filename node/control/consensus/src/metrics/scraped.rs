@@ -4,14 +4,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use sandkeeper_control_log::storage::log::LogStats;
 use sandkeeper_control_log::storage::space::DiskUsage;
 use sandkeeper_statemachine::{AgentStatus, Capacity, Phase, Pressure, State, Timestamp};
 
-use super::labels::{Number, Numbers, set};
-use crate::raft::node::{NodeStatus, Role};
+use super::labels::{MemberLabel, Number, Numbers, set};
+use crate::raft::node::{MemberHealth, NodeStatus, Role};
 
 /// The metrics that are computed at each scrape.
 #[derive(Default)]
@@ -31,6 +32,8 @@ pub(super) struct Scraped {
     members: Number,
     voters: Number,
     is_voter: Number,
+    member_up: Family<MemberLabel, Number>,
+    member_lag: Family<MemberLabel, Number>,
     sandboxes: Numbers,
     agents: Numbers,
     agents_cordoned: Number,
@@ -102,6 +105,12 @@ impl Scraped {
         to.register("raft_members", "Members of the cluster", self.members.clone());
         to.register("raft_voters", "Members that have a vote", self.voters.clone());
         to.register("raft_is_voter", "1 if this node has a vote", self.is_voter.clone());
+        to.register("raft_member_up", "1 if the member responds to this node", self.member_up.clone());
+        to.register(
+            "raft_member_lag_entries",
+            "Committed log entries that the member has not applied",
+            self.member_lag.clone(),
+        );
         to.register("revision", "Current revision of the state", self.revision.clone());
         to.register(
             "oldest_revision",
@@ -177,6 +186,7 @@ impl Scraped {
 
     pub(super) fn compute(&self, sources: &Sources<'_>) {
         self.compute_raft(sources.status, sources.serves);
+        self.compute_members(sources.status);
         self.compute_state(sources.state);
         self.sessions.set(sources.sessions as u64);
         self.queue.set(sources.queue as u64);
@@ -211,6 +221,21 @@ impl Scraped {
         self.history_missing.set(status.fetching.missing_entries);
         self.history_fetched.inner().store(status.fetching.fetched_entries, Ordering::Relaxed);
         self.history_thrown_away.inner().store(status.fetching.thrown_away, Ordering::Relaxed);
+    }
+
+    fn compute_members(&self, status: &NodeStatus) {
+        // Removed members must disappear.
+        self.member_up.clear();
+        self.member_lag.clear();
+        for member in &status.members {
+            let label = MemberLabel(member.member.name.clone());
+            if let Some(health) = member.health {
+                self.member_up.get_or_create(&label).set(u64::from(!matches!(health, MemberHealth::Down(_))));
+            }
+            if let Some(lag) = member.lag {
+                self.member_lag.get_or_create(&label).set(lag);
+            }
+        }
     }
 
     fn compute_state(&self, state: &State) {

@@ -8,6 +8,7 @@
 //! | `network`, `peers`, `codec` | outgoing peer traffic |
 //! | `peer_service`, `transfer` | incoming peer traffic |
 //! | `digests` | the digests of a peer's state |
+//! | `silence` | when peers last heard from agents |
 //! | `history` | history that only peers have: fetched and verified, and read from them until then |
 //! | `bootstrap`, `admission` | forming a cluster, joining one, finding members that have moved, and checking what a joining node claims |
 //!
@@ -36,6 +37,7 @@ pub mod peer_service;
 pub mod peers;
 mod reads;
 mod replay;
+pub mod silence;
 pub mod snapshots;
 mod state_machine;
 mod transfer;

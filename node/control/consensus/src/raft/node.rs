@@ -47,6 +47,7 @@ mod hung_disk;
 pub(super) mod joining;
 pub(super) mod lookup;
 mod lost_commits;
+mod member_health;
 pub(super) mod membership;
 mod proposal;
 pub(super) mod removal;
@@ -56,6 +57,7 @@ pub(super) mod standing;
 mod status;
 mod transfer_target;
 
+pub use member_health::MemberHealth;
 pub use proposal::{Proposal, ProposeError};
 pub use status::{MemberStatus, NodeStatus, Role};
 

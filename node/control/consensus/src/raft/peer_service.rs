@@ -16,6 +16,7 @@ use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::change_membership_request::Change;
 use sandkeeper_proto::internal::page_service_server::PageServiceServer;
 use sandkeeper_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
+use sandkeeper_proto::internal::silence_service_server::SilenceServiceServer;
 use sandkeeper_proto::internal::{
     ChangeMembershipRequest, ChangeMembershipResponse, ClockRequest, ClockResponse, DescribeRequest,
     DescribeResponse, DigestRequest, DigestResponse, DiskRequest, DiskResponse, FindEventsRequest,
@@ -42,6 +43,7 @@ use super::node::membership::PASSED_ON;
 use super::page_service::{PageApi, PageReader};
 use super::peers::{Admit, CONNECTION_WINDOW, KEEPALIVE, STREAM_WINDOW, names_cluster, sender};
 use super::reads::Witness;
+use super::silence::{SilenceApi, SilenceReader};
 use super::transfer::{self, Announcement, TransferError};
 use crate::config::DEFAULT_UPLOAD_TIMEOUT;
 use crate::replica::WaitError;
@@ -93,6 +95,7 @@ pub struct PeerApi {
     forwarder: Arc<dyn Forwarder>,
     finder: Arc<dyn EventFinder>,
     pages: Option<Arc<dyn PageReader>>,
+    silence: Option<Arc<dyn SilenceReader>>,
     ingress: Ingress,
 }
 
@@ -107,6 +110,7 @@ impl PeerApi {
             forwarder,
             finder,
             pages: None,
+            silence: None,
             ingress: ingress(DEFAULT_UPLOAD_TIMEOUT, Counters::default()),
         }
     }
@@ -119,6 +123,12 @@ impl PeerApi {
     /// Also serves the pages of lists that began on this node.
     pub fn with_pages(self, pages: Arc<dyn PageReader>) -> Self {
         Self { pages: Some(pages), ..self }
+    }
+
+    /// Also reports when this node has heard from agents.
+    #[doc(hidden)]
+    pub fn with_silence(self, silence: Arc<dyn SilenceReader>) -> Self {
+        Self { silence: Some(silence), ..self }
     }
 
     /// With limits and checks, ready to be served.
@@ -159,9 +169,11 @@ impl PeerApi {
         listener: Listener,
         cancel: CancellationToken,
     ) -> Result<(), tonic::transport::Error> {
-        let admit = Admit::new(Arc::clone(self.node.local()));
+        let admit = || Admit::new(Arc::clone(self.node.local()));
         let pages =
-            self.pages.clone().map(|pages| PageServiceServer::with_interceptor(PageApi(pages), admit));
+            self.pages.clone().map(|pages| PageServiceServer::with_interceptor(PageApi(pages), admit()));
+        let silence = self.silence.clone().map(SilenceApi);
+        let silence = silence.map(|api| SilenceServiceServer::with_interceptor(api, admit()));
         let acceptor = self.node.security().acceptor(Port::Peer).direct();
         let ingress = self.ingress.clone();
         let connections = match listener {
@@ -178,6 +190,7 @@ impl PeerApi {
             }))
             .add_service(self.into_server())
             .add_optional_service(pages)
+            .add_optional_service(silence)
             .serve_with_incoming_shutdown(connections, cancel.clone().cancelled_owned());
         tokio::pin!(server);
         tokio::select! {
@@ -281,6 +294,7 @@ impl PeerService for PeerApi {
             cluster_version: local.reads_version,
             secrets_key_id: local.secrets_key_id(),
             non_voter: local.non_voter,
+            applied_index: Some(self.node.applied_index()),
             active_cluster_version: self
                 .node
                 .replica()

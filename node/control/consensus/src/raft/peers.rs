@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use sandkeeper_control_log::raft_types::{Member, NodeId};
 use sandkeeper_proto::internal::page_service_client::PageServiceClient;
 use sandkeeper_proto::internal::peer_service_client::PeerServiceClient;
+use sandkeeper_proto::internal::silence_service_client::SilenceServiceClient;
 use sandkeeper_transport::tls::Dialer;
 use sandkeeper_transport::{Keepalive, endpoint};
 use tokio::runtime::Handle;
@@ -124,6 +125,18 @@ impl Peers {
     ) -> Result<PageServiceClient<InterceptedService<Channel, Introduce>>, InvalidAddress> {
         let introduce = Introduce { local: Arc::clone(&self.local), to: Some(to) };
         Ok(PageServiceClient::with_interceptor(self.shared(&self.current_address(to, address))?, introduce))
+    }
+
+    pub(super) fn silence_client(
+        &self,
+        address: &str,
+        to: NodeId,
+    ) -> Result<SilenceServiceClient<InterceptedService<Channel, Introduce>>, InvalidAddress> {
+        let introduce = Introduce { local: Arc::clone(&self.local), to: Some(to) };
+        Ok(SilenceServiceClient::with_interceptor(
+            self.shared(&self.current_address(to, address))?,
+            introduce,
+        ))
     }
 
     fn shared(&self, address: &str) -> Result<Channel, InvalidAddress> {

@@ -10,8 +10,8 @@ use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::{Replica, WaitError};
 use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{
-    AccessEvent, AgentId, EgressEvent, Event, EventKind, Sandbox, SandboxId, SnapshotEvent, VolumeEvent,
-    VolumeId,
+    AccessEvent, AgentId, EgressEvent, Entry, Event, EventKind, Sandbox, SandboxId, SnapshotEvent,
+    VolumeEvent, VolumeId,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -82,9 +82,13 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
         }
         at = match history.read_here(at + 1, READ_BYTES).await {
             Ok(entries) => {
-                let leads = wakes.leads.borrow().is_some() || planted(Bug::ApplierOnFollower);
+                let own_term = wakes.leads.borrow().map(|leadership| leadership.term);
+                let leads = own_term.is_some() || planted(Bug::ApplierOnFollower);
                 for applied in &entries {
                     let events = &applied.entry.events;
+                    if own_term == Some(applied.entry.decided_term) {
+                        note_allocations(&applied.entry, &wakes.sessions);
+                    }
                     events.iter().filter_map(end_of).for_each(|how| {
                         wakes.metrics.sandbox_ends.get_or_create(&OneLabel { name: "how", value: how }).inc();
                     });
@@ -124,6 +128,17 @@ pub async fn run(history: History, replica: Replica, wakes: Wakes, stop: Cancell
                 revision
             }
         };
+    }
+}
+
+fn note_allocations(entry: &Entry, sessions: &Sessions) {
+    for (revision, event) in (entry.base_revision + 1..).zip(&entry.events) {
+        let subject = &event.header.subject;
+        if let EventKind::SandboxAllocated { generation, .. } = &event.kind
+            && let Some(((id, _), agent)) = subject.sandbox.as_ref().zip(subject.agent.as_ref())
+        {
+            sessions.unsent.allocated(entry.decided_term, revision, agent, id, *generation);
+        }
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::LeaderTerm;
 use sandkeeper_control_consensus::replica::Replica;
@@ -17,6 +17,7 @@ use tracing::{info, warn};
 
 use super::recovery::Recovery;
 use super::silence::LastHeard;
+use super::{long_silence, moves};
 use crate::commands::Commands;
 use crate::sessions::Sessions;
 
@@ -41,8 +42,8 @@ const LEAST_SHARE: u64 = 64;
 /// The deadline for the decider. The next check repeats the command.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// While this node leads, reports to the decider each agent that has been silent for `lost_after` (counted from the
-/// election at the earliest), and each AUTO_RECREATE sandbox that is down and may be started elsewhere.
+/// While this node leads, reports to the decider each agent that has been silent for `lost_after`, each allocation that never
+/// reached its agent, and each AUTO_RECREATE sandbox that is down and may be started elsewhere.
 pub async fn run(
     mut leads: watch::Receiver<Option<LeaderTerm>>,
     replica: Replica,
@@ -57,6 +58,7 @@ pub async fn run(
     let (mut heard, mut recovery) = (LastHeard::default(), Recovery::default());
     let mut last_look = Instant::now();
     let mut looked_in = None;
+    let mut counts_from = Instant::now();
     let mut share = 0;
     loop {
         tokio::select! {
@@ -71,10 +73,16 @@ pub async fn run(
         let now = Instant::now();
         // Another leader may have heard from agents in another term. Silence also means nothing if this node was paused
         // or starved.
-        if leadership != looked_in || now.duration_since(last_look) > DEAF {
+        let was_deaf = now.duration_since(last_look) > DEAF;
+        if was_deaf {
+            sessions.interrupt_listening();
+        }
+        if leadership != looked_in || was_deaf {
             (heard, recovery) = (LastHeard::default(), Recovery::default());
             looked_in = leadership;
+            counts_from = now;
         }
+        sessions.forget_heard(lost_after);
         let Some(LeaderTerm { term }) = leadership else {
             // Drain the list, which would otherwise grow.
             sessions.take_departed();
@@ -84,7 +92,12 @@ pub async fn run(
         };
         let state = replica.state();
         heard.update(&state, &sessions, now);
-        let mut lost = heard.lost(&state, now, lost_after);
+        let mut lost = if now.duration_since(counts_from) < lost_after {
+            let suspects = long_silence::suspects(&state, &sessions, lost_after);
+            long_silence::confirmed(commands.raft(), suspects, lost_after).await
+        } else {
+            heard.lost(&state, now, lost_after)
+        };
         let has_more = keep_first_losses(&state, &mut lost, &mut share);
         let lost = lost.into_iter().map(|(agent, incarnation)| {
             warn!(%agent, "no heartbeat for {lost_after:?}; marking the agent as lost");
@@ -97,7 +110,7 @@ pub async fn run(
             info!(%sandbox_id, generation, "rescheduling the sandbox");
             Command::RecoverSandbox { sandbox_id, generation }
         });
-        let gone = forgotten(&state, wall()).into_iter().take(FORGOTTEN_AT_ONCE);
+        let gone = forgotten(&state, state.now(wall())).into_iter().take(FORGOTTEN_AT_ONCE);
         let gone = gone.map(|agent| Command::RemoveAgent { agent: agent.clone(), fenced: false });
         metrics.recovery_paused.set(i64::try_from(recovery.paused_agents()).unwrap_or(i64::MAX));
         let decided = join_all(lost.chain(due).chain(gone).map(|command| {
@@ -113,7 +126,8 @@ pub async fn run(
         }));
         // A held state would make every entry copy what it changes.
         drop(state);
-        if !decided.await.contains(&false) && has_more {
+        let ((), decided) = join(moves::propose(term, &replica, &sessions, &commands), decided).await;
+        if !decided.contains(&false) && has_more {
             ticks.reset_immediately();
         }
         last_look = Instant::now();

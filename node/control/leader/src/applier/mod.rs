@@ -9,7 +9,9 @@
 
 pub mod dispatch;
 mod egress_plan;
+mod long_silence;
 pub mod losses;
+mod moves;
 mod pacing;
 mod pause;
 mod reconcile;

@@ -26,7 +26,7 @@ use futures::stream::FuturesUnordered;
 use sandkeeper_control_consensus::clock::LeaderClock;
 use sandkeeper_control_consensus::metrics::Metrics;
 use sandkeeper_control_consensus::raft::LeaderTerm;
-use sandkeeper_control_consensus::replica::Replica;
+use sandkeeper_control_consensus::replica::{Replica, View};
 use sandkeeper_failpoints::{Bug, Mark, mark, planted};
 use sandkeeper_proto::v1::server_message::Body;
 use sandkeeper_proto::v1::{self};
@@ -55,7 +55,7 @@ use super::wire;
 use crate::commands::Commands;
 use crate::decider::LeaderKnowledge;
 use crate::secrets::Secrets;
-use crate::sessions::{CopyIndex, DirtyVolumes, Marked, Session, Turns};
+use crate::sessions::{CopyIndex, DirtyVolumes, Marked, Session, Turns, Unsent};
 
 /// The most sandboxes for which the state is read in place, which blocks the state machine.
 const FEW: usize = 64;
@@ -86,6 +86,7 @@ pub struct WorkerContext {
     pub copies: CopyIndex,
     pub secrets: Secrets,
     pub stores: VolumeStores,
+    pub unsent: Unsent,
 }
 
 /// Reconciles one agent with the state, for one session and term.
@@ -97,6 +98,7 @@ pub struct Worker {
     clock: LeaderClock,
     secrets: Secrets,
     stores: VolumeStores,
+    unsent: Unsent,
     /// The agent has the feature [`Capabilities::EGRESS_NAMES`].
     obeys_plans: bool,
     planner: Planner,
@@ -177,6 +179,7 @@ impl Worker {
             clock,
             secrets: context.secrets,
             stores: context.stores,
+            unsent: context.unsent,
             alive: lost_after / 2,
             orphan_grace,
             sequence,
@@ -230,10 +233,26 @@ impl Worker {
     /// Runs `work`, which covers `sandboxes` sandboxes, on the newest state.
     fn with_state(&mut self, replica: &Replica, sandboxes: usize, work: impl FnOnce(&mut Self, &State)) {
         if sandboxes <= FEW && self.unknown.count() <= FEW {
-            replica.look(|view| work(self, &view.state));
-        } else {
-            work(self, &replica.state());
+            replica.look(|view| {
+                if self.may_act_on(view) {
+                    work(self, &view.state);
+                }
+            });
+        } else if let Some(state) = self.own_state(replica) {
+            work(self, &state);
         }
+    }
+
+    /// Whether no later leader has added to a state. That leader takes its own allocations for unsent, and may move them.
+    /// The news of its election can reach this worker later than its entries.
+    fn may_act_on(&self, view: &View) -> bool {
+        view.applied.is_none_or(|id| id.committed_leader_id().term <= self.term)
+            || planted(Bug::ApplierOnFollower)
+    }
+
+    /// The newest state, unless this worker [may not act on it](Self::may_act_on).
+    fn own_state(&self, replica: &Replica) -> Option<State> {
+        replica.look(|view| self.may_act_on(view).then(|| view.state.clone()))
     }
 
     /// Reconciles as many waiting sandboxes as the outbox has capacity for.
@@ -292,7 +311,9 @@ impl Worker {
         self.acknowledge(state);
         self.report_pressure(state);
         self.reseal_authority(state);
-        if self.asked.is_none() && self.lives() && self.has_turn(state) {
+        // No command precedes the inventory, so this holds back every create that is being moved.
+        let is_moving = || self.unsent.is_moving(self.term, &self.session.spec.agent_id);
+        if self.asked.is_none() && self.lives() && !is_moving() && self.has_turn(state) {
             self.ask(state);
         }
         self.retry(state);
@@ -318,7 +339,7 @@ impl Worker {
             return self.look_at_later(marked, replica);
         }
         if marked.all {
-            let state = replica.state();
+            let Some(state) = self.own_state(replica) else { return };
             self.look_after_in(&state);
             self.reconcile_all(&state);
             return;

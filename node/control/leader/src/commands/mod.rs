@@ -179,6 +179,10 @@ impl Commands {
         }
     }
 
+    pub(crate) fn raft(&self) -> &RaftNode {
+        &self.inner.raft
+    }
+
     /// Whether this node has led in `term`, confirmed by a quorum, at some moment after this call. For heartbeats, which share it.
     pub(crate) async fn confirm_heartbeats(&self, term: Term) -> bool {
         self.inner.raft.confirm_heartbeats(term).await.is_ok()

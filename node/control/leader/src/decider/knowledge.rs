@@ -4,8 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use imbl::OrdMap;
+use imbl::{OrdMap, OrdSet};
 use parking_lot::RwLock;
+use sandkeeper_failpoints::{Bug, planted};
 use sandkeeper_statemachine::{
     AgentId, DecisionContext, Placement, Reservations, SandboxId, StoreStatus, UnknownByAgent, UnknownSandbox,
 };
@@ -22,6 +23,8 @@ pub struct LeaderKnowledge {
     unknown: Arc<RwLock<Unknown>>,
     progress: Arc<RwLock<OrdMap<SandboxId, String>>>,
     connected: Arc<RwLock<OrdMap<AgentId, ReporterId>>>,
+    /// The connected agents whose heartbeats are overdue.
+    late: Arc<RwLock<OrdSet<AgentId>>>,
     store: Arc<RwLock<StoreHealth>>,
     reservations: Arc<RwLock<Reservations>>,
     strategy: Placement,
@@ -58,7 +61,22 @@ impl LeaderKnowledge {
 
     /// Records that an agent has a session with this node.
     pub fn connect(&self, agent: &AgentId, reporter: ReporterId) {
-        self.connected.write().insert(agent.clone(), reporter);
+        let mut connected = self.connected.write();
+        connected.insert(agent.clone(), reporter);
+        self.late.write().remove(agent);
+    }
+
+    /// Records whether an agent's heartbeats are overdue, unless it has a newer session.
+    pub fn set_late(&self, agent: &AgentId, reporter: ReporterId, is_late: bool) {
+        let connected = self.connected.read();
+        if connected.get(agent) != Some(&reporter) {
+            return;
+        }
+        if is_late {
+            self.late.write().insert(agent.clone());
+        } else {
+            self.late.write().remove(agent);
+        }
     }
 
     /// Records the end of a session, unless the agent has a newer one.
@@ -66,6 +84,7 @@ impl LeaderKnowledge {
         let mut connected = self.connected.write();
         if connected.get(agent) == Some(&reporter) {
             connected.remove(agent);
+            self.late.write().remove(agent);
             self.store.write().set_report(agent, None);
         }
     }
@@ -115,6 +134,7 @@ impl LeaderKnowledge {
             unknown: unknown.sandboxes.clone(),
             progress: progress.clone(),
             connected,
+            late: self.late.read().clone(),
             store: self.store.read().clone(),
             reservations: self.reservations.read().clone(),
             kept_reservations: Arc::clone(&self.reservations),
@@ -128,6 +148,7 @@ pub(crate) struct LeaderContext {
     unknown: UnknownByAgent,
     progress: OrdMap<SandboxId, String>,
     connected: OrdMap<AgentId, ReporterId>,
+    late: OrdSet<AgentId>,
     store: StoreHealth,
     reservations: Reservations,
     /// Where the next batch finds them.
@@ -154,6 +175,10 @@ impl DecisionContext for LeaderContext {
 
     fn is_connected(&self, agent: &AgentId) -> bool {
         self.connected.contains_key(agent)
+    }
+
+    fn is_responsive(&self, agent: &AgentId) -> bool {
+        planted(Bug::PlacedOnDeadAgent) || (self.is_connected(agent) && !self.late.contains(agent))
     }
 
     fn progress_of(&self, sandbox: &SandboxId) -> Option<String> {

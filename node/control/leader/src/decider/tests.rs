@@ -90,7 +90,7 @@ impl Bench {
                 cluster_version: 1,
                 secured: false,
             };
-            run(TERM, state, &mut receiver, for_decider, around, for_stop).await;
+            Box::pin(run(TERM, state, &mut receiver, for_decider, around, for_stop)).await;
         });
         Self { consensus, queue, stop, decider }
     }

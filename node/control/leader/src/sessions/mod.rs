@@ -4,9 +4,11 @@ mod backlog;
 mod copies;
 mod departed;
 mod dirty;
+mod listening;
 mod pings;
 mod tunnels;
 mod turns;
+mod unsent;
 mod volumes;
 
 use std::collections::BTreeMap;
@@ -18,8 +20,11 @@ pub(crate) use copies::{CopyIndex, CopySubscription};
 use departed::Departed;
 pub use dirty::Dirty;
 pub(crate) use dirty::{DirtyVolumes, Marked};
+use listening::Listening;
 use parking_lot::Mutex;
 pub use pings::Pings;
+use sandkeeper_control_consensus::raft::silence::SilenceReader;
+use sandkeeper_proto::internal::Silence;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{AgentId, AgentSpec, Capabilities, Incarnation, SandboxId};
 use tokio::sync::mpsc;
@@ -29,6 +34,7 @@ use tunnels::Tunnels;
 pub use tunnels::{FromAgent, MAX_TUNNELS, NotOpened, Relayed, Tunnel};
 pub use turns::Turns;
 pub(crate) use turns::{LONGEST_TURN, REPORTS_PER_TURN};
+pub use unsent::Unsent;
 use uuid::Uuid;
 pub use volumes::{VolumeActivities, VolumeActivity};
 
@@ -124,8 +130,11 @@ pub struct Sessions {
     by_agent: Arc<Mutex<BTreeMap<AgentId, Arc<Session>>>>,
     /// When the agents of closed sessions were last heard from.
     departed: Arc<Mutex<Departed>>,
+    listening: Arc<Mutex<Listening>>,
     pub tunnels: Tunnels,
     pub copies: CopyIndex,
+    #[doc(hidden)]
+    pub unsent: Unsent,
 }
 
 impl Sessions {
@@ -214,7 +223,7 @@ impl Sessions {
 
     /// Records a hello from an agent that was not given a session.
     pub fn heard(&self, spec: &AgentSpec) {
-        self.departed.lock().note(&spec.agent_id, spec.incarnation, Instant::now());
+        self.note_heard(spec, Instant::now());
     }
 
     /// Takes a session out, unless a newer one has taken its place.
@@ -231,8 +240,28 @@ impl Sessions {
 
     /// Keeps the time of a closed session's last message: leases count from it.
     fn note_departed(&self, session: &Session) {
-        let AgentSpec { agent_id, incarnation, .. } = &session.spec;
-        self.departed.lock().note(agent_id, *incarnation, session.last_heard());
+        self.note_heard(&session.spec, session.last_heard());
+    }
+
+    fn note_heard(&self, spec: &AgentSpec, heard: Instant) {
+        self.departed.lock().note(&spec.agent_id, spec.incarnation, heard);
+        self.listening.lock().note(&spec.agent_id, heard);
+    }
+
+    /// Records that this node is part of a working cluster, so that agents can reach it.
+    #[doc(hidden)]
+    pub fn confirm_listening(&self) {
+        self.listening.lock().confirm(Instant::now());
+    }
+
+    /// Notes that this node was paused or starved, so that the silence until now proves nothing.
+    pub(crate) fn interrupt_listening(&self) {
+        self.listening.lock().interrupt();
+    }
+
+    /// Forgets when agents were heard from, if that is longer ago than `age`.
+    pub(crate) fn forget_heard(&self, age: Duration) {
+        self.listening.lock().prune(Instant::now(), age);
     }
 
     /// Takes the times at which the agents of closed sessions were last heard from. Call it after reading the open sessions, so
@@ -255,5 +284,12 @@ impl Sessions {
             return Err(NotOpened::Agent(why));
         };
         self.tunnels.open(&session, sandbox_id, kind, claim, deadline).await
+    }
+}
+
+impl SilenceReader for Sessions {
+    fn silence(&self, agent: &AgentId) -> Silence {
+        let in_session = self.get(agent).map(|session| session.last_heard());
+        self.listening.lock().silence(agent, in_session, Instant::now())
     }
 }

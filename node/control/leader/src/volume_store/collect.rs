@@ -4,6 +4,7 @@ use std::error::Error;
 use std::time::{Duration, UNIX_EPOCH};
 
 use sandkeeper_control_consensus::clock::LeaderClock;
+use sandkeeper_statemachine::Timestamp;
 use sandkeeper_statemachine::{State, Term};
 use sandkeeper_store::{Collection, Roots, Store};
 use tokio::time::{Instant, sleep};
@@ -72,6 +73,7 @@ impl StoreTasks {
         clock: &LeaderClock,
     ) -> Result<Collection, Box<dyn Error + Send + Sync>> {
         let store = Store::open_existing(&url.parse()?).await?;
+        // Marks are dated in cluster time, so that no correction of time ends a retention.
         let now = UNIX_EPOCH + Duration::from_nanos(u64::try_from(clock.now().0)?);
         Ok(store.collect(cluster, now, self.config.volume_retention, || self.roots(url)).await?)
     }
@@ -88,7 +90,10 @@ impl StoreTasks {
         let blobs =
             state.blobs().map(|(_, blob)| blob.object).chain(state.blob_uploads()).map(|object| (object, 0));
         let open_uploads = state.open_uploads().chain(repairs).chain(blobs).collect();
-        let times = state.referenced_checkpoints().map(|found| (found.name.clone(), found.time.0)).collect();
+        // The later of a checkpoint's two times keeps more objects.
+        let latest = |time: Timestamp| time.max(state.timeline().real_time(time)).0;
+        let times =
+            state.referenced_checkpoints().map(|found| (found.name.clone(), latest(found.time))).collect();
         Ok(Roots { checkpoints: referenced(state).collect(), open_uploads, times })
     }
 }

@@ -73,6 +73,7 @@ impl StoreTasks {
         if store.is_marked(cluster.id, SEARCHED).await? {
             return Ok(());
         }
+        let backup = state.timeline().real_time(backup);
         let is_newer = |target, time: i64| is_newer(state, cluster.id, target, time.saturating_sub(backup.0));
         let found = store.newest_checkpoints(restored.from, is_newer).await?;
         let count = found.len();

@@ -223,7 +223,7 @@ fn read(data_dir: &Path, cancel: &CancellationToken) -> Result<(Survivor, WholeL
         last_index: last.index(),
         not_known_committed: log.bounds.not_known_committed,
         revision: view.state.revision(),
-        last_event_nanos: view.state.last_time().0,
+        last_event_nanos: view.state.timeline().real_time(view.state.last_time()).0,
         sandboxes: view.state.sandbox_count(),
         agents: view.state.agent_count(),
         volumes: view.state.volume_count(),

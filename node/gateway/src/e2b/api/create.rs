@@ -13,6 +13,7 @@ use serde::Deserialize;
 use super::creation::Creation;
 use super::network::{NetworkOptions, Wanted};
 use super::queue::Queue;
+use super::replacement::Replacements;
 use super::sandbox::{self, Change, Connection, MIB, RESERVED_PREFIX, RETENTION_LABEL, STARTED_LABEL};
 use super::template_name::TemplateName;
 use super::unsupported::{self, OtherOptions};
@@ -111,11 +112,18 @@ pub(super) async fn create(
     request.labels.extend(network.labels(gateway.config())?);
     let names = vec![request.name.clone()];
     let (owner, _connected) = (caller.clone(), queue.disconnected.clone().drop_guard());
+    // The caller of a repeatable request may ask for the first sandbox again, and a lost sandbox keeps its volumes.
+    let replacements = Replacements::new(!creation.repeatable && request.volumes.is_empty());
     let work = Box::pin(queue.run(caller.client.clone(), move |queue_timeout| {
         let request = v1::CreateSandboxRequest { queue_timeout, ..request.clone() };
-        let (client, started) =
-            (owner.client.clone(), Box::pin(start(owner.clone(), request, egress.clone(), kills)));
-        async move { sandbox::update(&client, started.await?, move |sandbox| confirm(sandbox, ttl)).await }
+        let owner = owner.clone();
+        let egress = egress.clone();
+        let replacements = replacements.clone();
+        async move {
+            let attempt = |request| Box::pin(start(owner.clone(), request, egress.clone(), kills));
+            let started = replacements.run(&owner, request, attempt).await?;
+            sandbox::update(&owner.client, started, move |sandbox| confirm(sandbox, ttl)).await
+        }
     }));
     let sandbox = creation.run(&gateway, &caller, names, work).await?;
     Ok((StatusCode::CREATED, Json(Connection::to(&gateway, &caller, &sandbox))))
@@ -127,7 +135,7 @@ fn confirm(sandbox: &v1::Sandbox, ttl: Duration) -> Change {
         return Change::default();
     }
     let labels = sandbox.labels.clone().into_iter().chain([sandbox::started_now()]).collect();
-    Change { expire_time: Some(sandbox::from_now(ttl)), ..Change::labels(labels) }
+    Change { expiry: Some(sandbox::Expiry::After(ttl)), ..Change::labels(labels) }
 }
 
 /// Older SDKs send `autoPause: false` although their user has chosen nothing. That must not override a template.
@@ -278,6 +286,7 @@ async fn from_snapshot(
     egress: Option<Wanted>,
 ) -> Result<v1::Sandbox, ApiError> {
     let v1::CreateSandboxRequest {
+        request_id,
         name,
         template,
         mut labels,
@@ -305,6 +314,7 @@ async fn from_snapshot(
     labels.extend(sandbox::origin_label(&snapshot));
     let ttl = if let Some(Expiry::Ttl(ttl)) = expiry { Some(ttl) } else { None };
     let mut request = v1::ForkSandboxRequest {
+        request_id: format!("{request_id}-fork"),
         from_last_checkpoint: true,
         queue_timeout,
         ..fork::request(&snapshot, &name, ttl)

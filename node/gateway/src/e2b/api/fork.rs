@@ -93,7 +93,8 @@ async fn fork_all(
     let mut forks = Vec::new();
     for (name, forked) in names.into_iter().zip(copies) {
         // The start has replaced the timeout of a sandbox with an expiry policy.
-        let (labels, change) = (labels.clone(), Change::expiry(stopped.then(|| sandbox::from_now(ttl))));
+        let (labels, change) =
+            (labels.clone(), Change::expiry(stopped.then_some(sandbox::Expiry::After(ttl))));
         forks.push(async move {
             let started = async { finish(caller, forked?, labels, change, None).await }.await;
             if started.is_err() && !repeatable {
@@ -213,6 +214,6 @@ pub(super) async fn finish(
     };
     let updated = sandbox::update(&caller.client, forked, plan).await?;
     let placed = sandbox::until_placed(&caller.client, updated, queue_timeout).await?;
-    sandbox::until_running(&caller.client, placed).await?;
+    sandbox::until_first_run(&caller.client, placed).await?;
     caller.enter(&id).await
 }

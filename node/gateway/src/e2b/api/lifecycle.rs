@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::creation::to_completion;
 use super::queue::Queue;
-use super::sandbox::{self, Change, Connection, RETAINED_LABEL, RETENTION_LABEL, State};
+use super::sandbox::{self, Change, Connection, Expiry, RETAINED_LABEL, RETENTION_LABEL, State};
 use super::unsupported::OtherOptions;
 use crate::auth::Caller;
 use crate::error::ApiError;
@@ -46,26 +46,29 @@ fn retain(sandbox: &v1::Sandbox) -> Change {
     if State::of(sandbox) != Some(State::Paused) || (sandbox.expire_time == 0 && !is_chosen) {
         return Change::default();
     }
-    let time = sandbox::paused_retention(sandbox).map_or(0, sandbox::from_now);
     // The default retention never shortens a sandbox's life.
-    let time = if is_chosen { time } else { time.max(sandbox.expire_time) };
+    let after = if is_chosen { Expiry::After } else { Expiry::NotBefore };
+    let expiry = sandbox::paused_retention(sandbox).map_or(Expiry::Never, after);
     let mut labels = sandbox.labels.clone();
     labels.insert(RETAINED_LABEL.to_owned(), "true".to_owned());
-    Change { expire_time: Some(time), ..Change::labels(labels) }
+    Change { expiry: Some(expiry), ..Change::labels(labels) }
 }
 
-/// Makes the expiry a timeout at `time`, unless the sandbox has been paused meanwhile.
-fn expire_at(sandbox: &v1::Sandbox, time: i64) -> Change {
+/// Makes the expiry a timeout, unless the sandbox has been paused meanwhile.
+fn expire_after(sandbox: &v1::Sandbox, timeout: Duration) -> Change {
     if is_paused(sandbox) {
         return Change::default();
     }
     let mut labels = sandbox.labels.clone();
-    Change { labels: labels.remove(RETAINED_LABEL).map(|_| labels), ..Change::expiry(Some(time)) }
+    Change {
+        labels: labels.remove(RETAINED_LABEL).map(|_| labels),
+        ..Change::expiry(Some(Expiry::After(timeout)))
+    }
 }
 
-/// Postpones the expiry to `time`, unless it is later.
-fn extend(sandbox: &v1::Sandbox, time: i64) -> Change {
-    Change::expiry((sandbox.expire_time != 0 && sandbox.expire_time < time).then_some(time))
+/// Keeps the sandbox for at least `time`.
+fn extend(time: Duration) -> Change {
+    Change::expiry(Some(Expiry::NotBefore(time)))
 }
 
 #[derive(Deserialize)]
@@ -176,9 +179,8 @@ async fn run(
     };
     // The expiry changes last, so that a sandbox that cannot start keeps its retention.
     let running = sandbox::until_running(&client, placed).await?;
-    let time = sandbox::from_now(timeout);
     sandbox::update(&client, running, |sandbox| {
-        if was_retained || is_retained(sandbox) { expire_at(sandbox, time) } else { extend(sandbox, time) }
+        if was_retained || is_retained(sandbox) { expire_after(sandbox, timeout) } else { extend(timeout) }
     })
     .await
 }
@@ -208,8 +210,7 @@ async fn stop_keeping_files(
         return Ok(sandbox::stop(client, &sandbox.sandbox_id).await?);
     }
     // Its timeout must not delete it during the copy. A quota may allow no more time.
-    let copied_by = sandbox::from_now(COPY_TIME);
-    if let Err(error) = sandbox::update(client, sandbox.clone(), |sandbox| extend(sandbox, copied_by)).await {
+    if let Err(error) = sandbox::update(client, sandbox.clone(), |_| extend(COPY_TIME)).await {
         tracing::debug!(
             id = sandbox.sandbox_id,
             error = error.message,
@@ -297,7 +298,8 @@ pub(super) async fn set_paused_retention(
         if let Some(mut policy) = sandbox::expiry_policy(sandbox) {
             let seconds = request.paused_retention_seconds;
             policy.paused_retention = seconds.map(sandbox::seconds);
-            let end = seconds.map_or(0, |seconds| sandbox::from_now(Duration::from_secs(seconds.into())));
+            let end =
+                seconds.map_or(Expiry::Never, |seconds| Expiry::After(Duration::from_secs(seconds.into())));
             return Change {
                 expiry_policy: Some(policy),
                 ..Change::expiry(is_paused(sandbox).then_some(end))
@@ -331,8 +333,8 @@ pub(super) async fn set_timeout(
     if timeout == 0 && sandbox::expiry_policy(&sandbox).is_none() {
         return kill(caller, Path(id)).await;
     }
-    let time = sandbox::from_now(Duration::from_secs(timeout.max(1).into()));
-    sandbox::update(&caller.client, sandbox, |sandbox| expire_at(sandbox, time)).await?;
+    let timeout = Duration::from_secs(timeout.max(1).into());
+    sandbox::update(&caller.client, sandbox, |sandbox| expire_after(sandbox, timeout)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -348,9 +350,8 @@ pub(super) async fn refresh(
     Path(id): Path<String>,
     Json(request): Json<RefreshRequest>,
 ) -> Result<StatusCode, ApiError> {
-    let time = sandbox::from_now(sandbox::lifetime(request.duration));
     let sandbox = sandbox::enter(&caller, &id).await?;
-    sandbox::update(&caller.client, sandbox, |sandbox| extend(sandbox, time)).await?;
+    sandbox::update(&caller.client, sandbox, |_| extend(sandbox::lifetime(request.duration))).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -11,6 +11,7 @@ mod metrics;
 mod network;
 mod paging;
 mod queue;
+mod replacement;
 mod sandbox;
 mod secrets;
 mod snapshots;

@@ -335,17 +335,38 @@ pub(super) fn start_deadline(queue_timeout: Option<prost_types::Duration>) -> Du
 
 /// Waits until a sandbox has started.
 pub(super) async fn until_running(client: &Client, sandbox: v1::Sandbox) -> Result<v1::Sandbox, ApiError> {
+    until_running_or(client, sandbox, None).await
+}
+
+/// Waits until a new sandbox has started. Like a create, this fails if its agent is lost first.
+pub(super) async fn until_first_run(client: &Client, sandbox: v1::Sandbox) -> Result<v1::Sandbox, ApiError> {
+    until_running_or(client, sandbox, Some(Phase::Lost)).await
+}
+
+async fn until_running_or(
+    client: &Client,
+    sandbox: v1::Sandbox,
+    other: Option<Phase>,
+) -> Result<v1::Sandbox, ApiError> {
     if sandbox.phase() == Phase::Running {
         return Ok(sandbox);
     }
     // A sandbox that was resumed during its save stays SUSPENDED until the save has ended.
     let suspended = (sandbox.suspension() != v1::Suspension::Saving).then_some(Phase::Suspended);
-    let phases = [Phase::Running, Phase::Stopped, Phase::Failed, Phase::Gone].into_iter().chain(suspended);
+    let phases = [Phase::Running, Phase::Stopped, Phase::Failed, Phase::Gone]
+        .into_iter()
+        .chain(suspended)
+        .chain(other);
     let reached = client.with_deadline(START_DEADLINE).wait(by_id(&sandbox.sandbox_id), phases).await?;
     let reached = reached.sandbox.unwrap_or_default();
     match reached.phase() {
         Phase::Running => Ok(reached),
         Phase::Gone => Err(not_found(&sandbox.sandbox_id)),
+        Phase::Lost => {
+            let message =
+                format!("the agent of sandbox {} was lost before it ran; try again", sandbox.sandbox_id);
+            Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "AGENT_LOST", message))
+        }
         phase => {
             let phase = phase.as_str_name().trim_start_matches("PHASE_");
             Err(conflict(format!("sandbox {} is {phase}: {}", sandbox.sandbox_id, reached.reason)))
@@ -353,11 +374,19 @@ pub(super) async fn until_running(client: &Client, sandbox: v1::Sandbox) -> Resu
     }
 }
 
+/// When a sandbox expires. Each is cut to the end of the sandbox's maximum lifetime.
+#[derive(Clone, Copy)]
+pub(super) enum Expiry {
+    Never,
+    After(Duration),
+    /// After this time, unless it would expire later.
+    NotBefore(Duration),
+}
+
 /// The new values for a sandbox. The default changes nothing.
 #[derive(Clone, Default)]
 pub(super) struct Change {
-    /// In Unix nanoseconds. 0 means never. It is cut to the end of the sandbox's maximum lifetime.
-    pub expire_time: Option<i64>,
+    pub expiry: Option<Expiry>,
     pub labels: Option<BTreeMap<String, String>>,
     /// Setting a variable restarts the sandbox.
     pub envs: BTreeMap<String, String>,
@@ -366,8 +395,8 @@ pub(super) struct Change {
 }
 
 impl Change {
-    pub(super) fn expiry(expire_time: Option<i64>) -> Self {
-        Self { expire_time, ..Self::default() }
+    pub(super) fn expiry(expiry: Option<Expiry>) -> Self {
+        Self { expiry, ..Self::default() }
     }
 
     pub(super) fn labels(labels: BTreeMap<String, String>) -> Self {
@@ -382,11 +411,15 @@ pub(super) async fn update(
     plan: impl Fn(&v1::Sandbox) -> Change,
 ) -> Result<v1::Sandbox, ApiError> {
     for _ in 0..UPDATE_ATTEMPTS {
-        let Change { expire_time, labels, envs, expiry_policy } = plan(&sandbox);
-        let end = sandbox.lifetime_end;
-        let expire_time =
-            expire_time.map(|time| if end != 0 && (time == 0 || time > end) { end } else { time });
+        let Change { expiry, labels, envs, expiry_policy } = plan(&sandbox);
+        let expire_time = matches!(expiry, Some(Expiry::Never)).then_some(sandbox.lifetime_end);
+        let (ttl, ttl_mode) = match expiry {
+            Some(Expiry::After(ttl)) => (Some(ttl), v1::TtlMode::Capped),
+            Some(Expiry::NotBefore(ttl)) if sandbox.expire_time != 0 => (Some(ttl), v1::TtlMode::Extend),
+            _ => (None, v1::TtlMode::Unspecified),
+        };
         let fields = [
+            ("ttl", ttl.is_some()),
             ("expire_time", expire_time.is_some()),
             ("labels", labels.is_some()),
             ("envs", !envs.is_empty()),
@@ -403,6 +436,8 @@ pub(super) async fn update(
             expected_revision: sandbox.revision,
             update_mask: Some(prost_types::FieldMask { paths }),
             expire_time: expire_time.unwrap_or_default(),
+            ttl: ttl.and_then(|ttl| ttl.try_into().ok()),
+            ttl_mode: ttl_mode.into(),
             labels: labels.unwrap_or_default(),
             envs,
             options: expiry_policy,

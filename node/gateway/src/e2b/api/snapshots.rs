@@ -143,7 +143,7 @@ async fn take(
         BTreeMap::from([(ID_LABEL.to_owned(), id.clone()), (SOURCE_LABEL.to_owned(), source.sandbox_id)]);
     labels.extend(origin);
     let plan = |snapshot: &v1::Sandbox| Change {
-        expire_time: Some(0),
+        expiry: Some(sandbox::Expiry::Never),
         // A create from the snapshot chooses its own.
         expiry_policy: sandbox::expiry_policy(snapshot).map(|_| v1::SandboxOptions::default()),
         ..Change::labels(labels.clone())

@@ -118,7 +118,7 @@ fn low_disk(name: &str, status: &v1::GetStatusResponse) -> Option<Problem> {
     let consequence = if status.state == "leader" {
         "It is the leader, so creates, resets and adoptions are refused."
     } else {
-        "Creates will be refused if it becomes the leader or another node also runs low."
+        "Creates will be refused if a majority of the nodes runs low."
     };
     status.disk_low.then(|| {
         let message = format!(

@@ -4,6 +4,7 @@ pub mod backup;
 pub mod comparison;
 mod confirm;
 pub(super) mod health;
+mod members;
 mod recover;
 pub(super) mod security;
 pub(super) mod status;
@@ -15,9 +16,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::human;
-use sandkeeper_cli_base::output::{self, with_progress};
-use sandkeeper_client::v1;
+use sandkeeper_cli_base::output::with_progress;
 
 use super::version_check::explain_no_access_service;
 
@@ -49,7 +48,7 @@ enum ClusterCommand {
         after_help = "Examples:\n  sandkeeper cluster status\n  sandkeeper cluster status -o json | jq -r .nodes[].answer.state"
     )]
     Status,
-    /// List control nodes
+    /// List control nodes, and show which are down or lag behind
     #[command(after_help = "Examples:\n  sandkeeper cluster members --consistency local")]
     Members,
     /// Add a control node, which joins as a learner and becomes a voter once it has caught up, unless it runs with --non-voter
@@ -137,18 +136,18 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
         ClusterCommand::Verify => verify::run(context).await,
         ClusterCommand::Members => {
             let answer = context.client.list_members(context.read()).await?;
-            output.response(&answer, |answer| rows(&answer.members))
+            output.response(&answer, |answer| members::rows(&answer.members))
         }
         ClusterCommand::Add { peer_address } => {
             let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
             let what = format!("waiting for {peer_address} to catch up");
             let answer = with_progress(&what, client.add_member(peer_address)).await?;
-            output.response(&answer, |answer| rows(&answer.members))
+            output.response(&answer, |answer| members::rows(&answer.members))
         }
         ClusterCommand::Remove { member } => {
             let client = context.client_with_deadline(MEMBERSHIP_DEADLINE);
             let answer = with_progress("changing the membership", client.remove_member(member)).await?;
-            output.response(&answer, |answer| rows(&answer.members))
+            output.response(&answer, |answer| members::rows(&answer.members))
         }
         ClusterCommand::TransferLeader { to } => {
             let answer = context.client.transfer_leadership(to).await?;
@@ -176,23 +175,4 @@ pub async fn run(args: ClusterArgs, context: &Context) -> Result<(), CliError> {
             .await
             .map_err(|error| explain_no_access_service("cluster secure", error)),
     }
-}
-
-fn rows(members: &[v1::Member]) -> String {
-    let mut members: Vec<_> = members.iter().collect();
-    members.sort_by(|a, b| a.name.cmp(&b.name));
-    let row = |member: &v1::Member| {
-        vec![
-            member.name.clone(),
-            member.role().as_str_name().trim_start_matches("MEMBER_ROLE_").to_owned(),
-            if member.leader { "yes" } else { human::NONE }.to_owned(),
-            member.api_address.clone(),
-            member.peer_address.clone(),
-            member.node_id.clone(),
-        ]
-    };
-    output::table(
-        &["NODE", "ROLE", "LEADER", "API ADDRESS", "PEER ADDRESS", "NODE ID"],
-        members.into_iter().map(row),
-    )
 }

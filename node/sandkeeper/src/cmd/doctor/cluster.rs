@@ -111,6 +111,15 @@ fn nodes(health: &Health, now: i64) -> Vec<Finding> {
             ));
         }
     }
+    if let Some(error) =
+        leader.and_then(|node| node.time_error_seconds).filter(|error| error.abs() > MAX_SKEW_SECONDS)
+    {
+        let message =
+            format!("the cluster's time differs from most voters' clocks by {}", human::skew(error));
+        let remedy = "The leader corrects it once most voters' clocks agree, from cluster version 19 on. Synchronize them, \
+            and finish any upgrade.";
+        findings.push(Finding::new("clock", Status::Warning, message, remedy));
+    }
     if let Some(note) = status::pending_upgrade(&health.nodes) {
         findings.push(Finding::new("upgrade", Status::Warning, "an upgrade is unfinished", note));
     }

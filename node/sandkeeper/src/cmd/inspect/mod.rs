@@ -58,7 +58,7 @@ pub async fn run(args: &InspectArgs, globals: &Globals) -> Result<(), CliError> 
     if args.verify {
         return verification::run(&args.data_dir, globals).await;
     }
-    let found = read(args).await?;
+    let found = Box::pin(read(args)).await?;
     for problem in &found.problems {
         note(format!("warning: {problem}"));
     }

@@ -10,7 +10,7 @@ use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::durations::whole_seconds;
 use sandkeeper_cli_base::error::CliError;
 use sandkeeper_cli_base::output::{self, note};
-use sandkeeper_cli_base::{human, parse};
+use sandkeeper_cli_base::parse;
 use sandkeeper_client::v1;
 use sandkeeper_control::config::MAX_DURATION_NANOS;
 
@@ -69,8 +69,7 @@ pub struct UpdateArgs {
     /// New memory limit, such as 4GiB
     #[arg(long, value_name = "SIZE", value_parser = parse::size)]
     memory: Option<u64>,
-    /// Expire the sandbox this long from now, by this machine's clock. To retry with the same request ID, use
-    /// --expire-time
+    /// Expire the sandbox this long from now
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]
     ttl: Option<Duration>,
     /// Expire the sandbox at this time, such as 2027-01-31T12:00:00Z
@@ -175,7 +174,7 @@ pub async fn run(mut args: UpdateArgs, context: &Context) -> Result<(), CliError
     let keeps_other_labels =
         args.keep_labels || (!preview_labels.is_empty() && !args.no_labels && args.labels.is_empty());
     let replaces_labels = !args.keep_labels && !args.labels.is_empty();
-    let mut request = request(args, secrets, context.namespace(), human::now_nanos())?;
+    let mut request = request(args, secrets, context.namespace())?;
     request.r#ref = Some(target.clone());
     if keeps_other_labels {
         // The API replaces all labels. The revision keeps a concurrent change from being lost.
@@ -288,7 +287,6 @@ fn request(
     args: UpdateArgs,
     secret_envs: BTreeMap<String, String>,
     namespace: String,
-    now: i64,
 ) -> Result<v1::UpdateSandboxRequest, CliError> {
     if args.egress.intercept {
         let problem = "--egress-intercept cannot be changed, because programs read their trusted authorities when they \
@@ -304,7 +302,8 @@ fn request(
             paths.push(path.to_owned());
         }
     };
-    changes("expire_time", args.ttl.is_some() || args.expire_time.is_some() || args.no_expiry);
+    changes("ttl", args.ttl.is_some());
+    changes("expire_time", args.expire_time.is_some() || args.no_expiry);
     changes("labels", args.no_labels || !args.labels.is_empty() || !args.preview_labels().is_empty());
     changes("failure_policy", args.failure_policy.is_some());
     changes("recovery_timeout_seconds", args.recovery_timeout.is_some());
@@ -321,18 +320,17 @@ fn request(
     changes("resources", resources.is_some());
     changes("image", args.image.is_some());
     let too_late = || CliError::Usage("the expiry time is too far in the future".to_owned());
-    let expire_time = match (args.ttl, args.expire_time) {
-        // The request carries a time, so the server cannot apply its limit for a TTL.
-        (Some(ttl), _) => match i64::try_from(ttl.as_nanos()) {
-            Ok(ttl @ 1..=MAX_DURATION_NANOS) => now.checked_add(ttl).ok_or_else(too_late)?,
-            _ => return Err(CliError::Usage("--ttl must be more than 0 and at most ten years".to_owned())),
-        },
+    // An older cluster is sent a time, and cannot apply its limit for a TTL.
+    if args.ttl.is_some_and(|ttl| !matches!(i64::try_from(ttl.as_nanos()), Ok(1..=MAX_DURATION_NANOS))) {
+        return Err(CliError::Usage("--ttl must be more than 0 and at most ten years".to_owned()));
+    }
+    let expire_time = match args.expire_time {
         // In the request, 0 means no expiry.
-        (None, Some(time)) if time <= Timestamp::UNIX_EPOCH => {
+        Some(time) if time <= Timestamp::UNIX_EPOCH => {
             return Err(CliError::Usage("--expire-time must be in the future".to_owned()));
         }
-        (None, Some(time)) => i64::try_from(time.as_nanosecond()).map_err(|_| too_late())?,
-        (None, None) => 0,
+        Some(time) => i64::try_from(time.as_nanosecond()).map_err(|_| too_late())?,
+        None => 0,
     };
     Ok(v1::UpdateSandboxRequest {
         resources,
@@ -345,6 +343,8 @@ fn request(
         expected_revision: args.guard.expected_revision,
         update_mask: Some(prost_types::FieldMask { paths }),
         expire_time,
+        ttl: args.ttl.and_then(|ttl| ttl.try_into().ok()),
+        ttl_mode: v1::TtlMode::Unspecified.into(),
         labels: preview_origins::add(
             public_ports::add(crate::labels::to_set("--label", &args.labels)?, &args.public_ports)?,
             &args.preview_origins,
@@ -368,13 +368,13 @@ mod tests {
     fn parsed(line: &[&str]) -> Result<v1::UpdateSandboxRequest, clap::Error> {
         let cli = Cli::try_parse_from([&["sandkeeper", "update", "web"], line].concat())?;
         let Command::Update(args) = cli.command else { panic!("not an update") };
-        Ok(request(args, BTreeMap::new(), "default".into(), 1_000).unwrap())
+        Ok(request(args, BTreeMap::new(), "default".into()).unwrap())
     }
 
     #[test]
     fn the_mask_names_what_was_given() {
         let paths = |line: &[&str]| parsed(line).unwrap().update_mask.unwrap().paths;
-        assert_eq!(paths(&["--ttl", "1s"]), ["expire_time"]);
+        assert_eq!(paths(&["--ttl", "1s"]), ["ttl"]);
         assert_eq!(
             paths(&["--no-labels", "--recovery-timeout", "5s"]),
             ["labels", "recovery_timeout_seconds"]
@@ -431,7 +431,7 @@ mod tests {
 
     #[test]
     fn ttl_expire_time_and_no_expiry_set_the_expiry() {
-        assert_eq!(parsed(&["--ttl", "1us"]).unwrap().expire_time, 2_000);
+        assert_eq!(parsed(&["--ttl", "1us"]).unwrap().ttl.unwrap().nanos, 1_000);
         assert_eq!(parsed(&["--expire-time", "1970-01-01T00:00:01Z"]).unwrap().expire_time, 1_000_000_000);
         assert_eq!(parsed(&["--no-expiry"]).unwrap().expire_time, 0);
         assert!(parsed(&["--no-expiry", "--ttl", "1s"]).is_err());
@@ -443,11 +443,14 @@ mod tests {
             let cli = Cli::try_parse_from([&["sandkeeper", "update", "web"], &line[..]].concat()).unwrap();
             let Command::Update(args) = cli.command else { panic!("not an update") };
             assert!(
-                matches!(request(args, BTreeMap::new(), "default".into(), 1_000), Err(CliError::Usage(_))),
+                matches!(request(args, BTreeMap::new(), "default".into()), Err(CliError::Usage(_))),
                 "{line:?}"
             );
         }
-        assert_eq!(parsed(&["--ttl", "3650days"]).unwrap().expire_time, 1_000 + MAX_DURATION_NANOS);
+        assert_eq!(
+            parsed(&["--ttl", "3650days"]).unwrap().ttl.unwrap().seconds,
+            MAX_DURATION_NANOS / 1_000_000_000
+        );
     }
 
     #[test]

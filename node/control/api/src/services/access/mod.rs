@@ -46,7 +46,7 @@ impl Api {
         let (Outcome::Token(token), read) = self.change_access(call, None, command).await? else {
             return Err(fault("the decision has an unexpected outcome"));
         };
-        Ok((Some(self.header(&read)), Some(access::token(&read.state, &token, wall()))))
+        Ok((Some(self.header(&read)), Some(access::token(&read.state, &token, read.state.now(wall())))))
     }
 
     /// Rejects the revocation of a voter unless a majority of other voters responds. Without it, they could not remove it.
@@ -119,7 +119,8 @@ impl AccessService for Api {
 
     async fn list_tokens(&self, request: Request<v1::ListTokensRequest>) -> Answer<v1::ListTokensResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
-        let (read, now) = (self.read(request.get_ref().read, call.deadline).await?, wall());
+        let read = self.read(request.get_ref().read, call.deadline).await?;
+        let now = read.state.now(wall());
         let tokens = read.state.tokens().map(|token| access::token(&read.state, token, now)).collect();
         Ok(Response::new(v1::ListTokensResponse { header: Some(self.header(&read)), tokens }))
     }
@@ -286,8 +287,9 @@ fn describe<T>(request: &Request<T>, state: &State) -> v1::WhoAmIResponse {
         ..certified(access::role(principal.role))
     };
     if let Credential::Token(proof) = &principal.credential {
-        let token = state.reauthenticate(proof, wall()).ok();
-        let expires = token.and_then(|token| token.expires);
+        let token = state.reauthenticate(proof, state.now(wall())).ok();
+        // The same field may have the expiry of a certificate, so it is not marked as a cluster time.
+        let expires = token.and_then(|token| token.expires).map(|time| state.timeline().real_time(time));
         (response.credential, response.expire_time) = ("token".to_owned(), expires.map_or(0, |time| time.0));
         // An older node would ignore the id in a gateway's call.
         if state.cluster_version() >= DERIVED_ACCESS_SINCE {

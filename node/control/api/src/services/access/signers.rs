@@ -19,7 +19,7 @@ const MAX_AFTER_BYTES: usize = 32;
 
 /// The working tokens that may use the sandboxes of one namespace, or of any.
 pub(super) fn tokens(state: &State, namespace: Option<&Label>) -> Vec<v1::SandboxToken> {
-    let now = wall();
+    let now = state.now(wall());
     let may_use = |token: &&Token| match token.spec.role {
         Role::Admin | Role::Operator => true,
         role => role == Role::User && (namespace.is_none() || token.spec.namespace.as_ref() == namespace),
@@ -60,7 +60,7 @@ pub(super) fn find(
         let sealed = token
             .signing_key
             .as_ref()
-            .filter(|_| is_other && state.token_state(token, wall()) == TokenState::Active)?;
+            .filter(|_| is_other && state.token_state(token, state.now(wall())) == TokenState::Active)?;
         Some((hmac::Key::new(hmac::HMAC_SHA256, &secrets.open_signing_key(sealed).ok()?), token.grants()))
     };
     let keys: Vec<_> = state.tokens().filter_map(key_of).collect();

@@ -26,7 +26,7 @@ impl Api {
             return Err(failed("a signing key is kept with a token, and the call has none".to_owned()));
         };
         let stored = |read: &Read| {
-            let token = read.state.authenticate(proof, wall()).map_err(rejected);
+            let token = read.state.authenticate(proof, read.state.now(wall())).map_err(rejected);
             token.map(|token| token.signing_key.clone())
         };
         let mut read = self.read(None, call.deadline).await?;

@@ -38,7 +38,7 @@ async fn check_signature(key: SshPublicKey, namespace: Label, signature: String)
 
 /// The registration of a key that may log in.
 fn resolve(read: &Read, digest: &Digest) -> Result<v1::SshKey, Status> {
-    read.state.authenticate_ssh_key(digest, wall()).map(convert::key).map_err(rejected)
+    read.state.authenticate_ssh_key(digest, read.state.now(wall())).map(convert::key).map_err(rejected)
 }
 
 #[sandkeeper_macros::service]
@@ -76,7 +76,7 @@ impl SshKeyService for Api {
         let (call, wire) = Call::confined(request, DEFAULT_DEADLINE)?;
         let query = KeyQuery::decode(&wire).map_err(rejected)?;
         let read = self.read(wire.read, call.deadline).await?;
-        let (keys, next_page_token) = query.page(&read.state, wall());
+        let (keys, next_page_token) = query.page(&read.state, read.state.now(wall()));
         Ok(Response::new(v1::ListSshKeysResponse { header: Some(self.header(&read)), keys, next_page_token }))
     }
 

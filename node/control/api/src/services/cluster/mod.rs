@@ -25,6 +25,7 @@ use super::convert::{backups, cluster as convert, invalid};
 use super::scope::Scope;
 use super::status::{Answer, Problem, membership, rejected, unavailable};
 use super::volume::verify::inherited;
+use crate::access::audit;
 
 /// A membership change waits for the new node to catch up.
 const ADMIN_DEADLINE: Duration = Duration::from_mins(2);
@@ -59,8 +60,15 @@ impl Api {
             state,
             parts.backups.as_ref(),
             parts.raft.security().listens_beyond_loopback(),
-            wall(),
+            state.now(wall()),
         )
+    }
+
+    /// How far the cluster's time is ahead of the voters' clocks, in seconds, if this node leads.
+    fn time_error(&self, status: &NodeStatus) -> Option<f64> {
+        let parts = self.parts();
+        let is_measured = status.role == Role::Leader && !parts.clocks.skews(status.term).is_empty();
+        is_measured.then(|| parts.metrics.time_error_seconds.get())
     }
 
     fn members(&self) -> Vec<v1::Member> {
@@ -230,6 +238,7 @@ impl ClusterService for Api {
             reads_cluster_version: parts.raft.local().reads_version.into(),
             members,
             ready: Some(*self.inner.serves.borrow()),
+            time_error_seconds: self.time_error(&status),
             delay_warning: parts.raft.delay_warning().unwrap_or_default(),
             agents_connected: parts.sessions.count() as u64,
             uptime_seconds: self.inner.started.elapsed().as_secs(),
@@ -267,6 +276,7 @@ impl ClusterService for Api {
     async fn add_member(&self, request: Request<v1::AddMemberRequest>) -> Answer<v1::AddMemberResponse> {
         let call = Call::of(&request, ADMIN_DEADLINE)?;
         let address = request.into_inner().peer_address;
+        audit::note(|subject| subject.member(&address));
         if let Err(error) = address.parse::<Address>() {
             return Err(rejected(invalid("peer_address", format!("must be host:port, but {error}"))));
         }
@@ -282,6 +292,7 @@ impl ClusterService for Api {
     ) -> Answer<v1::RemoveMemberResponse> {
         let call = Call::of(&request, ADMIN_DEADLINE)?;
         let member = request.into_inner().member;
+        audit::note(|subject| subject.member(&member));
         if member.is_empty() {
             return Err(rejected(invalid("member", "must be the name or the node id of a member")));
         }
@@ -299,6 +310,7 @@ impl ClusterService for Api {
     ) -> Answer<v1::TransferLeadershipResponse> {
         let call = Call::of(&request, DEFAULT_DEADLINE)?;
         let to = request.into_inner().to;
+        audit::note(|subject| subject.member(&to));
         let raft = &self.parts().raft;
         let to = (!to.is_empty()).then_some(to.as_str());
         let transferred = self.unless_stopped(raft.transfer_leader(to, call.deadline)).await?;

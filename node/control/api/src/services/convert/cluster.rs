@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use sandkeeper_control_consensus::history::Digests;
-use sandkeeper_control_consensus::raft::node::{MemberStatus, NodeStatus, Role};
+use sandkeeper_control_consensus::raft::node::{MemberHealth, MemberStatus, NodeStatus, Role};
 use sandkeeper_control_log::raft_types::NodeId;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::Restored;
@@ -15,6 +15,12 @@ pub(crate) fn member(
     skews: &BTreeMap<NodeId, f64>,
 ) -> v1::Member {
     let role = if member.voter { v1::MemberRole::Voter } else { v1::MemberRole::Learner };
+    let (health, down_for) = match member.health {
+        Some(MemberHealth::Up) => (v1::MemberHealth::Up, None),
+        Some(MemberHealth::Lagging) => (v1::MemberHealth::Lagging, None),
+        Some(MemberHealth::Down(time)) => (v1::MemberHealth::Down, Some(time)),
+        _ => (v1::MemberHealth::Unspecified, None),
+    };
     v1::Member {
         node_id: member.node_id.to_string(),
         name: member.member.name.clone(),
@@ -25,6 +31,9 @@ pub(crate) fn member(
         clock_skew_seconds: skews.get(&member.node_id).copied(),
         round_trip_seconds: None,
         non_voter: member.non_voter,
+        health: health.into(),
+        lag_entries: member.lag,
+        down_seconds: down_for.map(|time| time.as_secs_f64()),
     }
 }
 

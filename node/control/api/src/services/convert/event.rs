@@ -152,6 +152,7 @@ pub(crate) fn event_type(kind: &EventKind) -> v1::EventType {
             BackupChange::Failed(_) => v1::EventType::BackupFailed,
             _ => v1::EventType::BackupsConfigured,
         },
+        EventKind::TimeCorrected { .. } => v1::EventType::TimeCorrected,
         EventKind::AgentsRehomed { .. } => v1::EventType::AgentsRehomed,
         EventKind::ClusterUpgraded { .. } => v1::EventType::ClusterUpgraded,
         EventKind::BatchCreated { .. } => v1::EventType::BatchCreated,

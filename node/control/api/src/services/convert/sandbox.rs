@@ -192,6 +192,7 @@ pub(super) fn created(id: &SandboxId, created: &SandboxCreated, time: Timestamp)
 pub(super) fn updated(update: &SandboxUpdate) -> (Vec<String>, v1::Sandbox) {
     let SandboxUpdate {
         expire_time,
+        ttl: _,
         envs,
         on_expiry,
         egress: rules,

@@ -3,8 +3,8 @@
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{check_grace, check_update};
 use sandkeeper_statemachine::{
-    Actor, CallerId, Command, EgressChange, EnvChange, Fork, ImageChange, Rejection, Request, Resources,
-    SandboxRef, SandboxUpdate, StartMode, Timestamp,
+    Actor, CallerId, Command, EgressChange, EnvChange, Fork, ImageChange, NewTtl, Rejection, Request,
+    Resources, SandboxRef, SandboxUpdate, StartMode, Timestamp, TtlMode,
 };
 
 use super::create::{self, DEFAULT_CAPACITY_TIMEOUT_NANOS, failure_policy, recovery_timeout};
@@ -29,7 +29,7 @@ pub(crate) fn update(
     let target = target(&mut fields, wire.r#ref.as_ref(), wire.expected_revision);
     let mut update = SandboxUpdate::default();
     let paths = wire.update_mask.unwrap_or_default().paths;
-    let known = "expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry, egress, \
+    let known = "ttl, expire_time, labels, failure_policy, recovery_timeout_seconds, envs, secret_envs, on_expiry, egress, \
                  egress_deny, egress_headers, resources, image";
     fields.require(
         !paths.is_empty(),
@@ -59,6 +59,7 @@ pub(crate) fn update(
         match path.as_str() {
             "egress" | "egress_deny" | "egress_headers" => {}
             "expire_time" => update.expire_time = Some(new_expire_time(&mut fields, wire.expire_time)),
+            "ttl" => update.ttl = new_ttl(&mut fields, &wire.ttl.unwrap_or_default(), wire.ttl_mode),
             // A repeated path has no further effect.
             "labels" => update.labels = labels.take().or(update.labels),
             "envs" | "secret_envs" => update.envs = envs.take().or(update.envs),
@@ -97,6 +98,15 @@ fn new_resources(fields: &mut Fields, wire: v1::Resources) -> Resources {
         cpu_millis: amount("resources.cpu_millis", wire.cpu_millis),
         memory_bytes: amount("resources.memory_bytes", wire.memory_bytes),
     }
+}
+
+fn new_ttl(fields: &mut Fields, ttl: &prost_types::Duration, mode: i32) -> Option<NewTtl> {
+    let mode = match fields.enum_value("ttl_mode", mode)? {
+        v1::TtlMode::Unspecified => TtlMode::Exact,
+        v1::TtlMode::Capped => TtlMode::Capped,
+        v1::TtlMode::Extend => TtlMode::Extend,
+    };
+    Some(NewTtl::new(create::duration(fields, "ttl", ttl)?, mode))
 }
 
 fn new_expire_time(fields: &mut Fields, time: i64) -> Option<Timestamp> {

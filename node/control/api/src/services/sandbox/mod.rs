@@ -243,7 +243,8 @@ impl SandboxService for Api {
         Box::pin(self.pull_new_image(&mut command, &call)).await?;
         Box::pin(self.check_shrink(&command, &call)).await?;
         let changes_terms = matches!(&command.command, Command::UpdateSandbox { update, .. }
-            if update.expire_time.is_some() || update.on_expiry.is_some() || update.resources.is_some()
+            if update.expire_time.is_some() || update.ttl.is_some()
+                || update.on_expiry.is_some() || update.resources.is_some()
                 || update.failure_policy.is_some() || update.recovery_timeout_seconds.is_some());
         let changes_egress =
             matches!(&command.command, Command::UpdateSandbox { update, .. } if update.egress.is_some());

@@ -7,7 +7,7 @@ use sandkeeper_control_consensus::replica::View;
 use sandkeeper_control_leader::commands::how_to_repeat;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::{
-    Phase, Rejection, RequestKey, RequestResult, Revision, Sandbox, SandboxRef, State,
+    AgentId, AgentStatus, Phase, Rejection, RequestKey, RequestResult, Revision, Sandbox, SandboxRef, State,
 };
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -28,6 +28,8 @@ enum Progress {
     Ended,
     /// It was stopped before it ran.
     Stopped,
+    /// This agent was lost before it reported that it runs.
+    Lost(AgentId),
 }
 
 /// The outcome of a STRONG create in this state, or `None` if not yet known. `made` is the sandbox when the
@@ -50,9 +52,15 @@ fn progress(state: &State, made: &Sandbox, key: &RequestKey) -> Option<Progress>
         _ if sandbox.status.ever_ran => Some(Progress::Ran),
         Phase::Terminating => Some(Progress::Ended),
         Phase::Stopping | Phase::Stopped => Some(Progress::Stopped),
+        // The agent may be back, and about to report.
+        Phase::Lost => sandbox.holder().filter(|agent| is_lost(state, agent)).cloned().map(Progress::Lost),
         // A failed sandbox is rolled back once its resources are released.
-        Phase::Pending | Phase::Allocated | Phase::Running | Phase::Lost | Phase::Failed => None,
+        Phase::Pending | Phase::Allocated | Phase::Running | Phase::Failed => None,
     }
+}
+
+fn is_lost(state: &State, agent: &AgentId) -> bool {
+    state.agent(agent).is_some_and(|agent| agent.status == AgentStatus::Lost)
 }
 
 impl Api {
@@ -89,6 +97,17 @@ impl Api {
                 let text =
                     format!("sandbox {id} was stopped before it was seen running; it can be started again");
                 Err(Problem::new(Code::FailedPrecondition, "STOPPED", text).with("sandbox_id", id).status())
+            }
+            Progress::Lost(agent) => {
+                let text = format!(
+                    "sandbox {id} is LOST: agent {agent} went silent before the sandbox was seen running; terminate it and \
+                     create another, or wait until the agent returns"
+                );
+                Err(Problem::new(Code::FailedPrecondition, "AGENT_LOST", text)
+                    .with("sandbox_id", id)
+                    .with("agent_id", &agent)
+                    .of_request(Some(&key.id))
+                    .status())
             }
             Progress::Ended => {
                 let text = format!("sandbox {id} was terminated before it was seen running");
@@ -194,7 +213,7 @@ fn still(sandbox: &Sandbox, phases: &[v1::Phase]) -> Status {
 #[cfg(test)]
 mod tests {
     use sandkeeper_statemachine::{Actor, Command, ReportedState, Timestamp, VOLUMES_SINCE};
-    use test_lives::world::World;
+    use test_lives::world::{World, agent, incarnation};
 
     use super::*;
     use crate::services::convert::target::find;
@@ -228,6 +247,9 @@ mod tests {
         stopped.run(Command::UpgradeCluster { version: VOLUMES_SINCE }, Actor::Leader);
         stopped.stop(&id);
         assert_eq!(progress(&stopped.state, &made, &key), Some(Progress::Stopped));
+        let mut lost = world.clone();
+        lost.run(Command::LoseAgent { agent: agent(), incarnation: incarnation() }, Actor::Leader);
+        assert_eq!(progress(&lost.state, &made, &key), Some(Progress::Lost(agent())));
         let mut ended = world.clone();
         ended.terminate(&id);
         assert_eq!(progress(&ended.state, &made, &key), Some(Progress::Ended));

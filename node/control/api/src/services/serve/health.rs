@@ -70,6 +70,9 @@ pub(in crate::services) async fn report_health(api: Api, reporter: HealthReporte
             // After NOT_SERVING only a recovery matters, so the check may take as long as a read.
             let timeout = if reported == Some(false) { WITHOUT_LEADER } else { CONFIRM };
             let serves = raft.leader().is_some() && api.inner.gate.confirm(timeout).await;
+            if serves {
+                api.parts().sessions.confirm_listening();
+            }
             if reported != Some(serves) {
                 reported = Some(serves);
                 api.inner.serves.send_replace(serves);

@@ -1,6 +1,7 @@
 //! The server of the API port: all services, their limits, health and reflection.
 
 pub(super) mod health;
+mod real_time;
 
 use std::io;
 use std::sync::Arc;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use futures::TryStreamExt;
 use futures::future::Either;
 use health::{public_descriptors, report_health, set_all};
+use real_time::RealTimeLayer;
 use sandkeeper_control_consensus::security::Port;
 use sandkeeper_control_ingress::bounds::{Bounds, Ingress, Reserve, share_of_files};
 use sandkeeper_control_ingress::pacing::Paced;
@@ -112,6 +114,7 @@ pub async fn serve_with_runtime<A: AgentService>(
         Builder::configure()
             .register_file_descriptor_set(public_descriptors())
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
     };
     let parts = api.parts();
     let acceptor = parts.raft.security().acceptor(Port::Api);
@@ -138,7 +141,8 @@ pub async fn serve_with_runtime<A: AgentService>(
     let layers = ServiceBuilder::new()
         .layer(AccessLayer::new(api.inner.gate.clone(), status::denied))
         .layer(ServerLayer::new(traces::is_traced))
-        .layer(Limits::new(parts.user_limits.clone(), Arc::clone(&parts.metrics)));
+        .layer(Limits::new(parts.user_limits.clone(), Arc::clone(&parts.metrics)))
+        .layer(RealTimeLayer(parts.raft.replica().clone()));
     let routes = Routes::default()
         .add_service(AccessServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(SandboxServiceServer::new(api.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))

@@ -3,13 +3,14 @@
 //! The agent only sees a signal. The cause is in the sandbox's record, which changes before a stop or a terminate takes
 //! effect, but only after an expiry or the exit of the main command.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use sandkeeper_control_consensus::replica::View;
+use sandkeeper_control_consensus::wall_clock::{nanos, wall};
 use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::{self, SandboxEnd};
-use sandkeeper_statemachine::{CauseKind, Phase, Sandbox};
+use sandkeeper_statemachine::{CauseKind, Phase, Sandbox, State};
 use tokio::time::Instant;
 
 use super::TaskOutputs;
@@ -57,9 +58,10 @@ impl Api {
         let replica = self.parts().raft.replica();
         // A kill has no duration if the supervisor has gone.
         let is_likely = exited.usage.is_some_and(|usage| usage.wall_time.is_none())
-            || replica.look(|view| view.state.sandbox(&sandbox.id).is_some_and(is_due));
+            || replica
+                .look(|view| view.state.sandbox(&sandbox.id).is_some_and(|found| is_due(found, &view.state)));
         let deadline = Instant::now() + if is_likely { REPORT_TIMEOUT } else { Duration::ZERO };
-        let look = |view: &View| end_of(sandbox, view.state.sandbox(&sandbox.id));
+        let look = |view: &View| end_of(sandbox, &view.state);
         let ended =
             self.unless_stopped(self.parts().waiters.until(&sandbox.id, replica, deadline, look)).await;
         ended.ok()?.map(|(_, end)| end)
@@ -67,9 +69,9 @@ impl Api {
 }
 
 /// How the generation that ran in the record `before` has ended, if it has.
-fn end_of(before: &Sandbox, now: Option<&Sandbox>) -> Option<SandboxEnd> {
-    let Some(now) = now else {
-        return Some(if is_due(before) { SandboxEnd::Expired } else { SandboxEnd::Terminated });
+fn end_of(before: &Sandbox, state: &State) -> Option<SandboxEnd> {
+    let Some(now) = state.sandbox(&before.id) else {
+        return Some(if is_due(before, state) { SandboxEnd::Expired } else { SandboxEnd::Terminated });
     };
     match now.status.phase {
         Phase::Terminating if now.status.cause().kind == CauseKind::Expired => Some(SandboxEnd::Expired),
@@ -81,7 +83,6 @@ fn end_of(before: &Sandbox, now: Option<&Sandbox>) -> Option<SandboxEnd> {
 }
 
 /// Whether the sandbox's expiry time has come.
-fn is_due(sandbox: &Sandbox) -> bool {
-    let now = (SystemTime::now() + CLOCK_SKEW).duration_since(UNIX_EPOCH).unwrap_or_default();
-    sandbox.end_time().is_some_and(|time| u128::from(time.0.unsigned_abs()) <= now.as_nanos())
+fn is_due(sandbox: &Sandbox, state: &State) -> bool {
+    sandbox.end_time().is_some_and(|time| time <= state.now(wall()).plus(nanos(CLOCK_SKEW)))
 }

@@ -1,4 +1,4 @@
-//! Measures the round trips to the other members, and warns if they come near Raft's timers.
+//! Probes the other members every second, and warns if their round trips come near Raft's timers.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,6 +9,7 @@ use sandkeeper_control_log::raft_types::{Member, NodeId};
 use tokio::time::{Instant, sleep};
 
 use super::RaftNode;
+use super::member_health::Probes;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// The delay is the shortest of this many round trips, so that a handshake or a busy moment does not count.
@@ -31,6 +32,7 @@ pub(super) struct Measured {
     /// The newest round trips since it last failed to respond.
     samples: VecDeque<Duration>,
     pub(super) non_voter: bool,
+    pub(super) probes: Probes,
 }
 
 impl Measured {
@@ -51,6 +53,11 @@ impl Delays {
 
     pub(super) fn of(&self, member: NodeId) -> Measured {
         self.members.lock().get(&member).cloned().unwrap_or_default()
+    }
+
+    /// The highest applied index that another member has reported.
+    pub(super) fn highest_applied(&self) -> Option<u64> {
+        self.members.lock().values().filter_map(|measured| measured.probes.applied()).max()
     }
 
     /// A warning about a voter whose round trip takes half of the time that a heartbeat may take.
@@ -106,15 +113,17 @@ pub(super) async fn survey(node: RaftNode) {
 
 async fn measure(node: &RaftNode, id: NodeId, member: &Member) {
     let sent = Instant::now();
+    let own_applied = node.applied_index();
     let described = node.describe_member(id, member).await;
     let mut members = node.inner.delays.members.lock();
     let measured = members.entry(id).or_default();
-    match described {
-        Ok(described) => {
-            measured.record(sent.elapsed());
-            measured.non_voter = described.non_voter;
-        }
-        Err(_) => measured.samples.clear(),
+    if let Ok(described) = described {
+        measured.record(sent.elapsed());
+        measured.non_voter = described.non_voter;
+        measured.probes.responded(own_applied, described.applied_index, Instant::now());
+    } else {
+        measured.samples.clear();
+        measured.probes.failed(own_applied, sent);
     }
 }
 

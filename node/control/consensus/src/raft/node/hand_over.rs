@@ -14,7 +14,7 @@ use crate::raft::leadership::metrics;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RaftNode {
-    pub(in crate::raft) async fn transfer_as_leader(&self, target: &str, deadline: Instant) -> Attempted {
+    pub(crate) async fn transfer_as_leader(&self, target: &str, deadline: Instant) -> Attempted {
         if self.voters().len() == 1 {
             let text = "cannot transfer leadership: this cluster has only one voter";
             return Err(MembershipError::Refused(text.to_owned()).into());

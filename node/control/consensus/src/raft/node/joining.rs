@@ -1,4 +1,4 @@
-//! Checks of a node that joins or changes its address.
+//! What the leader does for a node that joins or changes its address, beside changing the membership.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +20,17 @@ pub(in crate::raft) fn report_copy(name: &str, running: &str, copy: &str) -> Str
 }
 
 impl RaftNode {
+    /// Makes an empty node start from the newest snapshot, if there is one. Its cost follows the size of the state, and a
+    /// replay costs as much as all changes that led to that state.
+    ///
+    /// Raft sends a snapshot only in place of purged entries. Purging the first is enough, and costs no follower its log.
+    pub(super) async fn prefer_snapshot(&self) {
+        if self.newest_snapshot().is_some() {
+            // An error means that Raft has stopped, which the caller notices next.
+            let _ = self.inner.raft.trigger().purge_log(0).await;
+        }
+    }
+
     /// Refuses a member's new peer address while another process with its node id still responds at the old one.
     pub(in crate::raft) async fn refuse_copy(
         &self,

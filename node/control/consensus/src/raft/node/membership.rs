@@ -12,6 +12,7 @@ use sandkeeper_control_log::raft_types::{Member, NodeId, TypeConfig};
 use sandkeeper_failpoints::{Mark, mark};
 use sandkeeper_proto::internal::ChangeMembershipRequest;
 use sandkeeper_proto::internal::change_membership_request::Change;
+use sandkeeper_telemetry::audit;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
@@ -70,7 +71,7 @@ impl From<MembershipError> for Status {
 
 /// How one attempt at a change failed.
 #[derive(Debug)]
-pub(in crate::raft) enum AttemptError {
+pub(crate) enum AttemptError {
     /// A retry would fail in the same way.
     Failed(MembershipError),
     /// Leadership is changing, or another change is in progress. A retry can succeed.
@@ -95,7 +96,7 @@ impl From<AttemptError> for Status {
 }
 
 type Changed = Result<(), MembershipError>;
-pub(in crate::raft) type Attempted = Result<(), AttemptError>;
+pub(crate) type Attempted = Result<(), AttemptError>;
 
 fn unavailable(text: impl Into<String>) -> MembershipError {
     MembershipError::Unavailable(text.into())
@@ -107,6 +108,13 @@ fn in_flux(text: impl Into<String>) -> AttemptError {
 
 fn late() -> MembershipError {
     unavailable("the change did not complete in time; try again to resume it")
+}
+
+/// Writes a change of the membership to the audit log. It has no principal, because a node may have asked for it.
+fn audit_change(change: &str, member: &Member) {
+    audit::log("membership", audit::Outcome::Allowed, None, |line| {
+        line.add("change", change).add("member", &member.name).add("peer_address", &member.peer_address);
+    });
 }
 
 impl RaftNode {
@@ -286,6 +294,7 @@ impl RaftNode {
             let set = ChangeMembers::SetNodes(BTreeMap::from([(id, member.clone())]));
             self.inner.peers.note_address(id, &member.peer_address);
             self.edit_nodes(set, deadline).await?;
+            audit_change("moved", &member);
         }
         // Finish a change that an earlier leader left incomplete. Until then, a majority of the old voters is needed
         // too.
@@ -294,8 +303,10 @@ impl RaftNode {
         }
         if known.is_none() {
             tracing::info!(node = %member, "adding a node as a learner");
+            self.prefer_snapshot().await;
             self.edit_nodes(ChangeMembers::AddNodes(BTreeMap::from([(id, member.clone())])), deadline)
                 .await?;
+            audit_change("added", &member);
         }
         // Catching up may take minutes, and must not block other changes.
         drop(one_at_a_time);
@@ -310,6 +321,7 @@ impl RaftNode {
         outcome(self.inner.raft.change_membership(promote, true).await)?;
         mark(Mark::LearnerPromoted);
         tracing::info!(node = %member, "promoted the node to voter");
+        audit_change("promoted", &member);
         Ok(())
     }
 
@@ -365,6 +377,7 @@ impl RaftNode {
             self.edit_nodes(ChangeMembers::RemoveNodes(ids), deadline).await?;
         }
         tracing::info!(node = %member, "a member was removed");
+        audit_change("removed", &member);
         Ok(())
     }
 

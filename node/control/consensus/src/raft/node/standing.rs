@@ -35,6 +35,13 @@ impl RaftNode {
         self.inner.standing.borrow().refusal()
     }
 
+    /// Why this node's state is no copy of the cluster's, not even an old one. A removed node has one.
+    pub fn lacks_state(&self) -> Option<&'static str> {
+        let standing = *self.inner.standing.borrow();
+        let is_empty = || self.replica().look(|view| view.state.cluster().is_none());
+        (!standing.removed && (standing.refusal().is_some() || is_empty())).then_some(JOINING)
+    }
+
     /// Returns the reason once this node is outside the cluster. Its state may then not advance, so waits must end.
     pub async fn until_outside(&self) -> &'static str {
         let mut standing = self.inner.standing.subscribe();

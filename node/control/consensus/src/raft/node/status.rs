@@ -5,8 +5,10 @@ use std::time::Duration;
 use openraft::{Instant as _, ServerState};
 use sandkeeper_control_log::raft_types::{LogId, Member, NodeId};
 use sandkeeper_statemachine::Revision;
+use tokio::time::Instant;
 
-use super::RaftNode;
+use super::membership::MAX_LAG;
+use super::{MemberHealth, RaftNode};
 use crate::history::{Digests, digests_of};
 use crate::raft::history::Fetching;
 use crate::raft::leadership::metrics;
@@ -43,6 +45,10 @@ pub struct MemberStatus {
     pub matched_index: Option<u64>,
     /// How long ago it last answered the leader; only the leader knows.
     pub last_heard: Option<Duration>,
+    /// Its condition. `None` until this node has probed it.
+    pub health: Option<MemberHealth>,
+    /// How many committed entries it has not applied, if that is known.
+    pub lag: Option<u64>,
 }
 
 /// The status of this node and its cluster.
@@ -83,6 +89,11 @@ pub struct NodeStatus {
 }
 
 impl RaftNode {
+    /// The index of the last applied entry, or 0.
+    pub(in crate::raft) fn applied_index(&self) -> u64 {
+        self.replica().look(|view| view.applied.map_or(0, |id| id.index()))
+    }
+
     /// The current status.
     pub fn status(&self) -> NodeStatus {
         let metrics = metrics(&self.inner.raft);
@@ -95,7 +106,17 @@ impl RaftNode {
         let members = membership.nodes().map(|(id, member)| {
             let measured = self.inner.delays.of(*id);
             let stays_learner = if *id == metrics.id { self.local().non_voter } else { measured.non_voter };
+            let (health, lag) = if *id == metrics.id {
+                // The others' reports are up to a second old, so a node that is behind them has a real lag.
+                let lag =
+                    self.inner.delays.highest_applied().unwrap_or(0).saturating_sub(self.applied_index());
+                (Some(if lag > MAX_LAG { MemberHealth::Lagging } else { MemberHealth::Up }), Some(lag))
+            } else {
+                (measured.probes.health(Instant::now()), measured.probes.lag())
+            };
             MemberStatus {
+                health,
+                lag,
                 node_id: *id,
                 member: member.clone(),
                 voter: voters.contains(id),

@@ -67,7 +67,9 @@ impl Worker {
         let reports = std::mem::take(&mut self.parts);
         debug!(agent = %self.session.spec.agent_id, sandboxes = reports.len(), "inventory");
         self.begin_view(inventory.processed_sequence, &reports, SteadySet::default(), replica);
-        self.reconcile_all(&replica.state());
+        if let Some(state) = self.own_state(replica) {
+            self.reconcile_all(&state);
+        }
     }
 
     /// Replaces the view. The agent has the sandboxes in `reports` and in `steady`, and no others.

@@ -86,7 +86,7 @@ impl Worker {
         }
         mark(Mark::InventoryUnchanged);
         self.begin_view(summary.processed_sequence, &summary.sandboxes, steady, replica);
-        let state = replica.state();
+        let Some(state) = self.own_state(replica) else { return };
         match dirty {
             Some(mut ids) => {
                 ids.extend(listed);

@@ -166,6 +166,7 @@ async fn keep_alive(gateway: &Gateway, client: &Client, helper: v1::Sandbox) -> 
 
 fn renewal(helper: &v1::Sandbox) -> Change {
     Change::expiry(
-        (helper.expire_time < sandbox::from_now(HELPER_TTL * 5 / 6)).then(|| sandbox::from_now(HELPER_TTL)),
+        (helper.expire_time < sandbox::from_now(HELPER_TTL * 5 / 6))
+            .then_some(sandbox::Expiry::After(HELPER_TTL)),
     )
 }

@@ -8,7 +8,6 @@ use std::time::Duration;
 use clap::Args;
 use sandkeeper_cli_base::context::Context;
 use sandkeeper_cli_base::error::CliError;
-use sandkeeper_cli_base::human;
 use sandkeeper_client::{ExecTask, v1};
 use tokio::time::sleep;
 
@@ -102,12 +101,11 @@ pub async fn execute(
 
 /// Keeps the sandbox's expiry ahead of the clock. Its main command never exits, so nothing else would end it.
 async fn expire_if_abandoned(sandbox: &v1::Sandbox, context: &Context) -> Infallible {
-    let ahead = i64::try_from(ABANDONED_AFTER.as_nanos()).unwrap_or(i64::MAX);
     loop {
         let renew = v1::UpdateSandboxRequest {
             r#ref: Some(target::by_id(sandbox)),
-            update_mask: Some(prost_types::FieldMask { paths: vec!["expire_time".to_owned()] }),
-            expire_time: human::now_nanos().saturating_add(ahead),
+            update_mask: Some(prost_types::FieldMask { paths: vec!["ttl".to_owned()] }),
+            ttl: ABANDONED_AFTER.try_into().ok(),
             ..Default::default()
         };
         // Many more attempts follow before the sandbox expires.

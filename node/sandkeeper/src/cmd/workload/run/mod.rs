@@ -167,6 +167,10 @@ async fn make(
     let is_certain =
         matches!(&answer, Ok(answer) if !answer.as_ref().is_err_and(ClientError::may_have_taken_effect));
     let made = match answer {
+        Ok(Err(error)) if error.reason() == Some("AGENT_LOST") => {
+            discard_lost(&error, context).await;
+            return Err(error.into());
+        }
         Ok(answer) if is_certain => answer?.sandbox.unwrap_or_default(),
         // The create may have taken effect. Repeat it to learn the ID, so that the sandbox can be terminated.
         _ => {
@@ -197,6 +201,16 @@ async fn make(
         }
     };
     Ok((made, signal))
+}
+
+/// Terminates the sandbox of a create whose agent was lost. It would otherwise start when that agent returns.
+async fn discard_lost(error: &ClientError, context: &Context) {
+    let Some(id) = error.refusal().and_then(|refusal| refusal.details.get("sandbox_id")) else { return };
+    let r#ref = Some(v1::SandboxRef { sandbox_id: id.clone(), ..Default::default() });
+    let terminate = v1::TerminateSandboxRequest { r#ref, ..Default::default() };
+    if let Err(error) = context.default_client().terminate(terminate).await {
+        note(format!("cannot remove sandbox {id}: {error}"));
+    }
 }
 
 /// Waits until the sandbox that `request` creates exists.

@@ -100,7 +100,8 @@ impl Comparison {
                 || "never expire".to_owned(),
                 |_| format!("extend by {}s", gain / 1_000_000_000),
             );
-            let update = SandboxUpdate { expire_time: Some(later), ..SandboxUpdate::default() };
+            let date = later.map(|time| self.state.timeline().real_time(time));
+            let update = SandboxUpdate { expire_time: Some(date), ..SandboxUpdate::default() };
             let change = Change::of_sandbox(text, sandbox, update);
             self.findings.differs("expiry", name, "was extended after the backup", Some(change));
         }

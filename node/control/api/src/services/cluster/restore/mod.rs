@@ -72,7 +72,8 @@ impl Api {
         let Some(restored) = state.unconfirmed_restore() else { return Ok(None) };
         let sandboxes = self.sandboxes_on_agents(state, call).await?;
         let state = self.read(None, call.deadline).await?.state;
-        let mut comparison = Comparison::new(state.clone(), restored.time, wall(), Findings::new(mode));
+        let mut comparison =
+            Comparison::new(state.clone(), restored.time, state.now(wall()), Findings::new(mode));
         let ask = |(id, agent): (SandboxId, AgentId)| async move {
             let ping = v1::Ping { id: 0, sandbox_id: id.to_string(), egress: true };
             let deadline = call.deadline.min(Instant::now() + PING_TIMEOUT);
