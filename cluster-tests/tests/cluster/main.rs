@@ -22,6 +22,7 @@ mod eviction;
 mod exec;
 mod expiry;
 mod gateway;
+mod grpc_clients;
 mod health;
 mod history;
 mod identity;
