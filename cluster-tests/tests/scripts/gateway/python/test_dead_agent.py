@@ -11,9 +11,8 @@ def program(number):
     """Returns whether it began after the kill. Only those must succeed."""
     is_after_kill = Path(os.environ["KILLED"]).exists()
     try:
-        sandbox = Sandbox.create("base")
-        assert sandbox.commands.run(f"echo {number}", user="root", timeout=30).stdout == f"{number}\n"
-        sandbox.kill()
+        with Sandbox.create("base") as sandbox:
+            assert sandbox.commands.run(f"echo {number}", timeout=30).stdout == f"{number}\n"
     except Exception:
         if is_after_kill:
             raise
