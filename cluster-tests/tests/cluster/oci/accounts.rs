@@ -27,7 +27,7 @@ fn a_home_is_the_account_of_the_images_user() {
 fn a_process_starts_again_after_a_stop_a_move_and_a_new_image() {
     alone(async || {
         let cluster = start(options(1, 2)).await;
-        for name in ["images", "a_process_starts_with_its_sandbox"] {
+        for name in ["images", "a_process_starts_with_its_sandbox", "a_stop_is_a_shutdown"] {
             step(&cluster, SCRIPT, &[name]).await;
         }
     });

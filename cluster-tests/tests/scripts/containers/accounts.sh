@@ -90,4 +90,35 @@ a_process_starts_with_its_sandbox() {
     terminate box
 }
 
+# serve NAME: starts a process that writes to the home after SIGTERM. The next function checks what it has written.
+# shellcheck disable=SC2016
+serve() {
+    inside "$1" 'rm -f ~/ready ~/ended'
+    sk exec "$1" --detach --name db -- sh -c 'trap "sleep 1; echo clean >~/ended; exit" TERM; touch ~/ready; while :; do sleep .1; done'
+    eventually inside "$1" 'test -e ~/ready'
+}
+
+# The grace period exceeds the time limit of the commands, so nothing may wait for all of it.
+a_stop_is_a_shutdown() {
+    local name
+    sk create box --mode strong --image account --home-size 64MiB --grace 1h -- :pause
+    sk create first --mode strong --image account --home-size 64MiB --grace 1h --no-init -- sleep 600
+    for name in box first; do
+        serve $name
+        restart $name
+        prints clean inside $name 'cat ~/ended'
+    done
+    serve box
+    sk suspend box
+    restart box
+    prints clean inside box 'cat ~/ended'
+
+    sk exec box --detach --name deaf -- sh -c 'trap "" TERM; touch ~/deaf; exec sleep 600'
+    eventually inside box 'test -e ~/deaf'
+    restart box --grace 1s
+    sk exec box --detach --name deaf -- sh -c 'trap "" TERM; rm ~/deaf; exec sleep 600'
+    eventually inside box 'test ! -e ~/deaf'
+    sk terminate box first --wait
+}
+
 "$@"

@@ -12,6 +12,7 @@ mod meter;
 mod probe;
 mod report;
 mod resize;
+mod shutdown;
 mod suspend;
 mod tunnels;
 
@@ -271,7 +272,7 @@ impl Executor {
                     None
                 });
             }
-            Action::Remove { sandbox_id, grace } => {
+            Action::Remove { sandbox_id, grace, shut_down } => {
                 let (runtime, grace) = (Arc::clone(&self.runtime), grace.unwrap_or(self.grace));
                 let probed = self
                     .state
@@ -284,6 +285,8 @@ impl Executor {
                 let sandbox = self.state.table.get(&sandbox_id);
                 let is_recorded = sandbox.is_none_or(|sandbox| sandbox.order.spec.records_activity());
                 let activity = self.activity.clone().filter(|_| is_recorded);
+                let is_frozen = sandbox.is_some_and(|sandbox| sandbox.freeze.may_be_frozen());
+                let shut_down = shut_down && !grace.is_zero() && save.is_none();
                 let is_saved = self.saved.remove(&sandbox_id);
                 self.spawn(async move {
                     // The next generation has its files in the same place.
@@ -296,9 +299,18 @@ impl Executor {
                         retry("stop a sandbox", &sandbox_id, || runtime.end(&sandbox_id, grace)).await;
                         returned.cancelled().await;
                     }
-                    let removal = Box::pin(retry("remove a sandbox", &sandbox_id, || {
-                        runtime.remove(&sandbox_id, grace)
-                    }));
+                    let remove = |grace| {
+                        let runtime = &*runtime;
+                        let sandbox_id = &sandbox_id;
+                        retry("remove a sandbox", sandbox_id, move || runtime.remove(sandbox_id, grace))
+                    };
+                    let removal = Box::pin(async {
+                        if shut_down {
+                            shutdown::before(remove, &*runtime, &sandbox_id, grace, is_frozen).await;
+                        } else {
+                            remove(grace).await;
+                        }
+                    });
                     match activity {
                         Some(activity) => activity.retain(&*runtime, &sandbox_id, is_saved, removal).await,
                         None => removal.await,

@@ -233,7 +233,7 @@ impl Session {
 
     pub async fn terminate(&mut self, id: &str) -> u64 {
         let terminate =
-            v1::TerminateCommand { sandbox_id: id.to_owned(), generation: 1, termination_grace: None };
+            v1::TerminateCommand { sandbox_id: id.to_owned(), generation: 1, ..Default::default() };
         self.command(Down::Terminate(terminate)).await
     }
 

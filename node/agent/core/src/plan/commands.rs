@@ -89,9 +89,12 @@ fn obey(state: &State, command: &Command, now: BootTime) -> Vec<Action> {
         Body::Unusable { reason, .. } => {
             vec![Action::Refuse(refusal(state, command, RefusalKind::Admission, reason.clone()))]
         }
-        Body::Terminate { sandbox_id, generation, grace } => {
-            terminate(state, command, (sandbox_id, *generation), *grace)
-        }
+        Body::Terminate { sandbox_id, generation, grace, shut_down } => terminate(
+            state,
+            command,
+            (sandbox_id, *generation),
+            Ending { grace: *grace, shut_down: *shut_down },
+        ),
         Body::Update(terms) => update(state, command, terms),
         Body::Adopt { sandbox_id, generation } => adopt(state, command, sandbox_id, *generation),
         Body::Inventory => vec![Action::Inventory { session: command.session }],
@@ -171,17 +174,19 @@ fn create(state: &State, command: &Command, order: &Order, now: BootTime) -> Vec
     if matches!(older.phase, Phase::Failed(_)) {
         return start();
     }
-    let mut actions = stop(older, older.generation, Some(order.clone()), None);
+    let mut actions = stop(older, older.generation, Some(order.clone()), Ending::default());
     actions.extend([report(older.generation), report(generation)]);
     actions
 }
 
-fn terminate(
-    state: &State,
-    command: &Command,
-    (id, generation): (&str, u64),
+/// How a sandbox's processes end. See [`Body::Terminate`].
+#[derive(Clone, Copy, Default)]
+struct Ending {
     grace: Option<Duration>,
-) -> Vec<Action> {
+    shut_down: bool,
+}
+
+fn terminate(state: &State, command: &Command, (id, generation): (&str, u64), ending: Ending) -> Vec<Action> {
     let report = Action::Report { sandbox_id: id.to_owned(), generation };
     let Some(sandbox) = state.table.get(id) else { return vec![report] };
     if let Some(refused) = not_ours(state, command, sandbox) {
@@ -196,13 +201,15 @@ fn terminate(
         return vec![Action::Drop { sandbox_id: id.to_owned() }, report];
     }
     // Terminating generation n covers lower ones, so it is not "absent" until they are gone.
-    let mut actions = stop(sandbox, generation, next.cloned(), grace);
+    let mut actions = stop(sandbox, generation, next.cloned(), ending);
     actions.push(report);
     actions
 }
 
 /// Starts or continues the removal of `sandbox`, reported as `generation` from now on. Then `next` starts.
-fn stop(sandbox: &Sandbox, generation: u64, next: Option<Order>, grace: Option<Duration>) -> Vec<Action> {
+fn stop(sandbox: &Sandbox, generation: u64, next: Option<Order>, ending: Ending) -> Vec<Action> {
+    let grace = ending.grace;
+    let shut_down = ending.shut_down && matches!(sandbox.phase, Phase::Probing | Phase::Running);
     let sandbox_id = sandbox.order.spec.sandbox_id.clone();
     let (creating, ended, begun) = match sandbox.phase {
         // The removal begins when the start has returned.
@@ -218,7 +225,7 @@ fn stop(sandbox: &Sandbox, generation: u64, next: Option<Order>, grace: Option<D
         // It is already stopping, and its grace period is shortened.
         (Phase::Stopping { creating: false, .. }, Some(_)) => Some(Action::End { sandbox_id, grace }),
         _ if begun => None,
-        _ => Some(Action::Remove { sandbox_id, grace: stopping.grace() }),
+        _ => Some(Action::Remove { sandbox_id, grace: stopping.grace(), shut_down }),
     };
     let mut actions = vec![Action::Put(Box::new(stopping))];
     actions.extend(then);

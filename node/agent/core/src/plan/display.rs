@@ -29,7 +29,10 @@ impl fmt::Display for Action {
                 write!(f, "probe {} until {until}", order.spec.sandbox_id)
             }
             Self::End { sandbox_id, grace } => write!(f, "runtime: end {sandbox_id}{}", Within(*grace)),
-            Self::Remove { sandbox_id, grace } => write!(f, "runtime: remove {sandbox_id}{}", Within(*grace)),
+            Self::Remove { sandbox_id, grace, shut_down } => {
+                let verb = if *shut_down { "shut down and remove" } else { "remove" };
+                write!(f, "runtime: {verb} {sandbox_id}{}", Within(*grace))
+            }
             Self::Instruct { sandbox_id, expires_at, lease } => {
                 let end = expires_at.map_or("never".to_owned(), |at| at.0.to_string());
                 let lease = lease.map_or("no lease".to_owned(), |lease| lease.to_string());

@@ -201,6 +201,8 @@ pub enum Body {
         generation: u64,
         /// Overrides the sandbox's grace period.
         grace: Option<Duration>,
+        /// Its named processes and terminals get the grace period too.
+        shut_down: bool,
     },
     /// Change the terms under which it runs.
     Update(Update),
@@ -348,8 +350,8 @@ pub enum Action {
     Probe { order: Order, until: Option<BootTime> },
     /// Have the runtime end its workload, and keep its record. `grace`: see [`Sandbox::grace`].
     End { sandbox_id: String, grace: Option<Duration> },
-    /// Have the runtime end it and remove everything of it.
-    Remove { sandbox_id: String, grace: Option<Duration> },
+    /// Have the runtime end it and remove everything of it. `shut_down`: see [`Body::Terminate`].
+    Remove { sandbox_id: String, grace: Option<Duration>, shut_down: bool },
     /// Send its new expiry and lease to its guard.
     Instruct { sandbox_id: String, expires_at: Option<BootTime>, lease: Option<LeaseTerms> },
     /// Have the runtime freeze or thaw it.

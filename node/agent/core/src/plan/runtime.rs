@@ -52,7 +52,7 @@ pub(super) fn created(
         }
         (Phase::Stopping { creating: true, ended, next }, Ok(())) => {
             let stopping = Phase::Stopping { creating: false, ended: *ended, next: next.clone() };
-            let remove = Action::Remove { sandbox_id: id.clone(), grace: sandbox.grace() };
+            let remove = Action::Remove { sandbox_id: id.clone(), grace: sandbox.grace(), shut_down: false };
             vec![Action::Put(Box::new(sandbox.in_phase(stopping))), remove]
         }
         (Phase::Stopping { creating: true, .. }, Err(_)) => gone(id, sandbox, now),

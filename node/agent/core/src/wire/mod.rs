@@ -57,10 +57,10 @@ pub(crate) fn command(
         Wire::Create(create) => create_body(create, now, heard, cluster_id),
         Wire::Adopt(adopt) => Body::Adopt { sandbox_id: adopt.sandbox_id, generation: adopt.generation },
         Wire::Terminate(terminate) => {
-            let v1::TerminateCommand { sandbox_id, generation, termination_grace } = terminate;
+            let v1::TerminateCommand { sandbox_id, generation, termination_grace, shut_down } = terminate;
             // An invalid duration is ignored, so the sandbox's own applies.
             let grace = termination_grace.and_then(|grace| Duration::try_from(grace).ok());
-            Body::Terminate { sandbox_id, generation, grace }
+            Body::Terminate { sandbox_id, generation, grace, shut_down }
         }
         Wire::Update(update) => Body::Update(Update {
             sandbox_id: update.sandbox_id,

@@ -6,6 +6,7 @@
 mod helpers;
 mod job;
 mod listener;
+mod shutdown;
 mod table;
 mod variables;
 
@@ -32,6 +33,7 @@ use sandkeeper_proto::v1::{self, TunnelFailureKind};
 use self::helpers::Helpers;
 use self::job::Job;
 use self::listener::Listener;
+use self::shutdown::Shutdown;
 use self::table::{Entry, State, Table};
 use self::variables::Variables;
 use crate::config::Config;
@@ -97,6 +99,8 @@ pub fn serve(config: Config, listener: UnixListener, on_started: impl FnOnce()) 
         listeners: Helpers::listeners(),
         variables,
         children: BTreeSet::new(),
+        exit_code: None,
+        shutdown: Shutdown::default(),
     };
     match server.run() {
         End::WorkloadExited(code) => Ok(code),
@@ -167,6 +171,9 @@ struct Server {
     variables: Variables,
     /// The process ids of monitors and file tasks.
     children: BTreeSet<i32>,
+    /// Set once the workload has exited. Only a shutdown keeps the server running after that.
+    exit_code: Option<u8>,
+    shutdown: Shutdown,
 }
 
 impl Server {
@@ -188,8 +195,9 @@ impl Server {
         let mut may_have_exits = true;
         loop {
             let paused_until = self.variables.is_paused().then(|| Instant::now() + system::RETRY_DELAY);
-            let deadline =
-                if may_have_exits { Some(Instant::now()) } else { self.listener.retry_at().or(paused_until) };
+            let at_once = may_have_exits.then(Instant::now);
+            let deadlines = [at_once, self.listener.retry_at(), paused_until, self.shutdown.next_check()];
+            let deadline = deadlines.into_iter().flatten().min();
             let mut fds = vec![PollFd::new(&self.signals, PollFlags::IN), self.listener.poll_fd()];
             fds.extend(self.connections.iter().map(|peer| peer.poll_fd(peer.queued() == 0)));
             fds.extend(self.table.controls().map(|(_, control)| PollFd::new(control, PollFlags::IN)));
@@ -204,10 +212,8 @@ impl Server {
                 self.table.read_reports(id);
             }
             if !events[0].is_empty() || may_have_exits {
-                match self.forward_signals().and_then(|()| self.reap()) {
-                    Ok(more) => may_have_exits = more,
-                    Err(code) => return End::WorkloadExited(code),
-                }
+                self.forward_signals();
+                may_have_exits = self.reap();
             }
             if (!events[1].is_empty() || self.listener.retry_at().is_some())
                 && let Some(stream) = self.listener.accept()
@@ -223,16 +229,22 @@ impl Server {
             if let Some((job, stream)) = self.serve_connections() {
                 return End::Forked(job, stream);
             }
+            // This comes last, because a thawed sandbox gets its signal together with the request to shut down.
+            if !self.shutdown.is_waiting()
+                && let Some(code) = self.exit_code
+            {
+                return End::WorkloadExited(code);
+            }
         }
     }
 
-    /// Returns an exit code as the error if a signal has ended [`crate::PAUSE`].
-    fn forward_signals(&self) -> Result<(), u8> {
+    /// Forwards signals to the workload, or ends [`crate::PAUSE`].
+    fn forward_signals(&mut self) {
         for _ in 0..EVENTS_PER_TURN {
             let Ok(Some(received)) = self.signals.read_signal() else { break };
             let number = received.ssi_signo as i32;
             if self.config.pauses() && crate::ends_pause(&received) {
-                return Err(0);
+                self.exit_code = Some(0);
             }
             if number != SIGCHLD as i32
                 && let (Some(workload), Some(signal)) = (self.workload, tree::signal(number))
@@ -240,14 +252,13 @@ impl Server {
                 tree::signal_process(workload, signal);
             }
         }
-        Ok(())
     }
 
-    /// Reaps children. Returns whether more may have exited, or the workload's exit code as the error.
-    fn reap(&mut self) -> Result<bool, u8> {
+    /// Reaps children. Returns whether more may have exited.
+    fn reap(&mut self) -> bool {
         for _ in 0..EVENTS_PER_TURN {
             let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG | WaitOptions::UNTRACED) else {
-                return Ok(false);
+                return false;
             };
             let pid = pid.as_raw_nonzero().get();
             if status.stopped() {
@@ -256,12 +267,13 @@ impl Server {
                     tree::signal_process(pid, Signal::CONT);
                 }
             } else if Some(pid) == self.workload {
-                return Err(system::exit_code(status) as u8);
+                self.workload = None;
+                self.exit_code = Some(system::exit_code(status) as u8);
             } else {
                 self.children.remove(&pid);
             }
         }
-        Ok(true)
+        true
     }
 
     /// Gives every connection a turn. Returns a job only in a new child.
@@ -277,6 +289,14 @@ impl Server {
                 };
                 // The caller was told that the task failed, for example because the sandbox was frozen for too long.
                 if peer.has_hung_up() {
+                    continue;
+                }
+                if let Some(Task::ShutDown(_)) = task {
+                    self.shutdown = Shutdown::begin(&self.table.list(), peer, self.config.workload.is_some());
+                    continue;
+                }
+                // A command would be killed at once. Its caller learns that the sandbox is not running.
+                if self.exit_code.is_some() {
                     continue;
                 }
                 self.variables.on_task(&self.config, claim_envs);
@@ -341,6 +361,7 @@ impl Server {
                 | Task::Build(_)
                 | Task::BuildLog(_)
                 | Task::EgressLog(_)
+                | Task::ShutDown(_)
                 | Task::Commit(_),
             )
             | None => return Err(Failure::not_supported()),

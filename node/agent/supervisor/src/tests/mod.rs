@@ -6,4 +6,5 @@ mod exec;
 pub(crate) mod harness;
 mod init;
 mod sessions;
+mod shutdown;
 mod watchers;

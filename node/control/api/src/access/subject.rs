@@ -123,6 +123,7 @@ impl Subject {
             | Task::Stats(_)
             | Task::BuildLog(_)
             | Task::EgressLog(_)
+            | Task::ShutDown(_)
             | Task::Commit(_) => return,
         });
     }

@@ -6,8 +6,8 @@ use sandkeeper_proto::legacy_reasons::report_cause;
 use sandkeeper_proto::v1;
 use sandkeeper_statemachine::limits::{MAX_ENDPOINT_BYTES, MAX_PORTS};
 use sandkeeper_statemachine::{
-    Adoptable, Generation, Label, Lifecycle, Mode, Network, Origin, ReportedState, RequestId, Resources,
-    Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
+    Adoptable, Generation, Label, Lifecycle, Mode, Network, Origin, Phase, ReportedState, RequestId,
+    Resources, Sandbox, SandboxId, SandboxName, SandboxSpec, SharedSpec, State,
 };
 use uuid::Uuid;
 
@@ -81,7 +81,8 @@ pub(super) fn terminate_command(
     generation: Generation,
 ) -> v1::TerminateCommand {
     let termination_grace = sandbox.and_then(|sandbox| sandbox.status.termination_grace).map(duration);
-    v1::TerminateCommand { sandbox_id: id.to_string(), generation, termination_grace }
+    let shut_down = sandbox.is_some_and(|sandbox| sandbox.status.phase != Phase::Terminating);
+    v1::TerminateCommand { sandbox_id: id.to_string(), generation, termination_grace, shut_down }
 }
 
 /// The lease after which a sandbox must be dead if no leader acknowledges its agent's heartbeats. `None` if it may keep running.

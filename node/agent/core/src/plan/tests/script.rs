@@ -143,7 +143,7 @@ impl Script {
             },
             "terminate" => {
                 let grace = line.number("grace").map(Duration::from_secs);
-                Body::Terminate { sandbox_id: line.word(1), generation, grace }
+                Body::Terminate { sandbox_id: line.word(1), generation, grace, shut_down: false }
             }
             "update" => {
                 let (sandbox_id, frozen) = (line.word(1), line.words.contains(&"frozen"));

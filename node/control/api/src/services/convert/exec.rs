@@ -54,6 +54,7 @@ pub(crate) fn exec_task(wire: Option<v1::ExecTask>) -> Result<v1::ExecTask, Reje
         Task::Socket(socket) => check_socket(fields, socket),
         Task::Job(_) => fields.refuse("start.task.job", "is reserved for the leader; use SubmitJob"),
         Task::Build(_) => fields.refuse("start.task.build", "is reserved for the leader; use StartBuild"),
+        Task::ShutDown(_) => fields.refuse("start.task.shut_down", "is reserved for agents; use StopSandbox"),
         Task::ListProcesses(_)
         | Task::Stats(_)
         | Task::BuildLog(_)

@@ -1,0 +1,72 @@
+//! Waits for the processes that a stop has signalled. The sandbox's guard enforces the grace period.
+
+use std::time::{Duration, Instant};
+
+use fork::Signal;
+use rustix::process::{Pid, test_kill_process_group};
+use sandkeeper_proto::v1;
+
+use crate::peer::Peer;
+use crate::{message, tree};
+
+/// The members of a process group are not the server's children, so it has to poll.
+const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A shutdown in progress. The default is none.
+#[derive(Default)]
+pub(super) struct Shutdown {
+    /// The signalled process groups that still have members. A shell may exit long before the server that it has started.
+    groups: Vec<Pid>,
+    /// The agent, if it waits for them.
+    caller: Option<Peer>,
+}
+
+impl Shutdown {
+    /// Signals those of `processes` that have a name or a terminal. `holds_sandbox`: the sandbox lasts until this supervisor
+    /// exits, so the agent need not wait.
+    pub(super) fn begin(processes: &[v1::Process], mut caller: Peer, holds_sandbox: bool) -> Self {
+        let mut groups = Vec::new();
+        for process in processes.iter().filter(|process| process.exit_code.is_none()) {
+            let is_named = !process.name.is_empty();
+            if is_named {
+                tree::signal_group(process.pid, Signal::TERM);
+            }
+            if process.terminal {
+                tree::signal_group(process.pid, Signal::HUP);
+            }
+            if is_named || process.terminal {
+                // A stopped process would not handle the signal.
+                tree::signal_group(process.pid, Signal::CONT);
+                groups.extend(Pid::from_raw(process.pid));
+            }
+        }
+        caller.send(message::started(None, 0));
+        caller.flush();
+        let mut shutdown = Self { groups, caller: Some(caller) };
+        if holds_sandbox {
+            shutdown.release_caller();
+        }
+        shutdown
+    }
+
+    /// When [`Self::is_waiting`] must be called next.
+    pub(super) fn next_check(&self) -> Option<Instant> {
+        (!self.groups.is_empty()).then(|| Instant::now() + CHECK_INTERVAL)
+    }
+
+    /// Whether a signalled process is left. Otherwise this responds to the agent.
+    pub(super) fn is_waiting(&mut self) -> bool {
+        self.groups.retain(|group| test_kill_process_group(*group).is_ok());
+        if self.groups.is_empty() {
+            self.release_caller();
+        }
+        !self.groups.is_empty()
+    }
+
+    fn release_caller(&mut self) {
+        if let Some(mut caller) = self.caller.take() {
+            caller.send(message::exited(0));
+            caller.flush();
+        }
+    }
+}
