@@ -15,7 +15,12 @@ fn a_home_is_the_account_of_the_images_user() {
             let mut options = options(1, 1);
             options.agent_flags.extend(flags.iter().map(ToString::to_string));
             let cluster = start(options).await;
-            for name in ["images", "a_new_home_is_the_users", "a_disk_keeps_its_other_users"] {
+            for name in [
+                "images",
+                "a_new_home_is_the_users",
+                "a_home_stays_its_users",
+                "a_disk_keeps_its_other_users",
+            ] {
                 step(&cluster, SCRIPT, &[name]).await;
             }
         });

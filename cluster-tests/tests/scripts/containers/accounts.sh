@@ -51,6 +51,18 @@ a_new_home_is_the_users() {
     terminate first
 }
 
+# shellcheck disable=SC2016
+a_home_stays_its_users() {
+    printf 'FROM account\nUSER root\nRUN sed -i s/1234/1235/g /etc/passwd\nUSER dev\n' >context/Dockerfile
+    sk image build -t account:other context
+    sk volume create cache --size 16MiB
+    image=account create box --home-size 64MiB --volume cache:/home/agent/.cache/tools/pip
+    inside box 'mkdir ~/.cache/editor ~/.cache/tools/npm; mkdir -m 700 ~/.ssh; echo key >~/.ssh/id'
+    sk update box --image account:other --wait
+    prints '1235 key 1235:1235 0:0' inside box 'id -u; cat ~/.ssh/id; stat -c %u:%g ~/.ssh/id ~/roots'
+    terminate box
+}
+
 a_disk_keeps_its_other_users() {
     image=account create box --home-size 64MiB --disk 64MiB
     sk exec box --user root -- sh -c 'echo new:x:77:77::/new:/bin/sh >>/etc/passwd; sed -i s,/home/agent,/old, /etc/passwd'

@@ -21,6 +21,7 @@ pub mod disk_reserve;
 mod files;
 pub mod frame;
 pub mod home;
+pub mod home_owner;
 pub mod layers;
 mod message;
 mod monitor;

@@ -51,6 +51,15 @@ impl User {
         })
     }
 
+    /// This user with the groups that `/etc/group` has for it now, as after a login. One without an account is unchanged.
+    pub(crate) fn logged_in(self) -> Self {
+        let accounts = Accounts::load();
+        match accounts.user_name(self.uid).and_then(|_| accounts.find(&self.uid.to_string()).ok()) {
+            Some(Self { groups, .. }) => Self { groups, ..self },
+            None => self,
+        }
+    }
+
     /// Switches the calling process to this user permanently. A user other than root loses all capabilities.
     pub fn assume(&self) -> io::Result<()> {
         self.assume_groups()?;

@@ -74,6 +74,8 @@ impl<'a> Command<'a> {
             _ => failure,
         })?;
 
+        let is_login = spec.session != 0 && spec.user.is_empty();
+        let user = if is_login { user.map(User::logged_in) } else { user };
         let mut envs = config.envs.clone();
         let as_docker = config.as_docker && spec.session == 0 && task.job_setup.is_none();
         if let Some(user) = &user {

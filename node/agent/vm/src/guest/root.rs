@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::MsFlags;
 use sandkeeper_supervisor::disk_reserve::DiskReserve;
+use sandkeeper_supervisor::home_owner::{self, Owner};
 use sandkeeper_supervisor::{Tmpfs, User, home, layers, passwd, profile};
 
 use super::{devices, identity, modules};
@@ -116,6 +117,13 @@ pub(super) fn complete(spec: &Spec, user: &User, reserve: DiskReserve, memory_by
         prepared.push((volume, prepare_volume(volume, &PathBuf::from(format!("volume-{index}")), user)?));
     }
     for (volume, data) in prepared {
+        if volume.home {
+            let created =
+                spec.volumes.iter().try_for_each(|other| home_owner::create_parents(&data, &other.path, 0));
+            if let Err(error) = created.cannot("create the parents of a mount point in the home") {
+                warn(&error);
+            }
+        }
         bind_volume(volume, &data)?;
     }
     let is_bound = spec.read_only_root || spec.volumes.iter().any(|volume| volume.path == Path::new("/etc"));
@@ -201,10 +209,8 @@ fn prepare_volume(volume: &Volume, at: &Path, user: &User) -> io::Result<PathBuf
         data = "empty".into();
     }
     create_dir(&data)?;
-    // Any write would cause another checkpoint.
-    let is_owner = fs::metadata(&data).is_ok_and(|found| (found.uid(), found.gid()) == (user.uid, user.gid));
-    if !volume.read_only && !is_owner && (volume.home || fs::read_dir(&data)?.next().is_none()) {
-        let owned = chown(&data, Some(user.uid), Some(user.gid));
+    if !volume.read_only && (volume.home || fs::read_dir(&data)?.next().is_none()) {
+        let owned = home_owner::hand_over(&data, Owner::new(user.uid, user.gid));
         owned.cannot(format_args!("set the owner of {}", volume.path.display()))?;
     }
     if volume.home {

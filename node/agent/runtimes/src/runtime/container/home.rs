@@ -1,4 +1,4 @@
-//! Fills a container's new home with the image's files.
+//! Prepares a container's home: the image's files for a new one, and the parents of the mount points in it.
 
 use std::path::{Path, PathBuf};
 
@@ -6,6 +6,8 @@ use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind};
 use sandkeeper_agent_base::userns::{FIRST_HOST_ID, IdMap};
 use sandkeeper_async::blocking;
 use sandkeeper_supervisor::home::{self, Source};
+use sandkeeper_supervisor::home_owner;
+use serde_json::Value;
 
 use super::inputs::Inputs;
 use super::user::User;
@@ -45,5 +47,24 @@ pub(in crate::runtime) async fn fill(sandbox: &SandboxSpec, inputs: &Inputs, lay
             );
         }
         Err(error) => tracing::warn!(sandbox_id, error, "cannot copy an image's files into a new home"),
+    }
+}
+
+/// Call it after [`fill`], once the home has its owner. A failure is logged, and never fails the start.
+pub(in crate::runtime) async fn create_parents(
+    sandbox: &SandboxSpec,
+    inputs: &Inputs,
+    spec: &Value,
+    ids: IdMap,
+) {
+    let volume = inputs.binds.iter().find(|volume| volume.spec.kind == VolumeKind::Home);
+    let Some(volume) = volume.filter(|_| sandbox.restore.is_none()) else { return };
+    let directory = volume.source.clone();
+    let mounts = spec["mounts"].as_array().into_iter().flatten();
+    let paths: Vec<PathBuf> =
+        mounts.filter_map(|mount| Some(mount["destination"].as_str()?.into())).collect();
+    let create = move |path: &PathBuf| home_owner::create_parents(&directory, path, ids.host(0));
+    if let Err(error) = blocking(move || paths.iter().try_for_each(create)).await {
+        tracing::warn!(sandbox_id = sandbox.sandbox_id, %error, "cannot create the parents of a mount point in a home");
     }
 }

@@ -1,7 +1,6 @@
 //! Obtains what a container is made from: its image and its volumes. Both may have to be downloaded.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use sandkeeper_agent_base::spec::{SandboxSpec, VolumeKind, VolumeSpec};
 use sandkeeper_agent_base::userns::IdMap;
 use sandkeeper_agent_images::{Image, Images};
 use sandkeeper_async::blocking;
+use sandkeeper_supervisor::home_owner::{self, Owner};
 
 use super::disk::{self, Disk};
 use super::user::User;
@@ -146,7 +146,7 @@ async fn image_of_disk(
     Ok((image, Some(disk)))
 }
 
-/// Makes `user` the owner of the top directory of a home, and of each writable volume that is still empty.
+/// Makes `user` the owner of a home, and of each writable volume that is still empty.
 pub(in crate::runtime) async fn hand_over(
     binds: &[MountedVolume],
     user: &User,
@@ -156,13 +156,9 @@ pub(in crate::runtime) async fn hand_over(
         if volume.spec.read_only || !(volume.is_new || volume.spec.kind == VolumeKind::Home) {
             continue;
         }
-        let (dir, uid, gid) = (volume.source.clone(), ids.host(user.uid), ids.host(user.gid));
-        let changed = blocking(move || match fs::symlink_metadata(&dir)? {
-            // Any write would cause another checkpoint.
-            found if (found.uid(), found.gid()) == (uid, gid) => Ok(()),
-            _ => lchown(&dir, Some(uid), Some(gid)),
-        });
-        changed
+        let dir = volume.source.clone();
+        let owner = Owner::new(ids.host(user.uid), ids.host(user.gid));
+        blocking(move || home_owner::hand_over(&dir, owner))
             .await
             .map_err(|error| StartError::Here(format!("cannot set the owner of {}: {error}", volume.spec)))?;
     }

@@ -198,6 +198,7 @@ async fn make(
         None => rootfs,
     };
     home::fill(&order.spec, &inputs, &image_layers, shared.ids).await;
+    home::create_parents(&order.spec, &inputs, &spec, shared.ids).await;
     let upper = writable_layer(&rootfs).filter(|_| shared.has_local_layers);
     let layers = upper.map(|upper| Layers { upper, lower: lower_layers(&rootfs), root: ids.host(0) });
     let root: Vec<_> =

@@ -210,6 +210,7 @@ impl Containers {
         let mut config = self.config_json(sandbox, inputs, &container, &groups).await?;
         self.add_image_mounts(sandbox, mounted, &mut container, &mut config).await?;
         self.add_host_mounts(sandbox, &mut container, &mut config).await?;
+        home::create_parents(sandbox, inputs, &config, self.ids).await;
         if let Some(variables) = config["process"]["env"].as_array_mut().filter(|_| sandbox.saves_memory()) {
             variables.push(format!("{}=1", supervisor::spec::SAVE_MEMORY_VARIABLE).into());
         }
