@@ -84,7 +84,7 @@ a_process_starts_with_its_sandbox() {
 
     image=account create box --home-size 16MiB --env GREETING=hello
     # shellcheck disable=SC2016
-    sk exec box --detach --name server --autostart -- sh -c 'echo $GREETING >>~/starts; exec sleep 600'
+    sk exec box --detach --name server --autostart --env MARK=! -- sh -c 'echo $GREETING$MARK >>~/starts; exec sleep 600'
     sk exec box --detach --name once -- sleep 600
     starts 1
     restart box --keep-files
@@ -93,7 +93,7 @@ a_process_starts_with_its_sandbox() {
     starts 3
     sk update box --image account:2 --discard-files --wait
     starts 4
-    prints 'hello hello hello hello' inside box 'test -e /second; test ! -e ~/second; cat ~/starts'
+    prints 'hello! hello! hello! hello!' inside box 'test -e /second; test ! -e ~/second; cat ~/starts'
     prints server query '.processes[].name' process list box
     sk process kill box server
     restart box

@@ -1,8 +1,8 @@
 //! The records of the processes that start with their sandbox.
 //!
 //! Each is an encoded `StartTask` in the home volume, named like its process, so it goes wherever the home goes. The user
-//! can change these files. A record therefore always runs as the sandbox's own user, and no link is followed. It has no
-//! variable but `TERM`, because the others may be secrets.
+//! can change these files. A record therefore always runs as the sandbox's own user, and no link is followed. It has only
+//! the caller's own variables, because those of a claim may be secrets.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -20,8 +20,9 @@ use crate::message::Failure;
 
 /// The directory of the records, in the home.
 const DIRECTORY: &str = ".sandkeeper-autostart";
-/// A control node puts this before the command, so that a supervisor without records finds no program to run.
-const MARKER: &str = ":autostart";
+/// A control node puts one of these before the command, so that a supervisor without records, or without variables in them,
+/// finds no program to run.
+const MARKERS: [&str; 2] = [":autostart", ":autostart-envs"];
 pub(crate) const MAX_RECORDS: usize = 32;
 const MAX_RECORD_BYTES: usize = 64 * 1024;
 /// How many entries of the directory are looked at.
@@ -38,15 +39,14 @@ pub(crate) struct Records {
 /// The program and the arguments of a task.
 pub(crate) fn words(task: &v1::StartTask) -> &[String] {
     match task.command.as_ref().map_or(&[][..], |spec| &spec.command) {
-        [marker, words @ ..] if task.autostart && marker == MARKER => words,
+        [marker, words @ ..] if task.autostart && MARKERS.contains(&marker.as_str()) => words,
         words => words,
     }
 }
 
 /// The part of a task that is stored and started again.
 fn stored(name: &str, task: &v1::StartTask) -> v1::StartTask {
-    let mut spec = task.command.clone().unwrap_or_default();
-    spec.envs.retain(|name, _| name == "TERM");
+    let spec = task.command.clone().unwrap_or_default();
     let command = v1::ExecCommand {
         command: words(task).to_vec(),
         envs: spec.envs,
@@ -114,9 +114,15 @@ impl Records {
         let failed = |error: io::Error| {
             refused(TunnelFailureKind::CanNotStart, format!("cannot write to {}: {error}", path.display()))
         };
-        let content = stored(&name, &task).encode_to_vec();
+        let mut record = stored(&name, &task);
+        let is_own = |variable: &String| variable == "TERM" || task.stored_envs.contains(variable);
+        record.command.get_or_insert_default().envs.retain(|variable, _| is_own(variable));
+        let content = record.encode_to_vec();
         if content.len() > MAX_RECORD_BYTES {
-            let why = format!("its command exceeds {} KiB; put it into a script", MAX_RECORD_BYTES / 1024);
+            let why = format!(
+                "its command and variables exceed {} KiB; put them into a script",
+                MAX_RECORD_BYTES / 1024
+            );
             return Err(refused(TunnelFailureKind::Invalid, why));
         }
         let directory = self.create(path).map_err(failed)?;

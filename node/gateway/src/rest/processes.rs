@@ -87,7 +87,7 @@ struct NewProcess {
     /// Gives it a terminal, which takes input. All of its output is then `stdout`.
     terminal: Option<TerminalSize>,
     /// Starts it again whenever the sandbox starts, until it is sent SIGINT, SIGQUIT, SIGKILL or SIGTERM through the API.
-    /// Needs `name` and a sandbox with a home. Excludes `user` and all `envs` but `TERM`.
+    /// Needs `name` and a sandbox with a home, where it is stored with its `envs`. Excludes `user`.
     #[serde(default)]
     autostart: bool,
 }

@@ -66,9 +66,9 @@ pub struct ExecArgs {
     process_name: Option<String>,
     /// Start the command again whenever the sandbox starts, until `sandkeeper process kill` ends it
     ///
-    /// The command line is stored in the sandbox's home, so the sandbox needs --home. The command gets the sandbox's
-    /// user and variables.
-    #[arg(long, requires_all = ["detach", "process_name"], conflicts_with_all = ["envs", "env_from", "user"])]
+    /// The command line and --env are stored in the sandbox's home, so the sandbox needs --home. The command runs as the
+    /// sandbox's user.
+    #[arg(long, requires_all = ["detach", "process_name"], conflicts_with_all = ["env_from", "user"])]
     autostart: bool,
     /// Kill the command and all of its descendants after this time
     #[arg(long, value_name = "DURATION", value_parser = parse::duration)]

@@ -100,11 +100,6 @@ pub(crate) fn check_start(fields: &mut Fields, prefix: &str, start: &v1::StartTa
             "command.user",
             "cannot be set with autostart, which runs the process as the sandbox's user",
         );
-        require(
-            command.envs.keys().all(|name| name == "TERM"),
-            "command.envs",
-            "cannot be set with autostart, which would store them in the home; set them on the sandbox",
-        );
     }
 }
 
@@ -285,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn autostart_needs_a_name_and_stores_no_user_or_variables() {
+    fn autostart_needs_a_name_and_no_user() {
         let start = |name: &str, user: &str, variable: &str| {
             let command = Some(v1::ExecCommand {
                 command: vec!["true".into()],
@@ -301,9 +296,8 @@ mod tests {
                 ..Default::default()
             })
         };
-        exec_task(Some(v1::ExecTask::from(start("web", "", "TERM")))).unwrap();
-        let fields =
-            ["autostart", "command.user", "command.envs"].map(|field| format!("start.task.start.{field}"));
+        exec_task(Some(v1::ExecTask::from(start("web", "", "PORT")))).unwrap();
+        let fields = ["autostart", "command.user"].map(|field| format!("start.task.start.{field}"));
         assert_eq!(refused(start("", "root", "TOKEN")), fields);
     }
 

@@ -185,7 +185,7 @@ impl Api {
         let (sandbox_id, target) = (sandbox.id.to_string(), (&sandbox.id, &sandbox.spec.name.namespace));
         // After a detour, the other node adds the variables.
         let direct =
-            claimed::with_variables(&task, &sandbox.spec, &self.parts().secrets).map(session::marked);
+            claimed::with_variables(&session::marked(task.clone()), &sandbox.spec, &self.parts().secrets);
         let mut direct =
             direct.map_err(|why| Problem::new(Code::FailedPrecondition, "CAN_NOT_START", why).status())?;
         if direct.task.as_ref().is_some_and(enters) && activity::is_redacted(state, agent, sandbox) {

@@ -9,8 +9,11 @@ use sandkeeper_proto::v1::{self, SessionKind, TunnelFailure, TunnelFailureKind};
 
 const MARKER: &str = ":session";
 const AUTOSTART_MARKER: &str = ":autostart";
+/// For a task with `stored_envs`, which earlier supervisors would leave out of later starts.
+const STORED_ENVS_MARKER: &str = ":autostart-envs";
 
-/// Marks the command of a session, or of a process that starts with its sandbox. Other tasks stay unchanged.
+/// Marks the command of a session, or of a process that starts with its sandbox. Other tasks stay unchanged. Call it before
+/// adding variables to the caller's.
 pub(super) fn marked(mut task: v1::ExecTask) -> v1::ExecTask {
     if let Some(Task::Command(command) | Task::Start(v1::StartTask { command: Some(command), .. })) =
         &mut task.task
@@ -18,8 +21,12 @@ pub(super) fn marked(mut task: v1::ExecTask) -> v1::ExecTask {
     {
         command.command.insert(0, MARKER.to_owned());
     }
-    if let Some(Task::Start(v1::StartTask { command: Some(command), autostart: true, .. })) = &mut task.task {
-        command.command.insert(0, AUTOSTART_MARKER.to_owned());
+    if let Some(Task::Start(v1::StartTask { command: Some(command), autostart: true, stored_envs, .. })) =
+        &mut task.task
+    {
+        *stored_envs = command.envs.keys().filter(|name| *name != "TERM").cloned().collect();
+        let marker = if stored_envs.is_empty() { AUTOSTART_MARKER } else { STORED_ENVS_MARKER };
+        command.command.insert(0, marker.to_owned());
     }
     task
 }
@@ -28,6 +35,8 @@ pub(super) fn marked(mut task: v1::ExecTask) -> v1::ExecTask {
 pub(super) fn explained(failure: TunnelFailure) -> TunnelFailure {
     let reason = if has_run_marker(&failure, MARKER) {
         "this sandbox does not support SSH sessions; upgrade its agent, and then restart the sandbox"
+    } else if has_run_marker(&failure, STORED_ENVS_MARKER) {
+        "this sandbox does not support autostart with variables; upgrade its agent, and then restart the sandbox"
     } else if has_run_marker(&failure, AUTOSTART_MARKER) {
         "this sandbox does not support autostart; upgrade its agent, and then restart the sandbox"
     } else {

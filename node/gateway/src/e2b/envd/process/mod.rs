@@ -69,8 +69,7 @@ async fn start(
         detach: true,
         timeout: streaming.timeout.and_then(|timeout| timeout.try_into().ok()),
         name: tag.unwrap_or_default(),
-        autostart: false,
-        job_setup: None,
+        ..Default::default()
     });
     let exec = access.awake(|| access.client.exec(access.sandbox.clone(), task.clone())).await;
     Ok(streaming.respond(access, exec.map_err(start_error)?))
