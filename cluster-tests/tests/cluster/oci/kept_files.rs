@@ -44,7 +44,12 @@ fn an_agent_without_root_keeps_them_too() {
 fn a_saved_container_keeps_its_files_and_room() {
     alone(async || {
         let cluster = start(saved::options(1, 2)).await;
-        for name in ["a_drain_keeps_what_it_cannot_save", "parallel_forks_succeed", "a_resize_leaves_room"] {
+        for name in [
+            "a_drain_keeps_what_it_cannot_save",
+            "multipath_tcp_is_off",
+            "parallel_forks_succeed",
+            "a_resize_leaves_room",
+        ] {
             step(&cluster, SCRIPT, &[name]).await;
         }
     });

@@ -89,6 +89,17 @@ a_drain_keeps_what_it_cannot_save() {
     terminate box
 }
 
+# Go listens with it otherwise, and CRIU cannot save such a socket.
+multipath_tcp_is_off() {
+    local look='cat /proc/sys/net/mptcp/enabled 2>/dev/null || echo 0'
+    create box --save-memory
+    prints 0 inside box "$look"
+    sk suspend box
+    sk resume box
+    prints 0 inside box "$look"
+    terminate box
+}
+
 parallel_forks_succeed() {
     local name forks=()
     create box --save-memory

@@ -25,7 +25,7 @@ use sandkeeper_async::blocking;
 use serde_json::Value;
 
 use super::bundle::{self, Setup};
-use super::{Containers, nested_data};
+use super::{Containers, memory, nested_data};
 use crate::runtime::CreateError;
 use crate::runtime::container::inputs::{self, Inputs, Sources};
 use crate::runtime::container::mount_points;
@@ -108,6 +108,11 @@ impl Containers {
             tokio::join!(self.prepare(sandbox, &inputs, (&layers, &mounted), &first), guards.attach(sandbox));
         let (mut spec, _) = (spec?, attached.map_err(StartError::Here)?);
         guards.networks.connect(sandbox).await.map_err(StartError::Here)?;
+        if let Some(network) = spec.network.clone().filter(|_| sandbox.saves_memory())
+            && let Err(error) = blocking(move || memory::disable_multipath(&network)).await
+        {
+            tracing::warn!(sandbox_id = id, %error, "cannot turn off Multipath TCP, whose sockets prevent a save");
+        }
         // Volumes are recent mounts, and a build's steps start later.
         let shares_mounts =
             self.is_in_burst() && inputs.binds.is_empty() && inputs.disk.is_none() && !sandbox.build;

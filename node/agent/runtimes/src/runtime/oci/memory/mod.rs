@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 
 pub use self::criu::{CRIU_ADVICE, check_criu};
-pub(super) use self::sockets::in_network_of;
+pub(super) use self::sockets::{disable_multipath, in_network_of};
 use super::Containers;
 use crate::runtime::SAVE_MEMORY;
 use crate::runtime::child_workload::Shims;

@@ -1,7 +1,7 @@
 //! The sockets that connect a container with the outside. Their peers do not move with it. Everything here blocks.
 
 use std::collections::BTreeSet;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 
@@ -20,6 +20,15 @@ pub(in crate::runtime::oci) fn in_network_of<T: Send>(
 ) -> io::Result<T> {
     let network = File::open(format!("/proc/{pid}/ns/net"))?;
     with_own_directory(|| netns::enter_open(&network).and_then(|()| work()))
+}
+
+/// Makes programs in a network fall back to TCP. Go listens with Multipath TCP if it can, and CRIU cannot save that.
+pub(in crate::runtime::oci) fn disable_multipath(network: &Path) -> io::Result<()> {
+    netns::inside(network, || match fs::write("/proc/sys/net/mptcp/enabled", "0") {
+        // The kernel was built without it.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        written => written,
+    })
 }
 
 /// The inodes of the connections that the supervisor has accepted.
