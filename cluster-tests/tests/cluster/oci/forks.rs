@@ -20,6 +20,7 @@ fn a_fork_gets_the_files_of_a_container() {
         step(&cluster, SCRIPT, &["files_are_copied", "--nesting"]).await;
         step(&cluster, SCRIPT, &["a_home_is_copied_with_the_root"]).await;
         step(&cluster, SCRIPT, &["a_failed_copy_leaves_the_source_running"]).await;
+        step(&cluster, SCRIPT, &["expiry_and_commands_wait_for_a_copy"]).await;
     });
 }
 

@@ -49,4 +49,32 @@ a_failed_copy_leaves_the_source_running() {
     terminate box copy
 }
 
+# The copy is held up through the locks that the agent takes for it, and the supervisor is stopped as if it were frozen.
+expiry_and_commands_wait_for_a_copy() {
+    local directory supervisor fork command
+    create source
+    inside source 'echo kept >/note'
+    directory=$(dirname "$(find . -path "*/$(field sandbox_id get source)/spec.json")")
+    supervisor=$(jq .pid "$directory/first.json")
+    exec 8>>"$directory/freezer.lock" 9>>"$directory/copy.lock"
+    flock 8
+    flock 9
+    kill -STOP "$supervisor"
+    sk update source --ttl 8s
+    sk fork source copy --ttl 1h --wait 8>&- 9>&- &
+    fork=$!
+    inside source 'cat /note' >note 8>&- 9>&- &
+    command=$!
+    # This outlasts the TTL, and the time that the agent and the control node give a command to start.
+    sleep 23
+    kill -CONT "$supervisor"
+    wait "$command"
+    exec 8>&- 9>&-
+    wait "$fork"
+    prints kept cat note
+    prints kept inside copy 'cat /note'
+    eventually refuses 'not found' sk get source
+    terminate copy
+}
+
 "$@"

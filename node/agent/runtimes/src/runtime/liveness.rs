@@ -1,6 +1,8 @@
 //! What an open task needs to know about its sandbox.
 
-use std::path::PathBuf;
+use std::fs::{File, TryLockError};
+use std::io;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -14,6 +16,26 @@ use super::saved_container;
 
 /// How often a guard is checked if it has no pidfd.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Held while a container is frozen for a copy of its files. Unlike a marker, it ends with the agent.
+pub(super) struct CopyLock {
+    _file: File,
+}
+
+impl CopyLock {
+    const FILE: &str = "copy.lock";
+
+    /// Takes the lock in a sandbox's directory. Blocks.
+    pub(super) fn take(dir: &Path) -> io::Result<Self> {
+        let file = File::create(dir.join(Self::FILE))?;
+        file.lock().map(|()| Self { _file: file })
+    }
+
+    fn is_held(dir: &Path) -> bool {
+        let file = File::open(dir.join(Self::FILE));
+        file.is_ok_and(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    }
+}
 
 /// Whether a sandbox has exited or is frozen. It can be sent to a shim.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -33,6 +55,12 @@ impl Liveness {
     pub(super) async fn is_frozen(&self) -> bool {
         let dir = SandboxDir::new(self.dir.clone());
         blocking(move || dir.is_marked_frozen()).await
+    }
+
+    /// Whether this is a container that is frozen until its files have been read.
+    pub(super) async fn is_being_copied(&self) -> bool {
+        let dir = self.dir.clone();
+        blocking(move || CopyLock::is_held(&dir)).await
     }
 
     /// Whether this is a container whose processes have been saved.

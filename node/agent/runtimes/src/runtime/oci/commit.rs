@@ -13,6 +13,7 @@ use sandkeeper_builder::{Container, Descriptor};
 use tokio_util::sync::CancellationToken;
 
 use super::{Containers, FreezerLock, nested_data};
+use crate::runtime::liveness::CopyLock;
 
 const NOT_RUNNING: &str = "it is no longer running";
 
@@ -131,6 +132,7 @@ fn pack(
 fn while_frozen<T>(dir: &SandboxDir, spec: &ShimSpec, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let source = |fault: FileFault| fault.source;
     let _turn = FreezerLock::take(dir).map_err(source)?;
+    let _copying = CopyLock::take(dir.path())?;
     let shim = dir.read_process()?.ok_or_else(|| io::Error::other(NOT_RUNNING))?;
     if dir.is_marked_frozen() {
         return freezer::freeze(spec, shim).and_then(|()| work());

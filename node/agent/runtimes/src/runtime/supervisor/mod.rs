@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::UnixStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep};
 
 pub use self::frames::Frames;
 pub(super) use self::oom::{OomKills, oom_counters};
@@ -38,8 +38,11 @@ use super::exec::ExecError;
 use super::liveness::Liveness;
 use crate::duplex::Duplex;
 
-/// How long a supervisor may take to start a task.
+/// How long a supervisor may take to start a task. It begins again when a copy of the sandbox's files ends.
 const START_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a task waits for such copies.
+const COPY_DEADLINE: Duration = Duration::from_mins(30);
+const COPY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 type Reader = Box<dyn AsyncRead + Send + Unpin>;
 type Writer = Box<dyn AsyncWrite + Send + Unpin>;
@@ -109,6 +112,7 @@ impl Channel {
 impl Checks {
     async fn start(self, reader: Reader, writer: Writer, task: &v1::ExecTask) -> Result<Task, TunnelFailure> {
         let Self { liveness, oom_kills } = self;
+        let overdue = Box::pin(overdue(liveness.clone()));
         let unacknowledged = Arc::new(Unacknowledged::default());
         let protocol = Protocol::new(task, Arc::clone(&unacknowledged));
         let mut outputs = Outputs::new(Frames::new(reader), protocol, liveness, oom_kills);
@@ -118,12 +122,32 @@ impl Checks {
             let _ = inputs.write(task).await;
             outputs.started().await
         };
-        let started = timeout(START_DEADLINE, starting).await.map_err(|_| {
-            let reason = format!("timed out after {START_DEADLINE:?} waiting for the sandbox's supervisor");
-            failure(TunnelFailureKind::CanNotStart, reason)
-        })??;
+        let started = tokio::select! {
+            biased;
+            started = starting => started?,
+            reason = overdue => return Err(failure(TunnelFailureKind::CanNotStart, reason)),
+        };
         Ok(Task { started, inputs, outputs })
     }
+}
+
+/// Returns when a task should have started, with the reason for its failure.
+async fn overdue(liveness: Liveness) -> String {
+    let began = Instant::now();
+    let mut counted_from = began;
+    while counted_from.elapsed() < START_DEADLINE {
+        sleep(COPY_CHECK_INTERVAL).await;
+        if liveness.is_being_copied().await {
+            counted_from = Instant::now();
+            if began.elapsed() > COPY_DEADLINE {
+                let minutes = COPY_DEADLINE.as_secs() / 60;
+                return format!(
+                    "timed out after {minutes} minutes waiting for a copy of the sandbox's files"
+                );
+            }
+        }
+    }
+    format!("timed out after {START_DEADLINE:?} waiting for the sandbox's supervisor")
 }
 
 impl Inputs {

@@ -41,6 +41,12 @@ pub(super) fn in_progress<'a>(
     })
 }
 
+/// Whether a sandbox's agent has been asked to commit it.
+pub(in crate::services) fn is_committing(state: &State, sandbox: &Sandbox) -> bool {
+    let mark = mark_of(&sandbox.id);
+    state.blob_uploads_in(&sandbox.spec.name.namespace).any(|object| object.as_u64_pair().0 == mark)
+}
+
 impl Api {
     /// Rejects a commit task that none of these has asked for. It may have come through another node, like a caller's task.
     pub(in crate::services) async fn check_commit(
@@ -49,8 +55,7 @@ impl Api {
         call: &Call,
     ) -> Result<(), Status> {
         let state = self.read(None, call.deadline).await?.state;
-        let mut uploads = state.blob_uploads_in(&source.spec.name.namespace);
-        if uploads.any(|object| object.as_u64_pair().0 == mark_of(&source.id)) {
+        if is_committing(&state, source) {
             return Ok(());
         }
         Err(rejected(Rejection::FailedPrecondition("only ForkSandbox commits a container".to_owned())))

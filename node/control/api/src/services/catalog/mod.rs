@@ -4,7 +4,7 @@
 
 mod blobs;
 mod builds;
-mod commit;
+pub(super) mod commit;
 mod download;
 mod images;
 mod manifest;

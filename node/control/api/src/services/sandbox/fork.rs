@@ -21,11 +21,32 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 impl Api {
     pub(in crate::services) async fn fork(
         &self,
-        mut request: Request,
+        request: Request,
         from_last_checkpoint: bool,
         call: Call,
     ) -> Result<Outcome, Status> {
         let state = self.read(None, call.deadline).await?.state;
+        let source = match &request.command {
+            // A later expiry would change the revision that the caller expects.
+            Command::ForkSandbox { target, .. } if target.expected_revision.is_none() => {
+                call.scope().find(&state, &target.sandbox).ok().cloned()
+            }
+            _ => None,
+        };
+        let forking = Box::pin(self.copy_source(state, request, from_last_checkpoint, call.clone()));
+        match source {
+            Some(source) => self.before_expiry(&source, &call, forking).await.0,
+            None => forking.await,
+        }
+    }
+
+    async fn copy_source(
+        &self,
+        state: State,
+        mut request: Request,
+        from_last_checkpoint: bool,
+        call: Call,
+    ) -> Result<Outcome, Status> {
         let Command::ForkSandbox { target, fork } = &mut request.command else {
             return Err(fault("not a fork"));
         };

@@ -90,7 +90,8 @@ impl Api {
             }
             sleep(FREEZE_CHECK_INTERVAL).await;
         }
-        let image = self.commit(sandbox, call).await?;
+        let (image, revision) = self.before_expiry(sandbox, call, Box::pin(self.commit(sandbox, call))).await;
+        let image = image?;
         let by_id = SandboxRef::Id { namespace: sandbox.spec.name.namespace.clone(), id: sandbox.id.clone() };
         let target = Target { sandbox: by_id, expected_revision: Some(revision) };
         self.order(Command::KeepFiles { target, image }, call).await.map(drop)

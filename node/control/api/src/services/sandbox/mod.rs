@@ -3,6 +3,7 @@
 pub(super) mod agent_terms;
 pub(super) mod batch;
 pub(super) mod create_stream;
+mod expiry;
 pub(super) mod explain;
 pub(super) mod fork;
 mod image;

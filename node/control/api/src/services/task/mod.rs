@@ -18,6 +18,7 @@ mod trail;
 pub(super) mod tunnel;
 mod wake;
 
+use std::pin::pin;
 use std::time::Duration;
 
 use failure::failed;
@@ -29,6 +30,7 @@ use sandkeeper_proto::v1::exec_output::Output;
 use sandkeeper_proto::v1::exec_task::Task;
 use sandkeeper_proto::v1::open_tunnel::Kind;
 use sandkeeper_statemachine::{AgentId, Phase, Sandbox, State, check_not_warm};
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::{Code, Status, Streaming};
 use tunnel::{AGENT_LOST, Route};
@@ -37,6 +39,7 @@ use self::running::EXEC_BROKEN;
 pub(super) use self::running::{RunningTask, TaskInput, TaskOutputs, broken};
 use super::Api;
 use super::call::{Call, DEFAULT_DEADLINE};
+use super::catalog::commit::is_committing;
 use super::convert::exec::exec_task;
 use super::convert::invalid;
 use super::convert::target::only_sandbox_ref;
@@ -205,7 +208,7 @@ impl Api {
             };
             let route =
                 self.route(state, agent, target, Kind::Resumable(open(direct)), &call, "the sandbox").await?;
-            return self.attach(route, open(task)).await;
+            return self.attach(route, open(task), Some(sandbox)).await;
         }
         let kind = Kind::Exec(direct);
         let mut tunnel = match self.route(state, agent, target, kind, &call, "the sandbox").await? {
@@ -216,12 +219,30 @@ impl Api {
                 self.unless_stopped(opened).await.map_err(|_| broken(SHUTTING_DOWN))??
             }
         };
-        match self.unless_stopped(timeout(START, tunnel.up.recv())).await {
+        match self.unless_stopped(self.within_start(tunnel.up.recv(), Some(sandbox))).await {
             Ok(Ok(Some(Ok(first)))) => Ok((first, tunnel)),
             Ok(Ok(Some(Err(failure)))) => Err(failed(session::explained(failure), EXEC_BROKEN)),
             Ok(Ok(None)) => Err(broken("the agent closed the tunnel")),
             Ok(Err(_)) => Err(broken("the agent did not start the command in time")),
             Err(_) => Err(broken(SHUTTING_DOWN)),
+        }
+    }
+
+    /// Waits for a task's first message. The wait goes on during a commit, for which the agent freezes the sandbox.
+    async fn within_start<T>(
+        &self,
+        first: impl Future<Output = T>,
+        sandbox: Option<&Sandbox>,
+    ) -> Result<T, Elapsed> {
+        let mut first = pin!(first);
+        let replica = self.parts().raft.replica();
+        let is_copied =
+            || sandbox.is_some_and(|sandbox| replica.look(|view| is_committing(&view.state, sandbox)));
+        loop {
+            match timeout(START, &mut first).await {
+                Err(_) if is_copied() => {}
+                result => return result,
+            }
         }
     }
 }

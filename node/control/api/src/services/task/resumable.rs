@@ -17,14 +17,14 @@ use sandkeeper_proto::v1::{self, TaskClose, TunnelFailureKind};
 use sandkeeper_statemachine::{Label, Sandbox};
 use sandkeeper_transport::ConnectionInfo;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tonic::{Code, Request, Response, Status, Streaming};
 use tonic_types::{ErrorDetails, StatusExt};
 
 use super::failure::failed;
 use super::running::{EXEC_BROKEN, broken};
 use super::tunnel::Route;
-use super::{Opened, START, check_entry, session};
+use super::{Opened, check_entry, session};
 use crate::access::audit::{self, Deferred};
 use crate::services::Api;
 use crate::services::call::{Call, DEFAULT_DEADLINE};
@@ -124,7 +124,7 @@ impl Api {
                 "the sandbox",
             )
             .await?;
-        let (first, tunnel) = self.attach(route, request).await?;
+        let (first, tunnel) = self.attach(route, request, None).await?;
         // A restarted agent does not count a waiting task as use.
         if !call.forwarded && sandbox.status.is_suspended() && sandbox.status.idle_timed_out() {
             Box::pin(self.wake(&sandbox, &call.actor, call.deadline)).await?;
@@ -137,6 +137,7 @@ impl Api {
         &self,
         route: Route,
         request: v1::RunTaskRequest,
+        starts_in: Option<&Sandbox>,
     ) -> Result<(Relayed, Tunnel), Status> {
         let resumes = matches!(request.message, Some(Message::Resume(_)));
         let mut tunnel = match route {
@@ -145,7 +146,7 @@ impl Api {
                 self.unless_stopped(detour.run_task(request, &self.inner.tasks)).await??
             }
         };
-        let failure = match self.unless_stopped(timeout(START, tunnel.up.recv())).await? {
+        let failure = match self.unless_stopped(self.within_start(tunnel.up.recv(), starts_in)).await? {
             Ok(Some(Ok(first))) => return Ok((first, tunnel)),
             Ok(Some(Err(failure))) => failure,
             Ok(None) | Err(_) => return Err(unavailable("the agent did not attach the task")),
