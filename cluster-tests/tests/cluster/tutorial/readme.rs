@@ -24,12 +24,10 @@ fn adapt(line: &str) -> String {
             assert!(read(".cargo/config.toml").contains("demo = \"run -- dev --demo\""));
             format!("sandkeeper dev --demo --base-port {BASE_PORT}")
         }
-        // This test is a part of that command, and has its binary in PATH.
-        ["cargo", "test", "--workspace"] | ["export", "PATH=\"$PWD/target/debug:$PATH\""] => {
-            "true".to_owned()
-        }
-        // `chaos` and `simulator` run these programs.
-        ["cargo", "run", "-p", "cluster-tests", "--bin", "campaign" | "simulate", "--", ..] => {
+        // This test is a part of the first command, and has its binary in PATH. `chaos` and `simulator` run the last.
+        ["cargo", "test", "--workspace"]
+        | ["export", "PATH=\"$PWD/target/debug:$PATH\""]
+        | ["cargo", "run", "-p", "cluster-tests", "--bin", "campaign" | "simulate", "--", ..] => {
             "true".to_owned()
         }
         // The reader runs this in another terminal, on the default ports.
